@@ -7,11 +7,12 @@ import argparse
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from typing_extensions import override
 
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
@@ -24,7 +25,7 @@ from nodestate.cli.cluster.up import (
     show_status,
 )
 from nodestate.cli.flags import UsageError
-from nodestate.local.cluster import CONFIGS, SIGNALS, LocalCluster, Wording
+from nodestate.local.cluster import CONFIGS, LocalCluster, Wording, put_json
 from nodestate.local.ending import EXIT_OK, ClusterError
 from nodestate.local.keeper import WATCH_S, Guest, Keeper, shown
 from nodestate.local.processes import ServerProcess, take_free_ports
@@ -56,7 +57,11 @@ def add_commands(add: Add) -> None:
     command("down", local.down, "stop them, from another terminal")
     switch = command("status", show_status, "say who leads, and how far each one is")
     switch("--live", help="again every second")
-    for name, (_, meaning) in SIGNALS.items():
+    for name, meaning in (
+        ("kill", "end a server as a power cut would"),
+        ("pause", "stop a server in its tracks"),
+        ("resume", "let a paused server go on"),
+    ):
         command(name, partial(local.send_signal, verb=name), meaning, "server")
     command("restart", local.restart, "stop a server if it runs; start it", "server")
     command("cut", _cut, "cut two servers off from each other", "server", "other")
@@ -124,8 +129,18 @@ def _cut(cluster: LocalCluster, server: str, other: str) -> None:
     server, other = cluster.find(server).name, cluster.find(other).name
     if server == other:
         raise ClusterError(f"{server} cannot be cut off from itself")
-    cluster.write_cuts([*cluster.read_cuts(), (server, other), (other, server)])
+    put_json(
+        cluster.cuts_path, [*_read_cuts(cluster), (server, other), (other, server)]
+    )
     print(f"cut {server} and {other} off from each other; `heal` ends it")
+
+
+def _read_cuts(cluster: LocalCluster) -> list[tuple[str, str]]:
+    """Return sender and receiver of each link that is to be cut."""
+    with suppress(FileNotFoundError):
+        text = cluster.cuts_path.read_bytes()
+        return msgspec.json.decode(text, type=list[tuple[str, str]])
+    return []
 
 
 class _KeeperWithRelays(Keeper):
@@ -142,7 +157,7 @@ class _KeeperWithRelays(Keeper):
 
     @override
     async def keep(self) -> None:
-        self.cluster.write_cuts([])
+        put_json(self.cluster.cuts_path, [])
         async with AsyncExitStack() as stack:
             for files, address in self._behind_relay.items():
                 relay = Relay(
@@ -171,7 +186,7 @@ class _KeeperWithRelays(Keeper):
     async def _follow_cuts(self) -> None:
         while True:
             await asyncio.sleep(WATCH_S)
-            cuts = {self._links.link(*pair) for pair in self.cluster.read_cuts()}
+            cuts = {self._links.link(*pair) for pair in _read_cuts(self.cluster)}
             for link in set(self._links.held()) - cuts:
                 link.heal()
             for link in cuts:

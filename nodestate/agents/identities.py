@@ -16,6 +16,7 @@ from nodestate.model.text import format_rfc3339
 
 NODES_MAX: Final = 50_000
 FIRST_ADDRESS: Final = IPv4Address("10.0.0.0")
+RESERVED_ADDRESS: Final = IPv4Address("198.18.0.1")  # RFC 2544 reserves 198.18.0.0/15
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
 NOMAD_VERSION: Final = "1.6.3"

@@ -7,13 +7,12 @@ import asyncio
 import fcntl
 import os
 import shutil
-import signal
 import time
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
 from pathlib import Path
+from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,6 +20,7 @@ import psutil
 
 from nodestate.clock import SystemClock
 from nodestate.errors import TextError
+from nodestate.local import switches
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import (
     DOWN,
@@ -44,7 +44,6 @@ from nodestate.local.processes import (
     read_server_files,
     take_free_ports,
 )
-from nodestate.local.switches import FAULTS_NAME, SWITCHES_VARIABLE, Switches
 from nodestate.portable import writing_whole
 from nodestate.texts import read_text
 
@@ -63,11 +62,7 @@ NODE_STOP_S: Final = 40.0
 KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
 SERVING_S: Final = 60.0
 ELECTION_S_MAX: Final = 10.0
-SIGNALS: Final = {
-    "kill": (signal.SIGKILL, "end a server as a power cut would"),
-    "pause": (signal.SIGSTOP, "stop a server in its tracks"),
-    "resume": (signal.SIGCONT, "let a paused server go on"),
-}
+SIGNALS: Final = {"kill": SIGKILL, "pause": SIGSTOP, "resume": SIGCONT}
 _KEEPER_WORDS: Final = frozenset({"up", "cluster.up"})
 """One of these is in a keeper's command line."""
 
@@ -139,7 +134,7 @@ class LocalCluster:
         self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
         self.cuts_path = self._lock.with_name("links.json")
         """Exists while the lab has relays between the servers."""
-        self.faults_path = self._lock.with_name(FAULTS_NAME)
+        self.faults_path = self._lock.with_name(switches.FAULTS_NAME)
         self.requests_path = self._lock.with_name("cluster.requests")
         """Exists while the keeper has simulated nodes."""
 
@@ -156,30 +151,26 @@ class LocalCluster:
         has_acls = tomllib.loads(read_text(first.config_path)).get("acl_enabled")
         return read_text(path).strip() if has_acls and path.exists() else ""
 
-    @cached_property
-    def _switches(self) -> dict[str, Switches]:
-        for files in self.servers:
-            files.data_dir.parent.mkdir(parents=True, exist_ok=True)
-        return {files.name: Switches(switches_path(files)) for files in self.servers}
-
     def faults(self, pids: Mapping[str, int] | None = None) -> dict[str, list[str]]:
         """Return the servers that are `down`, `paused` or `isolated`, with these words."""
         pids = self.pids() if pids is None else pids
         found = {}
-        for name, switches in self._switches.items():
+        for files in self.servers:
             words = [DOWN]
             with suppress(KeyError, psutil.Error):
-                status = psutil.Process(pids[name]).status()
+                status = psutil.Process(pids[files.name]).status()
                 words = [PAUSED] if status == psutil.STATUS_STOPPED else []
-            found[name] = [*words, ISOLATED] if switches.is_isolated else words
+            if switches.is_isolated(switches_path(files)):
+                words.append(ISOLATED)
+            found[files.name] = words
         return {name: words for name, words in found.items() if words}
 
     def _forget_faults(self) -> None:
-        self.cuts_path.unlink(missing_ok=True)
-        self.faults_path.unlink(missing_ok=True)
+        """Make no file here: `up` may be removing the directory at the same time."""
+        own = *map(switches_path, self.servers), *map(_role_path, self.servers)
+        for path in (self.cuts_path, self.faults_path, *own):
+            path.unlink(missing_ok=True)
         shutil.rmtree(self.requests_path, ignore_errors=True)
-        for switches in self._switches.values():
-            switches.set(is_isolated=False)
 
     # For the keeper
 
@@ -240,7 +231,7 @@ class LocalCluster:
     def down(self) -> None:
         """Stop the keeper with its servers, then those that were started by hand."""
         if keeper := self.keeper_pid():
-            os.kill(keeper, signal.SIGTERM)
+            os.kill(keeper, SIGTERM)
             if not wait_until(lambda: not self.keeper_pid(), KEEPER_STOP_S):
                 raise ClusterError(f"process {keeper} does not stop its servers")
         left_behind = self.pids()
@@ -252,36 +243,46 @@ class LocalCluster:
 
     def send_signal(self, server: str, verb: str) -> None:
         """Kill, pause or resume a server, and wait until its process shows it."""
-        if verb == "resume":
-            name = self.find_broken(server, PAUSED).name
-            if PAUSED not in self.faults().get(name, ()):
-                raise self._refusal(f"{name} is not paused")
+        is_resume = verb == "resume"
+        files = self.find_broken(server, PAUSED) if is_resume else self._victim(server)
+        name, pid, before = files.name, self._pid(files.name), self.faults()
+        paused = [one for one, words in before.items() if PAUSED in words]
+        if verb == "pause" and name in paused:
+            self.say(f"Warning: {name} is paused already")
+        elif is_resume and name not in paused:
+            self._mend_nothing(server, f"{name} is not paused", paused)
         else:
-            name = self._choose_victim(server, PAUSED if verb == "pause" else DOWN)
-        pid, before = self._pid(name), self.faults().get(name)
-        os.kill(pid, SIGNALS[verb][0])
-        wait_until(lambda: self.faults().get(name) != before)
-        self.say(f"{verb} {name}, process {pid}")
+            os.kill(pid, SIGNALS[verb])
+            wait_until(lambda: self.faults().get(name) != before.get(name))
+            self.say(f"{verb} {name}, process {pid}")
 
     def isolate(self, server: str) -> None:
         """Cut a server off from its peers until `heal`, also across its restarts."""
         if len(self.servers) == 1:
             raise ClusterError("a single server has no peers to be isolated from")
-        name = self._choose_victim(server, ISOLATED)
-        if SWITCHES_VARIABLE not in psutil.Process(self._pid(name)).environ():
+        files = self._victim(server)
+        name, path = files.name, switches_path(files)
+        if switches.is_isolated(path):
+            self.say(f"Warning: {name} is isolated already")
+            return
+        if switches.SWITCHES_VARIABLE not in psutil.Process(self._pid(name)).environ():
             raise ClusterError(f"{name} was not started by `{self.wording.up}`")
-        self._switches[name].set(is_isolated=True)
+        switches.Switches(path).set(is_isolated=True)
         self.say(f"isolated {name} from the other servers")
 
-    def _choose_victim(self, server: str, fault: str) -> str:
-        """Return the server's name, and note for `find_broken` what it was called."""
+    def _victim(self, server: str) -> ServerFiles:
+        """Find the server, and note for `find_broken` what it was called."""
         files = self.find(server)
-        faults = self.faults().get(files.name, ())
-        if fault in faults:
-            raise ClusterError(f"{files.name} is {fault} already")
-        if not faults:
-            _role_path(files).write_text(server)
-        return files.name
+        if files in self._healthy():
+            with suppress(OSError):  # on a full disk, its name must do
+                _role_path(files).write_text(server)
+        return files
+
+    def _mend_nothing(self, server: str, reason: str, broken: Collection[str]) -> None:
+        """Warn; but fail for a role, which may have been meant for a broken server."""
+        if broken and server in {LEADER, FOLLOWER}:
+            raise self._refusal(reason)
+        self.say(f"Warning: {reason}")
 
     def _pid(self, name: str) -> int:
         if pid := self.pids().get(name):
@@ -308,7 +309,7 @@ class LocalCluster:
             if deadline.is_over():
                 raise ClusterError(f"{files.name} {NO_ANSWER} within {SERVING_S:g} s")
             time.sleep(POLL_S)
-        if self._switches[files.name].is_isolated:
+        if switches.is_isolated(switches_path(files)):
             self.say(f"{files.name} stays isolated until `heal`")
 
     def _start(self, files: ServerFiles) -> None:
@@ -341,16 +342,18 @@ class LocalCluster:
                 f"no server runs; `{self.wording.up}` starts all of them"
             )
         chosen = [self.find_broken(server)] if server else self.servers
-        if server and chosen[0].name not in self.faults():
-            raise self._refusal(f"{chosen[0].name} has no fault")
+        if server and chosen[0] in self._healthy():
+            self._mend_nothing(server, f"{chosen[0].name} has no fault", self.faults())
+            return
         for files in chosen:
-            self._switches[files.name].set(is_isolated=False)
+            if switches.is_isolated(path := switches_path(files)):
+                switches.Switches(path).set(is_isolated=False)
             if files.name in running:
-                os.kill(running[files.name], signal.SIGCONT)
+                os.kill(running[files.name], SIGCONT)
             else:
                 self._start(files)
         if self.cuts_path.exists() and not server:
-            self.write_cuts([])
+            put_json(self.cuts_path, [])
         healed = f"healed {chosen[0].name}" if server else "healed"
         healthy = self._healthy() if server else chosen
         if 2 * len(healthy) <= len(self.servers):
@@ -371,17 +374,6 @@ class LocalCluster:
                 check=lambda: self._expect_running(servers),
                 pids=lambda: self.pids().values(),
             )
-
-    def read_cuts(self) -> list[tuple[str, str]]:
-        """Return sender and receiver of each link that is to be cut."""
-        with suppress(FileNotFoundError):
-            text = self.cuts_path.read_bytes()
-            return msgspec.json.decode(text, type=list[tuple[str, str]])
-        return []
-
-    def write_cuts(self, cuts: Sequence[tuple[str, str]]) -> None:
-        with writing_whole(self.cuts_path, 0o666, is_synced=False) as file:
-            file.write(msgspec.json.encode(cuts))
 
     def pids(self) -> dict[str, int]:
         """Return the processes that run with these configuration files, by name."""
@@ -467,10 +459,10 @@ class LocalCluster:
 
     def _stop(self, pid: int) -> None:
         with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGCONT)
-            os.kill(pid, signal.SIGTERM)
+            os.kill(pid, SIGCONT)
+            os.kill(pid, SIGTERM)
             if not wait_until(lambda: pid not in self.pids().values()):
-                os.kill(pid, signal.SIGKILL)
+                os.kill(pid, SIGKILL)
 
 
 def hosts_in(address: str) -> list[str]:
@@ -511,6 +503,11 @@ def _read_holder(lock: Path) -> _Holder | None:
         except OSError:
             return msgspec.json.decode(file.read(), type=_Holder)
     return None
+
+
+def put_json(path: Path, value: object) -> None:
+    with writing_whole(path, 0o666, is_synced=False) as file:
+        file.write(msgspec.json.encode(value))
 
 
 def start_request(files: ServerFiles) -> Path:

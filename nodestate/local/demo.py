@@ -29,7 +29,6 @@ from nodestate.local.demo_jobs import (
     DemoJob,
     job_file,
 )
-from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import Welcome
 from nodestate.local.simulated import running_fleet
 from nodestate.model.node_rule import Action, Budget, NodeRule, Relapses
@@ -78,23 +77,20 @@ async def demo_fleet(cluster: LocalCluster) -> AsyncIterator[Welcome]:
     nodes = demo_nodes()
     spec = FleetSpec(node_count=len(nodes), seed=POOL, nodes=nodes)
     cluster.say(f"starting {len(nodes)} simulated nodes")
-    try:
-        async with running_fleet(cluster, spec) as (fleet, client):
-            for job in JOBS:
-                await run_job(client, job)
-            await client.node_rules.put(RULE.name, RULE)
-            playing = asyncio.create_task(_play(client, fleet))
-            try:
-                yield Welcome(
-                    f"{len(nodes)} simulated nodes and their jobs are in pool {POOL}",
-                    ("job status search", "job status wiki"),
-                )
-            finally:
-                playing.cancel()
-                with suppress(asyncio.CancelledError):
-                    await playing
-    except NodestateError as error:
-        raise ClusterError(f"the demo cannot start: {error}") from error
+    async with running_fleet(cluster, spec) as (fleet, client):
+        for job in JOBS:
+            await run_job(client, job)
+        await client.node_rules.put(RULE.name, RULE)
+        playing = asyncio.create_task(_play(client, fleet))
+        try:
+            yield Welcome(
+                f"{len(nodes)} simulated nodes and their jobs are in pool {POOL}",
+                ("job status search", "job status wiki"),
+            )
+        finally:
+            playing.cancel()
+            with suppress(asyncio.CancelledError):
+                await playing
 
 
 def demo_nodes() -> tuple[Identity, ...]:
@@ -153,11 +149,9 @@ async def _play(client: Client, fleet: AgentFleet) -> None:
                 one.node_id, "ineligible", reason="kernel 6.12 needs a reboot"
             )
     await asyncio.sleep(STEP_S)
-    for agent in fleet.agents:
-        if agent.identity.node["Meta"]["rack"] == DEAD_RACK:
-            agent.fall_silent()
-            with suppress(NodestateError):
-                await agent.leave()  # or it would be down only after its TTL
+    rack = [one.node_id for one in nodes if one.node["Meta"]["rack"] == DEAD_RACK]
+    with suppress(NodestateError, TimeoutError):
+        await fleet.silence(rack)
     drained: list[str] = []
     for release in itertools.count(1):
         await asyncio.sleep(STEP_S)

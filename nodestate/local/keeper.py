@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import aiohttp
-import msgspec
 
 from nodestate.clock import SystemClock
 from nodestate.local.cluster import (
     SERVING_S,
     LocalCluster,
     describe_faults,
+    put_json,
     rpc_address,
     start_request,
     switches_path,
@@ -38,7 +38,6 @@ from nodestate.local.processes import (
     stop_all,
 )
 from nodestate.local.switches import SWITCHES_VARIABLE
-from nodestate.portable import writing_whole
 
 WATCH_S: Final = 0.25
 
@@ -190,8 +189,8 @@ class _Reporter:
             if words != self._faults.get(name) and DOWN not in words:
                 cluster.say(describe_faults(name, words))
         if faults != self._faults:
-            with writing_whole(cluster.faults_path, 0o666, is_synced=False) as file:
-                file.write(msgspec.json.encode(faults))
+            with suppress(OSError):  # a full disk must not end the cluster
+                put_json(cluster.faults_path, faults)
         self._faults = faults
         self._missed.update(faults)
 
@@ -207,11 +206,8 @@ class _Reporter:
             gap_s = now_s - self._lost_s
             cluster.say(f"{leader.name} leads, after {gap_s:.1f} s without a leader")
         self._leader = leader
-        for files in healthy if leader else ():
-            if (
-                files.name in self._missed
-                and (await ask_server(session, files)).is_serving
-            ):
+        for files in [one for one in healthy if leader and one.name in self._missed]:
+            if (await ask_server(session, files)).is_serving:
                 self._missed.remove(files.name)
                 cluster.say(f"{files.name} serves again")
 

@@ -8,20 +8,19 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from nodestate.agents.fleet import SETTLED_S_MAX, AgentFleet, connections_needed
-from nodestate.agents.identities import FleetSpec
+from nodestate.agents.identities import RESERVED_ADDRESS, FleetSpec
 from nodestate.client import ONCE, Client, Query, Retries
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError
-from nodestate.local.cluster import LocalCluster, wait_until
+from nodestate.local.cluster import LocalCluster, put_json, wait_until
 from nodestate.local.ending import ClusterError
 from nodestate.local.keeper import WATCH_S, Welcome
-from nodestate.portable import allow_open_files, writing_whole
+from nodestate.portable import allow_open_files
 
 FILES_SPARE: Final = 256
 ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX
@@ -52,30 +51,30 @@ async def running_fleet(
     clients = [Client(one.url, token=token, retries=ONCE) for one in cluster.servers]
     fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
     client = Client(cluster.addresses, token=token, retries=_PATIENT)
-    async with fleet, client:
-        cluster.requests_path.mkdir()
-        serving = asyncio.create_task(_serve(cluster, client, fleet))
-        try:
-            yield fleet, client
-        finally:
-            serving.cancel()
+    try:
+        async with Client(cluster.addresses, token=token) as first:
+            await first.status.leader()  # with TLS, the fleet would fail only slowly
+        async with fleet, client:
+            cluster.requests_path.mkdir()
+            serving = asyncio.create_task(_serve(cluster, client, fleet))
+            try:
+                yield fleet, client
+            finally:
+                serving.cancel()
+    except NodestateError as error:
+        raise ClusterError(f"the simulated nodes cannot start: {error}") from error
 
 
 @asynccontextmanager
 async def simulated_nodes(cluster: LocalCluster, count: int) -> AsyncIterator[Welcome]:
     """`up -nodes`: idle nodes in the default pool."""
-    try:
-        async with running_fleet(cluster, FleetSpec(node_count=count, seed="up")) as (
-            fleet,
-            _,
-        ):
-            name = fleet.agents[0].identity.name
-            yield Welcome(
-                f"simulated nodes: {count}; no task really runs on them",
-                ("node status", f"local silence {name}", f"local revive {name}"),
-            )
-    except NodestateError as error:
-        raise ClusterError(f"the simulated nodes cannot start: {error}") from error
+    spec = FleetSpec(node_count=count, seed="up", first_address=RESERVED_ADDRESS)
+    async with running_fleet(cluster, spec) as (fleet, _):
+        name = fleet.agents[0].identity.name
+        yield Welcome(
+            f"simulated nodes: {count}; no task really runs on them",
+            ("node status", f"local silence {name}", f"local revive {name}"),
+        )
 
 
 async def _serve(cluster: LocalCluster, client: Client, fleet: AgentFleet) -> None:
@@ -90,7 +89,7 @@ async def _serve(cluster: LocalCluster, client: Client, fleet: AgentFleet) -> No
             answer = await _carry_out(request, client, fleet)
             if not answer.has_failed:
                 cluster.say(answer.text)
-            _put(path.with_suffix(".answer"), answer)
+            put_json(path.with_suffix(".answer"), answer)
 
 
 async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _Answer:
@@ -116,7 +115,7 @@ async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _A
         text += f": {request.node}"
     if other_count := len(node_ids) - len(changed):
         text += f"; {other_count} {were} already"
-    return _Answer(text, has_failed=bool(request.node and not changed))
+    return _Answer(text)
 
 
 # In another terminal
@@ -133,7 +132,7 @@ def set_silence(
     request = cluster.requests_path / f"{SystemClock().now_ns()}-{os.getpid()}.request"
     answer_path = request.with_suffix(".answer")
     try:
-        _put(request, _Request(node, expression, is_silencing))
+        put_json(request, _Request(node, expression, is_silencing))
         wait_until(
             lambda: answer_path.exists() or not cluster.keeper_pid(), ANSWER_S_MAX
         )
@@ -148,8 +147,3 @@ def set_silence(
     if answer.has_failed:
         raise ClusterError(answer.text)
     cluster.say(answer.text)
-
-
-def _put(path: Path, message: _Request | _Answer) -> None:
-    with writing_whole(path, 0o666, is_synced=False) as file:
-        file.write(msgspec.json.encode(message))

@@ -5,6 +5,7 @@ test's process, a busy test or a debugger would cause elections.
 """
 
 import mmap
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -16,7 +17,7 @@ import msgspec
 from nodestate.clock import Clock
 from nodestate.ports import Connection, ConnectionHandler, Listener, Network
 
-SWITCHES_VARIABLE: Final = "TESTING_SWITCHES"
+SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 """The environment variable that tells a server where its switches are."""
 FAULTS_NAME: Final = "faults.json"
 """Beside the switches: the faults of all servers, as the keeper last saw them."""
@@ -28,7 +29,8 @@ class Switches:
 
     def __init__(self, path: Path) -> None:
         with path.open("a+b") as file:
-            file.truncate(_BYTES)
+            # Written, not sparse: on a full disk, a hole in a mapped file gives SIGBUS.
+            os.write(file.fileno(), bytes(max(0, _BYTES - file.tell())))
             self._numbers = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
 
     def set(self, *, is_isolated: bool, skew_ns: int = 0) -> None:
@@ -41,6 +43,13 @@ class Switches:
     @property
     def skew_ns(self) -> int:
         return self._numbers[1]
+
+
+def is_isolated(path: Path) -> bool:
+    """Read the first switch without making the file."""
+    with suppress(FileNotFoundError):
+        return any(path.read_bytes()[: _BYTES // 2])
+    return False
 
 
 class SwitchedClock:

@@ -16,7 +16,12 @@ from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.devices import parse_device
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import connections_needed
-from nodestate.agents.identities import FIRST_ADDRESS, FleetSpec, identities
+from nodestate.agents.identities import (
+    FIRST_ADDRESS,
+    RESERVED_ADDRESS,
+    FleetSpec,
+    identities,
+)
 from nodestate.client import SyncClient, sync
 from nodestate.client.times import in_seconds
 from nodestate.clock import SystemClock
@@ -36,7 +41,6 @@ if TYPE_CHECKING:
 
 SPEED: Final = 10.0
 FILES_SPARE: Final = 1024
-TEST_ADDRESS: Final = IPv4Address("198.18.0.1")  # RFC 2544 reserves 198.18.0.0/15
 
 
 class _Checkpoint(NamedTuple):
@@ -382,7 +386,7 @@ class Cluster(HttpFaults):
 
     def _next_address(self) -> IPv4Address:
         count = len(self._secrets) + sum(len(one.node_ids) for one in self._agents)
-        return TEST_ADDRESS + count if self.is_testbed else FIRST_ADDRESS
+        return RESERVED_ADDRESS + count if self.is_testbed else FIRST_ADDRESS
 
     def _start_agents(self, spec: FleetSpec, speed: float) -> Agents:
         allow_open_files(connections_needed(spec) + FILES_SPARE)

@@ -74,7 +74,7 @@ def test_doctor_advises_no_systemd(tmp_path, check, told, advised):
         ("-nodes=50001", "Error: -nodes must be 0 to 50000"),
         ("-nodes=3 -demo", "Error: -demo has its own nodes, and takes no -nodes"),
         ("-- -name=a", 'Error: "-name=a": only -node takes arguments, behind --'),
-        ("-node 3", 'Error: "3" is no flag of the node\'s agent'),
+        ("-node 3", 'Error: "3" is no flag of `node agent`'),
     ],
 )
 def test_bad_flags_leave_nothing_behind(tmp_path, flag, said):

@@ -2,17 +2,19 @@
 
 import subprocess
 from contextlib import ExitStack
-from unittest.mock import AsyncMock
+from errno import ENOSPC
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import psutil
 import pytest
 
 from nodestate.local import cluster as local
-from nodestate.local.cluster import LocalCluster, write_configs
+from nodestate.local.cluster import LOCK_NAME, LocalCluster, write_configs
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import NO_ANSWER, ServerAnswer, Standing
 from nodestate.local.processes import tied_group
-from nodestate.local.switches import SWITCHES_VARIABLE
+from nodestate.local.switches import SWITCHES_VARIABLE, Switches
 from tests.waiting import until
 
 
@@ -23,6 +25,7 @@ class Pretended(LocalCluster):
         self.said = []
         configs = write_configs(directory, count, 4646, has_rpc=False)
         super().__init__(configs, directory, self.said.append)
+        self.faults_path.parent.mkdir()
         self._stack = stack
         self._environment = {SWITCHES_VARIABLE: "set"} if is_kept else {}
         self._children = {}
@@ -117,14 +120,42 @@ def test_a_role_that_was_not_broken_means_the_server_that_has_it_now(pretend):
 @pytest.mark.parametrize(
     ("act", "said"),
     [
-        (lambda one: one.send_signal("leader", "resume"), "server3 is not paused; server1 is paused"),
+        (lambda one: one.send_signal("server3", "resume"), "server3 is not paused"),
+        (lambda one: one.send_signal("server2", "resume"), "server2 is not paused"),
         (lambda one: one.send_signal("server1", "pause"), "server1 is paused already"),
         (lambda one: one.isolate("server2"), "server2 is isolated already"),
+        (lambda one: one.heal("server3"), "server3 has no fault"),
+    ],
+)
+def test_asking_for_what_holds_already_only_warns(pretend, act, said):
+    cluster = pretend()
+    cluster.send_signal("server1", "pause")
+    cluster.isolate("server2")
+
+    act(cluster)
+
+    assert cluster.said[2:] == [f"Warning: {said}"]
+    assert cluster.faults() == {"server1": ["paused"], "server2": ["isolated"]}
+
+
+def test_resuming_a_role_only_warns_while_no_server_is_paused(pretend):
+    cluster = pretend()
+    cluster.isolate("server3")
+
+    cluster.send_signal("leader", "resume")
+
+    assert cluster.said[-1] == "Warning: server1 is not paused"
+
+
+@pytest.mark.parametrize(
+    ("act", "said"),
+    [
+        (lambda one: one.send_signal("leader", "resume"), "server3 is not paused; server1 is paused"),
         (lambda one: one.heal("leader"), "server3 has no fault; server1 is paused; server2 is"),
         (lambda one: one.isolate("follower"), "no follower"),
     ],
 )  # fmt: skip
-def test_a_command_that_would_do_nothing_fails(pretend, act, said):
+def test_a_role_that_misses_the_broken_server_fails(pretend, act, said):
     cluster = pretend()
     cluster.send_signal("server1", "pause")
     cluster.isolate("server2")
@@ -152,7 +183,36 @@ def test_isolation_does_not_outlive_its_keeper(pretend, monkeypatch):
         assert cluster.faults() == {}
         cluster.isolate("server2")
 
-    assert cluster.faults() == {}
+    assert [one.name for one in cluster.faults_path.parent.iterdir()] == [LOCK_NAME]
+
+
+def test_looking_at_a_stopped_cluster_and_stopping_it_leave_no_file(tmp_path):
+    """`up` removes its directory while `local down` is still at work."""
+    configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
+    cluster = LocalCluster(configs, tmp_path, print)
+
+    assert cluster.faults()["server1"] == ["down"]
+    cluster.down()
+
+    assert sorted(tmp_path.iterdir()) == configs
+
+
+def test_a_server_is_paused_although_the_disk_is_full(pretend, monkeypatch):
+    cluster = pretend()
+    monkeypatch.setattr(Path, "write_text", Mock(side_effect=OSError(ENOSPC, "full")))
+
+    cluster.send_signal("server1", "pause")
+
+    assert cluster.faults() == {"server1": ["paused"]}
+
+
+def test_switches_shorten_no_file(tmp_path):
+    path = tmp_path / "other"
+    path.write_text(text := "a file that the variable names by mistake")
+
+    Switches(path)
+
+    assert path.read_text() == text
 
 
 async def test_a_server_whose_acls_hide_its_status_is_not_called_down(

@@ -48,6 +48,7 @@ def test_the_page_shows_a_partition_a_refused_write_and_the_healing(up):
     commands = [command for command, _ in commands_of(PAGE)]
     _, isolate, status, refused, accepted, stale, heal, read, silence, revive = commands
 
+    assert run(up, f"{read} -verbose").count(" 198.18.0.") == 3
     run(up, isolate)
     assert column(run(up, status), 0, 1)["server1"] == "isolated"
     until(lambda: re.search("server1: .*no leader", run(up, status)))
@@ -68,7 +69,7 @@ def test_the_page_shows_a_partition_a_refused_write_and_the_healing(up):
 
     for command, expected in ((silence, "down"), (revive, "ready")):
         assert run(up, command) in up.output()
-        assert "already" in run(up, f"{command} # exits with 1")
+        assert "already" in run(up, command)
         consistent = f"{read} -filter 'Status == {expected}'"
         until(lambda asked=consistent: "simulated-00002" in run(up, asked))
 

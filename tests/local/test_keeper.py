@@ -67,3 +67,14 @@ async def test_each_fault_and_each_election_is_told_once(
         await reporter.look(None, {})
 
     assert said == told
+
+
+async def test_faults_are_told_although_they_cannot_be_written(tmp_path, monkeypatch):
+    said = []
+    configs = write_configs(tmp_path, 1, 4646, has_rpc=False)
+    cluster = LocalCluster(configs, tmp_path, said.append)  # without a data directory
+    monkeypatch.setattr(cluster, "faults", Mock(return_value={"server1": PAUSED}))
+
+    await keeper._Reporter(cluster, cluster.servers[0]).look(None, {})
+
+    assert said == ["server1 is paused"]

@@ -130,9 +130,7 @@ def chosen_guests(
     if node:
         given = all_commands("node")["node agent"].parser().parse(flags)
         if given.arguments:
-            raise ClusterError(
-                f'"{given.arguments[0]}" is no flag of the node\'s agent'
-            )
+            raise ClusterError(f'"{given.arguments[0]}" is no flag of `node agent`')
         guests.append(partial(local_node, flags=flags, name=given.name or NAME))
     if nodes:
         guests.append(partial(simulated_nodes, count=nodes))
@@ -238,23 +236,16 @@ def _cluster_errors() -> Iterator[None]:
         raise CommandError(f"Error: {error}") from error
 
 
-# From a second terminal
-
-
-# `local …`
+# `local …`, from a second terminal
 
 _Server = Annotated[str, f"<server|{LEADER}|{FOLLOWER}>"]
 _AnyServer = Annotated[str, f"[<server|{LEADER}|{FOLLOWER}>]"]
 _FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
-
-
 _ADDRESS_FLAG: Final = Flag(
     "address",
     "<url>",
     f"a server of it; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
 )
-
-
 _FILTER_FLAGS: Final = [
     Flag("filter", "<expression>", "which nodes, as for 'node status'"),
     _ADDRESS_FLAG,
