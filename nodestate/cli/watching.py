@@ -1,4 +1,4 @@
-"""`-watch`: repeat a command's output whenever it changes.
+"""`-watch`: repeat a command's output whenever it changes; and the monitors' retries.
 
 A terminal is redrawn in full. A file or pipe gets the output once, then each changed
 line with a timestamp. `-json` prints each new answer on one line.
@@ -7,7 +7,7 @@ line with a timestamp. `-json` prints each new answer on one line.
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -21,13 +21,29 @@ DRAWS_APART_S: Final = 0.25
 LOOKS_APART_S: Final = 0.5
 """Interval of redraws without a change, which pick up a resized terminal."""
 RETRY_S: Final = 1.0
+ATTEMPTS_MAX: Final = 30
+"""Consecutive failed reads before a monitor gives up; outlasts an election."""
 
 _AGE: Final = re.compile(r"\S+ ago")
 
+T = TypeVar("T")
 Wait = Callable[[int], Awaitable[int]]
 """Blocks until the index exceeds the given one, and returns the new index."""
 Show = Callable[[Session], Awaitable[object]]
 """Writes to the console of the session that it is given."""
+
+
+async def patiently(session: Session, read: Callable[[], Awaitable[T]]) -> T:
+    """Read for a monitor, and try again through a restart or an election."""
+    for _ in range(ATTEMPTS_MAX - 1):
+        try:
+            return await read()
+        except NodestateError as error:
+            if not is_temporary(error):
+                raise
+        session.console.progress("No answer, trying again …")
+        await session.clock.sleep(RETRY_S)
+    return await read()
 
 
 def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from nodestate.cli.job.deployments import RETRIES_MAX
+from nodestate.cli.watching import ATTEMPTS_MAX
 from tests.api.leading import BROKEN, running_site, service
 from tests.build import job_body
 from tests.cli.conftest import StoppedClock, run_at
@@ -230,7 +230,7 @@ async def test_an_empty_variable_in_a_script_matches_nothing(run, line):
 
 @pytest.mark.parametrize(
     ("status", "failures", "code"),
-    [(503, 2, 0), (503, RETRIES_MAX, 1), (500, 2, 0), (429, 2, 0), (501, 1, 1), (403, 1, 1)],
+    [(503, 2, 0), (503, ATTEMPTS_MAX, 1), (500, 2, 0), (429, 2, 0), (501, 1, 1), (403, 1, 1)],
 )  # fmt: skip
 async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
     scripted, run, monkeypatch, status, failures, code

@@ -1,5 +1,6 @@
 """`alloc …` and `eval …`."""
 
+import asyncio
 import json
 import textwrap
 
@@ -21,7 +22,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.node import NetworkResource, Port
 from nodestate.wire.work import Allocation, AllocationResources
-from tests.cli.conftest import cells
+from tests.cli.conftest import StoppedClock, cells
 from tests.scripted_server import NODE_ID, Answer
 from tests.scripted_work import (
     ALLOC_ID,
@@ -478,7 +479,8 @@ async def test_a_circle_of_evaluations_is_left(scripted, follow):
     assert ran.err == f"More than {FOLLOWED_MAX} evaluations, one after the other\n"
 
 
-async def test_errors_end_it(scripted, follow):
+async def test_errors_that_last_end_it(scripted, follow, monkeypatch):
+    monkeypatch.setattr(StoppedClock, "sleep", lambda *_: asyncio.sleep(0))
     add_evaluation(scripted, evaluation())
     scripted.on(f"/v1/evaluation/{EVAL_ID}/allocations", Answer("no", 500))
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -18,8 +19,9 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id, yes_no
+from nodestate.cli.watching import patiently
 from nodestate.client import Client, Query
-from nodestate.errors import ResponseError, UnreachableError, is_temporary
+from nodestate.errors import ResponseError
 from nodestate.model.deployment import (
     DEPLOYMENT_RUNNING,
     DEPLOYMENT_SUCCESSFUL,
@@ -33,9 +35,6 @@ from nodestate.wire.work import JobWritten
 
 POLL_WAIT_S: Final = 2.0
 """Longest blocking query: the reason for a wait can change without a new index."""
-RETRY_S: Final = 1.0
-RETRIES_MAX: Final = 30
-"""Consecutive failed reads before the monitor gives up; outlasts an election."""
 ROLLBACK_POLLS_MAX: Final = 10
 """Polls for a rollback's deployment. A version without allocations never gets one."""
 
@@ -155,7 +154,8 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
     if code != EXIT_OK:
         return code
     with failing(_READING):
-        found = await _deployment_of(client, evaluation.deployment_id, written)
+        read = partial(_deployment_of, client, evaluation.deployment_id, written)
+        found = await patiently(session, read)
     if found is None:
         if args.wait:
             session.console.output(NO_DEPLOYMENT)
@@ -221,7 +221,8 @@ async def _follow_deployment(session: Session, client: Client, id_: str) -> Depl
     index, failures = 0, TaskFailures(session, client)
     while True:
         with failing(_READING):
-            index, progress = await _next_progress(session, client, id_, index)
+            read = partial(_next_progress, client, id_, index)
+            index, progress = await patiently(session, read)
         deployment = progress.deployment
         lines = [*_group_lines(progress)]
         for line in lines:
@@ -254,21 +255,11 @@ def _progress_line(deployment: Deployment) -> str:
 
 
 async def _next_progress(
-    session: Session, client: Client, id_: str, index: int
+    client: Client, id_: str, index: int
 ) -> tuple[int, DeploymentProgress]:
-    """Wait for a change, retrying through leader elections."""
-    failure_count = 0
-    while True:
-        try:
-            query = Query(index=index, wait_s=POLL_WAIT_S)
-            changed = await client.deployments.read(id_, query).answer()
-            return changed.index, await progress_of(client, changed.value)
-        except (UnreachableError, ResponseError) as error:
-            failure_count += 1
-            if not is_temporary(error) or failure_count == RETRIES_MAX:
-                raise
-        session.console.progress("No answer, trying again …")
-        await session.clock.sleep(RETRY_S)
+    query = Query(index=index, wait_s=POLL_WAIT_S)
+    changed = await client.deployments.read(id_, query).answer()
+    return changed.index, await progress_of(client, changed.value)
 
 
 def _group_lines(progress: DeploymentProgress) -> Iterator[str]:

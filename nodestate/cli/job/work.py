@@ -31,6 +31,7 @@ from nodestate.cli.terminal import (
     size,
     yes_no,
 )
+from nodestate.cli.watching import patiently
 from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
 from nodestate.jobspec.drivers import driver_advice
@@ -262,11 +263,11 @@ async def _follow_evaluation(
     known, index = _Reported(), 0
     while True:
         with failing(_FOLLOWING):
-            found = await client.evaluations.read(
-                evaluation_id, Query(index=index)
-            ).answer()
+            read = client.evaluations.read(evaluation_id, Query(index=index))
+            found = await patiently(session, read.answer)
         with failing(_ALLOCATIONS):
-            allocations = await client.evaluations.allocations(evaluation_id)
+            listing = client.evaluations.allocations(evaluation_id)
+            allocations = (await patiently(session, listing.answer)).value
         known = _report(session, known, found.value, allocations)
         if found.value.is_terminal:
             console.progress("")

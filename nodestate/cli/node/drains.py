@@ -32,9 +32,10 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import bar, columns, counted, go_time, point_in_time
+from nodestate.cli.watching import patiently
 from nodestate.client import Client, Query
 from nodestate.client.nodes import require_order
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node
 from nodestate.model.text import format_duration, parse_duration_ns
 from nodestate.wire.nodes import (
@@ -223,9 +224,8 @@ async def _watch_node(
     last: DrainStrategy | None = None
     while True:
         try:
-            found = await client.nodes.read(
-                node_id, Query(index=index, stale=True)
-            ).answer()
+            read = client.nodes.read(node_id, Query(index=index, stale=True))
+            found = await patiently(session, read.answer)
         except NodestateError as error:
             raise _monitor_error(session, f"Error monitoring node: {error}") from error
         strategy = found.value.drain_strategy
@@ -248,9 +248,8 @@ async def _watch_allocations(session: Session, client: Client, node_id: str) -> 
     index = most = 0
     while True:
         try:
-            found = await client.nodes.allocations(
-                node_id, Query(index=index, stale=True)
-            ).answer()
+            read = client.nodes.allocations(node_id, Query(index=index, stale=True))
+            found = await patiently(session, read.answer)
         except NodestateError as error:
             raise _monitor_error(
                 session, f"Error monitoring allocations: {error}"
@@ -276,15 +275,18 @@ async def _watch_progress(
     """Print what the drain is waiting for whenever that changes.
 
     Also wait for the work that the token may not read, which only this view counts; false if
-    some of it stays. Ends silently on an error, because Nomad's servers lack this endpoint.
+    some of it stays. Ends silently on a refusal, because Nomad's servers lack this endpoint.
     """
     said: dict[str, str] = {}
     query = Query(index=max(index - 1, 0), stale=True)
     while True:
         try:
-            found = await client.nodes.drain_view(node_id, query=query).answer()
-        except NodestateError:
-            return True
+            read = client.nodes.drain_view(node_id, query=query)
+            found = await patiently(session, read.answer)
+        except NodestateError as error:
+            if not is_temporary(error):
+                return True
+            raise _monitor_error(session, f"Error monitoring drain: {error}") from error
         hidden = [
             one
             for one in found.value.groups or ()
