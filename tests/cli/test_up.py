@@ -68,6 +68,7 @@ def test_doctor_advises_no_systemd(tmp_path, check, told, advised):
     [
         ("-servers=2", "-servers must be 1, 3 or 5"),
         ("-servers=0", "-servers must be 1, 3 or 5"),
+        ("-node -docker -servers=0", "-servers must be 1, 3 or 5"),
         ("-port=64000", "-port must be 0 to 63533"),
         ("-port=-1", "-port must be 0 to 63533"),
         ("-nodes=-1", "Error: -nodes must be 0 to 50000"),
@@ -106,6 +107,12 @@ def test_a_port_in_use_is_named_and_does_not_bind_the_directory(tmp_path):
     assert f"port in use: 127.0.0.1:{port} (HTTP of server1)" in ran.err
     assert "-port" in ran.err
     assert list(tmp_path.glob("*.toml")) == []
+
+
+def test_silence_without_a_name_or_filter_silences_no_node():
+    ran = run_command(["local", "silence", "-filter= "])
+
+    assert (ran.code, "A node's name or -filter must say" in ran.err) == (1, True)
 
 
 def test_without_a_cluster_nothing_is_killed():

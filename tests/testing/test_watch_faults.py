@@ -271,6 +271,17 @@ async def test_new_index_passes_frames_of_logs_that_have_no_line_end(wire):
         assert await asyncio.wait_for(client.reader.read(99), 5) == b'{"Offset":1}'
 
 
+async def test_outside_new_index_a_held_request_keeps_its_bytes(wire):
+    body = b'{"ModifyIndex": 1000007}'
+    with wire.faults.slow(0.001):
+        client, server = await wire.ask("/a?cas=1000007", body, "Accept-Encoding: gzip")
+        server.answer(body)
+        assert await client.receive() == body
+
+    assert server.head.startswith(b"PUT /a?cas=1000007 HTTP/1.1\r\nAccept-Encoding")
+    assert server.body == body
+
+
 async def test_request_faults_hit_inside_new_index(wire):
     with wire.faults.slow(0.001) as slow, wire.faults.new_index():
         client = await wire.read("/a", b'{"Index":1}')
