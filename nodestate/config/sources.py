@@ -23,7 +23,7 @@ import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import msgspec
 
@@ -76,11 +76,12 @@ _ROUNDING: Final = 1e-9  # three times 0.1 is a little more than 0.3
 
 
 class _UnfitError(Exception):
-    """An invalid setting; `check_config` adds where it came from."""
+    """An invalid setting; `check_config` adds its source, and its value unless `found`."""
 
-    def __init__(self, setting: str, value: object, rule: str) -> None:
-        super().__init__(f"{shown(setting, value)}: {rule}")
+    def __init__(self, setting: str, rule: str, *, found: object = None) -> None:
+        super().__init__(rule)
         self.setting = setting
+        self.found = found
 
 
 def check_config(
@@ -100,8 +101,10 @@ def check_config(
         _check_rpc(config)
         _check_backups(config)
     except _UnfitError as complaint:
-        source = (sources or {}).get(complaint.setting, file_name)
-        raise ConfigError(f"{source}: {complaint}") from None
+        setting, found = complaint.setting, complaint.found
+        source = (sources or {}).get(setting, file_name)
+        value = getattr(config, setting) if found is None else found
+        raise ConfigError(f"{source}: {shown(setting, value)}: {complaint}") from None
 
 
 def advice_if_open(config: ServerConfig) -> str:
@@ -132,9 +135,7 @@ def warning_about_agents(config: ServerConfig) -> str:
 def _check_rpc(config: ServerConfig) -> None:
     for setting in ("rpc_advertise", "rpc_tls_cert"):
         if getattr(config, setting) and not config.rpc:
-            raise _UnfitError(
-                setting, getattr(config, setting), "is of no use without rpc"
-            )
+            raise _UnfitError(setting, "is of no use without rpc")
     if not config.rpc:
         return
     host, port = _check_address("rpc", config.rpc)
@@ -143,7 +144,7 @@ def _check_rpc(config: ServerConfig) -> None:
         is_shared = host == other_host or EVERYWHERE & {host, other_host}
         if port and port == other_port and is_shared:
             rule = f"is also the port of {other}; agents need one of their own, so move either"
-            raise _UnfitError("rpc", config.rpc, rule)
+            raise _UnfitError("rpc", rule)
     if config.rpc_advertise:
         host, port = _check_address("rpc_advertise", config.rpc_advertise)
         if (
@@ -151,36 +152,31 @@ def _check_rpc(config: ServerConfig) -> None:
             or host in EVERYWHERE
             or len(config.rpc_advertise) > ADDRESS_CHARACTERS_MAX
         ):
-            raise _UnfitError(
-                "rpc_advertise",
-                config.rpc_advertise,
-                "is no address that agents can dial",
-            )
+            raise _UnfitError("rpc_advertise", "is no address that agents can dial")
 
 
 def _check_backups(config: ServerConfig) -> None:
     for key in config.backup_public_keys:
         if not is_public_key(key):
             rule = "is no public key of age: 'age-keygen -y FILE' prints one"
-            raise _UnfitError("backup_public_keys", key, rule)
+            raise _UnfitError("backup_public_keys", rule, found=key)
         if not config.backup_dir:
             rule = "is of no use without backup_dir"
-            raise _UnfitError("backup_public_keys", key, rule)
+            raise _UnfitError("backup_public_keys", rule, found=key)
     if not config.backup_dir:
         return
     if "\0" in config.backup_dir:
-        raise _UnfitError("backup_dir", repr(config.backup_dir), "is no path")
+        raise _UnfitError("backup_dir", "is no path", found=repr(config.backup_dir))
     backups, data = map(os.path.abspath, (config.backup_dir, config.data_dir))
     if Path(backups).is_relative_to(data):
         rule = "must be outside of data_dir, which a recovery empties"
-        raise _UnfitError("backup_dir", config.backup_dir, rule)
+        raise _UnfitError("backup_dir", rule)
 
 
 def _check_bounds(config: ServerConfig) -> None:
     if config.election_timeout_s_max <= config.election_timeout_s_min:
         raise _UnfitError(
             "election_timeout_s_max",
-            config.election_timeout_s_max,
             f"must be above election_timeout_s_min, {config.election_timeout_s_min}: "
             "servers that all wait equally long all become candidates at once",
         )
@@ -188,26 +184,22 @@ def _check_bounds(config: ServerConfig) -> None:
     if three_beats_s > config.election_timeout_s_min * (1 + _ROUNDING):
         raise _UnfitError(
             "raft_heartbeat_s",
-            config.raft_heartbeat_s,
             "must be at most a third of election_timeout_s_min, "
             f"{config.election_timeout_s_min}",
         )
     if config.blocking_wait_s_default > config.blocking_wait_s_max:
         raise _UnfitError(
             "blocking_wait_s_default",
-            config.blocking_wait_s_default,
             f"must be at most blocking_wait_s_max, {config.blocking_wait_s_max}",
         )
     if config.batch_body_bytes_max < config.body_bytes_max:
         raise _UnfitError(
             "batch_body_bytes_max",
-            config.batch_body_bytes_max,
             f"must be at least body_bytes_max, {config.body_bytes_max}",
         )
     if config.acl_token_ttl_s_max < config.acl_token_ttl_s_min:
         raise _UnfitError(
             "acl_token_ttl_s_max",
-            config.acl_token_ttl_s_max,
             f"must be at least acl_token_ttl_s_min, {config.acl_token_ttl_s_min}",
         )
 
@@ -219,42 +211,39 @@ def _check_http(config: ServerConfig) -> None:
         if not (_HEADER_NAME.fullmatch(name) and _HEADER_TEXT.fullmatch(text)):
             raise _UnfitError(
                 "http_response_headers",
-                f"{name}: {text}",
                 "a name is letters, digits, '-' and '_'; a text has no line breaks, "
                 "and is ASCII",
+                found=f"{name}: {text}",
             )
         if lowered in OWN_HEADERS or lowered.startswith(OWN_HEADER_PREFIXES):
             rule = "is a header that the server sets itself"
-            raise _UnfitError("http_response_headers", name, rule)
+            raise _UnfitError("http_response_headers", rule, found=name)
         if lowered in seen:
-            raise _UnfitError("http_response_headers", name, "is there twice")
+            raise _UnfitError("http_response_headers", "is there twice", found=name)
         seen.add(lowered)
     for host in config.http_hosts_allowed:
         if _HOST.fullmatch(host) is None:
             rule = "is no host name; ports do not count"
-            raise _UnfitError("http_hosts_allowed", host, rule)
+            raise _UnfitError("http_hosts_allowed", rule, found=host)
     for origin in config.http_origins_allowed:
         if _ORIGIN.fullmatch(origin) is None:
             rule = "is no origin: http or https, a host, perhaps a port, no path"
-            raise _UnfitError("http_origins_allowed", origin, rule)
+            raise _UnfitError("http_origins_allowed", rule, found=origin)
     if config.acl_bootstrap_sha256 and not config.acl_enabled:
         rule = "is of no use without acl_enabled"
-        raise _UnfitError("acl_bootstrap_sha256", config.acl_bootstrap_sha256, rule)
+        raise _UnfitError("acl_bootstrap_sha256", rule)
     if config.audit_enforced and not config.audit_file:
-        raise _UnfitError("audit_enforced", True, "is of no use without audit_file")
+        raise _UnfitError("audit_enforced", "is of no use without audit_file")
 
 
 def _check_address(setting: str, address: str) -> tuple[str, int]:
     try:
         return split_address(address)
     except ValueError as error:
-        raise _UnfitError(setting, address, str(error)) from error
+        raise _UnfitError(setting, str(error), found=address) from error
 
 
 def _check_tls(config: ServerConfig) -> None:
-    def complain(setting: str, rule: str) -> NoReturn:
-        raise _UnfitError(setting, getattr(config, setting), rule)
-
     for names in (
         ("peer_tls_cert", "peer_tls_key", "peer_tls_ca"),
         ("http_tls_cert", "http_tls_key"),
@@ -263,23 +252,29 @@ def _check_tls(config: ServerConfig) -> None:
         present = [name for name in names if getattr(config, name)]
         missing = [name for name in names if name not in present]
         if present and missing:
-            complain(present[0], f"is of no use without {' and '.join(missing)}")
+            raise _UnfitError(
+                present[0], f"is of no use without {' and '.join(missing)}"
+            )
     ways = ("peer_tls_cert", "cluster_key_file", "cluster_keys")
     chosen = [name for name in ways if getattr(config, name)]
     if len(chosen) > 1:
-        complain(chosen[1], f"cannot be combined with {chosen[0]}: set one of them")
+        raise _UnfitError(
+            chosen[1], f"cannot be combined with {chosen[0]}: set one of them"
+        )
     if config.cluster_keys:
         try:
             parse_cluster_keys(config.cluster_keys.reveal())
         except ConfigError as error:
-            complain("cluster_keys", str(error))
+            raise _UnfitError("cluster_keys", str(error)) from error
     if config.http_tls_client_ca and not config.http_tls_cert:
-        complain("http_tls_client_ca", "is of no use without http_tls_cert")
+        raise _UnfitError("http_tls_client_ca", "is of no use without http_tls_cert")
     if config.http_tls_verify_client and not config.http_tls_client_ca:
-        complain("http_tls_verify_client", "is of no use without http_tls_client_ca")
+        raise _UnfitError(
+            "http_tls_verify_client", "is of no use without http_tls_client_ca"
+        )
     # To a certificate, "a" in region "b.c" would be "a.b" in region "c".
     if config.has_peer_tls and "." in config.region:
-        complain("region", "has no dots where servers have certificates")
+        raise _UnfitError("region", "has no dots where servers have certificates")
 
 
 def _check_peer_address(config: ServerConfig, setting: str, address: str) -> int:
@@ -288,10 +283,10 @@ def _check_peer_address(config: ServerConfig, setting: str, address: str) -> int
     if not config.has_peer_tls and not is_loopback(host):
         raise _UnfitError(
             setting,
-            address,
             "servers listen for each other on the loopback interface only "
             "(127.0.0.0/8, [::1] or localhost) unless they prove who they are: set "
             "cluster_key_file, or peer_tls_cert, peer_tls_key and peer_tls_ca",
+            found=address,
         )
     return port
 
@@ -299,9 +294,7 @@ def _check_peer_address(config: ServerConfig, setting: str, address: str) -> int
 def _check_servers(config: ServerConfig) -> None:
     servers = config.servers
     if config.join and _check_address("peer", config.peer)[1] == 0:
-        raise _UnfitError(
-            "peer", config.peer, "port 0 cannot be reached by the other servers"
-        )
+        raise _UnfitError("peer", "port 0 cannot be reached by the other servers")
     if not servers:
         return
     for entry in servers:
@@ -310,13 +303,15 @@ def _check_servers(config: ServerConfig) -> None:
         values = [getattr(entry, part) for entry in servers]
         twice = sorted({value for value in values if values.count(value) > 1})
         if twice:
-            raise _UnfitError("servers", twice[0], f"is the {part} of two servers")
+            raise _UnfitError(
+                "servers", f"is the {part} of two servers", found=twice[0]
+            )
     if len(servers) not in CLUSTER_SIZES and not config.join:
         raise _UnfitError(
             "servers",
-            len(servers),
             "a cluster has 1, 3 or 5 servers; one more that makes the number even "
             "survives no failure more. To add a server to one that runs, set join",
+            found=len(servers),
         )
     _check_own_entry(config)
 
@@ -326,13 +321,13 @@ def _check_entry(config: ServerConfig, entry: ServerEntry) -> None:
         msgspec.convert(entry.name, SETTINGS["name"].type)
     except msgspec.ValidationError:
         raise _UnfitError(
-            "servers", entry.name, f"a server's name must be {NAME_RULE}"
+            "servers", f"a server's name must be {NAME_RULE}", found=entry.name
         ) from None
     peer_port = _check_peer_address(config, "servers", entry.peer)
     _, http_port = _check_address("servers", entry.http)
     if peer_port == 0 or http_port == 0:
         raise _UnfitError(
-            "servers", entry.name, "port 0 cannot be reached by the other servers"
+            "servers", "port 0 cannot be reached by the other servers", found=entry.name
         )
 
 
@@ -340,14 +335,11 @@ def _check_own_entry(config: ServerConfig) -> None:
     own = next((entry for entry in config.servers if entry.name == config.name), None)
     if own is None:
         names = ", ".join(entry.name for entry in config.servers)
-        raise _UnfitError(
-            "name", config.name, f"is not among the servers, which are {names}"
-        )
+        raise _UnfitError("name", f"is not among the servers, which are {names}")
     listens_everywhere = config.join and split_address(config.peer)[0] in EVERYWHERE
     if own.peer != config.peer and not listens_everywhere:
         raise _UnfitError(
             "peer",
-            config.peer,
             f'differs from the peer address of {own.name} in servers, "{own.peer}"',
         )
 
