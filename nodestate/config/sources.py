@@ -40,6 +40,7 @@ from nodestate.config.settings import (
     allowed,
     environment_name,
     is_loopback,
+    is_name,
     is_path,
     shown,
     split_address,
@@ -317,12 +318,9 @@ def _check_servers(config: ServerConfig) -> None:
 
 
 def _check_entry(config: ServerConfig, entry: ServerEntry) -> None:
-    try:
-        msgspec.convert(entry.name, SETTINGS["name"].type)
-    except msgspec.ValidationError:
-        raise _UnfitError(
-            "servers", f"a server's name must be {NAME_RULE}", found=entry.name
-        ) from None
+    if not is_name(entry.name):
+        rule = f"a server's name must be {NAME_RULE}"
+        raise _UnfitError("servers", rule, found=entry.name)
     peer_port = _check_peer_address(config, "servers", entry.peer)
     _, http_port = _check_address("servers", entry.http)
     if peer_port == 0 or http_port == 0:
