@@ -413,9 +413,7 @@ def _settings(
             _expect_no_secret(str(path), setting)
             is_list = setting == "servers" and isinstance(raw, list)
             yield str(path), setting, [*filter(_is_founder, raw)] if is_list else raw
-    for variable, raw in _environment_settings(environment):
-        setting = variable.removeprefix(ENVIRONMENT_PREFIX).lower()
-        yield f"environment {variable}", setting, raw
+    yield from _environment_settings(environment)
     for setting, raw in overrides.items():
         _expect_known("flags", setting)
         _expect_no_secret("flags", setting)
@@ -449,12 +447,12 @@ def _read_file(path: Path) -> dict[str, Any]:
 
 def _environment_settings(
     environment: Mapping[str, str],
-) -> Iterator[tuple[str, str]]:
+) -> Iterator[tuple[str, str, str]]:
     for variable, raw in sorted(environment.items()):
         setting = variable.removeprefix(ENVIRONMENT_PREFIX).lower()
         if variable == environment_name(setting):
             if setting in SETTINGS:
-                yield variable, raw
+                yield f"environment {variable}", setting, raw
             elif close := difflib.get_close_matches(setting, SETTINGS, 1, _MISSPELT):
                 raise ConfigError(
                     f"environment {variable}: no such setting; "
@@ -484,18 +482,17 @@ def _convert(source: str, setting: str, raw: object) -> Any:
     kind = SETTINGS[setting].type
     if setting in SECRET_SETTINGS and isinstance(raw, str) and raw:
         return Secret(raw)
-    is_text = isinstance(raw, str)
     try:
-        if is_text and setting in {"servers", "http_response_headers"}:
-            assert isinstance(raw, str)
+        if not isinstance(raw, str):
+            return msgspec.convert(raw, kind)
+        if setting in {"servers", "http_response_headers"}:
             return msgspec.json.decode(raw.encode(), type=kind)
-        if is_text and setting in NAME_LISTS:
-            assert isinstance(raw, str)
+        if setting in NAME_LISTS:
             return msgspec.convert([word.strip() for word in raw.split(",")], kind)
-        if isinstance(raw, str) and words_of(setting):
+        if words_of(setting):
             spellings = LOG_LEVELS if setting == "log_level" else {}
             return msgspec.convert(spellings.get(raw.lower(), raw.lower()), kind)
-        return msgspec.convert(raw, kind, strict=not is_text)
+        return msgspec.convert(raw, kind, strict=False)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
         detail = f" ({error})" if setting == "servers" else ""
         raise ConfigError(
