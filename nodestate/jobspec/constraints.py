@@ -6,7 +6,7 @@ is a literal. A missing attribute is `None`, not `""`, and fails most operands.
 
 import re
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 import re2  # type: ignore[import-untyped]  # its wheel has no stubs
@@ -128,20 +128,14 @@ _VERSION: Final[dict[str, _Comparison]] = {
 }
 
 
-def version_question(constraint: str) -> Callable[[str], bool]:
-    """Return a predicate for versions that satisfy every clause of the constraint."""
-    return _predicate(constraint, _VERSION, is_strict=False)
-
-
-def semver_question(constraint: str) -> Callable[[str], bool]:
-    """Return such a predicate for strict SemVer, which has no `~>`."""
-    return _predicate(constraint, _SEMVER, is_strict=True)
-
-
-def _predicate(
-    constraint: str, comparisons: dict[str, _Comparison], *, is_strict: bool
+def version_question(
+    constraint: str, *, is_strict: bool = False
 ) -> Callable[[str], bool]:
-    clauses = _clauses_of(constraint, comparisons, is_strict=is_strict)
+    """Return a predicate for versions that satisfy every clause of the constraint.
+
+    `is_strict` is for strict SemVer, which has no `~>`.
+    """
+    clauses = _clauses_of(constraint, is_strict=is_strict)
     if clauses is None:
         return lambda _: False
 
@@ -155,11 +149,12 @@ def _predicate(
 
 
 def _clauses_of(
-    constraint: str, comparisons: dict[str, _Comparison], *, is_strict: bool
+    constraint: str, *, is_strict: bool
 ) -> list[tuple[_Comparison, ParsedVersion]] | None:
     """Return the clauses of a constraint, `None` if one of them cannot be parsed."""
     if len(constraint) > TEXT_LENGTH_MAX:
         return None
+    comparisons = _SEMVER if is_strict else _VERSION
     clauses: list[tuple[_Comparison, ParsedVersion]] = []
     for clause in constraint.split(","):
         match = _CLAUSE.fullmatch(clause)
@@ -240,9 +235,7 @@ def is_readable(operand: str, right: str) -> bool:
     if operand == REGEXP:
         return _searcher(right) is not None
     if operand in ("version", "semver"):
-        is_strict = operand == "semver"
-        comparisons = _SEMVER if is_strict else _VERSION
-        return _clauses_of(right, comparisons, is_strict=is_strict) is not None
+        return _clauses_of(right, is_strict=operand == "semver") is not None
     return True
 
 
@@ -371,7 +364,7 @@ _PREDICATES: Final[dict[str, Callable[[str], Callable[[str], bool]]]] = {
     ">": lambda right: lambda left: _order(left, right) > 0,
     ">=": lambda right: lambda left: _order(left, right) >= 0,
     "version": version_question,
-    "semver": semver_question,
+    "semver": partial(version_question, is_strict=True),
     REGEXP: _regexp_predicate,
     "set_contains": _contains_all,
     "set_contains_all": _contains_all,

@@ -9,7 +9,6 @@ from nodestate.jobspec.constraints import (
     Matcher,
     holds,
     parse_version,
-    semver_question,
     target_reader,
     version_question,
 )
@@ -221,7 +220,7 @@ def test_version(text, constraint, is_satisfied):
     ],
 )
 def test_semver(text, constraint, is_satisfied):
-    assert semver_question(constraint)(text) is is_satisfied
+    assert version_question(constraint, is_strict=True)(text) is is_satisfied
 
 
 @pytest.mark.parametrize("is_too_long", [False, True])
@@ -238,7 +237,8 @@ def test_two_versions_are_in_one_of_three_orders(left, right):
 
     assert sorted(answers) == [False, False, True]
     assert answers == [
-        semver_question(f"{sign}{right}")(left) for sign in ("<", "=", ">")
+        version_question(f"{sign}{right}", is_strict=True)(left)
+        for sign in ("<", "=", ">")
     ]
 
 
