@@ -7,7 +7,8 @@ is a literal. A missing attribute is `None`, not `""`, and fails most operands.
 import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
-from typing import Final, NamedTuple
+from operator import ge, gt, le, lt
+from typing import Any, Final, NamedTuple
 
 import re2  # type: ignore[import-untyped]  # its wheel has no stubs
 
@@ -308,18 +309,13 @@ class Matcher:
         return self._predicate(left)
 
 
-def _order(left: str, right: str) -> int:
-    """Return -1, 0 or 1: by size if both are numbers, else by their bytes."""
+def _comparable(left: str, right: str) -> tuple[Any, Any]:
+    """Return both as numbers if both are numbers, else as bytes."""
     if _INTEGER.fullmatch(left) and _INTEGER.fullmatch(right):
-        return _compare(int(left), int(right))
+        return int(left), int(right)
     if _NUMBER.fullmatch(left) and _NUMBER.fullmatch(right):
-        return _compare(float(left), float(right))
-    return _compare(left.encode(errors="replace"), right.encode(errors="replace"))
-
-
-def _compare(left: float | bytes, right: float | bytes) -> int:
-    # Both have the same type, which the annotations cannot express.
-    return (left > right) - (left < right)  # type: ignore[operator]
+        return float(left), float(right)
+    return left.encode(errors="replace"), right.encode(errors="replace")
 
 
 @lru_cache(maxsize=PATTERNS_KEPT_MAX)
@@ -359,10 +355,10 @@ _PREDICATES: Final[dict[str, Callable[[str], Callable[[str], bool]]]] = {
     "=": lambda right: lambda left: left == right,
     "==": lambda right: lambda left: left == right,
     "is": lambda right: lambda left: left == right,
-    "<": lambda right: lambda left: _order(left, right) < 0,
-    "<=": lambda right: lambda left: _order(left, right) <= 0,
-    ">": lambda right: lambda left: _order(left, right) > 0,
-    ">=": lambda right: lambda left: _order(left, right) >= 0,
+    "<": lambda right: lambda left: lt(*_comparable(left, right)),
+    "<=": lambda right: lambda left: le(*_comparable(left, right)),
+    ">": lambda right: lambda left: gt(*_comparable(left, right)),
+    ">=": lambda right: lambda left: ge(*_comparable(left, right)),
     "version": version_question,
     "semver": partial(version_question, is_strict=True),
     REGEXP: _regexp_predicate,
