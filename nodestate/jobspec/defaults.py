@@ -235,8 +235,9 @@ def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: JobType) 
     )
     group["EphemeralDisk"] = _filled(group.get("EphemeralDisk"), EPHEMERAL_DISK)
     _fill_count(group)
-    _fill_rescheduling(group, for_all["Reschedule"], kind)
-    _fill_migration(group, for_all["Migrate"], kind)
+    _fill_policy(group, "ReschedulePolicy", for_all["Reschedule"], RESCHEDULE.get(kind))
+    migrate = MIGRATE if kind is JobType.SERVICE else None
+    _fill_policy(group, "Migrate", for_all["Migrate"], migrate)
     _fill_update(group, for_all["Update"], kind)
     _fill_networks(group)
     for task in dicts_in(group.get("Tasks")):
@@ -257,21 +258,14 @@ def _fill_count(group: Sent) -> None:
         scaling.pop(name, None)
 
 
-def _fill_rescheduling(group: Sent, for_all: Sent | None, kind: JobType) -> None:
-    default = RESCHEDULE.get(kind)
-    own = group.get("ReschedulePolicy")
+def _fill_policy(
+    group: Sent, name: str, for_all: Sent | None, default: Record | None
+) -> None:
+    own = group.get(name)
     if default is not None:
-        group["ReschedulePolicy"] = _filled(_merged(for_all, own), default)
+        group[name] = _filled(_merged(for_all, own), default)
     elif own is not None or for_all is not None:
-        group["ReschedulePolicy"] = _merged(for_all, own)
-
-
-def _fill_migration(group: Sent, for_all: Sent | None, kind: JobType) -> None:
-    own = group.get("Migrate")
-    if kind is JobType.SERVICE:
-        group["Migrate"] = _filled(_merged(for_all, own), MIGRATE)
-    elif own is not None or for_all is not None:
-        group["Migrate"] = _merged(for_all, own)
+        group[name] = _merged(for_all, own)
 
 
 def _fill_update(group: Sent, for_all: Sent | None, kind: JobType) -> None:
