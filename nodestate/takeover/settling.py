@@ -22,8 +22,6 @@ from nodestate.model.deployment import (
     JOB_STOPPED,
     NEWER_JOB,
     Deployment,
-    DeploymentGroup,
-    update_of,
 )
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
@@ -37,6 +35,7 @@ from nodestate.model.job import (
 from nodestate.model.node import NodeStatus
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.rollouts import new_deployment, paced_groups
 from nodestate.takeover.report import Findings
 
 
@@ -117,15 +116,8 @@ def _settle_deployment(
         and deployment.status != DEPLOYMENT_SUCCESSFUL
     ):
         # Nomad leaves out a group that it had nothing to do for; the scheduler needs each.
-        paced = {
-            group.name: DeploymentGroup(
-                auto_revert=update.auto_revert,
-                auto_promote=update.auto_promote,
-                progress_deadline=update.progress_deadline,
-            )
-            for group in job.task_groups
-            if group.count and (update := update_of(job, group, state.version))
-        }
+        updates = paced_groups(job, state.version)
+        paced = new_deployment(job, updates, deployment.id, job.priority).task_groups
         deployment = replace(deployment, task_groups=paced | deployment.task_groups)
     state.put(State.deployments, deployment)
 
