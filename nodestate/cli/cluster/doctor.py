@@ -1,6 +1,5 @@
 """`doctor`: show the servers' findings, and judge what only a client can see."""
 
-import argparse
 import asyncio
 import difflib
 import shlex
@@ -74,10 +73,9 @@ async def _doctor(session: Session) -> int:
 
 
 async def _ask(session: Session, address: str) -> Diagnosis | NodestateError:
-    args = argparse.Namespace(**{**vars(session.args), "address": address})
     try:
         async with (
-            replace(session, args=args).client() as client,
+            session.with_args(address=address).client() as client,
             asyncio.timeout(ANSWER_S_MAX),
         ):
             return await client.status.doctor()

@@ -47,7 +47,7 @@ from nodestate.config.settings import (
 from nodestate.config.sources import CLUSTER_SIZES
 from nodestate.errors import ConfigError
 from nodestate.model.acl import secret_digest
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, host_and_port
 from nodestate.tls import certificates
 from nodestate.tls.certificates import Authority, Subject
 
@@ -130,8 +130,7 @@ class _Server(NamedTuple):
     @property
     def addresses(self) -> list[str]:
         """Return the addresses for HTTP, peers and Nomad's agents."""
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return [f"{host}:{self.http_port + step}" for step in range(3)]
+        return [host_and_port(self.host, self.http_port + step) for step in range(3)]
 
     @property
     def entry(self) -> ServerEntry:
