@@ -148,24 +148,21 @@ class History:
             "nodestate_history_damages_total",
             "Times that the history file, its index or a chunk was discarded as damaged.",
         )
-        for name, description, read in (
-            (
-                "bytes",
-                "Bytes of the history file in use.",
-                lambda: self.file.byte_count,
-            ),
-            (
-                "failing",
-                "1 if the history file cannot be used.",
-                lambda: bool(self.problem),
-            ),
-            (
-                "disk_short",
-                "1 if the history file has stopped growing because its disk is nearly full.",
-                lambda: self.file.is_disk_short,
-            ),
-        ):
-            metrics.gauge(f"nodestate_history_{name}", description, read)
+        metrics.gauge(
+            "nodestate_history_bytes",
+            "Bytes of the history file in use.",
+            lambda: self.file.byte_count,
+        )
+        metrics.gauge(
+            "nodestate_history_failing",
+            "1 if the history file cannot be used.",
+            lambda: bool(self.problem),
+        )
+        metrics.gauge(
+            "nodestate_history_disk_short",
+            "1 if the history file has stopped growing because its disk is nearly full.",
+            lambda: self.file.is_disk_short,
+        )
         metrics.gauge(ERASED_GAUGE, ERASED_DESCRIPTION, lambda: self.file.erased_index)
 
     # Called by the replica
