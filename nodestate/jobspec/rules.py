@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from nodestate.errors import RequestError
 from nodestate.jobspec.batch import validate_parent
+from nodestate.jobspec.constraints import DISTINCT_HOSTS, DISTINCT_PROPERTY, OPERANDS
 from nodestate.model.decoding import dicts_in, list_at, value_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
@@ -72,14 +73,7 @@ _RECONCILE: Final = ("", BEST_SCORE, LONGEST_RUNNING, KEEP_ORIGINAL, KEEP_REPLAC
 _UINT64_MAX: Final = 2**64 - 1
 _UINT64_DIGITS: Final = 20
 _DELAY_FUNCTIONS: Final = ("constant", "exponential", "fibonacci")
-_DISTINCT_PROPERTY: Final = "distinct_property"
-_DISTINCT: Final = ("distinct_hosts", _DISTINCT_PROPERTY)
-_WITHOUT_TARGETS: Final = ("distinct_hosts",)
-_WITHOUT_R_TARGET: Final = ("is_set", "is_not_set")
-_WITH_BOTH_TARGETS: Final = (
-    "=", "==", "is", "!=", "not", "<", "<=", ">", ">=", "version", "semver", "regexp",
-    "set_contains", "set_contains_all", "set_contains_any",
-)  # fmt: skip
+_NEED_NO_R_TARGET: Final = (DISTINCT_HOSTS, DISTINCT_PROPERTY, "is_set", "is_not_set")
 
 
 def refuse_submission(job: Job) -> str:
@@ -611,7 +605,7 @@ def _validate_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
         yield f"Lifecycle validation failed: invalid hook: {task.lifecycle.hook}"
     for number, constraint in enumerate(task.constraints or (), 1):
         yield from _validate_constraint(number, constraint)
-        if constraint.operand in _DISTINCT:
+        if constraint.operand in (DISTINCT_HOSTS, DISTINCT_PROPERTY):
             yield (
                 f"Constraint {number} has disallowed Operand at task level: "
                 f"{constraint.operand}"
@@ -655,15 +649,13 @@ def _validate_operand(constraint: Constraint) -> Iterator[str]:
     operand = constraint.operand
     if not operand:
         yield "Missing constraint operand"
-    elif operand in _WITH_BOTH_TARGETS:
-        if not constraint.r_target:
-            yield f'Operator "{operand}" requires an RTarget'
-    elif operand == _DISTINCT_PROPERTY:
-        if constraint.r_target:
-            yield from _validate_property_count(constraint.r_target)
-    elif operand not in (*_WITHOUT_TARGETS, *_WITHOUT_R_TARGET):
+    elif operand not in OPERANDS:
         yield f'Unknown constraint type "{operand}"'
-    if operand not in _WITHOUT_TARGETS and not constraint.l_target:
+    elif operand == DISTINCT_PROPERTY and constraint.r_target:
+        yield from _validate_property_count(constraint.r_target)
+    elif operand not in _NEED_NO_R_TARGET and not constraint.r_target:
+        yield f'Operator "{operand}" requires an RTarget'
+    if operand != DISTINCT_HOSTS and not constraint.l_target:
         yield "No LTarget provided but is required by constraint"
 
 
