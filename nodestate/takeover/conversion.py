@@ -4,7 +4,6 @@ Each record is written as it comes. What depends on records of other types is se
 `finish`, so the order of types does not matter.
 """
 
-import secrets
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +16,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from nodestate.calls.keyring import KEY_BYTES, Cipher
+from nodestate.calls.keyring import Cipher
 from nodestate.errors import RequestError, SnapshotError
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.scaling import policies_of
@@ -70,10 +69,10 @@ from nodestate.model.node import (
 from nodestate.model.node_id import node_key
 from nodestate.model.settings import Preemption, SchedulerSettings, StateVersion
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, format_duration
-from nodestate.model.variable import RootKey, Variable
+from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
-from nodestate.takeover.keystore import decrypt
+from nodestate.takeover.keystore import decrypt, put_encrypted
 from nodestate.takeover.records import (
     Fields,
     RecordError,
@@ -153,7 +152,7 @@ class Conversion:
     def __init__(self, nomad_keys: dict[str, bytes] | None, review: Review) -> None:
         """`nomad_keys` is `None` if no keystore was given."""
         self.state = State()
-        self.root_keys: list[Cipher] = []
+        self.root_keys: tuple[Cipher, ...] = ()
         self.highest_index = 0
         self._has_keystore = nomad_keys is not None
         self._nomad_keys = dict(nomad_keys or {})
@@ -531,25 +530,10 @@ class Conversion:
 
     def _finish_variables(self, index: int) -> None:
         """Encrypt the variables under a new key, which Nomad's keystore does not open."""
-        cipher = Cipher(secrets.token_bytes(KEY_BYTES))
-        for variable in self._variables:
-            items = self._items(variable)
-            if items is None:
-                continue
-            ciphertext = cipher.encrypt(variable.key, items).ciphertext
-            self.state.put(
-                State.variables,
-                replace(variable, key_id=cipher.key_id, ciphertext=ciphertext),
-            )
-        if self.state.variables:
-            self.root_keys.append(cipher)
-            key = RootKey(
-                key_id=cipher.key_id,
-                create_time=max(one.modify_time for one in self._variables),
-                create_index=index,
-                modify_index=index,
-            )
-            self.state.put(State.root_keys, key)
+        opened = ((one, self._items(one)) for one in self._variables)
+        readable = ((one, items) for one, items in opened if items is not None)
+        newest_ns = max((one.modify_time for one in self._variables), default=0)
+        self.root_keys = put_encrypted(self.state, readable, index, newest_ns)
 
     def _items(self, variable: Variable) -> dict[str, str] | None:
         key = self._nomad_keys.get(variable.key_id)

@@ -4,16 +4,27 @@ Nomad keeps each key encrypted under another key that lies beside it. Keys and v
 are both a nonce followed by AES-256-GCM text.
 """
 
+import secrets
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from msgspec.structs import replace
 
-from nodestate.calls.keyring import KEYRING_FILE, NONCE_BYTES, Cipher, ciphers_in
+from nodestate.calls.keyring import (
+    KEY_BYTES,
+    KEYRING_FILE,
+    NONCE_BYTES,
+    Cipher,
+    ciphers_in,
+)
 from nodestate.client.files import says_no_keys
 from nodestate.errors import SnapshotError, system_reason
+from nodestate.fsm.state import State
+from nodestate.model.variable import RootKey, Variable
 from nodestate.texts import ascii_of
 
 FILE_BYTES_MAX: Final = 1 << 20
@@ -88,6 +99,27 @@ def read_keyring(path: Path) -> dict[str, Cipher]:
             f" {KEYRING_FILE!r} of one of its servers"
         )
     return ciphers
+
+
+def put_encrypted(
+    state: State,
+    plain: Iterable[tuple[Variable, dict[str, str]]],
+    index: int,
+    at_ns: int,
+) -> tuple[Cipher, ...]:
+    """Write variables with these items under a new root key; return it, if there are any."""
+    cipher = Cipher(secrets.token_bytes(KEY_BYTES))
+    for variable, items in plain:
+        ciphertext = cipher.encrypt(variable.key, items).ciphertext
+        encrypted = replace(variable, key_id=cipher.key_id, ciphertext=ciphertext)
+        state.put(State.variables, encrypted)
+    if not state.variables:
+        return ()
+    key = RootKey(
+        key_id=cipher.key_id, create_time=at_ns, create_index=index, modify_index=index
+    )
+    state.put(State.root_keys, key)
+    return (cipher,)
 
 
 def _key_files(folder: Path) -> list[Path]:

@@ -99,7 +99,7 @@ def _read_nomads(
     conversion.finish(index, opens_variables=opens_variables)
     _begin_at(state, index, 0)
     report = review.report(state, NOMAD, archive.index)
-    return Imported(state, index, tuple(conversion.root_keys), report)
+    return Imported(state, index, conversion.root_keys, report)
 
 
 def _read_own(

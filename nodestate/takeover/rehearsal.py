@@ -6,7 +6,6 @@ Nodes keep their ids, status and drains, and get a new secret and the attribute 
 
 import asyncio
 import re
-import secrets
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -16,7 +15,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodestate.agents.identities import adopted_secret
-from nodestate.calls.keyring import KEY_BYTES, Cipher
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
 from nodestate.fsm.state import State
@@ -31,9 +29,9 @@ from nodestate.model.acl import (
 )
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import Timestamp
-from nodestate.model.variable import RootKey, Variable
 from nodestate.secret import Secret
 from nodestate.takeover.archive import Progress
+from nodestate.takeover.keystore import put_encrypted
 from nodestate.takeover.reading import Imported, read_snapshot
 from nodestate.takeover.seeding import seed_directory
 
@@ -88,7 +86,8 @@ def read_rehearsal(
     variables = list(state.variables.values())
     _remove_secrets(state)
     _mark_for_adoption(state, secret)
-    root_keys = _add_variables(state, variables, read.index)
+    emptied = ((replace(one, lock=None), PLACEHOLDER) for one in variables)
+    root_keys = put_encrypted(state, emptied, read.index, SystemClock().now_ns())
     if has_acls:
         _add_token(state, secret, read.index)
     if state.scheduler.pause_eval_broker:  # the steps of a migration pause it
@@ -153,29 +152,6 @@ def _mark_for_adoption(state: State, secret: Secret) -> None:
         )
         digest = secret_digest(adopted_secret(secret.reveal(), node.id))
         state.put_at(State.node_secrets, key, digest)
-
-
-def _add_variables(
-    state: State, variables: list[Variable], index: int
-) -> tuple[Cipher, ...]:
-    """Add each with the placeholder, under a new root key; return the keys."""
-    if not variables:
-        return ()
-    cipher = Cipher(secrets.token_bytes(KEY_BYTES))
-    for variable in variables:
-        ciphertext = cipher.encrypt(variable.key, PLACEHOLDER).ciphertext
-        filled = replace(
-            variable, key_id=cipher.key_id, ciphertext=ciphertext, lock=None
-        )
-        state.put(State.variables, filled)
-    root_key = RootKey(
-        key_id=cipher.key_id,
-        create_time=SystemClock().now_ns(),
-        create_index=index,
-        modify_index=index,
-    )
-    state.put(State.root_keys, root_key)
-    return (cipher,)
 
 
 def _add_token(state: State, secret: Secret, index: int) -> None:
