@@ -167,13 +167,13 @@ class Conversion:
         self._bootstrap_index = 0
         self._readers: dict[int, tuple[str, Callable[[Any], object]]] = {
             0: ("node", self._node),
-            1: ("job", self._current_job),
+            1: ("job", partial(self._put_job, State.jobs)),
             2: ("index", self._index),
             3: ("evaluation", self._evaluation),
             4: ("allocation", self._allocation),
             6: ("periodic launch", self._launch),
             7: ("job summary", self._plain(State.job_summaries)),
-            9: ("job version", self._job_version),
+            9: ("job version", partial(self._put_job, State.job_versions)),
             10: ("deployment", self._plain(State.deployments)),
             11: ("ACL policy", self._plain(State.acl_policies)),
             12: ("ACL token", self._token),
@@ -260,11 +260,8 @@ class Conversion:
 
     # Jobs
 
-    def _current_job(self, encoded: bytes) -> None:
-        self._put(State.jobs, self._job(_head(encoded), encoded))
-
-    def _job_version(self, encoded: bytes) -> None:
-        self._put(State.job_versions, self._job(_head(encoded), encoded))
+    def _put_job(self, table: Table[Any, Job], encoded: bytes) -> None:
+        self._put(table, self._job(_head(encoded), encoded))
 
     def _job(self, head: _JobHead, encoded: bytes | msgspec.Raw) -> Job:
         """Return a job; each version is converted once, however many records have it."""

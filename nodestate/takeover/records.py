@@ -129,10 +129,8 @@ def as_json(value: Any, depth: int = 0) -> Any:
     raise RecordError("is no JSON value")
 
 
-def _text(value: Any, _: set[str]) -> str:
-    if type(value) is not bytes:
-        raise RecordError("is not a text")
-    return value.decode("utf-8", "replace")
+def _text(value: Any, unknown: set[str]) -> str:
+    return _bytes(value, unknown).decode("utf-8", "replace")
 
 
 def _bytes(value: Any, _: set[str]) -> bytes:
