@@ -13,6 +13,7 @@ import select
 import shutil
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final, TextIO
 from unicodedata import combining, east_asian_width
@@ -328,11 +329,7 @@ def columns(
         kept = [n for n, heading in enumerate(rows[0]) if heading not in without]
         rows = [[row[n] for n in kept] for row in rows]
     cleaned = [[_clean(cell) or empty for cell in row] for row in rows]
-    widths: list[int] = []
-    for row in cleaned:
-        widths += [0] * (len(row) - len(widths))
-        for column, cell in enumerate(row):
-            widths[column] = max(widths[column], _width(cell))
+    widths = [max(map(_width, cells)) for cells in zip_longest(*cleaned, fillvalue="")]
     return "\n".join(
         glue.join(
             [
