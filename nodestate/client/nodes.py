@@ -320,8 +320,7 @@ class Nodes(Part):
     async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
         """Stop waiting for the nodes with these whole ids, or for all that are in doubt."""
         path, body = "/v1/nodes/give-up", {"NodeIDs": node_ids}
-        reply = await self._calls.change(path, body, repeat=Repeat.HARMLESS)
-        return reply.decoded(GivenUp)
+        return await self._calls.question(path, body, GivenUp)
 
     async def purge(
         self,

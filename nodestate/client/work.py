@@ -351,8 +351,7 @@ class Allocations(Part):
     ) -> JobWritten:
         """Let an allocation start, although its predecessor has not ended."""
         path = path_of("allocation", allocation_id, "start")
-        reply = await self._calls.change(path, {}, key=idempotency_key)
-        return reply.decoded(JobWritten)
+        return await self._calls.write(path, {}, JobWritten, idempotency_key)
 
 
 class EvaluationListOptions(NamespacedListOptions, total=False):
