@@ -185,7 +185,6 @@ class AuditLog:
         self.is_enforced = config.audit_enforced
         self._file = self._opened(config)
         self._thread = started_pool(1, "audit")
-        self._encoder = msgspec.json.Encoder()
         self._lines: deque[bytes] = deque()
         self._taken_count = 0
         self._written_count = 0
@@ -241,7 +240,7 @@ class AuditLog:
         entry.allowed = entry.status != FORBIDDEN_STATUS
         for name in ("source", "method", "id", "namespace", "request_id"):
             setattr(entry, name, getattr(entry, name)[:TEXT_CHARACTERS_MAX])
-        self._lines.append(_encode(self._encoder, entry))
+        self._lines.append(_encode(entry))
         self._taken_count += 1
         if not self._is_failing:
             self._write()
@@ -322,12 +321,12 @@ def _time_text(now_ns: int) -> str:
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{now_ns % 1_000_000_000:09d}Z"
 
 
-def _encode(encoder: msgspec.json.Encoder, entry: Entry) -> bytes:
+def _encode(entry: Entry) -> bytes:
     try:
-        return encoder.encode(entry) + b"\n"
+        return msgspec.json.encode(entry) + b"\n"
     except UnicodeEncodeError:
         # The request had invalid UTF-8: replace the invalid characters.
         for name in ("id", "namespace", "request_id"):
             text: str = getattr(entry, name)
             setattr(entry, name, text.encode("utf-8", "replace").decode())
-        return encoder.encode(entry) + b"\n"
+        return msgspec.json.encode(entry) + b"\n"
