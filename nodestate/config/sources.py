@@ -409,14 +409,12 @@ def _settings(
     """Yield source, setting and raw value, in ascending precedence."""
     if path is not None:
         for setting, raw in _read_file(path).items():
-            _expect_known(str(path), setting)
-            _expect_no_secret(str(path), setting)
+            _expect_settable(str(path), setting)
             is_list = setting == "servers" and isinstance(raw, list)
             yield str(path), setting, [*filter(_is_founder, raw)] if is_list else raw
     yield from _environment_settings(environment)
     for setting, raw in overrides.items():
-        _expect_known("flags", setting)
-        _expect_no_secret("flags", setting)
+        _expect_settable("flags", setting)
         yield f"flag -{setting.replace('_', '-')}", setting, raw
 
 
@@ -460,16 +458,12 @@ def _environment_settings(
                 )
 
 
-def _expect_known(source: str, setting: str) -> None:
-    if setting in SETTINGS:
-        return
-    close = difflib.get_close_matches(setting, SETTINGS, 1)
-    suggestion = f"; did you mean {close[0]}?" if close else ""
-    raise ConfigError(f"{source}: no setting is called {setting!r}{suggestion}")
-
-
-def _expect_no_secret(source: str, setting: str) -> None:
-    """Refuse a secret here: flags show in `ps`, and config files get copied."""
+def _expect_settable(source: str, setting: str) -> None:
+    """Refuse an unknown name, and a secret: flags show in `ps`, and files get copied."""
+    if setting not in SETTINGS:
+        close = difflib.get_close_matches(setting, SETTINGS, 1)
+        suggestion = f"; did you mean {close[0]}?" if close else ""
+        raise ConfigError(f"{source}: no setting is called {setting!r}{suggestion}")
     if setting in SECRET_SETTINGS:
         raise ConfigError(
             f"{source}: {setting}: a secret is set by {environment_name(setting)} in "
