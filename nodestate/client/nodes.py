@@ -188,9 +188,7 @@ class Nodes(Part):
 
         `missing` adds the work that has left the node and does not serve again.
         """
-        options = {"room": "true"} if room else {}
-        if missing:
-            options["missing"] = "true"
+        options = written_out(room=room, missing=missing)
         if (spec := self._sent(spec)) is not None:
             options["deadline"] = f"{spec.deadline}ns"
             options["ignore_system_jobs"] = (
@@ -502,9 +500,7 @@ class Agents(Part):
         """
         path = path_of("node", node_id, "allocations")
         headers = _waiting_as(secret_id) | {"Accept-Encoding": "identity"}
-        parameters = {"omit_finished_jobs": "true"} if omit_finished_jobs else {}
-        if since:
-            parameters["since"] = since
+        parameters = written_out(omit_finished_jobs=omit_finished_jobs, since=since)
         return self._calls.read(path, list[kind], query, parameters, headers=headers)  # type: ignore[valid-type]
 
     def conditions(
