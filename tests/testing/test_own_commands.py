@@ -4,6 +4,7 @@ A search mostly waits, so all those of the chosen tests run side by side.
 """
 
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -161,7 +162,10 @@ def runs(report, verdict):
 def test_a_command_passes_each_fault_without_giving_up(report, faults):
     assert runs(report, "finding") + runs(report, "failed") == []
     assert {one["Fault"] for one in runs(report, "passed")} == faults
-    assert (report["Untried"], report["Ignored"], report["NotCompared"]) == (0, [], [])
+    assert (report["Untried"], report["Ignored"]) == (0, [])
+    # A job has no drain, and the second copy of a roll refuses to work.
+    known = re.compile("nothing to hit|-meanwhile exited with an error")
+    assert [one for one in report["NotCompared"] if not known.search(one)] == []
     repeated = {one["Fault"] for one in report["Runs"] if "run again" in one["Text"]}
     assert repeated == {"crash"}
 
