@@ -15,12 +15,15 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.clock import Clock
+from nodestate.planning import sampling
 from nodestate.ports import Connection, ConnectionHandler, Listener, Network
 
 SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 """The environment variable that tells a server where its switches are."""
 FAULTS_NAME: Final = "faults.json"
 """Beside the switches: the faults of all servers, as the keeper last saw them."""
+IN_ORDER_NAME: Final = "in-order"
+"""Beside them too: while this file exists, the scheduler tries nodes by id, not at random."""
 _BYTES: Final = 16
 
 
@@ -124,6 +127,8 @@ def obey_switches(parts: dict[str, Any], path: Path) -> None:
     """Wrap the classes that a server is built from; `parts` is `vars(nodestate.server)`."""
     switches = Switches(path)
     clock, network = parts["SystemClock"], parts["SystemNetwork"]
+    is_in_order, shuffled = path.with_name(IN_ORDER_NAME).exists, sampling.shuffled
+    sampling.shuffled = lambda x, rng: iter(x) if is_in_order() else shuffled(x, rng)
     parts.update(
         SystemClock=lambda: SwitchedClock(clock(), switches),
         SystemNetwork=lambda *args, **kwargs: SwitchedNetwork(

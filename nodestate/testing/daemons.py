@@ -11,10 +11,10 @@ from typing import Final
 from nodestate.testing.end_states import POLL_S, Expectation
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.proxy import Exchange
-from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, ending_of_other, run_check
+from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
 from nodestate.testing.stubs import as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
-from nodestate.testing.trials import OF_DAEMONS, OF_REQUESTS, Injector, Trial, is_write
+from nodestate.testing.trials import OF_DAEMONS, OF_REQUESTS, Injector, is_write
 
 WATCHING_S: Final = 0.5
 """A tool with an open watch is at rest once it has done nothing new for so long."""
@@ -26,12 +26,10 @@ RESTART_S: Final = 0.2
 class DaemonRun:
     """One run. Only `_note` and `_hold` are called on the proxies' event loops."""
 
-    def __init__(
-        self, testbed: Testbed, tool: Tool, trial: Trial | None, seen: Injector
-    ) -> None:
+    def __init__(self, testbed: Testbed, tool: Tool, seen: Injector) -> None:
         self._testbed = testbed
         self._tool = tool
-        self._trial = trial or Trial("", 0)
+        self._trial = seen.trial
         self._seen = seen
         self._program: Program | None = None
         self._endings: list[Ran] = []
@@ -80,7 +78,7 @@ class DaemonRun:
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
         ending = f"the command {'restarts and runs' if is_restarted else 'runs on'}"
-        ending += ("" if is_in_time else f" for {limit_s:g} s") + ending_of_other(other)
+        ending += "" if is_in_time else f" for {limit_s:g} s"
         ran = Ran(0, output, now_s() - began_s)
         return Played(ran, ending, is_restarted, other, self._other_write_count)
 
@@ -139,11 +137,14 @@ class DaemonRun:
             state = testbed.states.look()[0] | as_records(testbed.stubs.calls)
             if expected.compared(state, may_repeat=bool(self._endings)):
                 return False
-            checked = run_check(testbed, self._tool, 0)
-            return checked is None or checked.exit_code == 0
+            return not self._tool.check or self._passes_check()
 
         testbed = self._testbed
         return not self._seen.exchanges or self._until(has_caught_up, limit_s)
+
+    def _passes_check(self) -> bool:
+        with self._testbed.other_proxy("leader") as proxy:  # not the tool's requests
+            return run_check(self._testbed, self._tool, 0, proxy.url).exit_code == 0
 
     def _until(self, is_so: Callable[[], object], limit_s: float) -> bool:
         """Keep the tool up until something is so, or the time is over."""

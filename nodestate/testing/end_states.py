@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from nodestate.clock import SystemClock
+from nodestate.testing.programs import now_s
 
 POLL_S: Final = 0.05
 QUIET_S: Final = 0.2
@@ -66,16 +66,14 @@ class StateReader:
 
     def at_rest(self) -> EndState:
         """Return the state once the scheduler and the agents have done what they can."""
-        clock = SystemClock()
-        began_s = changed_s = clock.monotonic_s()
+        began_s = changed_s = now_s()
         seen_index = -1
         while True:
             state, is_busy = self.look()
-            now_s = clock.monotonic_s()
             if self._index != seen_index:
-                seen_index, changed_s = self._index, now_s
-            is_quiet = now_s - changed_s >= (STUCK_S if is_busy else QUIET_S)
-            if is_quiet or now_s - began_s > REST_S_MAX:
+                seen_index, changed_s = self._index, now_s()
+            is_quiet = now_s() - changed_s >= (STUCK_S if is_busy else QUIET_S)
+            if is_quiet or now_s() - began_s > REST_S_MAX:
                 return state
             time.sleep(POLL_S)  # no blocking query tells that nothing changes
 
@@ -188,23 +186,18 @@ def _fields(path: str, value: Any) -> Iterator[tuple[str, object]]:
                 yield from _fields(f"{path}.{blurred(key)}".lstrip("."), part)
     elif isinstance(value, list):
         names = [one.get("Name") if isinstance(one, dict) else None for one in value]
-        are_named = all(isinstance(x, str) for x in names) and len(set(names)) == len(
-            names
-        )
+        are_named = len({one for one in names if isinstance(one, str)}) == len(names)
         for number, part in enumerate(value):
-            yield from _fields(
-                f"{path}[{names[number] if are_named else number}]", part
-            )
+            key = names[number] if are_named else number
+            yield from _fields(f"{path}[{key}]", part)
     elif value is not None:
         yield path, blurred(value) if isinstance(value, str) else value
 
 
 def _shown(value: object) -> str:
-    text = (
-        "unset"
-        if value is None
-        else msgspec.json.encode(value, order="sorted").decode()
-    )
+    if value is None:
+        return "unset"
+    text = msgspec.json.encode(value, order="sorted").decode()
     return text if len(text) <= VALUE_SHOWN_MAX else f"{text[:VALUE_SHOWN_MAX]}…"
 
 
@@ -216,6 +209,10 @@ class Difference(NamedTuple):
     text: str
     is_repeat: bool = False
     """Whether the only difference is that a stand-in was called more often."""
+
+    @property
+    def is_surplus(self) -> bool:
+        return self.found is True and len(self.where) == 2
 
 
 def differences(state: EndState, other: EndState) -> list[Difference]:
@@ -254,11 +251,9 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
 def counted(count: int, kind: str) -> str:
     if count == 1:
         return f"1 {kind}"
-    if kind.startswith(_CHILD):
-        return f"{count} children of {kind.removeprefix(_CHILD)}"
-    if kind.startswith(CALL):
-        return f"{count} calls of {kind.removeprefix(CALL)}"
-    return f"{count} {kind.replace('policy', 'policie')}s"
+    noun, of, owner = kind.partition(" of ")
+    plural = {"child": "children", "ACL policy": "ACL policies"}.get(noun, f"{noun}s")
+    return f"{count} {plural}{of}{owner}"
 
 
 def _anonymous(state: EndState, before: EndState) -> EndState:
@@ -310,7 +305,7 @@ class Expectation:
             for found in self._unexpected(one):
                 self._unsteady.add(found.where)
                 self.ignored.append(found.text)
-                if found.found is True and len(found.where) == 2:
+                if found.is_surplus:
                     self._renamed_kinds.add(found.where[0])
 
     def is_other_choice(self, state: EndState) -> bool:
@@ -331,9 +326,7 @@ class Expectation:
             is_of_new_record = one.where[:2] in changed and one.found is not None
             if one.where in changed or is_of_new_record:
                 left.append(one.text)
-            elif (
-                one.found is True and len(one.where) == 2
-            ):  # it should have been removed
+            elif one.is_surplus:  # it should have been removed
                 left += [x.text for x in changed.values() if x.where[:2] == one.where]
         return left
 
@@ -352,11 +345,7 @@ class Expectation:
             one
             for one in differences(self._view(state), self._first)
             if one.where not in self._unsteady
-            and not (
-                one.where[0] in self._renamed_kinds
-                and one.where[:2] not in self._first
-                and len(one.where) == 2
-            )
+            and not (one.is_surplus and one.where[0] in self._renamed_kinds)
         ]
 
 

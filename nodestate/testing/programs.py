@@ -1,4 +1,4 @@
-"""A user's program as a process group that does not outlive the test, and how it has ended."""
+"""A user's program as a session that does not outlive the test, and how it has ended."""
 
 import os
 import signal
@@ -15,6 +15,8 @@ OUTPUT_BYTES_MAX: Final = 2048
 """The end of a program's output, which is kept."""
 OUTPUT_S_MAX: Final = 1.0
 """The wait for that end: a daemon of the program may keep the pipe open."""
+_KILL_SESSION: Final = 'kill -s KILL -- "-$1"; pkill -KILL -s "$1"'
+"""`timeout` leaves the process group, and would find the real `ssh` once the stand-in is gone."""
 
 now_s: Final = SystemClock().monotonic_s
 
@@ -62,7 +64,7 @@ class Program:
         except OSError as error:
             reason = system_reason(error)
             raise CannotJudgeError(f"cannot start {words[0]}: {reason}") from None
-        self._killer = at_the_end('kill -s KILL -- "-$1"', str(process.pid))
+        self._killer = at_the_end(_KILL_SESSION, str(process.pid))
         self._reading = threading.Thread(
             target=_keep_end, args=(process.stdout, self._output), daemon=True
         )
@@ -78,12 +80,11 @@ class Program:
             os.killpg(self._process.pid, signal.SIGKILL)
 
     def finish(self, limit_s: float = 0) -> Ran:
-        """Wait for the program's end, and then kill all of its process group."""
+        """Wait for the program's end, and then kill all of its session."""
         try:
             with self._killer:
-                exit_code = (
-                    self._process.returncode if self.has_ended(limit_s) else None
-                )
+                self.has_ended(limit_s)
+                exit_code = self._process.returncode
         finally:
             self._process.kill()
             self._process.wait()

@@ -411,6 +411,10 @@ class _Passage:
                 is_shifted = shifts and self._proxy.having("new_index")
                 self._send(IN_JSON.sub(raised, piece) if is_shifted else piece)
                 await self._writer.drain()
+                # A new cluster always breaks a stream, and tools check when they reconnect.
+                has_fallen = shifts and not is_shifted and IN_JSON.search(piece)
+                if has_fallen and self._exchange.is_stream and piece.endswith(b"\n"):
+                    break
         if not self._is_stalled:
             self._writer.close()
 

@@ -1,6 +1,7 @@
 """One run of the tool under test, with or without a fault, and all that is known afterwards."""
 
 import asyncio
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack
@@ -14,6 +15,7 @@ from nodestate.testing.trials import Injector, Trial
 
 HOLD_S_MAX: Final = 10.0
 """How long a write is held back for `-meanwhile`, which may wait for the tool's lock."""
+HINT_AFTER_S: Final = 15.0
 EXIT_CODE_VARIABLE: Final = "NODESTATE_TEST_EXIT_CODE"
 
 Order = Literal["alone", "before", "after"]
@@ -80,22 +82,16 @@ def observed_run(
         cluster.before_request = None
         seen.close()
     cluster.heal()
-    calls, exit_code = [*testbed.stubs.calls], played.ran.exit_code
+    calls, code = [*testbed.stubs.calls], played.ran.exit_code
     state = testbed.states.at_rest() | as_records(calls)
     maintenance = testbed.maintenance()
-    checked = None if exit_code is None else run_check(testbed, tool, exit_code)
+    checked = None if code is None or not tool.check else run_check(testbed, tool, code)
     return Run(seen, played, state, calls, maintenance, checked, now_s() - began_s)
 
 
-def run_check(testbed: Testbed, tool: Tool, exit_code: int) -> Ran | None:
-    if not tool.check:
-        return None
-    variables = {EXIT_CODE_VARIABLE: str(exit_code)}
-    return testbed.run(tool.check, tool.timeout_s or CLEAN_S_MAX, **variables)
-
-
-def ending_of_other(other: Ran | None) -> str:
-    return f" (-meanwhile: {other.ending})" if other and other.exit_code != 0 else ""
+def run_check(testbed: Testbed, tool: Tool, code: int, address: str = "") -> Ran:
+    check = testbed.start(tool.check, address, **{EXIT_CODE_VARIABLE: str(code)})
+    return check.finish(tool.timeout_s or CLEAN_S_MAX)
 
 
 class ScriptPlayer:
@@ -105,6 +101,7 @@ class ScriptPlayer:
         self._testbed = testbed
         self._tool = tool
         self._hold_s = HOLD_S_MAX
+        self.on_long_run: Callable[[], None] = lambda: None
 
     def play_clean(self, order: Order, limit_s: float) -> Played:
         """Of two commands, the second may refuse to work, as a second copy would."""
@@ -115,27 +112,30 @@ class ScriptPlayer:
             other.expect_success("-meanwhile")
             self._hold_s = min(HOLD_S_MAX, 1 + 2 * other.seconds)
             testbed.states.at_rest()
-        ran = testbed.run(tool.command, limit_s)
+        hint = threading.Timer(min(HINT_AFTER_S, limit_s), self.on_long_run)
+        hint.start()
+        try:
+            ran = testbed.run(tool.command, limit_s)
+        finally:
+            hint.cancel()
+        self.on_long_run = lambda: None  # it has ended once
         if order == "after":
             testbed.states.at_rest()
             other = self._run_other()
         return Played(ran, ran.ending, other=other)
 
-    def play(self, trial: Trial, seen: Injector, limit_s: float) -> Played:
-        testbed, tool = self._testbed, self._tool
+    def play(self, seen: Injector, limit_s: float) -> Played:
+        testbed, tool, trial = self._testbed, self._tool, seen.trial
         others: list[Program] = []
-        program: Future[Program] = (
-            Future()
-        )  # its first write may come before its handle
+        program = Future[Program]()  # its first write may come before its handle
 
         async def crash() -> None:
             (await asyncio.wrap_future(program)).crash()
 
         async def run_other() -> None:
-            others.append(
-                await asyncio.to_thread(testbed.start, tool.meanwhile, address)
-            )
-            await asyncio.to_thread(others[0].has_ended, self._hold_s)
+            other = await asyncio.to_thread(testbed.start, tool.meanwhile, address)
+            others.append(other)
+            await asyncio.to_thread(other.has_ended, self._hold_s)
 
         with ExitStack() as stack:
             if trial.fault == "meanwhile":
@@ -152,7 +152,7 @@ class ScriptPlayer:
             testbed.cluster.free_locks()  # as their TTL would
             ran = testbed.run(tool.command, limit_s)
             ending += f", then run again: {ran.ending}"
-        return Played(ran, ending + ending_of_other(other), is_restarted, other)
+        return Played(ran, ending, is_restarted, other)
 
     def _run_other(self) -> Ran:
         with self._testbed.other_proxy("leader") as proxy:

@@ -1,7 +1,6 @@
 """Finds a tool's bugs: runs it without faults, then once for each trial, and judges."""
 
 import os
-import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
@@ -22,15 +21,11 @@ STALL_S: Final = 90.0
 """By default for a daemon whose watch is silent, which it notices only after the watch's wait."""
 DAEMON_WRITES_MAX: Final = 10
 """Of a daemon's first run, which is long and may be full of writes by the clock."""
-HINT_AFTER_S: Final = 15.0
 ELECTION_S: Final = 2.0
 RETRY_S: Final = 0.5
 CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
 DIFFERENCES_TOLD_MAX: Final = 3
-
-_ALONE: Final[tuple[Order, ...]] = ("alone",)
-_BOTH_ORDERS: Final[tuple[Order, ...]] = ("before", "after")
 
 Verdict = Literal["passed", "failed", "finding", "warning", "unrepeated", "unreached"]
 """The program "failed" if it said so itself. An "unrepeated" finding did not come again."""
@@ -77,14 +72,8 @@ class Search:
         """Run the command twice without faults, or raise `CannotJudgeError`."""
         self._testbed.reset()
         self._before = self._testbed.states.at_rest()
-        hint_s = min(HINT_AFTER_S, self._limit_s)
-        files, hint = _files(), threading.Timer(hint_s, on_long_run)
-        if not self._tool.daemon:
-            hint.start()
-        try:
-            first = self._learn("alone")
-        finally:
-            hint.cancel()
+        self._player.on_long_run, files = on_long_run, _files()
+        first = self._learn("alone")
         self._changed_files = sorted({name for name, _ in files ^ _files()})
         if not first.seen.exchanges:  # it may talk to a real cluster: not once more
             raise CannotJudgeError(
@@ -171,65 +160,49 @@ class Search:
 
     def _judge(self, trial: Trial) -> Result:
         run = self._run(trial)
-        seen, played, checked = run.seen, run.played, run.checked
-        slow = ", with slow drains" if trial.read and run.maintenance.drained else ""
-        text = f"{seen.hit or trial.name}{slow}: {played.ending}"
-        requests = [one.text() for one in seen.exchanges]
+        played, text = run.played, _what_happened(trial, run)
+        requests = [one.text() for one in run.seen.exchanges]
         result = Result(trial, "passed", text, played.ran, requests, [])
-        if not seen.hit:
-            why = (
-                "without that read"
-                if trial.read
-                else f"after only {seen.write_count} writes"
-            )
-            return result._replace(verdict="unreached", text=f"{text}, {why}")
+        if not run.seen.hit:
+            return result._replace(verdict="unreached")
+        self._has_other_failed |= bool(played.other and played.other.exit_code)
         early, found = ([], []) if played.is_hung else self._harms(trial, run)
         if harms := early + found:
             more = len(harms) - DIFFERENCES_TOLD_MAX
             harms[DIFFERENCES_TOLD_MAX:] = [f"and {more} more"] if more > 0 else []
             text += f", but {'; '.join(harms)}"
         is_wrong = played.is_hung or bool(found)
-        if not is_wrong and checked is not None and checked.exit_code != 0:
-            said = "".join(f": {one}" for one in checked.output.splitlines()[-1:])
-            text += f", and the check fails ({checked.ending}){said}"
+        if not is_wrong and run.checked and run.checked.exit_code != 0:
+            said = "".join(f": {one}" for one in run.checked.output.splitlines()[-1:])
+            text += f", and the check fails ({run.checked.ending}){said}"
             is_wrong = True
-        self._has_other_failed |= bool(played.other and played.other.exit_code)
         if played.ran.exit_code and not is_wrong:
             left = self.expected.left_behind(run.state)
             result = result._replace(verdict="failed", left_behind=left)
         if not (is_wrong or early):
             return result
         is_basic = trial.fault in FAULTS
+        result = result._replace(text=text, needs_opt_in=is_basic and not is_wrong)
         counts = self._is_strict or (is_basic and is_wrong)
-        return result._replace(
-            verdict="finding" if counts else "warning",
-            text=text,
-            needs_opt_in=is_basic and not is_wrong,
-        )
+        return result._replace(verdict="finding" if counts else "warning")
 
     def _harms(self, trial: Trial, run: Run) -> tuple[list[str], list[str]]:
         """Return the harms on the way, and those of the end state.
 
         More clean runs are asked first: two may agree by chance, as on a node that they choose.
         """
-        orders = _BOTH_ORDERS if trial.fault == "meanwhile" else _ALONE
+        orders: tuple[Order, ...]
+        orders = ("before", "after") if trial.fault == "meanwhile" else ("alone",)
         while True:
             clean = [one for order in orders for one in self._clean[order]]
-            early = _harms_on_the_way(run, clean)
             expected = [self._expected[order] for order in orders]
-            may_repeat = run.played.is_restarted
-            cries = as_records(
-                x for x in run.calls if may_repeat and not _alike(x, clean)
-            )
-            state = {name: run.state[name] for name in run.state if name not in cries}
-            each = (x.compared(state, may_repeat=may_repeat) for x in expected)
-            found = min(each, key=len) if run.played.owes_state else []
-            places = {(orders, key) for key in [*early, *(one.where for one in found)]}
-            may_choose = found and any(x.is_other_choice(run.state) for x in expected)
-            if places <= self._confirmed and not (
-                may_choose and len(clean) < CHOICE_RUNS_MAX
-            ):
-                return [*early.values()], [one.text for one in found]
+            early = _harms_on_the_way(run, clean)
+            found = _harms_at_the_end(run, clean, expected)
+            places = {(orders, key) for key in early | found}
+            is_other = found and any(x.is_other_choice(run.state) for x in expected)
+            may_be_chance = is_other and len(clean) < CHOICE_RUNS_MAX
+            if places <= self._confirmed and not may_be_chance:
+                return [*early.values()], [*found.values()]
             self._confirmed |= places
             for order in orders:
                 self._learn(order)
@@ -261,13 +234,23 @@ class Search:
 
         def play(seen: Injector) -> Played:
             if tool.daemon:
-                daemon = DaemonRun(testbed, tool, trial, seen)
+                daemon = DaemonRun(testbed, tool, seen)
                 return daemon.play(self._expected.get("alone"), limit_s)
             if trial is None:
                 return self._player.play_clean(order, limit_s)
-            return self._player.play(trial, seen, limit_s)
+            return self._player.play(seen, limit_s)
 
         return observed_run(testbed, tool, trial, play)
+
+
+def _what_happened(trial: Trial, run: Run) -> str:
+    seen, other = run.seen, run.played.other
+    slow = ", with slow drains" if trial.read and run.maintenance.drained else ""
+    text = f"{seen.hit or trial.name}{slow}: {run.played.ending}"
+    if other and other.exit_code != 0:
+        text += f" (-meanwhile: {other.ending})"
+    why = "without that read" if trial.read else f"after only {seen.write_count} writes"
+    return text if seen.hit else f"{text}, {why}"
 
 
 def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
@@ -291,6 +274,17 @@ def _harms_on_the_way(run: Run, clean: Sequence[Run]) -> dict[object, str]:
     if None not in usual and closed > (most := max(x or 0 for x in usual)):
         harms["closed"] = f"{counted(closed, 'closed node')} at once in place of {most}"
     return harms
+
+
+def _harms_at_the_end(
+    run: Run, clean: Sequence[Run], expected: Sequence[Expectation]
+) -> dict[object, str]:
+    """Return how the end state differs from the nearest right one."""
+    is_restarted = run.played.is_restarted
+    cries = as_records(x for x in run.calls if is_restarted and not _alike(x, clean))
+    state = {name: run.state[name] for name in run.state if name not in cries}
+    found = min((x.compared(state, may_repeat=is_restarted) for x in expected), key=len)
+    return {one.where: one.text for one in found if run.played.owes_state}
 
 
 def _files() -> set[tuple[str, int]]:

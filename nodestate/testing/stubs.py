@@ -51,12 +51,8 @@ class Call(NamedTuple):
     shape: str
     """The same with `ANY_NODE`."""
     busy_nodes: list[str]
-    is_after_reopening: bool
-    """Whether it names a node that is open after its change or any drain: work may arrive."""
-
-    @property
-    def may_meet_work(self) -> bool:
-        return bool(self.busy_nodes) or self.is_after_reopening
+    may_meet_work: bool
+    """Also if it names a node that is open after its change or any drain: work may arrive."""
 
 
 def as_records(calls: Iterable[Call]) -> EndState:
@@ -94,16 +90,12 @@ class Stubs:
             server.daemon_threads = True
             start = [sys.executable, "-ISc", _STAND_IN, str(server.server_address[1])]
             for name in names:
-                line = shlex.join([*start, name])
-                (folder / name).write_bytes(
-                    os.fsencode(f'#!/bin/sh\nexec {line} "$@"\n')
-                )
+                script = f'#!/bin/sh\nexec {shlex.join([*start, name])} "$@"\n'
+                (folder / name).write_bytes(os.fsencode(script))
                 (folder / name).chmod(0o700)
-                # A shell would pass over the stand-in, and run the real program.
-                if not shutil.which(name, path=str(folder)):
-                    raise CannotJudgeError(
-                        f"no program can run in {folder}: set TMPDIR"
-                    )
+            # A shell would pass over a stand-in, and run the real program.
+            if not all(shutil.which(name, path=str(folder)) for name in names):
+                raise CannotJudgeError(f"no program can run in {folder}: set TMPDIR")
             threading.Thread(target=server.serve_forever, daemon=True).start()
             try:
                 yield
@@ -127,7 +119,7 @@ class Stubs:
             blurred(words.sub(lambda word: by_word[word[0]]["Name"], typed)),
             blurred(f"{program} {words.sub(ANY_NODE, typed)}"),
             busy,
-            any(self._may_get_work(node, present) for node in named.values()),
+            bool(busy) or any(self._may_get_work(x, present) for x in named.values()),
         )
         if len(calls) < CALLS_KEPT_MAX:
             calls.append(call)

@@ -7,12 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Final, NamedTuple
 
+from nodestate.local.switches import IN_ORDER_NAME
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.end_states import StateReader
 from nodestate.testing.faults import FaultProxy
 from nodestate.testing.programs import CannotJudgeError, Program, Ran, at_the_end
 from nodestate.testing.snapshots import Snapshot
+from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.stubs import Stubs
 from nodestate.testing.switches import SwitchedProcess
 
@@ -27,6 +29,7 @@ FREE_BYTES_MIN: Final = 8 << 20
 FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
 """Names a folder for the program's own files, which `reset` empties."""
 
+_CLOSED: Final = 'SchedulingEligibility != "eligible"'
 _OF_ANOTHER_CLUSTER: Final = frozenset({
     "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
     "TLS_SERVER_NAME", "HTTP_AUTH",
@@ -56,6 +59,7 @@ class Testbed:
         self._node_count = node_count
         self._folder = cluster.processes[0].files.directory / "files"
         self._folder.mkdir()
+        self._folder.with_name(IN_ORDER_NAME).touch()  # a replay needs the same work
         self._environment = {
             name: text
             for name, text in environment.items()
@@ -64,6 +68,8 @@ class Testbed:
         }
         self._environment[FOLDER_VARIABLE] = str(self._folder)
         self._reset_count = 0
+        self._first_closed: tuple[int, list[Any]] = 0, []
+        """The index after the last reset, and the nodes that were closed then."""
 
     def stubbing(self, names: Sequence[str]) -> AbstractContextManager[None]:
         """Put stand-ins first on the `PATH` of every program, the set-up too."""
@@ -85,6 +91,8 @@ class Testbed:
         self._add_nodes()
         self.cluster.exchanges.clear()
         self.stubs.reset()
+        closed = self.cluster.client.nodes.list.answer(CONSISTENT, filter=_CLOSED)
+        self._first_closed = closed.index, closed.value
         shutil.rmtree(self._folder, ignore_errors=True)
         self._folder.mkdir(exist_ok=True)
         # Servers remember idempotency keys over a restore, and scripts have fixed ones.
@@ -111,15 +119,18 @@ class Testbed:
     def maintenance(self) -> Maintenance:
         moved = {"namespace": "*", "filter": "DesiredTransition.Migrate == true"}
         has_moved_work = bool(self._read("allocations", moved)[0])
+        cluster, (index, first) = self.cluster, self._first_closed
+        # Not `every_state`, which has a list of all nodes for each agent's start.
+        later = states_since(index, first, cluster.urls, cluster.token)
         try:
-            states = self.cluster.every_state()
+            states = [first, *cluster.client.run(later)]
         except RuntimeError:
             return Maintenance(None, int(has_moved_work), has_moved_work)
         closed = (
             sum(x.scheduling_eligibility != "eligible" for x in one) for one in states
         )
         drained = {node.id for one in states for node in one if node.drain}
-        return Maintenance(max(closed, default=0), len(drained), has_moved_work)
+        return Maintenance(max(closed), len(drained), has_moved_work)
 
     def _addresses(self, other: str) -> dict[str, str]:
         """Name the leader first, so that its death hits a program that knows one server."""

@@ -96,7 +96,7 @@ class Injector:
         self.act: Callable[[], Awaitable[None]] | None = None
         self._request_count = 0
         self._cluster = cluster
-        self._trial = trial = trial or Trial("", 0)
+        self.trial = trial = trial or Trial("", 0)
         self._hurry: threading.Timer | None = None
         if trial.fault == "kill":
             self.act = self._kill_leader
@@ -108,24 +108,18 @@ class Injector:
         self._request_count += 1
         if len(self.exchanges) < REQUESTS_KEPT_MAX:
             self.exchanges.append(exchange)
-        if not (self._is_write_hit if is_write(exchange) else self._is_read_hit)(
-            exchange
-        ):
+        is_hit = self._is_write_hit if is_write(exchange) else self._is_read_hit
+        if not is_hit(exchange):
             return
-        kind = OF_REQUESTS[self._trial.fault]
+        kind = OF_REQUESTS[self.trial.fault]
         self.hit = f"request {self._request_count}, {exchange.method} {exchange.path}, {kind.text}"
-        if self._trial.fault == "meanwhile":
+        if self.trial.fault == "meanwhile":
             assert self.act is not None
             await self.act()
             return
-        self._cluster.request_faults.append(
-            RequestFault(
-                times=1,
-                is_forwarded=kind.is_applied,
-                answer=kind.answer,
-                before_answer=self.act,
-            )
-        )
+        fault = RequestFault(times=1, is_forwarded=kind.is_applied, answer=kind.answer)
+        fault.before_answer = self.act
+        self._cluster.request_faults.append(fault)
 
     def close(self) -> None:
         self._stop_hurry()
@@ -136,12 +130,12 @@ class Injector:
         if exchange.path.endswith("/drain"):
             self.drain_writes.add(self.write_count)
         self._slow_down()
-        trial = self._trial
+        trial = self.trial
         is_of_writes = trial.fault in OF_REQUESTS and not trial.read
         return is_of_writes and trial.write == self.write_count
 
     def _is_read_hit(self, exchange: Exchange) -> bool:
-        trial, place = self._trial, (self.write_count, _IDS.sub("*", exchange.path))
+        trial, place = self.trial, (self.write_count, _IDS.sub("*", exchange.path))
         if place in self.reads or len(self.reads) < REQUESTS_KEPT_MAX:
             self.reads[place] += 1
         if trial.fault != "fail_read":
@@ -158,7 +152,7 @@ class Injector:
         return place == (trial.write, trial.path) and count == trial.read
 
     def _slow_down(self) -> None:
-        if self._trial.fault in ("slow_drain", "fail_read"):
+        if self.trial.fault in ("slow_drain", "fail_read"):
             self._stop_hurry()
             self._cluster.delay_stops(SLOW_DRAIN_S)
 

@@ -48,7 +48,7 @@ class _Program:
 
     def send(self, exchange):
         bed = self._bed
-        if not self._address:
+        if bed.before_request and not self._address:
             asyncio.run(bed.before_request(exchange))
         if self._address or not bed.request_faults:
             exchange.status = "200"
@@ -192,4 +192,5 @@ class Bed:
         program, _, text = line.partition(" ")
         nodes = [one for one in line.split() if one in NODES]
         shape = " ".join("NODE" if one in NODES else one for one in line.split())
-        self.calls.append(Call(program, text, shape, nodes if busy else [], reopened))
+        call = Call(program, text, shape, nodes if busy else [], busy or reopened)
+        self.calls.append(call)

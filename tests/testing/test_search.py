@@ -140,7 +140,9 @@ def test_a_check_judges_also_a_command_that_failed(testbed):
 
 def test_a_hang_is_a_finding_and_leaves_no_process(testbed, tmp_path, monkeypatch):
     pids = tmp_path / "pids"
-    script = f"{CLOSE} || {{ sleep 300 & echo $! >>{pids}; wait; }}"
+    # With job control, as under `timeout`, a child has a process group of its own.
+    apart = f"bash -c 'set -m; sleep 300 & echo $! >>{pids}'"
+    script = f"{CLOSE} || {{ {apart}; sleep 300 & echo $! >>{pids}; wait; }}"
     monkeypatch.setattr("nodestate.testing.search.HANG_S_MIN", 1.5)
     search = learnt(testbed, script)
 

@@ -57,7 +57,7 @@ class DaemonBed(Bed):
 
     def start(self, words, address="", **variables):
         if variables:
-            return super().start(words, **variables)
+            return super().start(words, address, **variables)
         self.processes.append(Process(words[0](self)))
         return self.processes[-1]
 
@@ -252,6 +252,18 @@ def test_renewals_of_a_lock_are_no_writes(make_bed):
     search.learn()
 
     assert search.write_count == 0
+
+
+def test_the_requests_of_the_check_are_not_the_daemons(make_bed):
+    def check(bed, **_):
+        bed.read("/v1/jobs")
+        bed.add("c", 0)
+        return 0
+
+    search = make_bed(watches, check=check).search
+    search.learn()
+
+    assert {one.path for one in search.trials(["503", "fail_read"])} == {"/v1/var/a"}
 
 
 def test_a_daemon_that_calls_a_stand_in_by_the_clock_has_no_finding(make_bed):

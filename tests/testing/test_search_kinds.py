@@ -269,7 +269,7 @@ def test_a_call_is_for_the_node_whose_name_id_or_address_it_has(testbed, nodes):
 
     calls = calls_of(testbed, 'for word; do ssh "root@$word:22" "a b"; done', *words)
 
-    call = "ssh", f"root@{BUSY}:22 'a b'", "ssh root@NODE:22 'a b'", [BUSY], False
+    call = "ssh", f"root@{BUSY}:22 'a b'", "ssh root@NODE:22 'a b'", [BUSY], True
     assert calls == [call] * 4
 
 
@@ -309,7 +309,7 @@ def test_work_may_arrive_on_an_open_node_after_its_own_change_or_any_drain(
 
     calls = calls_of(testbed, script, nodes["web1"].id)
 
-    assert [one.is_after_reopening for one in calls] == [0, 0, 1, 0, 0, 1]
+    assert [one.may_meet_work for one in calls] == [0, 0, 1, 0, 0, 1]
 
 
 @pytest.mark.parametrize(

@@ -211,7 +211,7 @@ def test_a_long_first_run_gets_the_hint_while_it_runs(
             if isinstance(thread, threading.Timer):
                 thread.join(5)
 
-    monkeypatch.setattr("nodestate.testing.search.HINT_AFTER_S", after_s)
+    monkeypatch.setattr("nodestate.testing.runs.HINT_AFTER_S", after_s)
     bed.named["loops"] = loops
 
     ran = search(f"{flags} -- loops")
@@ -219,5 +219,16 @@ def test_a_long_first_run_gets_the_hint_while_it_runs(
     assert (ran.code, "not meant to end, add -daemon" in ran.err) == (2, True), ran
 
 
-def test_a_short_first_run_gets_no_hint(search):
-    assert "-daemon" not in search("-- reads").err
+def test_a_short_first_run_gets_no_hint_even_if_the_cluster_is_slow(bed, search):
+    timers, heal = [], bed.heal
+
+    def slow_heal():
+        timers.extend(
+            x for x in threading.enumerate() if isinstance(x, threading.Timer)
+        )
+        assert all(one.finished.is_set() for one in timers)
+        heal()
+
+    bed.heal = slow_heal
+
+    assert "-daemon" not in search("-faults 503 -- ignores").err

@@ -15,9 +15,11 @@ from nodestate.fsm.state import State
 from nodestate.takeover.rehearsal import read_rehearsal, reserve_addresses
 from nodestate.testing import simulated_cluster
 from nodestate.testing.control import Control
+from nodestate.testing.states import states_since
 from nodestate.testing.testbed import running_testbed
 from tests.build import group_body, job_body
 from tests.local.fleets import OF_NOMAD, save_fleet
+from tests.waiting import until
 
 SHORT_TTL = {"heartbeat_ttl_s_min": 10.0}
 
@@ -69,6 +71,43 @@ def test_a_start_with_an_address_does_not_wait_for_the_proxies(testbed, monkeypa
     program = testbed.start(["sh", "-c", "echo $NOMAD_ADDR $NODESTATE_ADDR"], "other")
 
     assert program.finish(60).output == "other other"
+
+
+@pytest.mark.slow
+def test_work_is_placed_the_same_way_each_time_so_that_a_replay_meets_it(testbed):
+    client, places = testbed.cluster.client, set()
+
+    for number in range(6):
+        name = f"one{number}"
+        client.jobs.register(job_body(name, TaskGroups=[group_body(Count=1)]))
+        placed = until(lambda name=name: client.jobs.allocations(name))
+        places |= {one.node_name for one in placed}
+
+    assert places == {"simulated-00000"}
+
+
+@pytest.mark.slow
+def test_closed_nodes_are_counted_from_the_end_of_the_reset(testbed, monkeypatch):
+    """Each agent's start is an event, so a list of all nodes for each would be quadratic."""
+    nodes, lengths = testbed.cluster.client.nodes, []
+
+    async def measured(*arguments):
+        states = await states_since(*arguments)
+        lengths[:] = map(len, states)
+        return states
+
+    monkeypatch.setattr("nodestate.testing.testbed.states_since", measured)
+    nodes.set_eligibility("simulated-00000", "ineligible")
+    with monkeypatch.context() as patched:
+        patched.setattr(testbed.cluster, "rewind", lambda: None)
+        patched.setattr(testbed, "_add_nodes", lambda: None)
+        testbed.reset()
+    assert testbed.maintenance().closed == 1
+
+    for eligibility in "ineligible", "eligible":
+        nodes.set_eligibility("simulated-00001", eligibility)
+
+    assert (testbed.maintenance().closed, lengths) == (2, [2, 2])
 
 
 def test_the_nodes_of_fixtures_keep_their_released_addresses():

@@ -255,10 +255,16 @@ async def test_new_index_closes_older_watches_and_ends_inside_its_own(wire):
         stream_server.writer.write(b'ex":2}\n')
         assert await stream.reader.readline() == b'{"Index":1000002}\n'
 
-    stream_server.writer.write(b'{"Index":3}\n')
+    stream_server.writer.write(b"{}\n")
+    assert await stream.reader.readline() == b"{}\n"
+    stream_server.writer.write(b'{"Index":3,')
+    assert await stream.reader.readexactly(11) == b'{"Index":3,'
+    stream_server.writer.write(b'"ModifyIndex":3}\n')
     watch_server.answer(b'{"Index":3}', "X-Nomad-Index: 3")
 
-    assert await stream.reader.readline() == b'{"Index":3}\n'
+    assert await stream.reader.readline() == b'"ModifyIndex":3}\n'
+    # A new cluster never goes on with an old stream, and tools check at a reconnect.
+    assert await asyncio.wait_for(stream.is_closed(), 5)
     assert await watch.receive() == b'{"Index":3}'
     assert b"X-Nomad-Index: 3\r" in watch.head
 

@@ -90,13 +90,11 @@ def _test(session: Session) -> int:
     named = args.faults.split(",") if args.faults else []
     faults = _faults(session, [only[0]] if only else named)
     # A command line of an earlier release keeps its exit code.
-    is_strict = any(getattr(args, one) for one in _OF_TOOL) or any(
-        one not in trials.FAULTS for one in [*named, *(only or ())[:1]]
-    )
+    new_faults = {*named, *(only or ())[:1]} - {*trials.FAULTS}
+    is_strict = bool(new_faults) or any(getattr(args, one) for one in _OF_TOOL)
     _write_junit(session, [])  # a bad path should not show only after the search
-    node_count = (
-        NODES_DEFAULT * (not args.snapshot) if args.nodes is None else args.nodes
-    )
+    nodes_default = 0 if args.snapshot else NODES_DEFAULT
+    node_count = nodes_default if args.nodes is None else args.nodes
     # The servers' warnings to the testbed, such as of its checkpoint, are not for the user.
     logging.getLogger("nodestate.client").addHandler(logging.NullHandler())
     console.progress("Starting three servers")
@@ -115,7 +113,7 @@ def _test(session: Session) -> int:
         searching.learn(lambda: console.error(_NO_END))
         planned = [trials.Trial(*only)] if only else searching.trials(faults)
         results = list(_play(session, searching, planned[: args.runs or RUNS_DEFAULT]))
-    return _report(session, searching, results, len(planned))
+    return _report(session, searching, results, len(planned) - len(results))
 
 
 def _check_flags(session: Session, nodes_max: int) -> None:
@@ -130,9 +128,8 @@ def _check_flags(session: Session, nodes_max: int) -> None:
         raise session.refuse("-runs must be at least 1")
     named = (session.environment.get(x, "") for x in ("NODESTATE_ADDR", "NOMAD_ADDR"))
     addresses = ",".join((*named, _DEFAULT_ADDRESSES)).split(",")
-    typed = " ".join(
-        [*args.program, args.setup or "", args.check or "", args.meanwhile or ""]
-    )
+    commands = [*args.program, args.setup, args.check, args.meanwhile]
+    typed = " ".join(filter(None, commands))
     if any(_is_named(address, typed) for address in addresses):
         raise CommandError(
             "The command has the address of your own cluster in it, and was not run",
@@ -232,7 +229,7 @@ def _play(
 
 
 def _report(
-    session: Session, search: "Search", results: Sequence["Result"], trial_count: int
+    session: Session, search: "Search", results: Sequence["Result"], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
     _write_junit(session, results)
@@ -241,21 +238,29 @@ def _report(
             "Findings": verdicts["finding"],
             "Warnings": verdicts["warning"],
             "Writes": search.write_count,
-            "Untried": trial_count - len(results),
+            "Untried": untried,
             "Ignored": search.expected.ignored,
             "NotCompared": [*search.gaps()],
             "Runs": [_as_json(session, one) for one in results],
         }
         session.console.output(as_json(encode_json(report)))
     else:
-        session.console.output("\n".join(_lines(session, search, results, trial_count)))
+        warnings = verdicts["warning"]
+        summary = (
+            f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
+            f"{counted(search.write_count, 'write')}; the command exited with an error in "
+            f"{counted(verdicts['failed'], 'run')}"
+            f"{'; ' + counted(warnings, 'warning') if warnings else ''}"
+            f"{f'; -runs left {untried} untried' if untried else ''}"
+        )
+        session.console.output("\n".join([*_lines(session, search, results), summary]))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
 
 
 def _lines(
-    session: Session, search: "Search", results: Sequence["Result"], trial_count: int
+    session: Session, search: "Search", results: Sequence["Result"]
 ) -> Iterator[str]:
     for one in results:
         if one.verdict == "warning":
@@ -277,15 +282,6 @@ def _lines(
     if gaps := [*search.gaps()]:
         yield "\nNot compared:"
         yield from (f"  {text}" for text in gaps)
-    verdicts = Counter(one.verdict for one in results)
-    untried, warnings = trial_count - len(results), verdicts["warning"]
-    yield (
-        f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
-        f"{counted(search.write_count, 'write')}; the command exited with an error in "
-        f"{counted(verdicts['failed'], 'run')}"
-        f"{'; ' + counted(warnings, 'warning') if warnings else ''}"
-        f"{f'; -runs left {untried} untried' if untried else ''}"
-    )
 
 
 def _details(session: Session, result: "Result") -> str:
@@ -341,16 +337,12 @@ def _write_junit(session: Session, results: Sequence["Result"]) -> None:
     if not results:
         case = SubElement(suite, "testcase", classname=name, name="search")
         SubElement(case, "error", message="the search did not come to its end")
-    for count, tag in (
-        ("failures", "failure"),
-        ("errors", "error"),
-        ("skipped", "skipped"),
-    ):
-        suite.set(count, str(len(suite.findall(f"testcase/{tag}"))))
+    for count in "failures", "errors", "skipped":
+        cases = suite.findall(f"testcase/{count.removesuffix('s')}")
+        suite.set(count, str(len(cases)))
     text = _NOT_IN_XML.sub("?", tostring(suite, encoding="unicode"))
     try:
         Path(session.args.junit).write_text(f"{text}\n", encoding="utf-8")
     except OSError as error:
-        raise CommandError(
-            f"-junit {session.args.junit}: {system_reason(error)}"
-        ) from None
+        reason = system_reason(error)
+        raise CommandError(f"-junit {session.args.junit}: {reason}") from None
