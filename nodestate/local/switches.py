@@ -128,7 +128,9 @@ def obey_switches(parts: dict[str, Any], path: Path) -> None:
     switches = Switches(path)
     clock, network = parts["SystemClock"], parts["SystemNetwork"]
     is_in_order, shuffled = path.with_name(IN_ORDER_NAME).exists, sampling.shuffled
-    sampling.shuffled = lambda x, rng: iter(x) if is_in_order() else shuffled(x, rng)
+    sampling.shuffled = lambda items, rng: (
+        iter(items) if is_in_order() else shuffled(items, rng)
+    )
     parts.update(
         SystemClock=lambda: SwitchedClock(clock(), switches),
         SystemNetwork=lambda *args, **kwargs: SwitchedNetwork(

@@ -106,9 +106,8 @@ class ScriptPlayer:
     def play_clean(self, order: Order, limit_s: float) -> Played:
         """Of two commands, the second may refuse to work, as a second copy would."""
         testbed, tool = self._testbed, self._tool
-        other = None
         if order == "before":
-            other = self._run_other()
+            other = testbed.run(tool.meanwhile, CLEAN_S_MAX)
             other.expect_success("-meanwhile")
             self._hold_s = min(HOLD_S_MAX, 1 + 2 * other.seconds)
             testbed.states.at_rest()
@@ -121,8 +120,8 @@ class ScriptPlayer:
         self.on_long_run = lambda: None  # it has ended once
         if order == "after":
             testbed.states.at_rest()
-            other = self._run_other()
-        return Played(ran, ran.ending, other=other)
+            testbed.run(tool.meanwhile, CLEAN_S_MAX)
+        return Played(ran, ran.ending)
 
     def play(self, seen: Injector, limit_s: float) -> Played:
         testbed, tool, trial = self._testbed, self._tool, seen.trial
@@ -153,8 +152,3 @@ class ScriptPlayer:
             ran = testbed.run(tool.command, limit_s)
             ending += f", then run again: {ran.ending}"
         return Played(ran, ending, is_restarted, other)
-
-    def _run_other(self) -> Ran:
-        with self._testbed.other_proxy("leader") as proxy:
-            program = self._testbed.start(self._tool.meanwhile, address=proxy.url)
-            return program.finish(CLEAN_S_MAX)

@@ -58,6 +58,7 @@ class DaemonBed(Bed):
     def start(self, words, address="", **variables):
         if variables:
             return super().start(words, address, **variables)
+        assert bool(address) == (words[0] is DaemonBed.writes_twice)
         self.processes.append(Process(words[0](self)))
         return self.processes[-1]
 
