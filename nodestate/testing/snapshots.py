@@ -27,7 +27,7 @@ def lay_out_from(
     if snapshot is None:
         return lay_out(directory, count=count, settings=settings, ports=ports), None
     # Imported late: it brings in the server's code, which other tests do not need.
-    from nodestate.takeover import rehearsal as rehearsals  # noqa: PLC0415
+    from nodestate.takeover import rehearsal as rehearsals  # noqa: PLC0415  see above
 
     has_acls = bool(settings["acl_enabled"]) if "acl_enabled" in settings else None
     try:
