@@ -68,10 +68,11 @@ PLAYED_ELSEWHERE = (
     "docs/operate/production.md",
     "docs/jobs/docker.md",
     "docs/jobs/services.md",
+    "docs/start/break-a-cluster.md",
 )
 """tests/test_readme.py plays the first two, and tests/machines/test_production.py the third.
 
-tests/rpc/test_guides.py plays those of `jobs/`.
+tests/rpc/test_guides.py plays those of `jobs/`, and tests/local/test_guide.py the last.
 """
 
 _BLOCK = re.compile(

@@ -18,6 +18,7 @@ from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate.client import SyncClient
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
+from nodestate.testing.testbed import SETTINGS
 from tests.build import instance_body
 from tests.rpc.scripted import scripted_agent
 from tests.waiting import until
@@ -534,7 +535,7 @@ def test_nodes_are_read_from_a_server_that_knows_no_conditions(server, page):
 
 
 def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
-    with running_cluster(3) as cluster:
+    with running_cluster(3, settings=SETTINGS) as cluster:  # no election but ours
         (drained,) = cluster.run_agents(1, speed=100).node_ids
         cluster.client.jobs.register(job(count=3))
         leader = cluster.leader()
