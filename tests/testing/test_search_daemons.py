@@ -41,7 +41,7 @@ class DaemonBed(Bed):
 
     def __init__(self, loop, daemon, **how):
         how = {"meanwhile": DaemonBed.writes_twice, "daemon": True} | how
-        super().__init__(daemon, timeout_s=TIMEOUT_S, **how)
+        super().__init__(daemon, **{"timeout_s": TIMEOUT_S} | how)
         self.loop, self.proxy = loop, SimpleNamespace(url="other")
         self.reset()
 
@@ -216,6 +216,33 @@ def test_a_run_ends_once_the_daemon_has_caught_up(make_bed):
     bed.play(Trial("503", 2))
 
     assert bed.now_s < 3
+
+
+def test_a_late_write_gets_its_fault_although_the_state_is_right_before(make_bed):
+    def acts_late(bed):
+        yield from bed.pause(5)
+        is_refused = bed.ask("/v1/var/c", method="PUT").status == "503"
+        bed.records["variable", "c"]["N"] = int(is_refused)
+
+    def daemon(bed):
+        bed.ask("/v1/event/stream")
+        yield from watches(bed, acts_late)
+
+    search = make_bed(daemon).search
+    search.learn()
+
+    (trial,) = search.trials(["503"])
+    assert search.play(trial).text.endswith("but variable c has N 1 in place of 0")
+
+
+@pytest.mark.parametrize(("timeout_s", "limit_s"), [(None, 90), (8, 8)])
+def test_a_silent_watch_gets_longer_unless_a_timeout_is_given(
+    make_bed, timeout_s, limit_s
+):
+    bed = make_bed(lambda bed: watches(bed, insists), timeout_s=timeout_s)
+    bed.stall = lambda: nullcontext(bed.processes.pop(0))  # it takes no more steps
+
+    assert f"runs on for {limit_s} s, but" in bed.play(Trial("stall", 1)).text
 
 
 def test_a_daemon_that_was_dead_must_see_what_it_has_missed(make_bed):

@@ -298,6 +298,20 @@ def test_a_node_that_was_purged_under_its_work_is_busy(testbed, nodes):
     assert (call.text, call.busy_nodes) == (f"{BUSY} reboot", [BUSY])
 
 
+def test_a_system_job_makes_no_node_busy(testbed, nodes):
+    testbed.reset()
+    client, job = testbed.cluster.client, 'job "logs" {\ntype = "system"\n%s\n}'
+    client.jobs.register(client.jobs.parse(job % 'task "t" { driver = "exec" }'))
+    testbed.states.at_rest()
+    spec = """'{"DrainSpec": {"IgnoreSystemJobs": true}}'"""
+    calls_of(testbed, f'put "node/$1/drain" {spec}', nodes[BUSY].id)
+    state = testbed.states.at_rest()
+
+    (call,) = calls_of(testbed, f"ssh {BUSY} reboot")
+
+    assert (state["job", "logs"]["running allocations"], call.busy_nodes) == (1, [])
+
+
 def test_work_may_arrive_on_an_open_node_after_its_own_change_or_any_drain(
     testbed, nodes
 ):
