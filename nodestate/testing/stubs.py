@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import psutil
 from typing_extensions import override
 
 from nodestate.errors import NodestateError
@@ -100,6 +101,7 @@ class Stubs:
             try:
                 yield
             finally:
+                _kill_users_of(folder)
                 server.shutdown()
 
     def _take(self, sent: str) -> None:
@@ -140,3 +142,11 @@ class Stubs:
         changed = [x for x in present.values() if x != self._first_nodes.get(x["ID"])]
         is_stirred = any(one is node or one["LastDrain"] for one in changed)
         return is_stirred and node["SchedulingEligibility"] == "eligible"
+
+
+def _kill_users_of(folder: Path) -> None:
+    """Kill children that left their session: they would go on to the real programs."""
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            if str(folder) in process.environ().get("PATH", "").split(os.pathsep):
+                process.kill()
