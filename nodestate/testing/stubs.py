@@ -31,6 +31,8 @@ from nodestate.testing.programs import CannotJudgeError
 
 CALLS_KEPT_MAX: Final = 10_000
 CALL_BYTES_MAX: Final = 4 << 20
+KILL_PASSES: Final = 3
+"""A process may start a child while a pass goes over the others."""
 
 _STAND_IN: Final = """
 import os, socket, sys
@@ -146,7 +148,8 @@ class Stubs:
 
 def _kill_users_of(folder: Path) -> None:
     """Kill children that left their session: they would go on to the real programs."""
-    for process in psutil.process_iter():
-        with suppress(psutil.Error):
-            if str(folder) in process.environ().get("PATH", "").split(os.pathsep):
-                process.kill()
+    for _ in range(KILL_PASSES):
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if str(folder) in process.environ().get("PATH", "").split(os.pathsep):
+                    process.kill()
