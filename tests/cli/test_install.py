@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.cli.install import node, server, service
+from nodestate.cli.install import node, resolved, server, service
 from nodestate.secret import Secret
 from nodestate.wire.join_tokens import JoinText
 from tests.cli.conftest import run_command
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def _machine(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for module in (node, server):
+    for module in (node, resolved, server):
         for name, path in vars(module).copy().items():
             if isinstance(path, Path):
                 moved = tmp_path / path.relative_to("/")
@@ -65,16 +65,6 @@ def test_relative_paths_and_variables_are_carried_over():
     assert found["data_dir"] == str(Path("d").absolute())
     assert found["ca_cert"] == str(Path("ca.pem").absolute())
     assert found["address"] == "http://b"
-
-
-@pytest.mark.parametrize(
-    ("given", "address"), [("0.0.0.0:8600", "127.0.0.1:8600"), ("::1", "[::1]:53")]
-)
-def test_resolved_is_set_up_if_it_runs_and_dns_is_asked_for(given, address):
-    assert "[Resolve]" not in dry_run(f"node install -dns {given}").out
-    node.OF_RESOLVED.touch()
-    assert "[Resolve]" not in dry_run("node install").out
-    assert f"\nDNS={address}\n" in written(node.RESOLVED, f"node install -dns {given}")
 
 
 def test_the_default_drain_can_start_first():

@@ -7,7 +7,6 @@ import re
 import shlex
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,13 +14,11 @@ from msgspec.structs import replace
 
 from nodestate.agents.host.directory import replace_file
 from nodestate.agents.host.facts import Facts
-from nodestate.agents.host.names.forwarding import OF_RESOLVED
 from nodestate.cli.flags import Flags, repeated
-from nodestate.cli.install import service
+from nodestate.cli.install import resolved, service
 from nodestate.cli.install.service import InstalledFile, call
 from nodestate.cli.node.check_flags import read_checks
 from nodestate.cli.node.joining import read_join_token, trusting
-from nodestate.cli.node.network_flags import read_listener
 from nodestate.cli.node.node_agent import read_spec
 from nodestate.cli.session import (
     DECLARED,
@@ -30,14 +27,13 @@ from nodestate.cli.session import (
     command,
     duration_flag,
 )
-from nodestate.model.text import NANOSECONDS, host_and_port
+from nodestate.model.text import NANOSECONDS
 from nodestate.wire.join_tokens import JoinText
 
 UNIT: Final = Path("/etc/systemd/system/nodestate-node.service")
 CONFIG: Final = Path("/etc/nodestate/node.toml")
 VARIABLES: Final = Path("/etc/nodestate/node.env")
 CONTAINER_ORDER: Final = UNIT.with_name("docker-.scope.d") / "nodestate.conf"
-RESOLVED: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
 JOIN_FILE: Final = Path("/run/nodestate-join.env")
 TASK_USER: Final = "nodestate-task"
 PROBE_S_MAX: Final = 10
@@ -125,24 +121,10 @@ def _install(session: Session) -> None:
         finally:
             JOIN_FILE.unlink(missing_ok=True)
     session.console.output(f"{UNIT.name} runs: {status}\nIts flags are in {CONFIG}.")
-    _tell_resolved(session, is_wanted=bool(agent.args.dns))
+    resolved.tell(session, is_wanted=bool(agent.args.dns))
     own = settings.get("join_file") or session.args.config or "-"
     if token and own not in {"-", str(CONFIG)}:
         session.console.output(f"Delete any join token in {own}: it is not read again.")
-
-
-def _tell_resolved(session: Session, *, is_wanted: bool) -> None:
-    if RESOLVED.exists():
-        if not is_wanted:
-            RESOLVED.unlink()
-        if OF_RESOLVED.exists():
-            call("systemctl", "try-restart", "systemd-resolved")
-    if is_wanted:
-        with suppress(CommandError):
-            if re.match(r"Global: \S+\n(?! )", call("resolvectl", "dns")):
-                return
-        why = "systemd-resolved does not run, or has other global DNS servers"
-        session.console.error(f"Warning: processes may find no .consul name: {why}.")
 
 
 def _given(args: argparse.Namespace) -> dict[str, Any]:
@@ -221,11 +203,7 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
     if kept.get("docker"):
         text = f"{service.MARK}[Unit]\nBefore={UNIT.name}\n"
         files[CONTAINER_ORDER] = InstalledFile(text.encode(), text, 0o644)
-    if kept.get("dns") and OF_RESOLVED.exists():
-        host, port = read_listener(session, "dns")
-        address = host_and_port(host if host.strip("0.:") else "127.0.0.1", port)
-        text = f"{service.MARK}[Resolve]\nDNS={address}\nDomains=~consul\n"
-        files[RESOLVED] = InstalledFile(text.encode(), text, 0o644)
+    files |= resolved.files(session)
     # A leader, the other main tasks and the sidecars stop one after the other.
     stop_ns = 3 * duration_flag(session, "max-kill-timeout")
     stop_ns += duration_flag(session, "drain-on-shutdown")
@@ -263,7 +241,7 @@ def _uninstall(session: Session) -> None:
     """Stop this machine's agent and its tasks, and remove the service."""
     service.remove_unit(session, UNIT)
     CONTAINER_ORDER.unlink(missing_ok=True)
-    _tell_resolved(session, is_wanted=False)
+    resolved.tell(session, is_wanted=False)
     if CONFIG.exists() and (data := _PARSER.parse([f"-config={CONFIG}"]).data_dir):
         if Path(data, "node.json").exists():
             as_agent = ("systemd-run", "-qPG", f"-pEnvironmentFile=-{VARIABLES}")
