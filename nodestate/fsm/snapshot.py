@@ -124,6 +124,11 @@ def version_of_head(piece: bytes) -> int:
     return max([head.state_version or 0, *versions])
 
 
+def filled_tables(piece: bytes) -> set[str]:
+    """Return the tables that have records in the snapshot with this first piece."""
+    return {name for name, count in _HEAD.decode(piece).counts.items() if count}
+
+
 @cache
 def _items_decoder(table: Table[Any, Any]) -> msgspec.msgpack.Decoder[list[Item]]:
     key, record = table.types

@@ -16,6 +16,7 @@ from nodestate.calls.keyring import Cipher, ciphers_in
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError, SnapshotError
+from nodestate.fsm.state import State
 from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Metrics
 from nodestate.replication.replica import Replica
@@ -30,6 +31,8 @@ SCAN_S: Final = 60.0
 CATCH_UP_S_MAX: Final = 10.0
 STEP_S_MAX: Final = 600.0
 """How long the snapshot, or one piece of work in the directory, may take."""
+FIRST_TABLES: Final = (State.jobs, State.variables, State.nodes, State.acl_tokens)
+"""A backup is saved early if one of these has records, and no kept backup has any."""
 
 NO_ANSWER: Final = "the disk of backup_dir does not answer"
 KEYS_MISSING: Final = "the backup lacks the root keys {}, which no server within reach has: older backups stay"
@@ -103,9 +106,13 @@ class Backups:
         if not replica.is_caught_up():
             return START_POLL_S
         age_s = self._newest_age_s()
-        if age_s is not None and age_s < interval_s:
-            return interval_s - age_s
-        await self._save(directory)
+        left_s = 0.0 if age_s is None else interval_s - age_s
+        saved = {name for one in directory.tables.values() for name in one or ()}
+        filled = {one.name for one in FIRST_TABLES if one.count(replica.state())}
+        if left_s > 0 and filled <= saved:
+            return left_s
+        # An early backup displaces no older one.
+        await self._save(directory, len(FIRST_TABLES) if left_s > 0 else 0)
         return interval_s
 
     async def _scan(self, directory: BackupDirectory) -> None:
@@ -121,7 +128,7 @@ class Backups:
         for path in sorted(directory.damaged - known):
             self._logger.warning("backup is damaged", file=str(path))
 
-    async def _save(self, directory: BackupDirectory) -> None:
+    async def _save(self, directory: BackupDirectory, spare_count: int) -> None:
         replica = self._replica
         await self._on_thread(directory.check_room)
         # A server that is cut off must not replace good backups by copies of an old state.
@@ -145,7 +152,7 @@ class Backups:
             # An older backup may be the last place that has them.
             self._error = self._note_failure(KEYS_MISSING.format(", ".join(lacking)))
             return
-        await self._on_thread(directory.prune)
+        await self._on_thread(partial(directory.prune, spare_count))
         self._error = ""
 
     async def _root_keys(self) -> tuple[dict[str, Cipher], set[str]]:

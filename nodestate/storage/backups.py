@@ -13,11 +13,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from msgspec import UNSET
+from msgspec import UNSET, MsgspecError
 from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import SnapshotError
+from nodestate.fsm.snapshot import filled_tables
 from nodestate.portable import forget_cached, sync_all, sync_data, sync_directory
 from nodestate.ports import SavedSnapshot
 from nodestate.storage.disk import (
@@ -28,8 +29,10 @@ from nodestate.storage.disk import (
 )
 from nodestate.storage.snapshot_format import (
     OPENING_BYTES_MAX,
+    OWN_FRAME_BYTES_MAX,
     SnapshotEncoder,
     SnapshotScanner,
+    decode_frame,
     decode_opening,
 )
 
@@ -62,7 +65,8 @@ class BackupDirectory:
         """Our sound backups as last seen, the oldest first; replaced, never changed."""
         self.damaged: set[Path] = set()
         """Our other backups. They stay for the operator, and displace no sound one."""
-        self._is_sound: dict[BackupFile, bool] = {}
+        self.tables: dict[BackupFile, set[str] | None] = {}
+        """The tables that have records, by backup as last scanned; `None` if it is damaged."""
 
     def scan(self) -> None:
         """Find our backups, and check every byte of those that are new or have changed."""
@@ -71,13 +75,14 @@ class BackupDirectory:
         except OSError:
             self.files = []
             raise
-        known, self._is_sound = self._is_sound, {}
+        known, tables = self.tables, {}
         for file in found:
             # A file that cannot be read now is tried again by the next scan.
             with suppress(OSError):
-                self._is_sound[file] = known[file] if file in known else _verifies(file)
-        self.files = sorted(one for one in found if self._is_sound.get(one))
-        self.damaged = {one.path for one in found if not self._is_sound.get(one)}
+                tables[file] = known[file] if file in known else _verified_tables(file)
+        self.tables = tables
+        self.files = sorted(one for one in found if tables.get(one) is not None)
+        self.damaged = {one.path for one in found if tables.get(one) is None}
 
     def _list(self) -> list[BackupFile]:
         """Return our backups, and remove what an interrupted one has left."""
@@ -125,9 +130,9 @@ class BackupDirectory:
         sync_directory(self._path)
         self.files = [*self.files, BackupFile(saved.index, at_s, byte_count, path)]
 
-    def prune(self) -> None:
+    def prune(self, spare_count: int) -> None:
         """Remove the oldest backups; call only after `add`."""
-        while len(self.files) > self._config.backup_files_max:
+        while len(self.files) > self._config.backup_files_max + spare_count:
             self.files[0].path.unlink(missing_ok=True)
             self.files = self.files[1:]
 
@@ -169,11 +174,11 @@ class BackupDirectory:
         return BackupFile(meta.index, at_s, status.st_size, path, status.st_mtime_ns)
 
 
-def _verifies(backup: BackupFile) -> bool:
-    with suppress(SnapshotError), backup.path.open("rb") as file:
-        _read_back(file)
-        return True
-    return False
+def _verified_tables(backup: BackupFile) -> set[str] | None:
+    with suppress(SnapshotError, MsgspecError), backup.path.open("rb") as file:
+        pieces = decode_frame(_read_back(file), bytes_max=OWN_FRAME_BYTES_MAX)
+        return filled_tables(pieces[0])
+    return None
 
 
 def _slices(file: BinaryIO) -> Iterator[bytes]:
@@ -193,14 +198,16 @@ def with_sealed_keys(source: BinaryIO, sealed_keys: bytes) -> Iterator[bytes]:
     yield encoder.footer()
 
 
-def _read_back(file: BinaryIO) -> None:
-    """Check every byte as the disk has it, and not as the page cache does."""
+def _read_back(file: BinaryIO) -> bytes:
+    """Check every byte as the disk has it, not the page cache; return the first frame."""
     forget_cached(file.fileno())
     file.seek(0)
-    scanner = SnapshotScanner()
+    scanner, first = SnapshotScanner(), b""
     try:
         for content in _slices(file):
-            scanner.feed(content)
+            for payload in scanner.feed(content):
+                first = first or payload
         scanner.finish()
     except SnapshotError as error:
         raise SnapshotError(f"the copy is damaged: {error}") from error
+    return first
