@@ -50,7 +50,9 @@ def unseal(sealed: bytes, identity: Path) -> bytes:
     except pyrage.IdentityError:
         raise TextError(f"{identity}: its private key is damaged") from None
     if not identities:
-        raise TextError(f"{identity}: has no line that begins with {PRIVATE_PREFIX}")
+        raise TextError(
+            f"{identity}: has no line that begins with {PRIVATE_PREFIX}; a keyring goes with -keyring"
+        )
     if not sealed:
         raise TextError("the snapshot has no sealed keys, and needs a keyring instead")
     try:

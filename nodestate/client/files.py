@@ -27,7 +27,9 @@ def read_keyring(path: Path) -> bytes:
         raise TextError(f"{path}: cannot be read: {error.strerror}") from error
     keys = _keys_in(content)
     if not keys and not says_no_keys(content):
-        raise TextError(f"{path}: is no keyring: it has no key")
+        raise TextError(
+            f"{path}: is no keyring: it has no key; a private key goes with -identity"
+        )
     return keys
 
 

@@ -96,7 +96,7 @@ def read_keyring(path: Path) -> dict[str, Cipher]:
     if not ciphers and not says_no_keys(content):
         raise SnapshotError(
             f"{file} has no key: a snapshot of nodestate needs the file"
-            f" {KEYRING_FILE!r} of one of its servers"
+            f" {KEYRING_FILE!r} of one of its servers, or a private key as -identity"
         )
     return ciphers
 

@@ -49,6 +49,20 @@ def test_import_shows_what_a_check_shows_and_writes_once(run, data):
     assert "is not empty" in again.err
 
 
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ((KEYSTORE, "-keyring=keys"), "mutually exclusive"),
+        (("-keyring=",), "needs the name of a file"),
+        ((f"-keyring={__file__}",), "is no file of Nomad's keystore"),
+    ],
+)
+def test_a_keyring_that_cannot_be_meant_is_refused(run, data, words, said):
+    ran = run("-force", *words, SNAPSHOT)
+
+    assert (ran.code, said in ran.err, data.exists()) == (1, True, False)
+
+
 @pytest.mark.parametrize("words", [(), ("-check",), ("-json",)])
 def test_risk_is_refused(run, data, words):
     ran = run(*words, SNAPSHOT)

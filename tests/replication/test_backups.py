@@ -34,6 +34,7 @@ from nodestate.replication.backups import RETRY_S, Backups
 from nodestate.sealing import unseal
 from nodestate.storage import backups as directory
 from tests.api.restoring import file_of
+from tests.build import job_body, node_body
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META
 from tests.cluster.running import STEADY
@@ -79,14 +80,21 @@ class Rig:
 
 
 @pytest.fixture
-async def rig(tmp_path):
-    config = quick_config(tmp_path, formation_wait_s=0, backup_free_bytes_min=1000)
+async def rig(tmp_path, request):
+    """With the parameter `True`, the server has ACLs, and no variable."""
+    has_acls = getattr(request, "param", False)
+    config = quick_config(
+        tmp_path, formation_wait_s=0, backup_free_bytes_min=1000, acl_enabled=has_acls
+    )
     async with asyncio.TaskGroup() as group:
         running = server.Server(config, server.TaskSpawner(group), LogFeed())
         try:
             url = f"http://{await running.start()}"
             async with Client(url) as client:
-                await client.variables.put("app/db", ITEMS)
+                if has_acls:
+                    await soon(running.replica.is_caught_up)
+                else:
+                    await client.variables.put("app/db", ITEMS)
                 yield Rig(running.replica, client, url, config, tmp_path / "backups")
         finally:
             await running.stop()
@@ -109,6 +117,51 @@ async def test_backups_come_at_the_interval_and_the_newest_stay(rig):
     modes = [stat.S_IMODE(one.stat().st_mode) for one in (rig.path, *rig.files())]
     assert modes == [0o700, 0o600, 0o600]
     assert [rig.gauge(one) for one in ("files", "failing", "age_seconds")] == [2, 0, 0]
+
+
+@pytest.mark.parametrize("rig", [True], indirect=True)
+async def test_the_first_record_of_a_kind_is_saved_early_and_displaces_no_backup(rig):
+    await rig.after(0)
+    token = (await rig.client.acl.bootstrap()).secret_id
+    await rig.after(60)
+    async with Client(rig.url, token=token) as admin:
+        await admin.jobs.register(job_body())
+        rig.restart()
+        await rig.after(60)
+        await admin.variables.put("app/db", ITEMS)
+        await rig.after(60)
+        await admin.agents.register(node_body())
+        await rig.after(60)
+    await rig.after(60)
+
+    saved = [read_snapshot_file(one).contents() for one in rig.files()]
+    kinds = ("Tokens", "Jobs", "Variables", "Nodes")
+    assert [sum(one[kind] for kind in kinds) for one in saved] == [0, 1, 2, 3, 4]
+    await rig.after(HOUR_S)
+    assert len(rig.files()) == 2
+
+
+async def test_a_kind_that_any_backup_has_waits_for_the_interval(rig):
+    await rig.after(0)
+    await rig.client.variables.delete("app/db")
+    await rig.after(HOUR_S)
+    before = rig.files()
+
+    await rig.client.variables.put("app/new", ITEMS)
+    await rig.after(60)
+    rig.restart()
+    await rig.after(60)
+
+    assert rig.files() == before
+
+
+async def test_early_backups_that_miss_their_record_are_bounded(rig, monkeypatch):
+    monkeypatch.setattr(directory, "filled_tables", lambda _: set())
+
+    for _ in range(8):
+        await rig.after(60)
+
+    assert len(rig.files()) == 2 + len(schedule.FIRST_TABLES)
 
 
 async def test_a_restart_keeps_the_schedule_and_removes_an_unfinished_file(rig):
@@ -482,6 +535,25 @@ async def test_a_keyring_adds_what_the_sealed_keys_lack(rig, sealed, monkeypatch
 
     for verb in "verify", "restore":
         assert (await operator(f"snapshot {verb} {flags}", rig.url)).code == 0
+
+
+async def test_import_takes_the_keyring_that_the_other_commands_take(rig, sealed):
+    await operator("snapshot save -keyring saved plain.snap", rig.url)
+
+    for keys in ("-keyring saved", "-keyring data", "-keystore saved"):
+        assert (await operator(f"import -check {keys} plain.snap")).code == 0
+    assert "with -keyring" in (await operator("import -check plain.snap")).out
+
+
+async def test_a_file_of_the_other_kind_is_refused_with_its_flag(rig, sealed):
+    keyring = f"data/{KEYRING_FILE}"
+    for reader in READERS:
+        private = await operator(f"{reader} -keyring key {sealed}", rig.url)
+        plain = await operator(f"{reader} -identity {keyring} {sealed}", rig.url)
+
+        assert (private.code, "-identity" in private.err) == (1, True), private.err
+        assert (plain.code, "-keyring" in plain.err) == (1, True), plain.err
+        assert "KEY-1" not in private.err
 
 
 @pytest.mark.parametrize("way", ["import", "restore"])

@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.cluster import members
-from nodestate.cli.cluster.operator import IDENTITY_FLAG, identity_file
+from nodestate.cli.cluster import members, operator
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import Console, bar, columns, counted, short_id
@@ -32,12 +31,9 @@ NAMES_MAX: Final = 3
     asks="nobody",
     flags=[
         Flag("config", "<file>", "the settings of any one server of the new cluster"),
-        Flag(
-            "keystore",
-            "<path>",
-            "what opens the variables: Nomad's keystore, or nodestate's file 'keyring'",
-        ),
-        IDENTITY_FLAG,
+        Flag("keystore", "<path>", "Nomad's keystore, which opens its variables"),
+        operator.KEYRING_FLAG,
+        operator.IDENTITY_FLAG,
         switch("check", "only say what would come along, and what would not"),
         switch("force", "import although something is lost or at risk"),
         switch("json", "write the whole report as JSON"),
@@ -49,7 +45,9 @@ def _import(session: Session, file: str) -> None:
     from nodestate.takeover import reading, report as reports, seeding  # noqa: PLC0415
 
     args, console = session.args, session.console
-    path = Path(file)
+    path, keyring = Path(file), operator.keyring_file(session, file)
+    if keyring and args.keystore:
+        raise session.refuse("-keyring and -keystore are mutually exclusive")
     if not (args.config or args.check):
         raise session.refuse("-config names the server whose data directory is written")
     config, updated = None, {}
@@ -67,8 +65,8 @@ def _import(session: Session, file: str) -> None:
     with failing(f"Error reading {path}"):
         imported = reading.read_snapshot(
             path,
-            Path(args.keystore) if args.keystore else None,
-            identity=identity_file(session),
+            Path(args.keystore) if args.keystore else keyring,
+            identity=operator.identity_file(session),
             now_ns=session.clock.now_ns(),
             progress=lambda done, total: console.progress(
                 f"Reading {bar(done, total)}"

@@ -568,7 +568,7 @@ NO_SNAPSHOT: Final = "does not begin as a snapshot does"
 )
 async def _save(session: Session, client: Client, file: str) -> None:
     """Save the cluster's state to a file, which alone cannot open its variables."""
-    path, keyring = Path(file), _keyring_file(session, file)
+    path, keyring = Path(file), keyring_file(session, file)
     check_public_keys("-public-key", session.args.public_key)
     with _writing(path) as write, failing("Failed to get snapshot file"):
         if session.args.public_key:
@@ -617,7 +617,7 @@ async def _save_sealed(
             write(piece)
 
 
-def _keyring_file(session: Session, snapshot: str) -> Path | None:
+def keyring_file(session: Session, snapshot: str) -> Path | None:
     if session.args.keyring == "":
         raise session.refuse("-keyring needs the name of a file")
     if session.args.keyring is None:
@@ -644,6 +644,9 @@ def _counted(
 
 IDENTITY_FLAG: Final = Flag(
     "identity", "<file>", "the private age key that opens a backup's sealed keys"
+)
+KEYRING_FLAG: Final = Flag(
+    "keyring", "<path>", "the keys from 'save -keyring', or a data directory"
 )
 
 
@@ -680,7 +683,7 @@ def _unsealed(path: Path, identity: Path) -> bytes:
 )
 async def _restore(session: Session, client: Client, file: str) -> None:
     """Replace the cluster's state with a snapshot."""
-    path, keyring, console = Path(file), _keyring_file(session, file), session.console
+    path, keyring, console = Path(file), keyring_file(session, file), session.console
     with failing("Error reading the keyring"):
         keys = None if keyring is None else files.read_keyring(keyring)
     if identity := identity_file(session):
@@ -786,7 +789,7 @@ def _description(found: "SnapshotFile") -> dict[str, object]:
     asks="nobody",
     flags=[
         IDENTITY_FLAG,
-        Flag("keyring", "<path>", "the keys from 'save -keyring', or a data directory"),
+        KEYRING_FLAG,
         switch("json", "write what is found as JSON"),
     ],
 )
@@ -796,7 +799,7 @@ def _verify(session: Session, file: str) -> None:
     from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
 
-    path, keyring, console = Path(file), _keyring_file(session, file), session.console
+    path, keyring, console = Path(file), keyring_file(session, file), session.console
     with failing("Error reading the keyring"):
         ciphers = {} if keyring is None else read_keyring(keyring)
     found = _read(path)
