@@ -1,5 +1,6 @@
 """The hint below an error: what to try next, by what went wrong."""
 
+import re
 from typing import Final
 
 from nodestate.cli.catalog import all_commands
@@ -13,6 +14,10 @@ from nodestate.errors import (
 
 NO_SERVER: Final = (
     "'nodestate up' starts servers here; -address or NODESTATE_ADDR names another"
+)
+NO_ANSWER: Final = (
+    "check -address or NODESTATE_ADDR, the network, and on the server's machine "
+    "'systemctl status nodestate'"
 )
 PAGE_ADDRESS: Final = (
     "that is the address of the web page: leave out /ui and what follows"
@@ -44,6 +49,7 @@ TTL_BOUNDS: Final = "the servers set acl_token_ttl_s_min and acl_token_ttl_s_max
 TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
 
 _BAD_FILTER: Final = "failed to read filter expression: "
+_NOT_OF_UP: Final = re.compile(r"https://|http://(?!127\.|localhost:|\[::1])")
 
 
 def explain(session: Session, error: CommandError) -> tuple[str, str]:
@@ -97,7 +103,7 @@ def _connection_hint(text: str) -> str:
         sign in text for sign in ("reset by peer", "Bad status line", "Expected HTTP/")
     ):
         return OTHER_PORT
-    return NO_SERVER
+    return NO_ANSWER if _NOT_OF_UP.search(text) else NO_SERVER
 
 
 def _response_hint(error: ResponseError, command: str) -> str:

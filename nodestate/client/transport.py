@@ -262,6 +262,10 @@ class _Connector(aiohttp.TCPConnector):
             protocol.abort()
         super()._release(key, protocol, should_close=should_close)
 
+    @property
+    def is_full(self) -> bool:
+        return 0 < self.limit <= len(self._acquired)
+
 
 class Connections:
     """A connection pool for any number of servers.
@@ -436,6 +440,10 @@ class Connections:
                 # Only aiohttp's retry failed to connect; the first attempt may have
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
+            pool = session.connector
+            if isinstance(pool, _Connector) and pool.is_full:
+                text = f"no connection to {url.origin()}: all that the client may have are in use"
+                raise UnreachableError(text) from error
             raise
         cluster_id = self._headers.get(CLUSTER_HEADER)
         if response.status == 421 and (named := cluster_id or self.joined_id):
@@ -591,7 +599,7 @@ def _failure(
 
 def _reason(error: Exception) -> str:
     if not isinstance(error, aiohttp.ClientConnectorError):
-        return "timed out, or all that the client may have are in use"
+        return "timed out"
     cause = error.os_error
     if isinstance(cause, ssl.SSLError):
         return f"TLS: {reason_of(cause)}"

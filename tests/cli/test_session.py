@@ -273,7 +273,7 @@ def test_help_has_defaults_and_shared_flags_below_a_commands_own():
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (UnreachableError("no connection to http://h:1: refused"), texts.NO_SERVER),
+        (UnreachableError("no connection to http://h:1: refused"), texts.NO_ANSWER),
         (UnreachableError("TLS: certificate verify failed"), texts.NOT_TRUSTED),
         (UnreachableError("TLS: certificate is not valid for 'h'"), texts.OTHER_NAME),
         (UnreachableError("TLS: wrong version number"), texts.NO_TLS),

@@ -283,6 +283,17 @@ async def test_what_gets_no_connection_was_not_sent(skip):
             await writing
 
 
+async def test_a_dead_machine_is_not_blamed_on_the_clients_pool(monkeypatch):
+    async def time_out(*_, **__):
+        raise TimeoutError
+
+    monkeypatch.setattr("aiohappyeyeballs.start_connection", time_out)
+
+    async with Client("http://127.0.0.1:1", retries=ONCE) as client:
+        with pytest.raises(UnreachableError, match=r":1: timed out$"):
+            await client.nodes.list()
+
+
 async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
     authority = make_authority()
     certificate, key = write_pair(tmp_path, "http", server_pair(authority))

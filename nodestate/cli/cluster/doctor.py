@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.cli.flags import repeated
-from nodestate.cli.hints import NO_SERVER, advice
+from nodestate.cli.hints import NO_ANSWER, NO_SERVER, advice
 from nodestate.cli.session import Session, command
 from nodestate.errors import NodestateError, ResponseError, UnreachableError
 from nodestate.local.cluster import LocalCluster, find_running, hosts_in
@@ -125,7 +125,7 @@ def _about_address(address: str, error: NodestateError, severity: str) -> Findin
             command="nodestate cluster renew -dir FOLDER",
         )
     hint = advice(error, "doctor")
-    if isinstance(error, UnreachableError) and hint == NO_SERVER:
+    if isinstance(error, UnreachableError) and hint in {NO_SERVER, NO_ANSWER}:
         return Finding(
             check="address",
             severity=severity,
