@@ -24,6 +24,7 @@ from nodestate.api.server import HttpListener
 from nodestate.calls.checkups import Checkups
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import ConfigError, NodestateError
@@ -397,6 +398,8 @@ def run(config: ServerConfig, greet: Callable[[str], None] | None = None) -> int
     logger = structlog.get_logger().bind(server_id=config.name)
     _raise_open_files_limit(config, logger)
     _warn_if_open_to_all(config, logger)
+    for warning in warnings_about_loopback(config):
+        logger.warning("listening on loopback only", advice=warning)
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet))

@@ -17,7 +17,8 @@ from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
 from nodestate.calls.sockets import has_room_for_client
-from nodestate.config.settings import ServerConfig, split_address
+from nodestate.config.listening import listen_address
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, system_reason
 from nodestate.tls.contexts import (
     certificate_expires_at_s,
@@ -97,7 +98,7 @@ class HttpListener:
 
     async def start(self) -> str:
         """Listen, and return the address: with the port that was bound."""
-        host, port = split_address(self._config.http)
+        host, port = listen_address(self._config, "http")
         try:
             listener = await self._listen(self._settings_at_start, host=host, port=port)
         except OSError as error:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodestate import __version__
 from nodestate.clock import Clock, IdSource
+from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
@@ -128,7 +129,7 @@ class Peers:
         if self._engine is not None and formation_state.formation is not None:
             self._compare_settings(self._engine, formation_state.formation)
             self.servers = self._current_servers(self._engine)
-        host, port = split_address(self._config.peer)
+        host, port = listen_address(self._config, "peer")
         if port == 0:
             # Nobody could know where: a server that is alone, and stays so.
             self.form_from_now_on()

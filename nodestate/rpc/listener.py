@@ -9,7 +9,7 @@ from typing import Final
 
 from nodestate.calls.caller import Backend
 from nodestate.calls.sockets import counted_address, is_for_client
-from nodestate.config.settings import split_address
+from nodestate.config.listening import listen_address
 from nodestate.errors import ConfigError, FrameError, system_reason
 from nodestate.ports import Spawner
 from nodestate.rpc.admissions import admit_connected
@@ -64,7 +64,7 @@ class RpcListener:
     def start(self) -> str:
         """Listen until the spawner's tasks end; return the address with the bound port."""
         address = self._config.rpc
-        host, port = split_address(address)
+        host, port = listen_address(self._config, "rpc")
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:
             listening = socket.create_server(

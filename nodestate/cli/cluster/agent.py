@@ -14,6 +14,7 @@ from nodestate import __version__, systemd
 from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
+from nodestate.config.listening import listen_address, warnings_about_loopback
 from nodestate.config.settings import (
     SECRET_SETTINGS,
     SETTINGS,
@@ -120,7 +121,7 @@ def _check(session: Session, config: ServerConfig) -> int:
         contexts.PeerTls(config)
     contexts.http_context(config)
     contexts.rpc_context(config)
-    warnings = contexts.warnings_about_names(config)
+    warnings = contexts.warnings_about_names(config) + warnings_about_loopback(config)
     if warning := warning_about_agents(config):
         warnings.append(warning)
     if advice := advice_if_open(config):
@@ -136,8 +137,9 @@ def _check(session: Session, config: ServerConfig) -> int:
     for warning in warnings:
         session.console.error(f"Warning: {warning}")
     verdict = "has warnings" if warnings else "is right"
+    where = "" if listen_address(config, "http")[0] else ", on all interfaces"
     session.console.output(
-        f"The configuration {verdict}: {config.name} would listen at {config.http}"
+        f"The configuration {verdict}: {config.name} would listen at {config.http}{where}"
     )
     return EXIT_OK
 

@@ -1,0 +1,114 @@
+"""Where a server listens whose name is a loopback address on its own machine."""
+
+import socket
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.clock import SystemClock
+from nodestate.config.listening import listen_address, warnings_about_loopback
+from nodestate.config.settings import ServerConfig, ServerEntry
+from tests.cli.conftest import run_command
+
+HOSTS = {
+    "m21.lan": ["127.0.1.1"],
+    "m22.lan": ["10.0.0.22"],
+    "both.lan": ["10.0.0.21", "127.0.1.1"],
+    "own.lan": ["127.0.0.1"],
+    "alias.test": ["127.0.0.1", "::1"],
+    "localhost": ["127.0.0.1"],
+    "a.localhost": ["127.0.0.1"],
+    "127.0.1.1": ["127.0.1.1"],
+}
+PORTS = {"http": 4646, "peer": 4647, "rpc": 4648}
+
+
+@pytest.fixture(autouse=True)
+def _resolver(monkeypatch):
+    def resolve(host, *_, **__):
+        if host not in HOSTS:
+            raise socket.gaierror
+        return [(0, 0, 0, "", (one, 0)) for one in HOSTS[host]]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(socket, "gethostname", lambda: "Own")
+
+
+def secure(*hosts):
+    return ServerConfig(
+        name="s0",
+        servers=tuple(
+            ServerEntry(name=f"s{n}", http=f"{host}:4646", peer=f"{host}:4647")
+            for n, host in enumerate(hosts)
+        ),
+        **{setting: f"{hosts[0]}:{port}" for setting, port in PORTS.items()},
+        acl_enabled=True,
+        http_tls_cert="a.pem",
+        peer_tls_cert="a.pem",
+        rpc_tls_cert="a.pem",
+    )
+
+
+def opened(config):
+    return [one for one in PORTS if listen_address(config, one) == ("", PORTS[one])]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "is_opened"),
+    [
+        ("m21.lan m22.lan", True),
+        ("m21.lan alias.test m22.lan", True),
+        ("m21.lan unknown.lan", True),
+        ("both.lan m22.lan", True),
+        ("alias.test m22.lan", True),
+        ("m21.lan", True),
+        ("own.lan", True),
+        ("alias.test", False),
+        ("m21.lan m21.lan alias.test", False),
+        ("m22.lan m21.lan", False),
+        ("unknown.lan m22.lan", False),
+        ("localhost m22.lan", False),
+        ("a.localhost m22.lan", False),
+        ("127.0.1.1 m22.lan", False),
+    ],
+)
+def test_a_secure_server_listens_everywhere_if_its_name_would_hide_it(hosts, is_opened):
+    config = secure(*hosts.split())
+
+    assert opened(config) == ([*PORTS] if is_opened else [])
+    assert warnings_about_loopback(config) == []
+
+
+def test_a_server_that_joins_expects_other_machines():
+    assert opened(replace(secure("alias.test"), join=True)) == [*PORTS]
+
+
+@pytest.mark.parametrize(
+    ("change", "closed"),
+    [
+        ({"acl_enabled": False}, [*PORTS]),
+        ({"acl_enabled": False, "http_tls_verify_client": True}, []),
+        ({"http_tls_cert": ""}, [*PORTS]),
+        ({"rpc_tls_cert": ""}, ["rpc"]),
+    ],
+)
+def test_without_tls_or_acls_a_port_stays_closed_with_a_warning(change, closed):
+    config = replace(secure("m21.lan", "m22.lan"), **change)
+
+    assert opened(config) == [one for one in PORTS if one not in closed]
+    warnings = warnings_about_loopback(config)
+    assert [one.split()[0] for one in warnings] == closed
+    assert all("127.0.1.1" in one and "/etc/hosts" in one for one in warnings)
+
+
+def test_a_check_says_where_the_server_would_listen(tmp_path):
+    words = ["cluster", "init", "-out", str(tmp_path), "-server", "a=m21.lan"]
+    run_command(words, clock=SystemClock())
+
+    ran = run_command(["agent", "-check", "-config", str(tmp_path / "a/server.toml")])
+    plain = run_command(["agent", "-check", "-http", "m21.lan:4646"])
+
+    assert "is right: a would listen at m21.lan:4646, on all interfaces" in ran.out
+    assert plain.code == 0
+    assert "127.0.1.1" in plain.err
+    assert "all interfaces" not in plain.out
