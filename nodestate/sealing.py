@@ -26,6 +26,15 @@ def is_public_key(text: str) -> bool:
     return True
 
 
+def new_key_pair() -> tuple[str, bytes]:
+    """Return a public key, and its private key's file as `age-keygen` writes it."""
+    import pyrage  # noqa: PLC0415  see above
+
+    private = pyrage.x25519.Identity.generate()
+    public = str(private.to_public())
+    return public, f"# public key: {public}\n{private}\n".encode()
+
+
 def seal(content: bytes, public_keys: Iterable[str]) -> bytes:
     """Return lines of text that the private key of any of `public_keys` opens.
 

@@ -7,7 +7,6 @@ import ssl
 import time
 from pathlib import Path
 
-import pyrage
 import pytest
 
 from nodestate.cli.main import main
@@ -77,8 +76,6 @@ def test_the_servers_of_the_guides_are_trusted_on_each_port(tmp_path, monkeypatc
     monkeypatch.chdir(tmp_path)
     guides = ("production", "add-nodes", "servers")
     page = "".join(text_of(f"operate/{one}.md") for one in guides)
-    key = pyrage.x25519.Identity.generate().to_public()
-    page = page.replace("$(age-keygen -y backup.key)", str(key))
     for command in re.findall(r"^nodestate (cluster .*)", page, re.MULTILINE):
         assert main(shlex.split(command)) == 0
 

@@ -19,6 +19,7 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
 from nodestate.local.processes import _claim_port, take_free_ports
 from nodestate.model.acl import secret_digest
+from nodestate.sealing import seal, unseal
 from nodestate.tls.certificates import expires_at_s, subject_of
 from nodestate.tls.contexts import Holder, holder_of
 from tests.cli.conftest import run_command
@@ -78,13 +79,54 @@ def test_every_server_saves_backups_and_a_later_one_seals_for_the_same_key(tmp_p
 
     sealed = good(f"cluster init -out prod -server a=h -backup-public-key {key}")
     good("cluster add-server -dir prod -server b=i")
-    plain = good("cluster init -out other -server c=h")
 
-    for folder, keys in (("prod/a", (key,)), ("prod/b", (key,)), ("other/c", ())):
+    for folder in ("prod/a", "prod/b"):
         config = config_of(folder)
         assert config.backup_dir == str(tmp_path / folder / "backups")
-        assert config.backup_public_keys == keys
-    assert ("open no variable" in sealed, "open no variable" in plain) == (False, True)
+        assert config.backup_public_keys == (key,)
+    assert ("backup.key" in sealed, list(Path("prod").glob("backup.*"))) == (False, [])
+
+
+def test_the_key_for_backups_is_made_once_and_stays_with_the_operator():
+    said = good("cluster init -out prod -server a=h")
+    path = Path("prod/backup.key")
+    content, public = path.read_bytes(), Path("prod/backup.pub").read_text().strip()
+
+    assert run("cluster init -out prod -server z=h").code == 1
+    for words in (
+        "add-server -server b=i",
+        "remove-server -server a",
+        "nomad-agent -name n",
+        "renew",
+    ):
+        said += good(f"cluster {words} -dir prod")
+
+    assert (path.read_bytes(), stat.S_IMODE(path.stat().st_mode)) == (content, 0o600)
+    assert config_of("prod/b").backup_public_keys == (public,)
+    assert unseal(seal(b"keys", [public]), path) == b"keys"
+    having = [name for name, one in tree().items() if one and b"AGE-SECRET" in one]
+    assert having == [str(path)]
+    assert ("prod/backup.key" in said, "AGE-SECRET" in said) == (True, False)
+
+
+def test_a_key_for_backups_that_is_there_is_not_replaced():
+    Path("backup.key").write_text("mine")
+
+    assert "is there already" in run("cluster init -out . -server a=h").err
+    assert tree() == {"backup.key": b"mine"}
+
+
+def test_a_folder_without_a_key_for_backups_gets_none_later():
+    good("cluster init -out prod -server a=h")
+    settings = Path("prod/a/server.toml")
+    settings.write_text(settings.read_text().replace("backup_public", "# "))
+    for path in Path("prod").glob("backup.*"):
+        path.unlink()
+
+    good("cluster add-server -dir prod -server b=i")
+
+    assert config_of("prod/b").backup_public_keys == ()
+    assert list(Path("prod").glob("backup.*")) == []
 
 
 def test_relative_paths_of_other_files_start_at_the_current_directory():
@@ -130,6 +172,7 @@ def test_secrets_are_private_and_in_no_servers_folder():
         ("init -out new -server a", "must be NAME=HOST"),
         ("init -out new -server ../a=h", "a name must be"),
         ("init -out new -server admin.env=h", "name of a file"),
+        ("init -out new -server backup.key=h", "name of a file"),
         ("init -out new -server a=0.0.0.0", "no address that other machines"),
         ("init -out new -server a=10.0.0.256", "no host name"),
         ("init -out new -server a=fd00::1", "in brackets"),

@@ -27,7 +27,7 @@ TOKEN = "nsjoin1.…"
 SETTINGS = {**STEADY, "heartbeat_ttl_s_min": 2.0, "heartbeat_grace_s": 120.0}
 """On a starved machine no leader and no node may be lost; agents soon notice new servers."""
 STORY_S_MAX = 1800
-PROGRAMS = ("age-keygen", "curl", "pgrep")
+PROGRAMS = ("curl", "pgrep")
 NEXT_VERSION = "99.0.0"
 PIP = f"""#!/bin/sh -e
 cd /opt/nodestate/lib/*/site-packages
@@ -438,7 +438,7 @@ def back_up_and_restore(reader):
     name = until(lambda: list(backups.glob("*.snap")))[0].name
     reader.play("Back up")
     reader.type(
-        f"nodestate operator snapshot verify -identity backup.key backups/{name}"
+        f"nodestate operator snapshot verify -identity prod/backup.key backups/{name}"
     )
     reader.type("nodestate operator root keyring rotate -full")
     reader.play("Back up")

@@ -1,8 +1,8 @@
 """`cluster`: write a folder for each machine of a secure cluster, and renew the certificates.
 
-The cluster's folder has the CA, `admin.env`, the unit of nodestate's agent, and a folder for
-each server and each of Nomad's agents. The servers' settings are the only record of the
-cluster. No server is asked.
+The cluster's folder has the CA, `admin.env`, the key for backups, the unit of nodestate's
+agent, and a folder for each server and each of Nomad's agents. The servers' settings are the
+only record of the cluster. No server is asked.
 """
 
 import json
@@ -48,6 +48,7 @@ from nodestate.config.sources import CLUSTER_SIZES
 from nodestate.errors import ConfigError
 from nodestate.model.acl import secret_digest
 from nodestate.model.text import NANOSECONDS, host_and_port
+from nodestate.sealing import new_key_pair
 from nodestate.tls import certificates
 from nodestate.tls.certificates import Authority, Subject
 
@@ -56,6 +57,8 @@ SERVER_CERTIFICATE: Final = "server.pem"
 SERVER_KEY: Final = "server-key.pem"
 AGENT_CERTIFICATE: Final = "client.pem"
 AGENT_KEY: Final = "client-key.pem"
+BACKUP_KEY: Final = "backup.key"
+BACKUP_PUBLIC_KEY: Final = "backup.pub"
 SERVER_HOME: Final = "/var/lib/nodestate"
 """Where the systemd unit expects a server's folder."""
 AGENT_HOME: Final = "/etc/nomad.d"
@@ -66,7 +69,9 @@ HTTP_PORT_DEFAULT: Final = 4646
 HTTP_PORT_MAX: Final = 65_533
 FOLDER_MODE: Final = 0o700
 
-_SECRET_FILES: Final = frozenset({ADMIN_FILE, CA_KEY, SERVER_KEY, AGENT_KEY})
+_SECRET_FILES: Final = frozenset(
+    {ADMIN_FILE, CA_KEY, SERVER_KEY, AGENT_KEY, BACKUP_KEY}
+)
 _SERVER_FILES: Final = (SETTINGS_FILE, SERVER_KEY, SERVER_CERTIFICATE, CA_CERTIFICATE)
 _HOST_NAME: Final = re.compile(r"([a-z0-9][a-z0-9_-]*\.)*[a-z][a-z0-9_-]*")
 # These two units are for scripts that install by hand; `install` writes its own.
@@ -178,7 +183,7 @@ _FOLDER_FLAG: Final = Flag("dir", "<path>", "the folder that 'cluster init' wrot
         Flag("region", "<name>", "the cluster's region", default="global"),
         repeated(
             "backup-public-key",
-            "seal the keys of variables into backups for this age key; may be repeated",
+            "your own age key for backups, in place of a new one; may be repeated",
         ),
     ],
 )
@@ -204,12 +209,17 @@ def _init(session: Session) -> None:
         ADMIN_FILE: _admin_file(folder, servers, token),
         NODE_UNIT_FILE: _NODE_UNIT.encode(),
     }
+    public_keys = tuple(args.backup_public_key)
+    if not public_keys:
+        public_key, files[BACKUP_KEY] = new_key_pair()
+        files[BACKUP_PUBLIC_KEY] = f"{public_key}\n".encode()
+        public_keys = (public_key,)
     cluster = ServerConfig(
         region=args.region,
         servers=tuple(one.entry for one in servers),
         acl_bootstrap_sha256=secret_digest(token).hex(),
         services_healthy_only=True,
-        backup_public_keys=tuple(args.backup_public_key),
+        backup_public_keys=public_keys,
     )
     for server in servers:
         files |= _server_files(session, authority, server, cluster)
@@ -218,7 +228,7 @@ def _init(session: Session) -> None:
     session.console.output(
         f"Wrote {folder}. Keep it safe and off the servers: {CA_KEY} issues certificates,\n"
         f"and {ADMIN_FILE} has the management token.\n\n"
-        f"{_about_backups(cluster)}\n\n"
+        f"{_about_backups(folder, files)}\n\n"
         f"{_how_to_start(folder, servers)}\n\n"
         f"When all servers run, on this machine:\n  . {admin}\n  nodestate server members\n"
         "  nodestate node join-token create   # prints the line that installs a node"
@@ -434,7 +444,8 @@ def _host_name(flag: str, text: str) -> str:
 def _check_name(flag: str, name: str) -> None:
     if not is_name(name):
         raise CommandError(f'{flag} "{name}": a name must be {NAME_RULE}')
-    if name.lower() in {ADMIN_FILE, CA_CERTIFICATE, CA_KEY, NODE_UNIT_FILE}:
+    keys = (CA_KEY, BACKUP_KEY, BACKUP_PUBLIC_KEY)
+    if name.lower() in {ADMIN_FILE, CA_CERTIFICATE, NODE_UNIT_FILE, *keys}:
         raise CommandError(f'{flag} "{name}": is the name of a file in the folder')
 
 
@@ -546,14 +557,11 @@ def _admin_file(folder: Path, servers: Sequence[_Server], token: str) -> bytes:
     return os.fsencode("\n".join([*lines, ""]))
 
 
-def _about_backups(cluster: ServerConfig) -> str:
+def _about_backups(folder: Path, files: _Files) -> str:
     text = f"Each server saves a backup every hour, once installed into {SERVER_HOME}/{OWN_BACKUP_DIR}."
-    if cluster.backup_public_keys:
+    if BACKUP_KEY not in files:
         return text
-    return (
-        f"{text}\nWithout -backup-public-key those open no variable: "
-        f"set backup_public_keys in each {SETTINGS_FILE}."
-    )
+    return f"{text}\nKeep a copy of {folder / BACKUP_KEY}: nothing else opens the variables in them."
 
 
 def _how_to_start(folder: Path, servers: Sequence[_Server]) -> str:
