@@ -71,7 +71,7 @@ async def _exec(
         raise session.refuse("This command takes an <allocation> and a <command>")
     _check_escape(session)
     named, *words = given
-    allocation = await named_allocation(session, client, named)
+    allocation = await named_allocation(session, client, named, session.args.task)
     task = task_of(allocation, session.args.task, is_required=True)
     return await _run(
         session, partial(client.tasks.execute, allocation.id, task, words)

@@ -74,7 +74,9 @@ def _arguments(
     return arguments[0], "".join(arguments[1:])
 
 
-async def named_allocation(session: Session, client: Client, named: str) -> Allocation:
+async def named_allocation(
+    session: Session, client: Client, named: str, task: str = ""
+) -> Allocation:
     if session.args.job:
         with failing("Error querying job"):
             job_id = await find_job_id(client, named)
@@ -89,7 +91,13 @@ async def named_allocation(session: Session, client: Client, named: str) -> Allo
                 f'Job "{job_id}" has no allocations',
                 hint=f"'nodestate job status {job_id}' says why",
             )
-        named = min(listed, key=lambda one: one.client_status != RUNNING).id
+        # An allocation lists its tasks only once its agent has reported.
+        groups = (await client.jobs.read(job_id)).task_groups if task else ()
+        tasks = {group.name: [one.name for one in group.tasks] for group in groups}
+        having = [
+            x for x in listed if task in (x.task_states or tasks.get(x.task_group, ()))
+        ]
+        named = min(having or listed, key=lambda one: one.client_status != RUNNING).id
         if len(listed) > 1:
             shown = short_id(named, verbose=session.args.verbose)
             session.console.error(f'Using allocation "{shown}" of {len(listed)}')
@@ -181,7 +189,7 @@ async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
     is_both = args.f and not is_tail and args.stdout == args.stderr
     if args.stdout and args.stderr and not is_both:
         raise session.refuse("Only -f alone shows both stdout and stderr")
-    allocation = await named_allocation(session, client, named)
+    allocation = await named_allocation(session, client, named, args.task or task)
     task = task_of(allocation, args.task or task, is_required=True)
     source = partial(client.tasks.logs, allocation.id, task)
     if is_both:
@@ -297,7 +305,7 @@ async def _restart(session: Session, client: Client, *words: _AndTask) -> None:
     named, task = _arguments(session, words, "task")
     if args.all_tasks and (args.task or task):
         raise session.refuse("-all-tasks cannot be used with the name of a task")
-    allocation = await named_allocation(session, client, named)
+    allocation = await named_allocation(session, client, named, args.task or task)
     task = task_of(allocation, args.task or task)
     await client.tasks.restart(allocation.id, task, all_tasks=args.all_tasks)
 
@@ -318,6 +326,6 @@ async def _signal(session: Session, client: Client, *words: _AndTask) -> None:
     """Send a signal to the tasks of an allocation."""
     args = session.args
     named, task = _arguments(session, words, "task")
-    allocation = await named_allocation(session, client, named)
+    allocation = await named_allocation(session, client, named, args.task or task)
     task = task_of(allocation, args.task or task)
     await client.tasks.signal(allocation.id, args.s, task)

@@ -1,0 +1,44 @@
+"""Which allocation `-job` picks when a task is named."""
+
+import pytest
+
+from tests.api.working import add_node, schedule, submit
+from tests.build import group_body
+from tests.cli.conftest import run_at
+
+
+@pytest.fixture
+async def run(api):
+    """Place two groups with a task each; a command's first line names its choice."""
+    await add_node(api)
+    (task,) = group_body()["Tasks"]
+    groups = [group_body(Name=one, Tasks=[task | {"Name": one}]) for one in "ab"]
+    await submit(api, TaskGroups=groups)
+    schedule(api)
+    return lambda line: run_at(f"http://127.0.0.1:{api.port}", line)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    "line",
+    [
+        "logs -job -task b web",
+        "logs -job web b",
+        "exec -i=false -job -task b web true",
+        "restart -job -task b web",
+        "restart -job web b",
+        "signal -job -task b web",
+        "signal -job web b",
+    ],
+)
+async def test_a_job_stands_for_an_allocation_that_has_the_task(api, run, line):
+    found = api.replica.state().allocations.values()
+    (wanted,) = (one.id for one in found if one.task_group == "b")
+
+    ran = await run(f"alloc {line.replace('-job', '-verbose -job')}")
+
+    assert ran.err.startswith(f'Using allocation "{wanted}" of 2\n')
+
+
+async def test_a_task_that_no_allocation_has_is_refused(run):
+    assert 'no task "c"' in (await run("alloc logs -job web c")).err
