@@ -112,7 +112,7 @@ def mistake_warnings(job: Job) -> Iterator[str]:
             for fault in _faults(group, task, view.of(group, task), ports):
                 if not (fault.startswith("restart.") and fault in inherited):
                     yield f'Task "{group.name}.{task.name}": {fault}'
-            for fault in chain(_action_faults(task), _secret_block_faults(task)):
+            for fault in chain(_action_faults(task), _secret_block_faults(job, task)):
                 yield f'Task "{group.name}.{task.name}": {fault}'
             for block in view.of(group, task).templates:
                 if fault := syntax_fault(view, block):
@@ -135,7 +135,7 @@ def _action_faults(task: Task) -> Iterator[str]:
             yield f"{who} has a name of over {ACTION_CHARACTERS_MAX} characters"
 
 
-def _secret_block_faults(task: Task) -> Iterator[str]:
+def _secret_block_faults(job: Job, task: Task) -> Iterator[str]:
     secrets = task.secrets or ()
     for name, count in Counter(one.name for one in secrets).items():
         if count > 1:
@@ -144,6 +144,11 @@ def _secret_block_faults(task: Task) -> Iterator[str]:
         keys = set(one.config) if isinstance(one.config, dict) else None
         if one.provider == NOMAD and one.config and keys != {"namespace"}:
             yield f'the config of the secret "{one.name}" takes only namespace'
+        elif (
+            one.provider == NOMAD and not one.config and one.namespace != job.namespace
+        ):
+            config = f'config {{ namespace = "{job.namespace}" }}'
+            yield f'the secret "{one.name}" reads the namespace "default" without {config}'
 
 
 def _start_first_faults(job: Job, group: TaskGroup) -> Iterator[str]:

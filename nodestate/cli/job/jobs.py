@@ -64,7 +64,7 @@ from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_CANCELED, EVAL_COMPLETE, Evaluation
-from nodestate.model.job import Job, JobSummary, JobType
+from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobSummary, JobType
 from nodestate.model.job_diff import (
     DiffType,
     FieldDiff,
@@ -771,8 +771,9 @@ def _validate(session: Session, path: _JobFile) -> int:
     from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
 
     sent, _ = read_job(session, path)
+    named = session.setting("namespace", "NAMESPACE").replace("*", "")
     try:
-        submission = read_submission(sent)
+        submission = read_submission(sent, namespace=named or DEFAULT_NAMESPACE)
     except RequestError as error:
         raise CommandError(f"Job validation errors:\n{error}") from error
     if faults := submission.faults().text:
