@@ -21,7 +21,6 @@ from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.drivers.interface import Driver, Fingerprint
 from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import (
-    DUPLICATE_AGENT,
     NodeCheck,
     twin_check,
 )
@@ -42,7 +41,7 @@ from nodestate.agents.sockets import keep_socket
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, OtherClusterError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL, LOST, RUNNING
-from nodestate.model.conditions import CHECKS_ATTRIBUTE
+from nodestate.model.conditions import CHECKS_ATTRIBUTE, DUPLICATE_AGENT
 from nodestate.model.job import JobType
 from nodestate.wire.nodes import NodeWritten
 

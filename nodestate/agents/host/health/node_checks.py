@@ -20,7 +20,6 @@ DISK: Final = "disk"
 INODES: Final = "inodes"
 READ_ONLY: Final = "read-only"
 MEMORY: Final = "memory"
-DUPLICATE_AGENT: Final = "duplicate-agent"
 
 MIB: Final = 1 << 20
 PRESSURE_FILE: Final = Path("/proc/pressure/memory")

@@ -13,7 +13,7 @@ from nodestate.acl.permissions import Permissions
 from nodestate.api.endpoints.metrics.gauges import missing_gauges
 from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.state import State
-from nodestate.model.conditions import UNREACHABLE
+from nodestate.model.conditions import DUPLICATE_AGENT, UNREACHABLE
 from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey
 from nodestate.model.node_rule import Standing
 from nodestate.model.text import NANOSECONDS
@@ -51,16 +51,28 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
         filters[rule.condition].append(RuleFilter(rule))
         if rule.standing is Standing.SUSPENDED or has_work(state, rule):
             findings += _of_rule(state, (yield from current_plan(state, rule, now_ns)))
-    keys, names = set[NodeKey](), set[str]()
+    keys, names, twins = set[NodeKey](), set[str](), list[NodeKey]()
     for key in state.unhealthy_keys:
         yield
         node = state.nodes[key]
         for name, condition in (node.conditions or {}).items():
             is_ill = condition.status is ConditionStatus.UNHEALTHY
             is_ill &= not (name == UNREACHABLE and node.is_unreachable)  # only a note
-            if is_ill and not any(one.matches(node) for one in filters[name]):
+            if is_ill and name == DUPLICATE_AGENT:
+                twins.append(key)
+            elif is_ill and not any(one.matches(node) for one in filters[name]):
                 keys.add(key)
                 names.add(name)
+    if twins:
+        findings.append(
+            Finding(
+                check=DUPLICATE_AGENT,
+                severity=WARNING,
+                title=f"Work runs twice: two agents run as {_nodes(state, twins)}",
+                advice="The agent's data directory was copied. On the copy, run:",
+                command="nodestate node uninstall -delete-data",
+            )
+        )
     if keys:
         first = min(state.nodes[key].id for key in keys)
         findings.append(
