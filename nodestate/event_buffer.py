@@ -15,7 +15,7 @@ import msgspec
 
 from nodestate.fsm.drains import reason_key
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, SetDrain
+from nodestate.model.command import AGENT_PREFIX, ANONYMOUS, Command, SetDrain
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
@@ -55,6 +55,7 @@ from nodestate.model.event import (
     VariableRekeyed,
 )
 from nodestate.model.secrets import without_secrets
+from nodestate.model.versions import AGENT_ACTORS_VERSION
 
 UNTOLD: Final = frozenset(
     {
@@ -134,7 +135,15 @@ def attribution_of(state: State, command: Command) -> Attribution:
         reason = (command.meta or {}).get(reason_key(command), "")
     token = state.acl_tokens.get(command.asked_by)
     name = "" if token is None else token.name
-    return Attribution(command.at_ns, command.asked_by, name, reason)
+    actor, is_new = command.asked_by, state.version >= AGENT_ACTORS_VERSION
+    if is_new and command.is_of_agent and actor == ANONYMOUS:
+        # One entry may hold the registrations or the reports of many nodes.
+        parts = getattr(
+            command, "registrations", getattr(command, "reports", [command])
+        )
+        node = state.node(parts[0].key) if len(parts) == 1 else None  # type: ignore[union-attr]  # each has a key
+        actor = AGENT_PREFIX + (node.id if node else "*")
+    return Attribution(command.at_ns, actor, name, reason)
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):

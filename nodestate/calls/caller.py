@@ -481,6 +481,11 @@ class Caller(ABC):
                 await self.wait_for_version(command.version_needed)
             if self.reason:
                 command = msgspec.structs.replace(command, note=self.reason)
+            if self._identity is WITHOUT_ACLS and not command.is_of_agent:
+                state, key = services.view.state(), getattr(command, "key", None)
+                if key in nodes_with_secret(state, self.token()):
+                    agent = AGENT_PREFIX + state.nodes[key].id
+                    command = msgspec.structs.replace(command, asked_by=agent)
             while True:
                 if self._need is not None:
                     if self._identity.token.is_expired(command.at_ns):

@@ -138,6 +138,8 @@ RAISED_PLANS_VERSION: Final = 8
 """A plan with stops is made again if the state's version was raised since."""
 LIVENESS_VERSION: Final = 8
 """Adds the servers' condition `unreachable`, the doubt about the network, and short TTLs."""
+AGENT_ACTORS_VERSION: Final = 8
+"""The history credits what needs a node's secret to that node's agent."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

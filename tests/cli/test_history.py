@@ -75,7 +75,7 @@ async def test_a_purged_node_is_found_by_name_or_prefix_among_many(api, typed):
     for named in ("web1", "F747", "f7476465-4d6e-c0de-26d0-e383c49be941"):
         assert heads(await typed("node history", named)) == [
             'node.purge|by anonymous|"sold"',
-            "node.register|by anonymous",
+            'node.register|by "client:*"',
         ]
     assert "and 16 more; in all 21 nodes" in (await typed("history")).out
     assert "multiple nodes" in (await typed("node history 0000")).err

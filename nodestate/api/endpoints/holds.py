@@ -24,7 +24,7 @@ from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.shutdowns import is_awaited
-from nodestate.model.command import ReleaseHold, SetHold
+from nodestate.model.command import AGENT_PREFIX, ReleaseHold, SetHold
 from nodestate.model.decoding import misfit_text
 from nodestate.model.holds import (
     OWNER_RULE,
@@ -115,15 +115,15 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     is_of_last_boot = known and known.until.ns and not node.is_silent
     spec = DrainSpec(deadline=sent.deadline, start_first=sent.start_first)
     drain, seed = spec.strategy() if sent.deadline else None, services.ids.new_seed()
-    is_back = drain is None and sent.wait is None
+    is_back, agent = drain is None and sent.wait is None, AGENT_PREFIX + node.id
     if is_back and known:
         release = ReleaseHold(key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed)
-        await call.propose_without_key(release)
+        await call.propose_without_key(replace(release, asked_by=agent))
     elif not is_back and (known is None or is_of_last_boot):
         await call.require_version(SHUTDOWNS_VERSION)
         hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)
         wait_ns = REBOOT_WAIT_S * NANOSECONDS if sent.wait is None else sent.wait
-        await call.propose_without_key(replace(hold, wait_ns=wait_ns))
+        await call.propose_without_key(replace(hold, wait_ns=wait_ns, asked_by=agent))
     should_wait = drain is not None and await _gains_by_waiting(call, now_ns, drain)
     progress = ShutdownProgress(should_wait=should_wait)
     return call.json(progress, headers=index_line(services.view.applied_index()))
