@@ -67,6 +67,9 @@ def explain(session: Session, error: CommandError) -> tuple[str, str]:
     if isinstance(cause, ResponseError) and _BAD_FILTER in cause.text:
         text = f"Invalid filter: {cause.text.partition(_BAD_FILTER)[2]}"
     hint = error.hint or advice(cause, session.command)
+    is_refused = isinstance(cause, ResponseError) and cause.status == 403
+    if is_refused and (why := getattr(session.args, "refusal_hint", "")):
+        hint = f"{why}; {hint}"
     if isinstance(cause, NodestateError) and any(
         "/ui/" in f"{address.partition('//')[2] or address}/".replace("#", "/")
         for address in session.setting("address", "ADDR").split(",")

@@ -49,14 +49,16 @@ async def test_it_joins_runs_a_job_and_leaves_no_process_however_it_ends(
             await client.jobs.register(JOB)
 
             async def on_node(line):
-                line += f" -self -data-dir {data} -token {token}"
+                line += f" -self -data-dir {data}"
                 return (await run_at("", line, environment={"NOMAD_ADDR": ""})).out
 
             closed = ("-start-ineligible", "-max-allocs=50")
             with agent(data, *closed, NODESTATE_TOKEN=token, **reach) as process:
                 await soon((data / "servers.json").exists)
                 assert "= ineligible" in await on_node("node status")
-                await on_node("node eligibility -enable")
+                await on_node(f"node eligibility -enable -token {token}")
+                # The node's secret goes to no server that is not verified.
+                assert not await on_node("node status -tls-skip-verify")
                 (task,) = await soon(lambda: list(data.glob("alloc/*/web")))
                 first = await take_pids(task / "pids")
                 process.kill()

@@ -1,5 +1,7 @@
 """`-self` on a machine with nodestate's agent."""
 
+import asyncio
+import json
 import os
 import sys
 from argparse import Namespace
@@ -10,13 +12,14 @@ import pytest
 
 from nodestate.cli.node import own_node
 from nodestate.cli.session import Session
-from tests.api.conftest import NODE_ID, OTHER_ID, running_api
-from tests.api.guarding import NODE_WRITER, guard
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, running_api
+from tests.api.guarding import NODE_WRITER, READER, guard
 from tests.cli.conftest import CountingIds, run_at
 from tests.scripted_server import Answer
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets")
 CLOSE = "node eligibility -self -disable"
+DRAIN = "node drain -self -enable -detach"
 
 
 @pytest.fixture
@@ -62,6 +65,106 @@ async def test_the_callers_token_decides(start, names_server):
             assert NODE_ID in (await typed(f"{line} -token {token}", address)).out
 
 
+def keep_secret(folder, node_id=NODE_ID, secret=SECRET):
+    (folder / "node.json").write_text(json.dumps({"ID": node_id, "SecretID": secret}))
+
+
+@pytest.fixture
+async def guarded(start, tmp_path, monkeypatch):
+    """A server with ACLs, and an agent whose data directory is not the usual one."""
+    monkeypatch.setattr(own_node, "DATA", tmp_path / "usual")
+    async with running_api(acl_enabled=True) as api:
+        guarded = await guard(api)
+        guarded.node_id, secret = guarded.busy_node()
+        keep_secret(tmp_path, guarded.node_id, secret)
+        await start(api, guarded.node_id)
+        yield guarded
+
+
+async def test_without_a_token_the_nodes_secret_drains_and_shows_it(guarded):
+    assert "grp" in (await typed("node status -self")).out
+
+    for address in ("", url_of(guarded.api)):
+        ran = await typed(DRAIN, address)
+
+        assert (ran.code, "have room is not known" in ran.err) == (0, True)
+        drain = guarded.api.proposer.commands[-1]
+        assert drain.accessor_id == f"client:{guarded.node_id}"
+
+
+async def test_the_nodes_secret_follows_a_drain_and_says_what_it_cannot_see(guarded):
+    api, nodes = guarded.api, guarded.api.replica.state().nodes
+    following = asyncio.create_task(typed("node drain -self -enable"))
+    await api.until_waiting(2)
+    assert any(one.is_draining for one in nodes.values())
+
+    await typed(f"node drain -self -disable -token {guarded.may(nodes=NODE_WRITER)}")
+
+    ran = await following
+    assert (ran.code, "was cancelled" in ran.err) == (1, True)
+    assert "cannot see what the drain waits for" in ran.out
+    assert "have stopped" not in ran.out
+
+
+async def test_what_the_nodes_secret_may_not_do_is_asked_without_it(guarded):
+    for line in (
+        "node eligibility -self -enable",
+        "node drain -self -disable",
+        "node drain -self -plan",
+        "node status -self -at 1h",
+        "node status -self -at-index 1",
+    ):
+        assert "may only" in (await typed(line)).hint, line
+
+
+async def test_a_given_token_wins_over_the_nodes_secret(guarded):
+    for ran in (
+        await typed(f"{DRAIN} -token {READER}"),
+        await run_at("", DRAIN, environment={"NOMAD_ADDR": "", "NOMAD_TOKEN": READER}),
+    ):
+        assert ("Permission denied" in ran.err, "secret" in ran.hint) == (True, False)
+
+
+async def test_the_nodes_secret_goes_to_no_other_server(guarded):
+    async with running_api(acl_enabled=True) as other:
+        await guard(other)  # it would accept the secret
+
+        for address in (url_of(other), f"{url_of(other)},{url_of(guarded.api)}"):
+            ran = await run_at("", DRAIN, environment={"NOMAD_ADDR": address})
+
+            assert (ran.code, f"only to {url_of(guarded.api)}" in ran.hint) == (1, True)
+
+
+async def test_a_secret_that_cannot_be_used_is_named_in_the_hint(guarded, tmp_path):
+    keep_secret(tmp_path, str(uuid4()), guarded.busy_node()[1])
+    assert "is of another node" in (await typed(DRAIN)).hint
+
+    keep_secret(tmp_path, guarded.node_id, str(uuid4()))
+    assert "the token was this node's secret" in (await typed(DRAIN)).hint
+
+    (tmp_path / "node.json").write_text("{")
+    assert "node.json is damaged" in (await typed(DRAIN)).hint
+
+    (tmp_path / "node.json").unlink()
+    assert "as root" in (await typed(DRAIN)).hint
+
+
+async def test_the_card_of_an_older_agent_means_the_usual_directory(
+    guarded, agents, tmp_path
+):
+    await agents.aclose()
+    (tmp_path / "node.toml").touch()
+    card = json.loads((tmp_path / own_node.FILE).read_text())
+    del card["data_dir"]
+    own_node.DATA.mkdir()
+    (tmp_path / "node.json").rename(own_node.DATA / "node.json")
+    (own_node.DATA / own_node.FILE).write_text(json.dumps(card))
+    assert (await typed(DRAIN)).code == 0
+
+    moved = own_node.DATA.rename(tmp_path / "moved")
+    assert (await typed(f"{DRAIN} -data-dir {moved}")).code == 0
+
+
 async def test_of_two_agents_the_data_directory_chooses(start, api, tmp_path):
     await api.register()
     await start(api, OTHER_ID)
@@ -105,6 +208,7 @@ async def test_a_card_that_tasks_can_write_names_no_server(
     start, agents, api, tmp_path, owned
 ):
     await start(api)
+    keep_secret(tmp_path)
     (tmp_path / "node.env").touch()
     await agents.aclose()
     os.chown(tmp_path / owned, 12, -1)
@@ -116,3 +220,4 @@ async def test_a_card_that_tasks_can_write_names_no_server(
     )
 
     assert (args.own_node_ids, args.address, args.ca_der) == ([NODE_ID], None, None)
+    assert not hasattr(args, "token")

@@ -284,13 +284,14 @@ def run_jobs(reader):
 
 
 def use_self(reader):
-    """On a node, `-self` needs nothing but the caller's token."""
+    """On a node, `-self` needs no address, and root reads without a token."""
     _, node = reader.each("node")
     token = reader.type("echo $NODESTATE_TOKEN").strip()
     as_admin = f"NODESTATE_TOKEN={token} nodestate node"
 
     assert "403" in node.run("! nodestate node eligibility -self -disable")
-    assert "node2" in node.run(f"{as_admin} status -self")
+    assert "node2" in node.run("nodestate node status -self")
+    assert "as root" in node.run("! runuser -u nobody -- nodestate node status -self")
     node.run(f"{as_admin} eligibility -self -disable")
     assert reader.node("node2")["SchedulingEligibility"] == "ineligible"
     node.run(f"{as_admin} drain -self -disable")

@@ -112,6 +112,10 @@ def _identity(path: Path, ids: IdSource) -> _Stored:
     if not path.exists():
         new = _Stored(id=UUID(ids.new_id()), secret_id=UUID(ids.new_id()))
         replace_file(path, msgspec.json.encode(new), is_synced=True)
+    return read_identity(path)
+
+
+def read_identity(path: Path) -> _Stored:
     try:
         return msgspec.json.decode(path.read_bytes(), type=_Stored)
     except (msgspec.DecodeError, UnicodeError):

@@ -35,7 +35,7 @@ from nodestate.cli.terminal import bar, columns, counted, go_time, point_in_time
 from nodestate.cli.watching import patiently
 from nodestate.client import Client, Query
 from nodestate.client.nodes import require_order
-from nodestate.errors import NodestateError, is_temporary
+from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node
 from nodestate.model.text import format_duration, parse_duration_ns
 from nodestate.wire.nodes import (
@@ -275,7 +275,7 @@ async def _watch_progress(
     """Print what the drain is waiting for whenever that changes.
 
     Also wait for the work that the token may not read, which only this view counts; false if
-    some of it stays. Ends silently on a refusal, because Nomad's servers lack this endpoint.
+    some of it stays. Ends on a refusal, because Nomad's servers lack this endpoint.
     """
     said: dict[str, str] = {}
     query = Query(index=max(index - 1, 0), stale=True)
@@ -284,6 +284,8 @@ async def _watch_progress(
             read = client.nodes.drain_view(node_id, query=query)
             found = await patiently(session, read.answer)
         except NodestateError as error:
+            if isinstance(error, ResponseError) and error.status == 403:
+                say(session, "This token cannot see what the drain waits for")
             if not is_temporary(error):
                 return True
             raise _monitor_error(session, f"Error monitoring drain: {error}") from error

@@ -110,8 +110,10 @@ async def choose_nodes(
             stubs = await client.nodes.list(filter=args.filter)
             stubs.sort(key=lambda stub: (stub.name, stub.id))
             reads = [await client.nodes.read(stub.id).answer() for stub in stubs]
+        elif not names:  # a node's secret may read its node, but not list nodes
+            names = [await own_node_id(session, client)]
+            reads = [await client.nodes.read(names[0]).answer()]
         else:
-            names = names or [await own_node_id(session, client)]
             reads = [
                 await find_node(client, name, prefers_living=prefers_living)
                 for name in names

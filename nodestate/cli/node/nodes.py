@@ -182,9 +182,9 @@ def _next_page(session: Session, listed: Read[list[NodeStub]]) -> str:
 
 
 async def _find(session: Session, client: Client, named: str | None) -> Read[Node]:
-    if named is None or session.args.self:
-        named = await own_node_id(session, client)
     with failing("Error querying node info"):
+        if named is None or session.args.self:
+            return await client.nodes.read(await own_node_id(session, client)).answer()
         return await find_node(
             client, named, verbose=session.args.verbose, described_as="prefix"
         )

@@ -8,6 +8,7 @@ import asyncio
 import os
 import re
 import socket
+import ssl
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -16,9 +17,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from nodestate.agents.host.directory import replace_file
+from nodestate.agents.host.directory import read_identity, replace_file
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session
+from nodestate.errors import ConfigError
 
 if TYPE_CHECKING:
     from nodestate.agents.links import HttpLink
@@ -39,6 +41,7 @@ class _Card(msgspec.Struct, frozen=True):
     node_id: str
     address: str
     ca_der: bytes
+    data_dir: str = ""
 
 
 async def announce(
@@ -51,7 +54,8 @@ async def announce(
 
     def card() -> bytes:
         address = ",".join(one.address for one in links)
-        return msgspec.json.encode(_Card(node_id, address, ca_der))
+        folder = os.path.realpath(session.args.data_dir)
+        return msgspec.json.encode(_Card(node_id, address, ca_der, folder))
 
     def answer(_: object, writer: asyncio.StreamWriter) -> None:
         writer.write(card())
@@ -66,7 +70,7 @@ async def announce(
 
 
 def use_own_node(session: Session) -> None:
-    """With `-self`, note this machine's nodes, and fill in the server if none is named."""
+    """With `-self`, note this machine's nodes, and fill in a missing server and token."""
     args, folder = session.args, session.args.data_dir
     if not args.self:
         return
@@ -89,6 +93,32 @@ def use_own_node(session: Session) -> None:
     if args.is_server_known:
         args.address = cards[0].address
     args.ca_der = cards[0].ca_der if cards else None
+    if len(cards) == 1 and not session.setting("token", "TOKEN"):
+        args.refusal_hint = _use_secret(session, cards[0])
+
+
+def _use_secret(session: Session, card: _Card) -> str:
+    """Make the node's secret the token if it is fit for that; return the hint for a 403."""
+    args = session.args
+    # Without a token these may yet be allowed, by the policy `anonymous`.
+    is_beyond = any(map(vars(args).get, ("disable", "plan", "at", "at_index")))
+    if is_beyond or session.command == "node eligibility":
+        return "a node's secret may only start its drain, and show it as it is now"
+    addresses = set(session.setting("address", "ADDR").split(","))
+    is_unverified = card.ca_der and session.tls().verify_mode is ssl.CERT_NONE
+    if is_unverified or not addresses <= set(card.address.split(",")):
+        return (
+            f"the node's secret goes only to {card.address}, verified as by its agent"
+        )
+    path = Path(args.data_dir or card.data_dir or DATA, "node.json")
+    try:
+        identity = read_identity(path)
+    except (OSError, ConfigError) as error:
+        return f"as root this uses the node's secret, which cannot be read ({error})"
+    if str(identity.id) != card.node_id:
+        return f"the secret in {path} is of another node: give -data-dir"
+    args.token = str(identity.secret_id)
+    return "the token was this node's secret"
 
 
 def _trusted_users() -> set[int]:

@@ -138,8 +138,8 @@ async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> N
             preview = await client.nodes.preview([one.id for one in choice.nodes], spec)
         lines = list(lacks(preview))
     except (NodestateError, TimeoutError) as error:
-        # Nomad's servers lack the endpoint, and an agent's secret may drain but not ask.
-        if isinstance(error, ResponseError) and error.status in {403, 404, 405}:
+        # Nomad's servers lack the endpoint.
+        if isinstance(error, ResponseError) and error.status in {404, 405}:
             return
     for line in lines:
         choice.session.console.error(f"Warning: {line}")
