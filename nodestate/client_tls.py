@@ -3,9 +3,17 @@
 Apart from `nodestate.tls.contexts` so that a command does not load what only a server needs.
 """
 
+import os
 import ssl
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
 
 from nodestate.errors import ConfigError
+
+CA_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+_CA_FOLDER: Final = "/etc/ssl/certs"
 
 
 def client_context(
@@ -31,6 +39,14 @@ def client_context(
             context.load_verify_locations(cadata=ca_der)
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"CA {ca_cert or ca_path}: {reason_of(error)}") from error
+    if ca_path:
+        _trust_folder(context, ca_path)
+    elif not ca_cert:
+        for one in filter(None, (os.getenv("SSL_CERT_DIR") or _CA_FOLDER).split(":")):
+            _trust_folder(context, one, ssl.get_default_verify_paths().cafile or "")
+    # As in Go, a CA needs no key usage, and any trusted certificate may end a chain.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if skip_verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -41,6 +57,35 @@ def client_context(
             raise ConfigError(
                 f"certificate {client_cert} with key {client_key}: {reason_of(error)}"
             ) from error
+    return context
+
+
+def _trust_folder(context: ssl.SSLContext, folder: str, loaded: str = "") -> None:
+    """Trust every file, as Go does. OpenSSL finds only those with a hashed name."""
+    context.load_verify_locations(capath=folder)
+    known = {*map(os.path.realpath, (loaded, *Path(folder).glob(f"{'?' * 8}.0")))}
+    for file in Path(folder).glob("*"):
+        with suppress(OSError):
+            if file.is_file() and os.path.realpath(file) not in known:
+                context.load_verify_locations(file)
+
+
+def shared_context(
+    *, skip_verify: bool = False, is_lax: bool = False
+) -> ssl.SSLContext:
+    """Return a context for HTTPS with the system's CAs, which take 50 ms to load once.
+
+    `is_lax` also takes the old ciphers and short keys that Go's clients take.
+    """
+    return _shared_context(skip_verify, is_lax, *map(os.getenv, CA_VARIABLES))
+
+
+@lru_cache(maxsize=8)
+def _shared_context(skip_verify: bool, is_lax: bool, *_: object) -> ssl.SSLContext:
+    context = client_context(skip_verify=skip_verify)
+    context.set_alpn_protocols(["http/1.1"])
+    if is_lax:
+        context.set_ciphers("DEFAULT:@SECLEVEL=1")
     return context
 
 

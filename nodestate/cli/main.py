@@ -32,13 +32,11 @@ from nodestate.clock import SystemClock, SystemIdSource
 # Faster imports. These tricks change process-wide state, so only `main` and `agent` use
 # them, never library code.
 
-_CA_VARIABLE: Final = "SSL_CERT_FILE"
-
 
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
     """Speed up imports. Do nothing but import inside this context."""
-    with _gc_paused(), _without_system_cas(), _module_hidden("rich"):
+    with _gc_paused(), _module_hidden("rich"):
         yield
 
 
@@ -51,23 +49,6 @@ def _gc_paused() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
-
-
-@contextlib.contextmanager
-def _without_system_cas() -> Iterator[None]:
-    """Keep aiohttp from loading the system's CAs, which doubles its import time.
-
-    `Session.client` passes its own TLS context.
-    """
-    before = os.environ.get(_CA_VARIABLE)
-    os.environ[_CA_VARIABLE] = os.devnull
-    try:
-        yield
-    finally:
-        if before is None:
-            del os.environ[_CA_VARIABLE]
-        else:
-            os.environ[_CA_VARIABLE] = before
 
 
 @contextlib.contextmanager

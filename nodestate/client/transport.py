@@ -37,7 +37,7 @@ from nodestate.client.decoding import decode_answer
 from nodestate.client.lookout import Lookout, ServerLeftError, differ
 from nodestate.client.reads import NOW, Query, Read, Reading, Watch, written_out  # noqa: F401  importers of 0.4.0
 from nodestate.client.times import in_seconds
-from nodestate.client_tls import reason_of
+from nodestate.client_tls import reason_of, shared_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
     ConfigError,
@@ -261,6 +261,13 @@ class _Connector(aiohttp.TCPConnector):
         if key.is_ssl and should_close:
             protocol.abort()
         super()._release(key, protocol, should_close=should_close)
+
+    @override
+    def _get_ssl_context(self, req: aiohttp.ClientRequest) -> ssl.SSLContext | None:
+        """Never use the context that aiohttp made at its import."""
+        if req.is_ssl() and self._ssl is True:
+            return shared_context()
+        return super()._get_ssl_context(req)
 
     @property
     def is_full(self) -> bool:

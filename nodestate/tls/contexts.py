@@ -345,6 +345,7 @@ def _trust_file(context: ssl.SSLContext, settings: ServerConfig, setting: str) -
         ) from error
     if not context.get_ca_certs():
         raise _complaint(settings, setting, "has no certificate of a CA")
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # it need not be a root
 
 
 def _read_file(

@@ -231,7 +231,6 @@ async def test_https_needs_a_certificate_that_the_machine_trusts(
 
         assert "certificate not accepted" in await alloc.refusal("f", b"hi")
         monkeypatch.setenv("SSL_CERT_FILE", str(write_authority(keys, authority)))
-        monkeypatch.setattr(artifacts, "_tls_context", ssl.create_default_context)
         assert await alloc.fetch("f", b"hi") == {"local/f": b"hi"}
 
 

@@ -41,6 +41,13 @@ async def test_a_bad_flag_is_refused_and_leaves_no_directory(tmp_path, flags, sa
     assert not (tmp_path / "node").exists()
 
 
+async def test_a_command_knows_where_the_machines_cas_are(tmp_path):
+    flag = '-check=cas=test "$SSL_CERT_FILE $SSL_CERT_DIR" = "a b"'
+    checks = checks_of(tmp_path, flag, SSL_CERT_FILE="a", SSL_CERT_DIR="b")
+
+    assert (await checks["cas"].run()).healthy
+
+
 def test_checks_come_from_the_file_and_from_flags(tmp_path):
     (tmp_path / "node.toml").write_text(
         'check = { gpu = "true", memory = "off" }\n'

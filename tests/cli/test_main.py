@@ -398,27 +398,15 @@ def test_a_server_loads_only_what_it_needs_to_serve():
 
 
 def test_afterwards_all_is_as_it_was(monkeypatch):
-    monkeypatch.setenv("SSL_CERT_FILE", "mine.pem")
     monkeypatch.delitem(sys.modules, "rich", raising=False)
 
     with loading():
         assert not gc.isenabled()
-        assert os.environ["SSL_CERT_FILE"] == os.devnull
         with pytest.raises(ModuleNotFoundError):
             import rich  # noqa: F401, PLC0415
 
     assert gc.isenabled()
-    assert os.environ["SSL_CERT_FILE"] == "mine.pem"
     assert "rich" not in sys.modules
-
-
-def test_what_was_not_set_is_not_set_afterwards(monkeypatch):
-    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
-
-    with loading():
-        pass
-
-    assert "SSL_CERT_FILE" not in os.environ
 
 
 @pytest.mark.parametrize(

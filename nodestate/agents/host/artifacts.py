@@ -7,13 +7,11 @@ them, so none of its texts is passed on. Proxies and `.netrc` are not used.
 import asyncio
 import hashlib
 import os
-import ssl
 import zlib
 from base64 import b64encode
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import cache
 from pathlib import Path
 from string import punctuation
 from tempfile import TemporaryFile
@@ -41,7 +39,7 @@ from nodestate.agents.host.unpacking import (
     unpack,
 )
 from nodestate.client.transport import fail_at_bad_chunk
-from nodestate.client_tls import reason_of
+from nodestate.client_tls import reason_of, shared_context
 from nodestate.errors import system_reason
 from nodestate.jobspec.blocks import Artifact, blocks_of
 from nodestate.jobspec.sources import Source, SourceError, read_source, shown_source
@@ -183,12 +181,6 @@ class Artifacts:
         raise ArtifactError("artifact destination path escapes alloc directory")
 
 
-@cache
-def _tls_context() -> ssl.SSLContext:
-    """Load the machine's CAs once, as Nomad's agent does: that takes a tenth of a second."""
-    return ssl.create_default_context()
-
-
 async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -> None:
     checksum = _read_checksum(source.checksum)
     summed = checksum and hashlib.new(checksum.kind, usedforsecurity=False)
@@ -222,7 +214,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
                     request.headers.setdefault(name, headers[name])
         return await send(request)
 
-    context = await asyncio.to_thread(_tls_context)
+    context = await asyncio.to_thread(shared_context, is_lax=True)
     async with (
         aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=context),

@@ -15,6 +15,7 @@ from nodestate.agents.host.launch import INHERITED
 from nodestate.cli.flags import Flag, key_values
 from nodestate.cli.session import Session
 from nodestate.cli.times import days_as_hours
+from nodestate.client_tls import CA_VARIABLES
 from nodestate.model.conditions import NAME_RULE, is_condition_name
 from nodestate.model.text import NANOSECONDS, excerpt, parse_duration_ns
 
@@ -65,7 +66,8 @@ def read_checks(session: Session) -> dict[str, NodeCheck]:
         pressure_percent=args.memory_pressure_max,
     )
     checks = built_in_checks(Path(args.data_dir), thresholds)
-    environment = {k: v for k, v in session.environment.items() if k in INHERITED}
+    passed = (*INHERITED, *CA_VARIABLES)
+    environment = {k: v for k, v in session.environment.items() if k in passed}
     for name, command in args.check:
         if not is_condition_name(name) or not command.strip():
             raise session.refuse(f"-check takes NAME=COMMAND; a name is {NAME_RULE}")
