@@ -1,15 +1,16 @@
 """One run of a check, against servers of this process that behave well and badly."""
 
 import asyncio
+import gzip
 import socket
 import ssl
 from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from nodestate.agents.host.health import probes
 from nodestate.agents.host.health.probes import (
-    ANSWER_BYTES_MAX,
+    HEADER_BYTES_MAX,
+    LINES_MAX,
     OUTPUT_BYTES_MAX,
     REDIRECTS_MAX,
     Probe,
@@ -91,6 +92,7 @@ async def test_a_request_has_what_the_job_says_and_nothing_of_the_agent(
     first, *lines, _, body = requests[0].split("\r\n")
     assert (first, body, proxied) == ("POST /up?a=b HTTP/1.1", "ping", [])
     assert sorted(lines) == [
+        "Accept-Encoding: gzip",
         "Connection: close",
         "Content-Length: 4",
         "Host: shop.example",
@@ -122,29 +124,110 @@ async def test_a_closed_port_fails_in_the_words_of_nomad():
 
 
 @pytest.mark.parametrize(
-    ("answer", "then"),
+    "head",
     [
-        (b"", b""),
-        (b"HTTP/1.1 500 X\r\nContent-Length: 9\r\n\r\nhalf", b""),
-        (b"", b"HTTP/1.1 102 Processing\r\n\r\n"),
-        (b"", b"\r\n"),
-        (b"HTTP/1.1 200 OK\r\n", b"X-A: b\r\n"),
-        (b"not http at all\r\n\r\n", b""),
+        pytest.param(b"HTTP/1.1 200 OK\r\nX: " + b"a" * 900_000, id="a long header"),
+        pytest.param(b"HTTP/1.1 200 OK" + b"\r\nX: a" * 5000, id="many headers"),
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\ncontent-length: 2",
+        b"HTTP/1.1 200 OK\r\nContent-Length:",
+        b"HTTP/1.1 200 OK\r\nContent-Length: x\r\nTransfer-Encoding: chunked",
+        b"HTTP/1.1 200 OK\r\nX Y : a\0\r\xff\r\n: b\r\n\xc3\xa9: c\r\n folded",
+        b"HTTP/1.2  200",
+        b"\r\nHTTP/1.1 103 X\r\nContent-Length: x\r\n\r\nHTTP/1.1 200 OK",
     ],
 )
-async def test_a_server_that_never_finishes_costs_little(answer, then, monkeypatch):
-    sizes, parse = [], probes.ResponseHandler.data_received
-    monkeypatch.setattr(
-        probes.ResponseHandler,
-        "data_received",
-        lambda self, data: (sizes.append(len(data)), parse(self, data)),
-    )
-    async with serving(answer, then=then) as (probe, _):
-        found = await run_probe(probe._replace(timeout_s=0.1))
+async def test_odd_headers_pass_as_in_consul(head):
+    async with serving(head + b"\r\n\r\n") as (probe, _):
+        assert await run_probe(probe) == ("success", "nomad: http ok", 200)
 
-    assert found.status == "failure"
-    assert sum(sizes) <= ANSWER_BYTES_MAX
-    assert sizes.count(0) < 10
+
+@pytest.mark.parametrize(
+    ("answer", "then", "said"),
+    [
+        (b"HTTP/1.1 200 OK\r\n", b"", "context deadline exceeded"),
+        (b"", b"HTTP/1.1 102 Processing\r\n\r\n", f"{LINES_MAX} lines"),
+        (b"", b"\r\n", f"{LINES_MAX} lines"),
+        (b"HTTP/1.1 200 OK\r\n", b"X-A: b\r\n", f"{LINES_MAX} lines"),
+        (b"HTTP/1.1 200 OK\r\n", b"x" * 99, f"{HEADER_BYTES_MAX} bytes"),
+        (b"HTTP/1.1 200 OK\r\n", b"X:%0200d\n" % 0, f"{HEADER_BYTES_MAX} bytes"),
+        (b"not http at all\r\n\r\n", b"", "malformed"),
+        (b"HTTP/1.1 2000 OK\r\n\r\n", b"", "malformed"),
+        (b"HTTP/1.1 200 OK\r\nno colon\r\n\r\n", b"", "malformed"),
+        (OK.replace(b"OK", b"OK\r\nContent-Length: 1"), b"", "bad Content-Length"),
+        (b"HTTP/1.1 302 X\r\nLocation: ftp://127.0.0.1/\r\n\r\n", b"", "no HTTP URL"),
+    ],
+    ids=lambda one: repr(one[:24]),
+)
+async def test_a_broken_or_endless_head_fails(answer, then, said):
+    async with serving(answer, then=then) as (probe, _):
+        found = await run_probe(
+            probe._replace(timeout_s=0.05 if "deadline" in said else 30)
+        )
+
+    assert (found.status, found.status_code) == ("failure", 0)
+    assert said in found.output
+
+
+CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
+ZIPPED = gzip.compress(b"busy", mtime=0)
+
+
+@pytest.mark.parametrize(
+    ("rest", "output"),
+    [
+        (b"Content-Length: 9\r\n\r\nhalf", "half"),
+        (CHUNKED + b"2;a\r\nbu\r\n2\r\nsy\r\n0\r\n\r\n", "busy"),
+        (CHUNKED + b"2\r\nbu\r\nno size\r\n", "bu"),
+        (CHUNKED + b"ffff\r\n" + b"x" * 4000, "x" * OUTPUT_BYTES_MAX),
+        (b"Content-Encoding: gzip\r\nContent-Length: 24\r\n\r\n" + ZIPPED, "busy"),
+    ],
+    ids=range(5),
+)
+async def test_the_body_is_shown_but_decides_nothing(rest, output):
+    async with serving(b"HTTP/1.1 202 X\r\n" + rest) as (probe, _):
+        found = await run_probe(
+            probe._replace(timeout_s=0.3 if output == "half" else 30)
+        )
+    assert found == ("success", output, 202)
+
+
+@pytest.mark.parametrize(
+    ("method", "code"), [("HEAD", 202), ("GET", 204), ("GET", 101)]
+)
+async def test_an_answer_that_has_no_body_is_not_waited_for(method, code):
+    async with serving(b"HTTP/1.1 %d X\r\n\r\nup" % code) as (probe, _):
+        assert await run_probe(probe._replace(method=method)) == ("success", "", code)
+
+
+@pytest.mark.parametrize(
+    ("path", "sent"),
+    [
+        ("/%7Ea%2f[1];b?x=%2F%3a&y=[]|", "/%7Ea%2f[1];b?x=%2F%3a&y=[]|"),
+        ("/a b|é?c d#e", "/a%20b%7C%C3%A9?c%20d"),
+        ("//a/b/../c", "//a/c"),
+        ("", "/"),
+    ],
+)
+async def test_a_path_keeps_its_escapes(path, sent):
+    async with serving(OK) as (probe, requests):
+        await run_probe(probe._replace(path=path))
+    assert requests[0].split()[1] == sent
+
+
+@pytest.mark.parametrize(
+    ("code", "method", "then"),
+    [(302, "PUT", "GET"), (303, "HEAD", "HEAD"), (307, "PUT", "PUT")],
+)
+async def test_a_redirect_keeps_what_gos_client_keeps(code, method, then):
+    moved = b"HTTP/1.1 %d X\r\nLocation: /%%7E \xc3\xa9\r\n\r\n" % code
+    headers = (("Host", "shop.example"), ("Cookie", "a=b"))
+    async with serving(moved) as (probe, requests):
+        await run_probe(probe._replace(method=method, headers=headers, body="ping"))
+
+    assert requests[1].startswith(
+        f"{then} /%7E%20%C3%A9 HTTP/1.1\r\nHost: shop.example\r\nCookie: a=b\r\n"
+    )
+    assert requests[1].endswith("ping") is (then != "GET")
 
 
 @pytest.mark.parametrize(("code", "size"), [(200, 14), (500, OUTPUT_BYTES_MAX)])
@@ -162,13 +245,14 @@ async def test_redirects_are_followed_but_not_for_ever():
     assert found.output.endswith("stopped after 10 redirects")
     assert (found.status, len(requests)) == ("failure", REDIRECTS_MAX)
 
-    secret = (("Authorization", "Bearer hidden"),)
+    secret = (("Authorization", "Bearer hidden"), ("Host", "hidden.example"))
     async with (
         serving(OK) as (other, requests),
-        serving(moved % (b"http://127.0.0.1:%d/" % other.port)) as (probe, _),
+        serving(moved % (b"http://a:b@127.0.0.1:%d/" % other.port)) as (probe, _),
     ):
         assert (await run_probe(probe._replace(headers=secret))).status == "success"
     assert "hidden" not in requests[0]
+    assert "Authorization: Basic YTpi" in requests[0]
 
 
 async def test_an_unknown_certificate_fails_unless_the_job_accepts_any(tmp_path):
@@ -181,7 +265,12 @@ async def test_an_unknown_certificate_fails_unless_the_job_accepts_any(tmp_path)
 
 
 @pytest.mark.parametrize(
-    "fields", [{"method": "NO GOOD"}, {"headers": (("X-A", "b\r\nX-B: c"),)}]
+    "fields",
+    [
+        {"method": "NO GOOD"},
+        {"headers": (("X-A", "b\r\nX-B: c"),)},
+        {"headers": (("X: A", "b"),)},
+    ],
 )
 async def test_a_request_that_cannot_be_written_fails(fields):
     async with serving(OK) as (probe, requests):

@@ -2,6 +2,7 @@
 
 The other end is a task, and may do anything: time, bytes and redirects are all bounded.
 A probe has nothing of the agent's own connections: no proxy, token, certificate or cookie.
+It speaks HTTP itself, as Go's client does: aiohttp refuses many answers that Consul passes.
 """
 
 import asyncio
@@ -9,31 +10,38 @@ import os
 import re
 import socket
 import ssl
+import zlib
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from http import HTTPStatus
-from ipaddress import ip_address
+from string import punctuation
 from typing import Final, NamedTuple
+from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
 
-import aiohttp
-from aiohttp.abc import AbstractResolver, ResolveResult
-from aiohttp.client_proto import ResponseHandler
+from aiohappyeyeballs import start_connection
 from multidict import CIMultiDict
-from typing_extensions import override
 
+from nodestate.client_tls import shared_context
 from nodestate.model.text import host_and_port
 
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 
 OUTPUT_BYTES_MAX: Final = 3 << 10
-ANSWER_BYTES_MAX: Final = 64 << 10
-"""What is read of one connection, headers included."""
+HEADER_BYTES_MAX: Final = 1 << 20
+LINES_MAX: Final = 10_000
+"""Both count the lines of one answer, with its interim answers and sizes of chunks."""
+VALUE_BYTES_MAX: Final = 16 << 10
 REDIRECTS_MAX: Final = 10
 LOOKUPS_AT_ONCE_MAX: Final = 2
+NEXT_ADDRESS_S: Final = 0.3
 
-_END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
+_TOO_LONG: Final = f"headers of over {HEADER_BYTES_MAX} bytes or {LINES_MAX} lines"
+_STATUS: Final = re.compile(rb"HTTP/\d\.\d +(\d{3})\s")
+_TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 # A lookup cannot be cancelled. On the loop's own threads, a name server that hangs would
 # hold up the heartbeats.
 _LOOKUPS: Final = ThreadPoolExecutor(LOOKUPS_AT_ONCE_MAX, "check-lookup")
@@ -72,153 +80,182 @@ class Finding(NamedTuple):
 async def run_probe(probe: Probe) -> Finding:
     """Return within the probe's timeout; whatever goes wrong is a failure."""
     address = host_and_port(probe.host, probe.port)
-    url = f"{probe.scheme}://{address}/{probe.path.removeprefix('/')}"
+    origin, path = f"{probe.scheme}://{address}", probe.path.removeprefix("/")
     try:
-        async with asyncio.timeout(probe.timeout_s):
-            return await (_request(probe, url) if probe.scheme else _connect(probe))
+        with ExitStack() as opened:
+            async with asyncio.timeout(probe.timeout_s) as limit:
+                if not probe.scheme:
+                    opened.enter_context(await _connect(probe.host, probe.port))
+                    return Finding(SUCCESS, "nomad: tcp ok")
+                answer = await _follow(probe, urljoin(origin, f"/./{path}"), opened)
+            if answer.code == HTTPStatus.OK:
+                return Finding(SUCCESS, "nomad: http ok", answer.code)
+            status = SUCCESS if answer.code < HTTPStatus.BAD_REQUEST else FAILURE
+            is_empty = probe.method == "HEAD" or answer.code in (101, 204, 304)
+            output = "" if is_empty else await answer.read_output(limit.when())
+            return Finding(status, output, answer.code)
+    except TimeoutError:
+        dial = f"dial tcp {address}: i/o timeout"
+        text = "context deadline exceeded" if probe.scheme else dial
+    except ssl.SSLError as error:
+        text = f"tls: {error}"
+    except ConnectionError as error:
+        text = str(error) or "EOF"
     except Exception as error:  # noqa: BLE001  a job's texts and a task's bytes must not end the agent
-        text = _reason(error, address, is_http=bool(probe.scheme))
+        text = f"{type(error).__name__}: {error}"
     if probe.scheme:
-        text = f'nomad: {probe.method.capitalize()} "{url}": {text}'
+        text = f'nomad: {probe.method.capitalize()} "{origin}/{path}": {text}'
     return Finding(FAILURE, text[:OUTPUT_BYTES_MAX])
 
 
-async def _connect(probe: Probe) -> Finding:
-    loop = asyncio.get_running_loop()
-    *others, last = await _addresses(probe.host)
-    for host in others:
-        with suppress(OSError):
-            transport, _ = await loop.create_connection(
-                asyncio.Protocol, host, probe.port
-            )
-            break
-    else:
-        transport, _ = await loop.create_connection(asyncio.Protocol, last, probe.port)
-    transport.close()
-    return Finding(SUCCESS, "nomad: tcp ok")
-
-
-async def _request(probe: Probe, url: str) -> Finding:
-    headers = CIMultiDict(probe.headers)
-    headers.setdefault("User-Agent", "nodestate")
-    async with (
-        aiohttp.ClientSession(
-            connector=_Connector(),
-            cookie_jar=aiohttp.DummyCookieJar(),
-            timeout=aiohttp.ClientTimeout(),
-            skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type"),
-            auto_decompress=False,
-            trust_env=False,
-        ) as session,
-        session.request(
-            probe.method,
-            url,
-            headers=headers,
-            data=probe.body.encode() or None,
-            max_redirects=REDIRECTS_MAX,
-            ssl=probe.is_verified,
-            server_hostname=probe.tls_server_name or None,
-        ) as response,
-    ):
-        code = response.status
-        if code == HTTPStatus.OK:
-            return Finding(SUCCESS, "nomad: http ok", code)
+async def _connect(host: str, port: int) -> socket.socket:
+    lookup = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+    dial = f"dial tcp {host_and_port(host, port)}"
+    try:
         try:
-            body = await response.content.readexactly(OUTPUT_BYTES_MAX)
-        except asyncio.IncompleteReadError as shorter:
-            body = shorter.partial
-    status = SUCCESS if code < HTTPStatus.BAD_REQUEST else FAILURE
-    return Finding(status, body.decode(errors="replace"), code)
+            found = lookup(flags=socket.AI_NUMERICHOST)
+        except socket.gaierror:
+            found = await asyncio.get_running_loop().run_in_executor(_LOOKUPS, lookup)
+        return await start_connection(found, happy_eyeballs_delay=NEXT_ADDRESS_S)
+    except socket.gaierror as error:
+        raise ConnectionError(f"{dial}: lookup: {error.strerror}") from error
+    except OSError as error:
+        reason = os.strerror(error.errno).lower() if error.errno else error
+        raise ConnectionError(f"{dial}: connect: {reason}") from error
 
 
-def _reason(error: Exception, address: str, *, is_http: bool) -> str:
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return f"tls: {error.certificate_error}"
-    if isinstance(error, aiohttp.ClientConnectorError):
-        address, error = host_and_port(error.host, error.port or 0), error.os_error
-    match error:
-        case TimeoutError() if is_http:
-            return "context deadline exceeded"
-        case TimeoutError():
-            return f"dial tcp {address}: i/o timeout"
-        case aiohttp.TooManyRedirects():
-            return f"stopped after {REDIRECTS_MAX} redirects"
-        case aiohttp.ServerDisconnectedError():
-            return "EOF"
-        case aiohttp.ClientResponseError():
-            return f"malformed HTTP response: {' '.join(error.message.split())}"
-        case socket.gaierror():
-            return f"dial tcp {address}: lookup: {error.strerror}"
-        case aiohttp.ClientError() | ssl.SSLError():
-            pass
-        case OSError(errno=int(number)):
-            return f"dial tcp {address}: connect: {os.strerror(number).lower()}"
-        case _:
-            pass
-    return f"{type(error).__name__}: {error}"
-
-
-async def _addresses(host: str) -> list[str]:
-    with suppress(ValueError):
-        return [str(ip_address(host))]
-    lookup = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
-    found = await asyncio.get_running_loop().run_in_executor(_LOOKUPS, lookup)
-    return [str(address[0]) for *_, address in found]
-
-
-class _Resolver(AbstractResolver):
-    @override
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        return [
-            ResolveResult(
-                hostname=host,
-                host=address,
-                port=port,
-                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
-                proto=0,
-                flags=socket.AI_NUMERICHOST,
+async def _follow(probe: Probe, url: str, opened: ExitStack) -> "_Answer":
+    """Return the first answer that is no redirect. Each request has a new connection."""
+    headers = CIMultiDict(probe.headers)
+    for _ in range(REDIRECTS_MAX):
+        opened.close()
+        scheme, host, port = origin = _origin(url)
+        request, tls, name = _request(probe, url, headers.copy()), None, None
+        if scheme == "https":
+            tls = await asyncio.to_thread(
+                shared_context, skip_verify=not probe.is_verified, is_lax=True
             )
-            for address in await _addresses(host)
-        ]
-
-    @override
-    async def close(self) -> None:
-        pass
-
-
-class _BoundedAnswer(ResponseHandler):
-    """Stops reading after `ANSWER_BYTES_MAX`.
-
-    aiohttp bounds headers and buffers, but would skip `102 Processing` or empty lines for as
-    long as they come, at the full speed of the agent's one core.
-    """
-
-    _left_bytes = ANSWER_BYTES_MAX
-
-    @override
-    def data_received(self, data: bytes) -> None:
-        data = data[: self._left_bytes]
-        self._left_bytes -= len(data)
-        # The headers alone first: aiohttp drops them if a fault follows in the same piece,
-        # such as a body after HEAD. Nomad's agent passes such an answer.
-        end = found.end() if (found := _END_OF_HEADERS.search(data)) else len(data)
-        super().data_received(data[:end])
-        if rest := data[end:]:
-            super().data_received(rest)
-        if not self._left_bytes and self.transport is not None:
-            self.transport.pause_reading()
-
-    @override
-    def close(self) -> None:
-        self.abort()  # closing TLS in order would read on, and wait for the task
+            name = probe.tls_server_name or host
+        reader, writer = await asyncio.open_connection(
+            sock=await _connect(host, port),
+            ssl=tls,
+            server_hostname=name,
+            limit=HEADER_BYTES_MAX,
+        )
+        opened.callback(writer.close)  # held, as a collected writer hangs up
+        # Closing TLS in order would read on, and wait for the task.
+        opened.callback(writer.transport.abort)
+        writer.write(request)
+        answer = _Answer(reader)
+        await answer.read_head()
+        location = quote(answer.headers.get(b"location", b""), safe=punctuation)
+        if answer.code not in (301, 302, 303, 307, 308) or not location:
+            return answer
+        if answer.code < HTTPStatus.TEMPORARY_REDIRECT and probe.method != "HEAD":
+            probe = probe._replace(method="GET", body="")
+        if urlsplit(location).scheme:
+            headers.popall("Host", None)
+        if _origin(url := urljoin(url, location)) != origin:
+            for name in ("Authorization", "Cookie", "Proxy-Authorization"):
+                headers.popall(name, None)
+    raise ConnectionError(f"stopped after {REDIRECTS_MAX} redirects")
 
 
-class _Connector(aiohttp.TCPConnector):
-    """A new connection for each request: a server that accepts none is not healthy."""
+def _origin(url: str) -> tuple[str, str, int]:
+    parts = urlsplit(url)
+    if parts.scheme not in ("http", "https") or not parts.hostname:
+        raise ConnectionError("redirected to something that is no HTTP URL")
+    usual_port = 443 if parts.scheme == "https" else 80
+    return parts.scheme, parts.hostname, parts.port or usual_port
 
-    def __init__(self) -> None:
-        super().__init__(force_close=True, use_dns_cache=False, resolver=_Resolver())
-        handler: type[ResponseHandler] = _BoundedAnswer
-        self._factory = partial(handler, loop=self._loop)
+
+def _request(probe: Probe, url: str, headers: CIMultiDict[str]) -> bytes:
+    """Write a request. Escapes in the URL stay as they are, and no error quotes a value."""
+    parts, body = urlsplit(url), probe.body.encode()
+    login, _, host = parts.netloc.rpartition("@")
+    host = headers.pop("Host", "") or host
+    for name in ("Host", "Content-Length", "Transfer-Encoding"):
+        headers.popall(name, None)
+    headers.setdefault("User-Agent", "nodestate")
+    headers.setdefault("Connection", "close")
+    if login:
+        pair = b64encode(unquote_to_bytes(login)).decode()
+        headers.setdefault("Authorization", f"Basic {pair}")
+    if probe.method != "HEAD" and "Range" not in headers:
+        headers.setdefault("Accept-Encoding", "gzip")
+    if body or probe.method in ("POST", "PUT", "PATCH"):
+        headers["Content-Length"] = str(len(body))
+    if not _TOKEN.fullmatch(probe.method):
+        raise ConnectionError("invalid method")
+    path = quote(parts.path, safe="/%:@!$&'()*+,;=[]") or "/"
+    query = parts.query and f"?{quote(parts.query, safe=punctuation)}"
+    lines = [f"{probe.method} {path}{query} HTTP/1.1"]
+    for name, value in (("Host", host), *headers.items()):
+        if not _TOKEN.fullmatch(name) or _CONTROL.search(value):
+            raise ConnectionError(f"invalid header field {name!r}")
+        lines.append(f"{name}: {value.strip()}")
+    return "\r\n".join((*lines, "", "")).encode() + body
+
+
+class _Answer:
+    """An answer that is being read."""
+
+    def __init__(self, reader: asyncio.StreamReader) -> None:
+        self.code = 0
+        self.headers: dict[bytes, bytes] = {}
+        self._reader = reader
+        self._line_count = self._byte_count = 0
+
+    async def read_head(self) -> None:
+        """Read up to the body, past interim answers such as `103 Early Hints`."""
+        while True:
+            if (line := await self._read_line()).isspace():
+                continue
+            if not (found := _STATUS.match(line)):
+                raise ConnectionError(f"malformed HTTP response: {line.strip()!r}")
+            self.code, self.headers, sizes = int(found[1]), {}, set()
+            while line := (await self._read_line()).rstrip(b"\r\n"):
+                name, colon, value = line.partition(b":")
+                if not (colon or line.startswith((b" ", b"\t"))):
+                    raise ConnectionError(f"malformed HTTP response: {line!r}")
+                self.headers.setdefault(name.lower(), value.strip()[:VALUE_BYTES_MAX])
+                if name.lower() == b"content-length":
+                    sizes.add(value.strip())
+            if self.code // 100 != 1 or self.code == HTTPStatus.SWITCHING_PROTOCOLS:
+                break
+        is_sized = re.fullmatch(rb"\+?\d*", b",".join(sizes))
+        if not (is_sized or b"transfer-encoding" in self.headers):
+            raise ConnectionError("malformed HTTP response: bad Content-Length")
+
+    async def read_output(self, end_s: float | None) -> str:
+        """Return what comes of the body in time: the status alone decides a check."""
+        body, reader, headers = b"", self._reader, self.headers
+        with suppress(OSError, ValueError, EOFError):
+            async with asyncio.timeout_at(end_s):
+                if headers.get(b"transfer-encoding", b"").lower() == b"chunked":
+                    while size := int((await self._read_line()).split(b";")[0], 16):
+                        body += await reader.readexactly(min(size, OUTPUT_BYTES_MAX))
+                        if len(body) >= OUTPUT_BYTES_MAX:
+                            break
+                        await self._read_line()
+                else:
+                    size = int(headers.get(b"content-length") or OUTPUT_BYTES_MAX)
+                    size = min(size, OUTPUT_BYTES_MAX)
+                    while piece := await reader.read(size - len(body)):
+                        body += piece
+        with suppress(zlib.error):  # most bodies are not gzip
+            body = zlib.decompressobj(wbits=31).decompress(body, OUTPUT_BYTES_MAX)
+        return body[:OUTPUT_BYTES_MAX].decode(errors="replace")
+
+    async def _read_line(self) -> bytes:
+        try:
+            line = await self._reader.readuntil()
+        except asyncio.IncompleteReadError:
+            raise ConnectionError("EOF") from None
+        except asyncio.LimitOverrunError:
+            raise ConnectionError(_TOO_LONG) from None
+        self._line_count += 1
+        self._byte_count += len(line)
+        if self._line_count > LINES_MAX or self._byte_count > HEADER_BYTES_MAX:
+            raise ConnectionError(_TOO_LONG)
+        return line
