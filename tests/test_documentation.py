@@ -6,6 +6,7 @@ command that fails. Three kinds of comments steer that:
 - `<!-- runs with: three servers, a node, ACLs -->`, or some of these, anywhere on the page. The
   node is `local`, with our agent and `raw_exec`, as `nodestate up -node` has it; it cannot
   join with ACLs. With `a management token` after `ACLs`, the shell has that token already.
+  `services_healthy_only` turns that setting on.
 - `<!-- not run: the reason -->` on the line before a block. `NOT_RUN` does it for all pages.
 - `# exits with 1` at the end of a command.
 """
@@ -169,12 +170,19 @@ def surroundings_of(page, directory):
     """Start what a page runs with; yield what stands for the page's addresses and folders."""
     said = re.search(r"<!-- runs with: (.+) -->", text_of(page))
     wanted = set(said[1].split(", ")) if said else set()
-    assert wanted <= {"three servers", "a node", "ACLs", "a management token"}
+    switches = dict.fromkeys(wanted & {"services_healthy_only"}, True)
+    assert wanted <= {
+        "three servers",
+        "a node",
+        "ACLs",
+        "a management token",
+        *switches,
+    }
     with ExitStack() as stack:
         cluster = stack.enter_context(
             running_cluster(
                 3 if "three servers" in wanted else 1,
-                settings={**STEADY, "acl_enabled": "ACLs" in wanted},
+                settings={**STEADY, **switches, "acl_enabled": "ACLs" in wanted},
             )
         )
         servers = [process.files for process in cluster.processes]

@@ -35,6 +35,7 @@ class Verdict(NamedTuple):
     before: int
     least: int
     advice: str = ""
+    hands_services_over: bool = False
 
     def rank(self) -> tuple[int, bool, int]:
         return [*Gap].index(self.gap), not self.advice, self.least
@@ -45,8 +46,9 @@ class GroupWatch:
 
     def __init__(self, state: State, sample: Allocation) -> None:
         self._state, self._sample = state, sample
-        self._job = state.job(sample.job_key)
-        self._group = (self._job and self._job.group(sample.task_group)) or TaskGroup()
+        self._job = job = state.job(sample.job_key)
+        self._group = (job and job.group(sample.task_group)) or TaskGroup()
+        self._services = [*blocks_of(job).services_in(self._group)] if job else []
         self._migrate = self._group.migrate or MigrateStrategy()
         self._before = self._count(with_unjudged=True, with_suspected=True)
         if not sample.job_type.runs_on_every_node:
@@ -100,7 +102,8 @@ class GroupWatch:
         if not stops or 0 < least == before:
             needs = ", and ".join(self._service_needs() if stops else ())
             advice = needs and f"To avoid failed requests: {needs}."
-            return Verdict(sample, Gap.NONE, before, before, advice)
+            hands_over = stops and bool(self._services)
+            return Verdict(sample, Gap.NONE, before, before, advice, hands_over)
         gap = Gap.FEWER if least else Gap.OUTAGE
         gap = Gap.INTERRUPTED if kind.runs_to_completion else gap
         return Verdict(sample, gap, before, least, advice)
@@ -131,8 +134,7 @@ class GroupWatch:
 
     def _service_needs(self) -> list[str]:
         """Name what a handover lacks for no request to reach a task that does not listen."""
-        state, group, job = self._state, self._group, self._job
-        services = [*blocks_of(job).services_in(group)] if job else []
+        state, group, services = self._state, self._group, self._services
         needs = []
         if state.version < (NO_GAP_VERSION if services else START_FIRST_VERSION):
             needs.append("finish the upgrade of the servers")

@@ -432,3 +432,33 @@ def test_a_hidden_job_is_not_said_to_have_no_gap_if_requests_may_fail(
     told = _verdict(call, Verdict(Allocation(), Gap(gap), 2, 1, advice))
 
     assert (told.gap, told.before, told.least, told.advice) == (gap, 2, 1, shown)
+
+
+@pytest.mark.parametrize("turns", [{}, {"Parallel": 1}])
+@pytest.mark.parametrize(
+    ("is_set", "names", "at_once", "is_told"),
+    [
+        (False, ["web"], 1, True),
+        (True, ["web"], 1, False),
+        (False, [], 1, False),
+        (False, ["web"], 0, False),
+    ],
+)
+async def test_a_preview_says_if_the_registry_would_list_an_unready_copy(
+    make_api, is_set, names, at_once, is_told, turns
+):
+    api = await make_api(services_healthy_only=is_set)
+    await add_node(api)
+    services, migrate = [{"Name": one} for one in names], {"MaxParallel": at_once}
+    wanted = group_body(Count=1, Services=services, Migrate=migrate)
+    await submit(api, TaskGroups=[wanted])
+    schedule(api)
+    await add_node(api, OTHER_ID)
+    await report_healthy(api)
+    spec = {"Deadline": 0, "StartFirst": True}
+
+    asked = {"NodeIDs": [NODE_ID], "DrainSpec": spec, **turns}
+    (group,) = (await api.put("/v1/nodes/preview", asked)).json["Groups"]
+
+    assert group["Gap"] == "none"
+    assert ("services_healthy_only" in group["Advice"]) == is_told

@@ -210,7 +210,7 @@ def test_a_gap_has_its_size_and_all_that_would_help(
 ):
     said = verdict(cluster(), strategy)
 
-    assert said[1:] == ("fewer" if least else "outage", before, least, advice)
+    assert said[1:5] == ("fewer" if least else "outage", before, least, advice)
 
 
 def test_a_distinct_property_does_not_make_the_advice_false():
@@ -241,7 +241,7 @@ def test_only_services_are_advised_to_start_first(kind, strategy, expected):
 
     said = verdict(cluster.add(roomy(1)).rest(), strategy, job="b")
 
-    assert said[1:] == expected
+    assert said[1:5] == expected
 
 
 def test_a_preview_that_was_given_up_promises_nothing():

@@ -402,7 +402,10 @@ def _rehearsed(
 
 
 def _verdict(call: HttpCall, verdict: Verdict) -> VerdictShown:
-    one, gap, before, least, advice = verdict
+    one, gap, before, least, advice, hands_services_over = verdict
+    is_exposed = hands_services_over and not call.services.config.services_healthy_only
+    if is_exposed and gap is Gap.NONE:
+        advice = f"{advice} Turn on the servers' services_healthy_only.".lstrip()
     warning = "Requests may fail." if advice and gap is Gap.NONE else ""
     shown = VerdictShown(gap=gap, before=before, least=least, advice=warning)
     if not call.may(READ_JOB, one.namespace):
