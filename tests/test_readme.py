@@ -108,7 +108,7 @@ def test_the_commands_of_the_readme(programs, tmp_path):
 
         # One shell, for their variables. A reader sees the answer before the last line.
         *lines, last = map(reader.take, ("api=", "curl", "index=", *["curl"] * 3))
-        script = "\n".join(["set -e", *lines, "wait $!", last])
+        choosing, script = lines[0], "\n".join(["set -e", *lines, "wait $!", last])
         ran = reader.run(script.replace("http://127.0.0.1:4646", first))
         assert ran.returncode == 0, ran.stdout
         assert '"Name": "local"' in ran.stdout
@@ -145,6 +145,7 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         assert "Hello" in ran.stdout
         assert "Warning" not in ran.stdout
         assert "two" in {one.node_name for one in client.jobs.allocations("web")}
+        assert len(reader.run(f"{choosing}; echo $node").stdout.split()) == 1
     assert reader.left == []
 
 
