@@ -319,9 +319,10 @@ class StartDeadline:
 
 def _is_at_work(pid: int) -> bool:
     """Say whether a process runs, or waits for a processor or for its disk."""
-    with suppress(psutil.Error):
+    with suppress(psutil.Error):  # on macOS, psutil calls every live process running
         status = psutil.Process(pid).status()
-        return status in {psutil.STATUS_RUNNING, psutil.STATUS_DISK_SLEEP}
+        is_running = status == psutil.STATUS_RUNNING and not psutil.MACOS
+        return is_running or status == psutil.STATUS_DISK_SLEEP
     return False
 
 

@@ -196,3 +196,13 @@ def test_a_start_runs_out_only_while_no_process_is_at_work():
         idle.kill()
 
     assert seen == [(False, False), (False, True), (True, True)]
+
+
+def test_on_macos_a_process_that_is_called_running_may_hang(monkeypatch):
+    monkeypatch.setattr("psutil.MACOS", True)
+    clock = FakeClock()
+    deadline = StartDeadline(30, lambda: [os.getpid()], clock)
+
+    clock.pause(31)
+
+    assert deadline.is_over()
