@@ -102,6 +102,7 @@ class FakeEngine:
         self.may_pull.set()
         self.commands = []
         self.start_count, self.has_live_restore = 0, False
+        self.component, self.limits_memory = "Engine", True
         self.before = {}
         """For a verb, what is awaited with the container before the call is answered."""
         self.is_awake = asyncio.Event()
@@ -149,9 +150,11 @@ class FakeEngine:
         query = request.query
         match request.path.split("/")[1:]:
             case ["version"]:
-                return web.json_response({"Version": "20.10.24"})
+                parts = [{"Name": self.component}]
+                return web.json_response({"Version": "20.10.24", "Components": parts})
             case ["info"]:
-                return web.json_response({"LiveRestoreEnabled": self.has_live_restore})
+                said = {"LiveRestoreEnabled": self.has_live_restore}
+                return web.json_response(said | {"MemoryLimit": self.limits_memory})
             case ["networks", "bridge"]:
                 id_ = f"bridge{self.start_count}"
                 return web.json_response({"Id": id_, "Driver": "bridge"})

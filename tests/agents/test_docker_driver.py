@@ -4,12 +4,13 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from nodestate.agents.host.directory import open_directory
 from nodestate.agents.host.drivers.docker import driver as docker
 from nodestate.agents.host.drivers.docker.container import RETRY_S
 from nodestate.agents.host.drivers.interface import Start, TemporaryLaunchError
-from nodestate.agents.host.facts import DockerSpec
+from nodestate.agents.host.facts import DockerSpec, Facts, HostSpec
 from nodestate.clock import SystemIdSource
 from nodestate.jobspec.features import FEATURES
 from tests.agents.assigned import ALLOCATION_ID, assigned
@@ -89,6 +90,31 @@ async def engine(tmp_path_factory):
 @pytest.fixture
 async def node(tmp_path, engine):
     return await Node(tmp_path / "node", engine).start_agent()
+
+
+@pytest.mark.parametrize(
+    ("component", "limits_memory", "word"),
+    [
+        ("Engine", True, "Healthy"),
+        ("Podman Engine", True, "Podman"),
+        ("Engine", False, "no memory limit"),
+    ],
+)
+async def test_a_lacking_daemon_is_warned_of_once_and_used(
+    tmp_path, engine, component, limits_memory, word
+):
+    engine.component, engine.limits_memory = component, limits_memory
+
+    with capture_logs() as logs:
+        node = await Node(tmp_path, engine).start_agent()
+        await node.driver._check()
+
+    facts = Facts(HostSpec(), tmp_path).read({"docker": node.driver.fingerprint()})
+    shown = facts["Drivers"]["docker"]
+    assert shown["Healthy"]
+    assert word in shown["HealthDescription"]
+    warned = [one["event"] for one in logs if one["log_level"] == "warning"]
+    assert warned == ([] if word == "Healthy" else [shown["HealthDescription"]])
 
 
 async def test_a_pulled_image_goes_three_minutes_after_its_last_allocation(node):

@@ -80,7 +80,16 @@ def test_an_idle_bridge_is_used_only_when_it_is_named(links, tmp_path, monkeypat
     assert aliases(named) == {"default": "172.17.0.1"}
     assert aliases(Facts(HostSpec(), tmp_path)) == {"default": "127.0.0.1"}
 
+    inner = (
+        HostNetwork(name="a", interface="docker0"),
+        HostNetwork(name="b", cidr="172.17.0.0/16"),
+    )
+    facts = Facts(HostSpec(host_networks=inner), tmp_path)
+    offered = {"default": "127.0.0.1", "a": "172.17.0.1", "b": "172.17.0.1"}
+    assert aliases(facts) == offered
+
     idle.flags = "broadcast,multicast"  # as after `ip link set docker0 down`
+    assert aliases(facts) == {"default": "127.0.0.1"}
     with pytest.raises(ConfigError, match="is not up"):
         aliases(Facts(HostSpec(interface="docker0"), tmp_path))
 

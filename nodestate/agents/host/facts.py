@@ -233,7 +233,7 @@ def _add_driver(node: dict[str, Any], name: str, fingerprint: Fingerprint) -> No
         "Attributes": {f"driver.{name}": "true", **attributes},
         "Detected": True,
         "Healthy": not fingerprint.fault,
-        "HealthDescription": fingerprint.fault or "Healthy",
+        "HealthDescription": fingerprint.fault or fingerprint.warning or "Healthy",
     }
     if not fingerprint.fault:
         node["Attributes"] |= {**attributes, f"driver.{name}": "1"}
@@ -319,11 +319,7 @@ def _interfaces(
     """Return the interface of each host network that has an address."""
     links = psutil.net_if_stats()
     # A bridge such as docker0 has no carrier until its first container runs.
-    up = {
-        name
-        for name, link in links.items()
-        if link.isup or (name == spec.interface and "up" in link.flags.split(","))
-    }
+    up = {name for name, x in links.items() if x.isup or "up" in x.flags.split(",")}
     usable = [
         _Interface(name, address, links[name].speed or ASSUMED_MBITS)
         for name, addresses in psutil.net_if_addrs().items()
@@ -332,13 +328,14 @@ def _interfaces(
         if one.family in (socket.AF_INET, socket.AF_INET6)
         and not (address := ipaddress.ip_address(one.address)).is_link_local
     ]
-    default = _default_interface(spec.interface, usable, last.get(DEFAULT_NETWORK))
+    live = [one for one in usable if links[one.name].isup or one.name == spec.interface]
+    default = _default_interface(spec.interface, live, last.get(DEFAULT_NETWORK))
     found = {DEFAULT_NETWORK: default}
     for network in spec.host_networks:
         block = ipaddress.ip_network(network.cidr) if network.cidr else ()
         fitting = [
             one
-            for one in usable
+            for one in (*live, *usable)
             if one.name == network.interface or one.address in block
         ]
         if fitting:

@@ -120,7 +120,7 @@ class Cgroups:
 async def _start_scope(scope: Path, pid: int, weight: int) -> None:
     words = ["systemd-run", "--scope", "--quiet", "--collect", "--no-ask-password"]
     words += [f"--unit={scope.name}", f"--slice={SLICE}"]
-    words += ["-pDelegate=yes", f"-pCPUWeight={weight}"]
+    words += ["-pDelegate=yes", "-pTasksMax=infinity", f"-pCPUWeight={weight}"]
     # Units stop in reverse order: at a shutdown, the agent gets to stop its tasks first.
     own = Path("/proc/self/cgroup").read_text("utf-8").strip().rpartition("/")[2]  # noqa: ASYNC240  quick
     units = (own, "nodestate-node.service")  # an installed agent may take the task up

@@ -53,6 +53,7 @@ class Fingerprint(NamedTuple):
     attributes: Mapping[str, str] = {}
     features: frozenset[str] = frozenset()
     network_modes: tuple[str, ...] = ()
+    warning: str = ""
 
 
 class Command(Protocol):

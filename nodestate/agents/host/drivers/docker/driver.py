@@ -76,6 +76,7 @@ class Docker:
         self.name_server: Callable[[], str] = lambda: ""
         self._version = ""
         """That of the daemon; empty while it does not answer."""
+        self._lack = ""
         self._spec = spec
         self._directory = directory
         self._clock = clock
@@ -100,7 +101,8 @@ class Docker:
             for feature in sorted(consents & {PRIVILEGED, HOST_BINDS}):
                 attributes[f"driver.{feature}.enabled"] = "true"  # Nomad's names
         fault = "" if self._version else "Docker does not answer"
-        return Fingerprint(fault, attributes, consents | {VOLUMES}, ("bridge",))
+        features = consents | {VOLUMES}
+        return Fingerprint(fault, attributes, features, ("bridge",), self._lack)
 
     async def watch(self) -> None:
         async def repeat(step: Callable[[], Awaitable[None]]) -> None:
@@ -122,6 +124,9 @@ class Docker:
             return
         if not self._version:
             log.info("driver docker is healthy", version=version)
+            self._lack = await self._engine.lack(CHECK_S_MAX)
+            if self._lack:
+                log.warning(self._lack)
         self._version, self._is_silent = version, False
 
     async def _remove_leftovers(self) -> None:

@@ -7,6 +7,7 @@ import struct
 from base64 import urlsafe_b64encode
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -164,6 +165,16 @@ class Engine:
             case {"Version": str(version)} if version:
                 return version
         raise EngineError("what answers at DOCKER_HOST is not Docker")
+
+    async def lack(self, wait_s_max: float) -> str:
+        """Say what the daemon does not do for its containers; "" if nothing is known."""
+        ask = partial(self.call, "GET", wait_s_max=wait_s_max)
+        with suppress(EngineError, AttributeError):  # the answer may be no object
+            if "Podman" in str((await ask("/version")).get("Components")):
+                return "Podman is not supported: it loses output of tasks"
+            if (await ask("/info")).get("MemoryLimit") is False:
+                return "containers get no memory limit: Docker lacks that cgroup"
+        return ""
 
     async def start_id(self) -> str:
         """Return a text that changes whenever the daemon starts; empty if there is none.
