@@ -1,6 +1,7 @@
 """Consul's reads, over HTTP, from a real catalog whose server is a fake."""
 
 import asyncio
+import socket
 from contextlib import asynccontextmanager, suppress
 from types import SimpleNamespace
 from urllib.parse import quote
@@ -8,6 +9,7 @@ from urllib.parse import quote
 import aiohttp
 import pytest
 from hypothesis import given, settings, strategies as st
+from structlog.testing import capture_logs
 
 from nodestate.agents.host.names import catalog, consul_api
 from nodestate.agents.host.names.askers import Askers
@@ -169,11 +171,63 @@ async def node(monkeypatch):
         ('web?filter=Service.Meta.k == "v"', "a"),
         ('web?filter=Service.Meta["external-source"] == nomad', "abc"),
         ("web?filter=all Checks as c { c.Status == passing }", "ac"),
+        ("web?filter=(Checks.Status != critical and x in Checks.ServiceTags)", "a"),
+        ('web?filter=Checks.Notes == "" and Checks.Name contains web', "abc"),
+        ("web?filter=Node.Meta.rack == a", ""),
+        ("web?filter=Node.Meta.rack != a and lan in Node.TaggedAddresses", "abc"),
+        ('web?filter=Service.Kind == "" and Service.Weights.Passing == 1', "abc"),
+        ('web?filter=Service.Proxy.DestinationServiceName != ""', ""),
+        ("web?filter=Service.Connect.Native == false", "abc"),
         (f"web?index={2**63}", "abc"),
     ],
 )
 async def test_parameters_choose_instances(node, asked, ids):
     assert [one["Service"]["ID"] for one in await node.json(HEALTH + asked)] == [*ids]
+
+
+async def test_the_catalog_has_consuls_fields_for_a_plain_service(node):
+    plain = 'ServiceKind != "connect-proxy" and NodeMeta.rack != a'
+
+    first, *_ = await node.json(f"{CATALOG}web?filter={plain}")
+
+    assert first["ServiceWeights"] == {"Passing": 1, "Warning": 1}
+    assert [*await node.json(f"{SERVICES}?filter={plain}")] == ["db", "web"]
+
+
+async def test_fabios_keys_are_empty_and_a_read_of_them_blocks(node):
+    path = "/v1/kv/fabio/config"
+    answer = await node.ask(f"{path}?recurse=&consistent=")
+    waiting = await node.blocked(path)
+
+    assert (answer.status, await answer.text()) == (404, "")
+    assert (await node.ask(f"{path}?index=1&wait=1ms")).status == 404
+    assert not waiting.done()
+    waiting.cancel()
+
+
+async def test_the_log_says_once_that_connect_must_be_turned_off(node):
+    with capture_logs() as logged:
+        await node.ask("/v1/kv/key")
+        assert not logged
+        for path in ("roots", "leaf/traefik"):
+            assert (await node.ask(f"/v1/agent/connect/ca/{path}")).status == 501
+
+    assert ["connectAware" in one["event"] for one in logged] == [True]
+
+
+async def test_the_address_of_all_ipv6_takes_ipv4_too(node):
+    try:
+        held = socket.create_server(
+            ("::", 0), family=socket.AF_INET6, dualstack_ipv6=True
+        )
+    except (OSError, ValueError):
+        pytest.skip("no IPv6")
+    with held:
+        port = held.getsockname()[1]
+
+    async with node.api.listening("::", port):
+        for host in ("127.0.0.1", "[::1]"):
+            assert (await node.ask(f"http://{host}:{port}{SELF}")).status == 200
 
 
 async def test_a_withheld_instance_is_in_no_list(node):
@@ -272,7 +326,7 @@ async def test_more_services_than_a_node_watches_are_refused(node, monkeypatch):
         (f"{WEB}?index=-1", {}, 400, "Invalid index"),
         (f"{WEB}?wait=soon", {}, 400, "invalid duration"),
         (f"{WEB}?passing=maybe", {}, 400, "?passing"),
-        (f"{WEB}?filter=Node.Meta.a == b", {}, 400, "Meta"),
+        (f"{WEB}?filter=Node.Rack == b", {}, 400, "Rack"),
         (WEB, {"X-Consul-Namespace": "other"}, 400, "not offered"),
         (WEB, {"Origin": "http://page.example"}, 403, "web pages"),
         (WEB, {"Sec-Fetch-Site": "cross-site"}, 403, "web pages"),

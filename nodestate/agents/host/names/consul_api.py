@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 import msgspec
+import structlog
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from multidict import MultiMapping
@@ -37,6 +38,8 @@ SERVICES: Final = "/v1/catalog/services"
 CATALOG: Final = "/v1/catalog/service/"
 HEALTH: Final = "/v1/health/service/"
 CHECKS: Final = "/v1/health/state/any"
+FABIO_KEYS: Final = "/v1/kv/fabio/"
+"""Fabio needs none of them. Of other keys, "no value" would have templates render wrongly."""
 NOT_OFFERED: Final = (
     "not offered: of Consul's API, nodestate has only GET of "
     f"{SELF}, {SERVICES}, {CATALOG}NAME, {HEALTH}NAME and {CHECKS}"
@@ -48,13 +51,17 @@ _PARAMETERS: Final = {
     CHECKS: {"index", "wait", "dc", "filter"},
     CATALOG: {"index", "wait", "dc", "filter", "tag"},
     HEALTH: {"index", "wait", "dc", "filter", "tag", "passing"},
+    FABIO_KEYS: {"index", "wait", "dc", "recurse"},
 }
+_WEIGHTS: Final = {"Passing": 1, "Warning": 1}
+_PROXY: Final = {"DestinationServiceName": "", "DestinationServiceID": ""}
 _STATUSES: Final = {PASSING: PASSING, WARNING: WARNING}
 _PRIVATE_HOST: Final = re.compile(
     r"([\d.]+|\[[\da-f:.]+\]|[\w-]*|[\w.-]+\.(localhost|internal|consul)\.?)(:\d+)?"
 )
 """No stranger can point these at this machine, as DNS rebinding does with a page's name."""
 
+log = structlog.get_logger()
 # aiohttp would log each malformed request, with any token in it.
 _http_log: Final = logging.getLogger(__name__)
 _http_log.addFilter(
@@ -69,6 +76,8 @@ class _ConsulNode(Record, frozen=True):
     node: str
     address: str
     datacenter: str
+    tagged_addresses: dict[str, str]
+    meta: dict[str, str]
 
 
 class _ConsulService(Record, frozen=True):
@@ -78,6 +87,10 @@ class _ConsulService(Record, frozen=True):
     address: str
     port: int
     meta: dict[str, str]
+    weights: dict[str, int]
+    connect: dict[str, bool]
+    proxy: dict[str, str]
+    kind: str = ""
 
 
 class _ConsulCheck(Record, frozen=True):
@@ -89,6 +102,8 @@ class _ConsulCheck(Record, frozen=True):
     service_tags: tuple[str, ...]
     modify_index: int
     """Traefik reads again only if a check differs, so this tells it of a new address."""
+    name: str
+    notes: str = ""
 
 
 class _HealthEntry(Record, frozen=True):
@@ -98,27 +113,33 @@ class _HealthEntry(Record, frozen=True):
 
 
 class _CatalogEntry(_ConsulNode, frozen=True):
+    meta: dict[str, str] = msgspec.field(name="NodeMeta")
     service_id: str
     service_name: str
     service_tags: tuple[str, ...]
     service_address: str
     service_port: int
     service_meta: dict[str, str]
+    service_weights: dict[str, int]
+    service_connect: dict[str, bool]
+    service_proxy: dict[str, str]
+    service_kind: str = ""
 
 
 _RECORDS: Final[dict[str, type[Record]]] = {HEALTH: _HealthEntry, CHECKS: _ConsulCheck}
 
 
 def _record(route: str, one: FoundInstance) -> Record:
-    node = (one.node_id, one.node_name, one.node_address, one.datacenter)
+    tagged = dict.fromkeys(("lan", "wan"), one.node_address)
+    node = (one.node_id, one.node_name, one.node_address, one.datacenter, tagged, {})
     named = (one.id, one.service_name, one.tags)
     meta = {"external-source": "nomad"} | (one.meta or {})  # as Nomad registers
-    service = (*named, one.address, one.port, meta)
+    service = (*named, one.address, one.port, meta, _WEIGHTS, {"Native": False}, _PROXY)
     if route in (SERVICES, CATALOG):
         return _CatalogEntry(*(node + service))
     status = _STATUSES.get(one.health or PASSING, CRITICAL)
-    check_id = f"service:{one.id}"
-    check = _ConsulCheck(one.node_name, check_id, status, *named, one.modify_index)
+    id_, name = f"service:{one.id}", f"Service '{one.service_name}' check"
+    check = _ConsulCheck(one.node_name, id_, status, *named, one.modify_index, name)
     if route == CHECKS:
         return check
     return _HealthEntry(_ConsulNode(*node), _ConsulService(*service), (check,))
@@ -146,7 +167,11 @@ class _Question:
         self.wait_s = min(wait_s, WAIT_S_MAX) if wait_s > 0 else WAIT_S_DEFAULT
         self.datacenter = query.get("dc", "").lower()
         self.tags = {one.lower() for one in query.getall("tag", ())}
-        text, record = query.get("filter"), _RECORDS.get(route, _CatalogEntry)
+        # In Consul `Checks.Status` is that of any check; here an instance has one.
+        text = re.sub(
+            r"(?<![^\s(])Checks\.(?=[A-Z])", "Checks.0.", query.get("filter", "")
+        )
+        record = _RECORDS.get(route, _CatalogEntry)
         self.filter = compile_filter(text, record) if text else None
 
     def body(self, instances: Sequence[FoundInstance]) -> object:
@@ -184,6 +209,7 @@ class ConsulApi(web.Server):
         self._datacenter = datacenter
         self._clock = clock
         self._askers = Askers(clock)
+        self._has_warned = False
 
     @asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[int]:
@@ -191,7 +217,8 @@ class ConsulApi(web.Server):
         runner = web.ServerRunner(self, shutdown_timeout=CLOSE_S_MAX)
         await runner.setup()
         try:
-            await web.TCPSite(runner, host, port).start()
+            # asyncio takes "::" for IPv6 alone.
+            await web.TCPSite(runner, None if host == "::" else host, port).start()
         except OSError as error:
             raise ConfigError(f"-consul-api: {error.strerror}") from error
         try:
@@ -214,7 +241,10 @@ class ConsulApi(web.Server):
             return web.Response(status=403, text="web pages may not ask")
         if not _PRIVATE_HOST.fullmatch(headers.get("Host", "").lower()):
             return web.Response(status=403, text="unknown Host: use an IP address")
-        route = next((one for one in (CATALOG, HEALTH) if path.startswith(one)), path)
+        route = next(filter(path.startswith, (CATALOG, HEALTH, FABIO_KEYS)), path)
+        if path.startswith("/v1/agent/connect/") and not self._has_warned:
+            self._has_warned = True
+            log.warning("Connect is not offered: in Traefik, turn off connectAware")
         # Not 404, which Consul's clients take to mean that a key has no value.
         if request.method != "GET" or route not in _PARAMETERS:
             return web.Response(status=501, text=NOT_OFFERED)
@@ -232,8 +262,10 @@ class ConsulApi(web.Server):
             known = await self._read_when_changed(question)
         except UnreachableError as error:
             return web.Response(status=503, text=str(error))
+        is_key = route == FABIO_KEYS
         return web.json_response(
-            body=msgspec.json.encode(question.body(known.value)),
+            status=404 if is_key else 200,
+            body=b"" if is_key else msgspec.json.encode(question.body(known.value)),
             headers={
                 "X-Consul-Index": str(known.index),
                 # Go's client reports an error without these two.
@@ -253,6 +285,8 @@ class ConsulApi(web.Server):
             await self._catalog.until_changed(min(left_s, RENEW_S))
 
     async def _read(self, question: _Question) -> Known[FoundInstance]:
+        if question.route == FABIO_KEYS:
+            return Known(1, ())
         if question.name:
             return await self._catalog.instances(question.name)
         if question.route == CHECKS or question.datacenter or question.filter:
