@@ -6,7 +6,7 @@ Apart from `nodestate.tls.contexts` so that a command does not load what only a 
 import os
 import ssl
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -70,18 +70,14 @@ def _trust_folder(context: ssl.SSLContext, folder: str, loaded: str = "") -> Non
                 context.load_verify_locations(file)
 
 
+@cache
 def shared_context(
     *, skip_verify: bool = False, is_lax: bool = False
 ) -> ssl.SSLContext:
-    """Return a context for HTTPS with the system's CAs, which take 50 ms to load once.
+    """Return a context for HTTPS with the system's CAs, which the first call loads.
 
     `is_lax` also takes the old ciphers and short keys that Go's clients take.
     """
-    return _shared_context(skip_verify, is_lax, *map(os.getenv, CA_VARIABLES))
-
-
-@lru_cache(maxsize=8)
-def _shared_context(skip_verify: bool, is_lax: bool, *_: object) -> ssl.SSLContext:
     context = client_context(skip_verify=skip_verify)
     context.set_alpn_protocols(["http/1.1"])
     if is_lax:

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from nodestate.agents.host.health.probes import run_probe
 from nodestate.client import ONCE, Client
-from nodestate.client_tls import client_context
+from nodestate.client_tls import client_context, shared_context
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError
 from nodestate.tls.contexts import rpc_context
@@ -71,7 +71,9 @@ def cas(tmp_path, monkeypatch):
     (folder := tmp_path / "cas").mkdir()
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     monkeypatch.setenv("SSL_CERT_DIR", f"{tmp_path / 'none'}::{folder}")
-    return folder
+    shared_context.cache_clear()
+    yield folder
+    shared_context.cache_clear()
 
 
 async def refusal_of_client(probe, tls=None):

@@ -27,6 +27,7 @@ from nodestate.agents.host.artifacts import Artifacts
 from nodestate.agents.host.folders import LocalFolders
 from nodestate.agents.host.launch import plan_launch
 from nodestate.agents.host.unpacking import ArtifactError
+from nodestate.client_tls import shared_context
 from tests.agents.assigned import assigned
 from tests.agents.downloads import MODIFIED_S, serving, tar_of, zip_of
 from tests.agents.hosts import NODE, script
@@ -231,6 +232,7 @@ async def test_https_needs_a_certificate_that_the_machine_trusts(
 
         assert "certificate not accepted" in await alloc.refusal("f", b"hi")
         monkeypatch.setenv("SSL_CERT_FILE", str(write_authority(keys, authority)))
+        monkeypatch.setattr(artifacts, "shared_context", shared_context.__wrapped__)
         assert await alloc.fetch("f", b"hi") == {"local/f": b"hi"}
 
 
