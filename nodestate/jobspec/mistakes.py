@@ -209,7 +209,7 @@ def _faults(
     """Yield the faults of a task, or without one those of the group itself, each once."""
     if "services" in blocks.faults:
         return  # a malformed block has its own warning
-    sources = [_service_faults(blocks.services, ports), _secret_faults(task, blocks)]
+    sources = [_service_faults(blocks.services, ports), _secret_faults(blocks)]
     if "templates" not in blocks.faults:  # which may set any variable
         sources.append(_variable_faults(group, task, blocks.templates, ports))
         sources.append(_duration_faults(_durations(task or group)))
@@ -235,11 +235,11 @@ def _service_faults(services: Sequence[JobService], ports: _Ports) -> Iterator[s
                 yield from _duration_faults([("check_restart.grace", grace)])
 
 
-def _secret_faults(task: Task | None, blocks: Blocks) -> Iterator[str]:
+def _secret_faults(blocks: Blocks) -> Iterator[str]:
     """Yield each secret that a service names where every reader of services would see it."""
-    private = {"header": None, "command": "", "args": None} if task else {}
+    public = partial(replace, header=None, command="", args=None)
     services = [
-        replace(one, checks=[replace(x, **private) for x in one.checks or ()])
+        replace(one, checks=[public(x) if x.task_name else x for x in one.checks or ()])
         for one in blocks.services
     ]
     for name, key in secrets_named(services) if services else ():

@@ -390,14 +390,17 @@ def test_a_published_port_is_asked_on_the_node_whatever_the_service_says():
     assert check.probe[:2] == PUBLISHED
 
 
+AS_CONSUL = ("User-Agent", "Consul Health Check")
+
+
 @pytest.mark.parametrize(
     ("sent", "headers"),
     [
-        (consul(), [("Accept", "text/plain, text/*, */*")]),
-        (consul(Header={"ACCEPT": ["a/b"]}), [("ACCEPT", "a/b")]),
+        (consul(), [("Accept", "text/plain, text/*, */*"), AS_CONSUL]),
+        (consul(Header={"ACCEPT": ["a/b"]}), [("ACCEPT", "a/b"), AS_CONSUL]),
         (service(), []),
     ],
 )
-def test_a_check_accepts_what_its_provider_accepts(sent, headers):
+def test_a_check_has_the_headers_of_its_provider(sent, headers):
     (check,) = checks_of(allocation(sent), NODE, {}).values()
     assert list(check.probe.headers) == headers

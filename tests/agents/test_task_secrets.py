@@ -186,6 +186,37 @@ async def test_a_service_publishes_no_value_and_a_checks_header_has_it(
     assert result.output == "unknown key [secret]"
 
 
+@pytest.mark.parametrize("namer", ["check", "service", "nothing"])
+@virtual
+async def test_a_groups_check_has_the_values_of_the_task_that_it_names(
+    node, host, monkeypatch, namer
+):
+    probes = []
+
+    async def ask(probe):
+        probes.append(probe)
+        return Finding("failure", f"unknown key {probe.headers[0][1]}")
+
+    monkeypatch.setattr(checks, "run_probe", ask)
+    host.start(node)
+    host.client.words = {"a": "hunter2"}
+    check = {"Type": "http", "Path": f"/${{UP}}{WORD}", "Header": {"Key": [WORD]}}
+    check |= {"Interval": SECOND, "Timeout": SECOND}
+    service = SERVICE | {"Checks": [check]}
+    {"check": check, "service": service, "nothing": {}}[namer]["TaskName"] = "web"
+    with capture_logs() as logged:
+        web = task(Env={"UP": "up"}, Secrets=[DB])
+        node.add("service", web, fields=PORTS, Services=[service])
+        await soon(lambda: probes and node.cluster.instances)
+        await asyncio.sleep(5)
+
+    sent = (WORD, "${UP}") if namer == "nothing" else ("hunter2", "up")
+    assert probes[-1].headers == (("Key", sent[0]),)
+    assert probes[-1].path == f"/{sent[1]}{WORD}"
+    shown = [node.cluster.instances, node.stored, node.work.checks.results(), logged]
+    assert "hunter2" not in repr(shown)
+
+
 @virtual
 async def test_the_output_of_a_script_check_has_no_value(node, host, monkeypatch):
     async def output(*_):

@@ -279,6 +279,16 @@ def test_a_secret_in_a_service_is_warned_of_unless_a_check_sends_it():
     ]
 
 
+@pytest.mark.parametrize(("named", "count"), [("t", 0), ("", 1)])
+def test_a_secret_in_a_groups_check_is_warned_of_unless_that_names_a_task(named, count):
+    check = {"Type": "http", "Path": "/", "Header": {"Key": ["${secret.db.key}"]}}
+    check |= {"Interval": 10**9, "Timeout": 10**9, "PortLabel": "80", "TaskName": named}
+
+    found = in_group(Tasks=[{"Name": "t"}], Services=[{"Name": "s", "Checks": [check]}])
+
+    assert len(found) == count
+
+
 def test_max_run_duration_is_for_batch_jobs():
     assert in_group(MaxRunDuration=10**9) == [
         'Group "g": max_run_duration is ignored outside batch jobs'

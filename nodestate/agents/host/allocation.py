@@ -283,7 +283,7 @@ class HostAllocation(Work):
         variables = {
             one.name: self._runners[one.name].variables(one)
             for one in self.record.specs
-            if one.services
+            if one.services or self.checks.names(one.name)
         }
         for one in self.record.specs if is_bridged(self.record.assignment) else ():
             runner = self._runners[one.name]

@@ -55,6 +55,10 @@ RECOVERY_EVERY_S: Final = 10.0
 """How often an instance's status may improve, after `RECOVERIES_AT_ONCE_MAX`."""
 
 _SEVERITY: Final = (PASSING, PENDING, WARNING, CRITICAL).index
+_CONSULS_HEADERS: Final = {
+    "Accept": "text/plain, text/*, */*",
+    "User-Agent": "Consul Health Check",
+}
 _WAITING: Final = Finding("pending", "nomad: waiting to run")
 _TOO_MANY: Final = f"too many checks: at most {CHECKS_MAX} are run (CHECKS_MAX)"
 
@@ -178,6 +182,9 @@ class Checks:
         if not self._recorder.record.is_sought:
             self._follow_runs()
             self._follow_statuses()
+
+    def names(self, task_name: str) -> bool:
+        return any(x.check.block.task_name == task_name for x in self._watched.values())
 
     def stop(self) -> None:
         """End the checks for good, and forget their results."""
@@ -409,8 +416,7 @@ def _checks(
         ]
         if pairs:
             known = known_to(assignment, task, node, variables)
-            private = {**variables.get(task.name, {}), **known} if task else known
-            yield from (_check(assignment, task, *x, known, private) for x in pairs)
+            yield from (_check(assignment, task, *x, known, variables) for x in pairs)
 
 
 def _check(
@@ -419,12 +425,14 @@ def _check(
     service: JobService,
     sent: ServiceCheck,
     known: Mapping[str, str],
-    private: Mapping[str, str],
+    variables: _Variables,
 ) -> Check:
-    """`private` has the task's secrets too, for the values of headers."""
+    """Fill in the variables of the check's task too, but its secrets only into headers."""
+    private = {**variables.get(task.name if task else sent.task_name, {}), **known}
+    public = {x: private[x] for x in private if not x.startswith("secret.")}
     texts = ("name", "path", "protocol", "port_label", "method")
     check = replace(
-        sent, **{name: interpolate(getattr(sent, name), known) for name in texts}
+        sent, **{name: interpolate(getattr(sent, name), public) for name in texts}
     )
     is_consuls = service.provider == CONSUL
     answering = task.name if task else _task_behind(assignment, service, check)
@@ -434,19 +442,20 @@ def _check(
     if isinstance(probe, Probe) and check.type.lower() == "http":
         scheme = check.protocol.lower() or "http"
         headers = dict(check.header or {})
-        if is_consuls and "accept" not in map(str.lower, headers):
-            headers["Accept"] = ["text/plain, text/*, */*"]  # as Consul sends
+        for name, usual in _CONSULS_HEADERS.items() if is_consuls else ():
+            if name.lower() not in map(str.lower, headers):
+                headers[name] = [usual]
         probe = probe._replace(
             scheme=scheme,
             method=check.method.upper() or "GET",
             path=check.path,
             headers=tuple(
-                (interpolate(name, known), interpolate(value, private))
+                (interpolate(name, public), interpolate(value, private))
                 for name, values in headers.items()
                 for value in values
             ),
             body=check.body,
-            tls_server_name=check.tls_server_name if scheme == "https" else "",
+            tls_server_name=check.tls_server_name,
             is_verified=not check.tls_skip_verify,
         )
         if scheme not in ("http", "https"):
