@@ -170,7 +170,7 @@ def configure_logging(
     ]
     rendering = _for_people(is_terminal=is_terminal) if is_human else _as_json()
     if systemd.is_journal(stream):
-        rendering = [_for_journal(_renderer(rendering), has_time=log_format == "json")]
+        rendering = [_for_journal(_renderer(rendering))]
     structlog.configure(
         processors=[*shared, _drop_below(_LEVELS[level]), *rendering],
         wrapper_class=structlog.make_filtering_bound_logger("debug"),
@@ -201,10 +201,8 @@ def _drop_below(level: int) -> Processor:
     return drop
 
 
-def _for_journal(render: Render, *, has_time: bool) -> Processor:
+def _for_journal(render: Render) -> Processor:
     def mark(_: WrappedLogger, __: str, event: EventDict) -> str:
-        if not has_time:
-            del event["time"]
         return systemd.with_priority(event["level"], render(event).decode().rstrip())
 
     return mark

@@ -286,7 +286,6 @@ def test_the_journal_gets_a_priority_on_each_line(
     first, second, *rest = path.read_text("utf-8").splitlines()
     priorities = [first[:3], second[:3], *{one[:3] for one in rest}]
     assert (priorities == ["<6>", "<4>", "<3>"]) == is_journal
-    has_time = bool(re.search(r"\d\d:\d\d", first))
-    assert has_time == (log_format == "json" or not is_journal)
+    assert re.search(r"\d\d:\d\d", first)
     assert ('"event":"one"' in first) == (log_format != "human")
     assert listener.take().startswith(b'{"time"')
