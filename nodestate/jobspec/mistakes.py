@@ -23,7 +23,7 @@ from nodestate.jobspec.blocks import (
 )
 from nodestate.jobspec.later_fields import secrets_named
 from nodestate.jobspec.template_functions import syntax_fault
-from nodestate.model.decoding import dicts_in
+from nodestate.model.decoding import dicts_in, list_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Job, JobType, Task, TaskGroup
 from nodestate.model.start_first import META_KEY, why_stateful, wish_of
@@ -78,6 +78,9 @@ _PRINTED: Final = re.compile(
 )
 """Matches a variable that a template prints; in a condition it may be unset on purpose."""
 _NOT_IN_A_NAME: Final = re.compile(r"\W", re.ASCII)
+_SHELLS_TOO: Final = re.compile(r"(?<!\$)\$\{(\w++[+%/][-+*/%\w. ]++)\}")
+"""Matches `${N+1}`, `${N%10}` and `${N/2}`. A shell refuses a space after the name."""
+_MAY_BE_NUMBER: Final = re.compile(r"[-+]?\d[\d.]*|\$\{.*")
 
 _DURATIONS: Final = {
     "update": "stagger min_healthy_time healthy_deadline progress_deadline",
@@ -215,6 +218,7 @@ def _faults(
         sources.append(_duration_faults(_durations(task or group)))
         if task is not None:
             sources.append(_config_faults(task, ports))
+            sources.append(_shell_faults(task, blocks.templates))
             sources.append(_duration_faults(_template_durations(blocks.templates)))
     seen: set[str] = set()
     for fault in chain.from_iterable(sources):
@@ -291,6 +295,21 @@ def _config_faults(task: Task, ports: _Ports) -> Iterator[str]:
         for block in dicts_in([mapped] if isinstance(mapped, dict) else mapped):
             for label in block:
                 yield from ports.of_label("port_map", label)
+
+
+def _shell_faults(task: Task, templates: Sequence[Template]) -> Iterator[str]:
+    words = [*list_at(task.config, "entrypoint"), *list_at(task.config, "args")]
+    words += (config.get("command") for config in dicts_in([task.config]))
+    # A single word is no script, and a template may set any variable to a number.
+    script = "\n".join(one for one in words if isinstance(one, str) and " " in one)
+    env, other = task.env or {}, "1" if any(one.envvars for one in templates) else ""
+    for found in _SHELLS_TOO.finditer(script):
+        names = re.findall(r"\b(?!NOMAD_)[^\W\d]\w*", found[1])
+        if all(_MAY_BE_NUMBER.fullmatch(env.get(name, other)) for name in names):
+            advice = "write one more $ for the shell, or spaces around the operator"
+            yield f"{found[0]} is computed before a shell sees it: {advice}"
+    if re.search(r"printf [^|;&\n]{0,256}?%%\{", script):
+        yield "%%{ becomes %{ before printf sees it: write one more %"
 
 
 def _suggestion(word: str, names: Collection[str]) -> str:

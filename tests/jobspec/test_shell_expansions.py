@@ -1,0 +1,69 @@
+"""A text that the agent evaluates, though a shell would expand it too, gets a warning."""
+
+import pytest
+
+from nodestate.jobspec.interpolation import filled_config
+from nodestate.jobspec.submission import read_submission
+
+ENV = {"N": "110", "M": "2", "F": "a.txt", "PORT": "${meta.port}"}
+
+
+def warnings(config, **fields):
+    task = {"Name": "t", "Driver": "docker", "Config": config, "Env": ENV, **fields}
+    return read_submission({"ID": "j", "TaskGroups": [{"Tasks": [task]}]}).warnings
+
+
+def of_script(text, **fields):
+    return warnings({"image": "i", "args": ["-c", text]}, **fields)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "${N+1}",
+        "${N%10}",
+        "${1%4}",
+        "${1/2}",
+        "${N/1/2}",
+        "${N+M}",
+        "${N+ 1}",
+        "${N%1*2}",
+    ],
+)
+def test_arithmetic_that_is_also_an_expansion_is_named(text):
+    assert f"{text} is computed before a shell sees it" in of_script(f"echo {text}")
+    assert filled_config({"a": f"echo {text}"}, ENV, {}) != {"a": f"echo {text}"}
+
+
+@pytest.mark.parametrize("text", ["${PORT+1}", "${NOMAD_ALLOC_INDEX%2}"])
+def test_a_value_that_the_node_fills_in_may_be_a_number(text):
+    assert text in of_script(f"echo {text}")
+
+
+def test_a_template_may_set_any_variable():
+    template = {"EmbeddedTmpl": "X=1", "DestPath": "a"}
+
+    assert "${X+1}" in of_script(
+        "echo ${X+1}", Templates=[template | {"Envvars": True}]
+    )
+    assert not of_script("echo ${X+1}", Templates=[template])
+
+
+PRINTF = "printf '%%{x}'"
+
+
+@pytest.mark.parametrize("config", [{"command": PRINTF}, {"entrypoint": [1, PRINTF]}])
+def test_each_word_of_the_command_is_looked_at(config):
+    assert "%%{" in warnings({"image": "i", **config})
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("echo ${N + 1}", "echo ${N*2}", "--port=${N+1}", "echo $${N+1}"),
+        *("echo ${1} ${F%.*} ${F/a/b} ${F:-d}", "echo ${F+1} ${X+1} ${N+x} ${N-1}"),
+        "curl -w '%%{http_code}' a",
+    ],
+)
+def test_other_texts_get_no_warning(text):
+    assert not of_script(text)
