@@ -259,7 +259,8 @@ NULL_JOB: Final = msgspec.Raw(b"null")
 
 
 def encode_job_of_allocation(job: Job | None) -> msgspec.Raw:
-    return NULL_JOB if job is None else msgspec.Raw(encode_job(job_as_run(job)))
+    shown = job and shown_job(job_as_run(job), is_for_agent=True)
+    return NULL_JOB if shown is None else msgspec.Raw(encode(shown))
 
 
 def job_as_run(job: Job) -> Job:

@@ -42,6 +42,7 @@ from nodestate.model.deployment import (
     changed_deployment,
     has_any_own_update,
     has_deployments,
+    with_explicit_pace,
 )
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Trigger
@@ -65,6 +66,7 @@ from nodestate.model.event import (
     ScalingEventAdded,
 )
 from nodestate.model.job import (
+    DEFAULT_UPDATE,
     JOB_COUNT_MAX,
     Job,
     JobKey,
@@ -101,7 +103,8 @@ def is_same_spec(one: Job, other: Job) -> bool:
 
 
 def _specification(job: Job) -> bytes:
-    return MSGPACK.encode(replace(without_policy_ids(job), **_SERVER_FIELDS))
+    job = with_explicit_pace(without_policy_ids(job))
+    return MSGPACK.encode(replace(job, **_SERVER_FIELDS))
 
 
 # Registration
@@ -178,7 +181,9 @@ def decide_version(
     start, so that its own failure does not roll back again.
     """
     known = state.job(sent.key)
-    job = _registered(known, sent, cause.entry_index, cause.at_ns)
+    job = _registered(
+        known, with_released_pace(state, sent), cause.entry_index, cause.at_ns
+    )
     if known is None and state.version >= DEFAULT_DEPLOYMENTS_VERSION:
         # After a restore, a purged job whose allocations remain may have this index too.
         kept = (
@@ -196,6 +201,14 @@ def decide_version(
         *_decide_cursor(known, job),
         *(decide_cancel_follow_ups(state, job.key, cause) if job.stop else ()),
     ]
+
+
+def with_released_pace(state: State, job: Job) -> Job:
+    """Return a system job that 0.3.0 stored as it was paced then, by the job's stagger."""
+    is_early = 0 < job.job_modify_index < state.later_fields_index
+    if is_early and job.type.is_daemon and job.update.stagger == DEFAULT_UPDATE.stagger:
+        return with_explicit_pace(job, {group.name for group in job.task_groups})
+    return job
 
 
 def decide_same_source(state: State, origin: Job, events: list[Event]) -> list[Event]:

@@ -27,7 +27,9 @@ from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import (
     ADMISSIONS_VERSION,
+    EARLY_JOBS_VERSION,
     HTTP_ADMISSIONS_VERSION,
+    LATER_FIELDS_VERSION,
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
@@ -63,6 +65,8 @@ def decide_raise_version(
         return []
     known = state.settings.get(StateVersion.kind, StateVersion(create_index=index))
     version = replace(known, number=command.version, modify_index=index)
+    if 0 < before < LATER_FIELDS_VERSION and command.version >= EARLY_JOBS_VERSION:
+        version = replace(version, later_fields_index=index)
     events: list[Event] = [SettingUpdated(version)]
     if before < NODE_POOLS_VERSION <= command.version:
         events += _pools_in_use(state, index)

@@ -64,6 +64,7 @@ _INDEX_FIELDS: Final = (
     "node_modify_index",
     "alloc_modify_index",
     "snapshot_index",
+    "later_fields_index",
 )
 _HEAD: Final = msgpack_decoder(_Head)
 _PIECE: Final = msgpack_decoder(_Piece)

@@ -68,7 +68,7 @@ from nodestate.model.settings import (
     StateVersion,
 )
 from nodestate.model.variable import Lease, RootKey, Variable, VariableKey
-from nodestate.model.versions import LIVENESS_VERSION
+from nodestate.model.versions import LATER_FIELDS_VERSION, LIVENESS_VERSION
 from nodestate.secret import Secret
 
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
@@ -555,6 +555,18 @@ class State(Tables):
         """Return the state version, which selects the rules that entries are applied by."""
         setting = self.settings.get(VERSION)
         return setting.number if type(setting) is StateVersion else 0
+
+    @property
+    def later_fields_index(self) -> int:
+        """Return the index before which 0.3.0's rules stored jobs; 0 if it is unknown."""
+        setting = self.settings.get(VERSION)
+        return setting.later_fields_index if type(setting) is StateVersion else 0
+
+    def is_early(self, job: Job) -> bool:
+        """Say whether a job, or its parent, was first stored by 0.3.0's rules."""
+        first = self.jobs.get(job.parent_key or job.key, job)
+        is_before = first.create_index < self.later_fields_index
+        return is_before or 0 < self.version < LATER_FIELDS_VERSION
 
     @property
     def agent_index_offset(self) -> int:

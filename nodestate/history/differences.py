@@ -42,7 +42,7 @@ _STAMPS: Final = frozenset(
 _BOOKKEEPING: Final = frozenset(
     {"AccessorID", "Actor", "AllocStates", "ClassEligibility"}
     | {"ComputedClass", "ConfirmedRestore", "Events", "ExplicitUpdate", "Hash"}
-    | {"HasReportedHealth", "KeyID", "Metrics", "WasHealthy"}
+    | {"ExplicitPace", "HasReportedHealth", "KeyID", "Metrics", "WasHealthy"}
 )
 _OF_ONE_TYPE: Final = frozenset({(Condition, "Name"), (Condition, "Until")})
 """Further fields that are not shown: one is in the path, and each renewal moves the other."""

@@ -213,11 +213,14 @@ def _fill_groups(job: Sent, kind: JobType) -> None:
     groups = dicts_in(job.get("TaskGroups"))
     update = for_all["Update"]
     with_block = [one for one in groups if update is not None or "Update" in one]
+    paced = [x for x in groups if kind.is_daemon and _has_explicit_pace(x, update)]
     for group in groups:
         _fill_group(group, for_all, kind)
     # A block with only default values must not read as no block, which has other rules.
     if any(one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in with_block):
         job["ExplicitUpdate"] = True
+    for group in paced:
+        group["Update"]["ExplicitPace"] = True
     job.pop("Update", None)
     whole = _filled(update, DEFAULT_UPDATE)
     has_block = kind is JobType.SERVICE or any((update or {}).values())
@@ -226,6 +229,17 @@ def _fill_groups(job: Sent, kind: JobType) -> None:
 
 
 _FOR_ALL: Final = ("Update", "Migrate", "Reschedule")
+
+
+def _has_explicit_pace(group: Sent, for_all: Sent | None) -> bool:
+    """Say whether a time is written whose value would read as not written."""
+    block, usual = _merged(for_all, group.get("Update")), _as_sent(DEFAULT_UPDATE)
+    if not isinstance(block, dict) or not block.get("Stagger"):
+        return False
+    # A client has filled in a block with all keys: its short stagger must still count.
+    if block.get("MinHealthyTime") == usual["MinHealthyTime"] and usual.keys() - block:
+        return True
+    return bool(block["Stagger"] == usual["Stagger"])
 
 
 def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: JobType) -> None:

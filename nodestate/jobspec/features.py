@@ -12,7 +12,6 @@ neither step: see `later_features`.
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
-from itertools import chain
 from typing import Final, NamedTuple
 
 from typing_extensions import override
@@ -28,7 +27,6 @@ from nodestate.jobspec.docker_config import (
 from nodestate.jobspec.drivers import traits_of
 from nodestate.jobspec.sources import SourceError, UnsupportedSourceError, read_source
 from nodestate.jobspec.template_functions import FIRST_FUNCTIONS, functions_called
-from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.templating import FUNCTIONS
 
@@ -126,36 +124,12 @@ class _GroupKey(NamedTuple):
 @lru_cache(maxsize=GROUPS_KEPT_MAX)
 def _demands_of(key: _GroupKey) -> Mapping[Demand, str]:
     found: dict[str, tuple[Demand, str]] = {}
-    of_tasks = (
-        (demand, task.name)
-        for task in key.group.tasks
-        for demand in _task_demands(key.job, key.group, task)
-    )
-    for demand, name in chain(_placement_demands(key.group), of_tasks):
-        found.setdefault(demand.feature, (demand, name))
-        if len(found) > FEATURES_MAX:
-            break
+    for task in key.group.tasks:
+        for demand in _task_demands(key.job, key.group, task):
+            found.setdefault(demand.feature, (demand, task.name))
+            if len(found) > FEATURES_MAX:
+                return dict(found.values())
     return dict(found.values())
-
-
-def _placement_demands(group: TaskGroup) -> Iterator[tuple[Demand, str]]:
-    """Yield the demands that the scheduler checks, but not the agent.
-
-    Earlier releases placed such tasks, and an upgraded agent must still restart them.
-    """
-    is_connected = _has_connect(group)
-    for task in group.tasks:
-        if is_connected or _has_connect(task):
-            yield Demand("connect", "a service that uses Consul Connect"), task.name
-        if task.vault == {}:
-            yield Demand(VAULT, "a vault block"), task.name
-        if task.csi_plugin_config:
-            yield Demand("csi_plugin", "a csi_plugin block"), task.name
-
-
-def _has_connect(owner: TaskGroup | Task) -> bool:
-    # Read as sent: `blocks_of` has no services at all if one of them is malformed.
-    return any(value_at(one, "Connect") is not None for one in dicts_in(owner.services))
 
 
 def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:

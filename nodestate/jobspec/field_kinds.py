@@ -21,7 +21,7 @@ class Kinds(NamedTuple):
     harmless: str = ""
     """Ignored, with a warning."""
     needed: str = ""
-    """The work would run wrongly without the key, so no real agent gets the group."""
+    """Stored, but no agent has it: a warning says how the work runs without it."""
     of_servers: str = ""
     """No wish of a user: servers set these, and clients send back what they have read."""
 
@@ -56,7 +56,8 @@ KINDS: Final[Mapping[type[msgspec.Struct], Kinds]] = {
         harmless="Consul PreventRescheduleOnLost",
     ),
     job.UpdateStrategy: Kinds(
-        f"{_PACE} Stagger ProgressDeadline AutoRevert AutoPromote Canary"
+        f"{_PACE} Stagger ProgressDeadline AutoRevert AutoPromote Canary",
+        of_servers="ExplicitPace",
     ),
     job.MigrateStrategy: Kinds(f"{_PACE} StartFirst"),
     job.RestartPolicy: Kinds("Attempts Interval Delay Mode RenderTemplates"),

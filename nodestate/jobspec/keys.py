@@ -47,7 +47,7 @@ _STILL_STORED: Final[Mapping[type[msgspec.Struct], tuple[str, ...]]] = {
 }
 """Harmless keys that releases have read into the job. Each has a warning of its own."""
 _IF_MALFORMED: Final[Mapping[str, object]] = {
-    "UI": None, "Actions": None, "Secrets": [{}], "MaxRunDuration": -1, "PerAlloc": True,
+    "UI": None, "Actions": None, "Secrets": [{}], "MaxRunDuration": None, "PerAlloc": None,
     "Multiregion": None, "Sticky": None, "Schedule": None, "Identities": None,
 }  # fmt: skip
 """Keys that releases dropped unread, so that no value may be refused, and what stands for a

@@ -1,7 +1,8 @@
-"""Fields that Nomad's agent 1.6.3 would ignore, and without which work would run wrongly.
+"""Fields that Nomad's agent 1.6.3 lacks, and without which work runs differently.
 
-A group with one of them goes only to simulated nodes, and to agents of ours that list its
-feature. Releases placed such groups anywhere, so allocations that run already are left alone.
+A group with one goes only to simulated nodes and to agents that list its feature, unless it
+runs already. Releases ran what no agent has, so that is ignored with a warning. But a secret
+is never ignored: the task would start with the secret's name as its password.
 """
 
 import re
@@ -59,55 +60,24 @@ def without_later_fields(job: Job) -> Job:
 
 def later_demands(job: Job, group: TaskGroup) -> dict[str, str]:
     """Return by feature why a group needs the feature, as a sentence."""
-    owners = [
-        ("the job", _of_job(job)),
-        ("the group", _of_group(job, group)),
-        *(
-            (f'task "{task.name[:TEXT_SHOWN_MAX]}"', _of_task(task))
-            for task in group.tasks
-        ),
-    ]
     found: dict[str, str] = {}
-    for owner, demands in owners:
-        for demand in demands:
+    if (group.max_run_duration or 0) > 0 and job.type.runs_to_completion:
+        found[MAX_RUN_DURATION] = "the group has a max_run_duration"
+    for task in group.tasks:
+        owner = f'task "{task.name[:TEXT_SHOWN_MAX]}"'
+        for demand in _of_task(task):
             is_possible = demand.feature in LATER_FEATURES
             cause = demand.text if is_possible else demand.cause[:TEXT_SHOWN_MAX]
             found.setdefault(demand.feature, f"{owner} has {cause}")
     return found
 
 
-def _of_job(job: Job) -> Iterator[Demand]:
-    if job.multiregion:
-        yield Demand("multiregion", "a multiregion block")
-
-
-def _of_group(job: Job, group: TaskGroup) -> Iterator[Demand]:
-    if group.max_run_duration and job.type.runs_to_completion:
-        if group.max_run_duration > 0:
-            yield Demand(MAX_RUN_DURATION, "a max_run_duration")
-        else:
-            yield Demand("blocks.malformed", "a max_run_duration that is no duration")
-    for volume in (group.volumes or {}).values():
-        if volume.sticky:
-            yield Demand("volumes.sticky", "a sticky volume")
-        if volume.per_alloc:
-            yield Demand("volumes.per_alloc", "a volume with per_alloc")
-
-
 def _of_task(task: Task) -> Iterator[Demand]:
-    if task.schedule:
-        yield Demand("schedule", "a schedule")
-    if task.identities:
-        yield Demand("identities", "a named identity with env or file")
     has_work_dir = isinstance(task.config, dict) and task.config.get(WORK_DIR)
     if has_work_dir and task.driver in _WITH_WORK_DIR:
         yield Demand(WORK_DIR, "a work_dir")
     if any(value_at(one, "Once") for one in dicts_in(task.templates)):
         yield Demand(ONCE, "a template with once")
-    yield from _of_secrets(task)
-
-
-def _of_secrets(task: Task) -> Iterator[Demand]:
     secrets = task.secrets or ()
     if len(secrets) > SECRETS_MAX:
         yield Demand("blocks.many", f"more than {SECRETS_MAX} secret blocks")
@@ -119,9 +89,35 @@ def _of_secrets(task: Task) -> Iterator[Demand]:
             yield Demand("secrets.provider", cause)
         else:
             yield Demand(SECRETS, "a secret")
-    # Releases dropped the blocks, and so do clients that are as old as Nomad 1.6.3.
-    declared = {one.name for one in secrets}
-    for name, key in secrets_named(task.env, task.meta, task.config, task.artifacts):
-        if name not in declared:
-            cause = f'${{secret.{name}.{key}}}, but no secret block "{name}"'
-            yield Demand("secrets.undeclared", cause)
+
+
+def ignored_parts(job: Job, group: TaskGroup) -> Iterator[str]:
+    """Yield what a group runs without, as a sentence; one may come more than once."""
+    if job.multiregion:
+        yield "multiregion is ignored: the job runs in this region alone"
+    if (group.max_run_duration or 0) < 0:
+        yield "a negative max_run_duration is ignored"
+    for volume in (group.volumes or {}).values():
+        if volume.sticky:
+            yield "a volume's sticky is ignored: a replacement may get another node"
+        if volume.per_alloc:
+            yield "per_alloc is ignored: all allocations on a node share the volume"
+    for owner in (group, *group.tasks):
+        # Read as sent: `blocks_of` has no services at all if one of them is malformed.
+        if any(value_at(x, "Connect") is not None for x in dicts_in(owner.services)):
+            yield "connect is ignored: no proxy runs, and no traffic is encrypted"
+    for task in group.tasks:
+        if task.schedule:
+            yield "schedule is ignored: the task runs at all times"
+        if task.identities:
+            yield "a named identity is ignored: the task gets no token for it"
+        if task.csi_plugin_config:
+            yield "CSI is not supported, so a CSI plugin provides no volumes"
+        if task.vault == {}:
+            yield "an empty vault block is ignored: the task gets no token of Vault"
+        declared = {one.name for one in task.secrets or ()}
+        for name, key in secrets_named(
+            task.env, task.meta, task.config, task.artifacts
+        ):
+            if name not in declared:
+                yield f'${{secret.{name}.{key}}} stays text: there is no secret block "{name}"'

@@ -15,12 +15,13 @@ from nodestate.jobspec.blocks import LATER_KEYS, Blocks, blocks_of
 from nodestate.jobspec.defaults import KILL_TIMEOUT_NS, RESOURCES, Sent
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.decoding import value_at
+from nodestate.model.deployment import with_explicit_pace
 from nodestate.model.job import Job, Opaque, Task, TaskGroup
 
 B = TypeVar("B", Task, TaskGroup)
 
 
-def shown_job(job: Job) -> Job:
+def shown_job(job: Job, *, is_for_agent: bool = False) -> Job:
     """Return a stored job as it is read. The result is for answers only."""
     groups = job.task_groups
     if not blocks_of(job).are_too_many:
@@ -29,7 +30,8 @@ def shown_job(job: Job) -> Job:
         replace(group, tasks=tuple(_shown_task(group, task) for task in group.tasks))
         for group in groups
     )
-    return replace(job, task_groups=groups)
+    job = replace(job, task_groups=groups)
+    return job if is_for_agent else with_explicit_pace(job)
 
 
 def _shown_task(group: TaskGroup, task: Task) -> Task:

@@ -10,7 +10,7 @@ from nodestate.jobspec.batch import batch_warnings
 from nodestate.jobspec.block_rules import block_warnings
 from nodestate.jobspec.defaults import Sent, complete_read
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
-from nodestate.jobspec.later_fields import LATER_FEATURES, later_demands
+from nodestate.jobspec.later_fields import LATER_FEATURES, ignored_parts, later_demands
 from nodestate.jobspec.mistakes import mistake_warnings
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
@@ -125,6 +125,8 @@ def _unmet_demands(job: Job) -> Iterator[str]:
         for feature, reason in later_demands(job, group).items():
             if feature not in LATER_FEATURES:
                 yield f'No agent can run group "{group.name}", so only simulated nodes get it: {reason}'
+        for part in dict.fromkeys(ignored_parts(job, group)):
+            yield f'Group "{group.name}": {part}'
 
 
 def _group_warnings(job: Job) -> Iterator[str]:
@@ -187,8 +189,6 @@ def _feature_warnings(job: Job, *, oversubscribes: bool) -> Iterator[str]:
     for group in job.task_groups:
         for task in group.tasks:
             name = f'Task "{group.name}.{task.name}"'
-            if task.csi_plugin_config:
-                yield f"{name}: CSI is not supported, so it provides no volumes"
             if task.kind:
                 yield f"{name}: Kind is for Consul Connect, which is not supported"
             if task.dispatch_payload and job.parameterized_job is None:

@@ -1,5 +1,6 @@
 """Deployments, which roll out one version of a job, and a job's scaling events."""
 
+from collections.abc import Collection
 from enum import StrEnum
 from typing import Any, Final
 
@@ -94,10 +95,12 @@ def update_of(job: Job, group: TaskGroup, state_version: int) -> UpdateStrategy 
 def system_update(update: UpdateStrategy) -> UpdateStrategy:
     """Return a system job's update block, with its `stagger` as the minimum healthy time.
 
-    A default counts as not written. The deadlines grow by what the stagger adds.
+    The deadlines grow by what the stagger adds.
     """
     least_ns = update.min_healthy_time
-    if update.stagger != DEFAULT_UPDATE.stagger:
+    if update.explicit_pace:
+        least_ns = max(update.stagger, least_ns)
+    elif update.stagger != DEFAULT_UPDATE.stagger:
         is_written = least_ns != DEFAULT_UPDATE.min_healthy_time
         least_ns = max(update.stagger, least_ns if is_written else 0)
     added_ns = max(0, least_ns - update.min_healthy_time)
@@ -109,6 +112,18 @@ def system_update(update: UpdateStrategy) -> UpdateStrategy:
         progress_deadline=min(progress_ns, TIME_NS_MAX),
         auto_promote=False,
     )
+
+
+def with_explicit_pace(job: Job, names: Collection[str] = ()) -> Job:
+    """Return a job in which these groups, and no others, have `explicit_pace`."""
+    groups = []
+    for group in job.task_groups:
+        is_explicit = group.name in names or msgspec.UNSET
+        update = group.update and replace(group.update, explicit_pace=is_explicit)
+        groups.append(
+            group if update == group.update else replace(group, update=update)
+        )
+    return replace(job, task_groups=tuple(groups))
 
 
 class DeploymentGroup(Record, frozen=True, kw_only=True):

@@ -176,6 +176,10 @@ class UpdateStrategy(Record, frozen=True, kw_only=True):
     auto_revert: bool = False
     auto_promote: bool = False
     canary: int = 0
+    explicit_pace: Annotated[bool | msgspec.UnsetType, Since(8, is_optional=True)] = (
+        msgspec.UNSET
+    )
+    """True if a system job's `stagger` and `min_healthy_time` count even as defaults."""
 
 
 DEFAULT_UPDATE: Final = UpdateStrategy(

@@ -37,6 +37,8 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     """Idempotency keys first used at or before this index have expired."""
     restore_index: Annotated[int | UnsetType, Since(5)] = UNSET
     """The entry that finished the last restore: see `fsm.disconnects.is_unconfirmed`."""
+    later_fields_index: Annotated[int, Since(8)] = 0
+    """The entry that raised `number` past 7; 0 if it stopped at 7, which noted none."""
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):

@@ -117,7 +117,7 @@ START_FIRST_VERSION: Final = 7
 SYSTEM_DEPLOYMENTS_VERSION: Final = 7
 """A system job with an update block has deployments."""
 LATER_FIELDS_VERSION: Final = 7
-"""A job keeps the fields that hold its groups off real agents, such as `Multiregion`."""
+"""A job keeps the fields of later versions of Nomad, such as `Secrets`."""
 REQUEST_OPTIONS_VERSION: Final = 7
 """Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
 NO_GAP_VERSION: Final = 8
@@ -140,6 +140,8 @@ LIVENESS_VERSION: Final = 8
 """Adds the servers' condition `unreachable`, the doubt about the network, and short TTLs."""
 AGENT_ACTORS_VERSION: Final = 8
 """The history credits what needs a node's secret to that node's agent."""
+EARLY_JOBS_VERSION: Final = 8
+"""Records which jobs are older than version 7, and whether an update's pace was written."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

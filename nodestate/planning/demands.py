@@ -71,7 +71,8 @@ def demand_of(state: State, blocked: Evaluation) -> Demand | None:
         if (disk.sticky or disk.migrate) and is_kept_waiting(failed[group.name]):
             return None  # it may have looked at no node but that of its disk
         # The state's settings are left out: they are the same for all jobs.
-        needs = Needs(job, group, requires_consul=needs_consul(job, group))
+        consul, is_early = needs_consul(job, group), state.is_early(job)
+        needs = Needs(job, group, requires_consul=consul, is_early=is_early)
         if needs.distinct.tallied:
             return None
         # Tasks that do not run at the same time share their room.

@@ -689,6 +689,7 @@ class NodeSelector:
                 group,
                 requires_consul=requires_consul,
                 gives_devices=state.version >= DEVICES_VERSION,
+                is_early=state.is_early(job),
                 reserves_cores=state.version >= RESERVED_CORES_VERSION,
                 is_oversubscribed=state.scheduler.memory_oversubscription_enabled,
             )

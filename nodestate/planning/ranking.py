@@ -36,7 +36,7 @@ from nodestate.jobspec.constraints import (
     target_reader,
 )
 from nodestate.jobspec.features import demands_of, features_of
-from nodestate.jobspec.later_fields import later_demands
+from nodestate.jobspec.later_fields import ONCE, later_demands
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
@@ -503,7 +503,7 @@ def _volume_requirements(group: TaskGroup) -> Iterator[Requirement]:
         yield Requirement(
             MISSING_VOLUMES,
             lambda node: all(has_volume(node, request) for request in requests),
-            requests,
+            tuple((one.source, one.read_only) for one in requests),
         )
 
 
@@ -662,10 +662,13 @@ class Conditions:
         *,
         requires_consul: bool = False,
         gives_devices: bool = True,
+        is_early: bool = False,
     ) -> None:
         self._requirements = requirements_of(
             job, group, requires_consul=requires_consul, gives_devices=gives_devices
         )
+        if is_early:  # 0.3.0 ran a template with `once` on any agent
+            self._requirements = tuple(x for x in self._requirements if x.terms != ONCE)
         self.devices = DeviceNeeds(group)
         self.affinities = Affinities(job, group)
         self.spreads = Spreads(job, group)
@@ -826,12 +829,17 @@ class Needs:
         is_oversubscribed: bool = False,
         requires_consul: bool = False,
         gives_devices: bool = True,
+        is_early: bool = False,
     ) -> None:
         self.group = group
         self.is_system = job.type.runs_on_every_node
         self._is_oversubscribed = is_oversubscribed
         self.conditions = Conditions(
-            job, group, requires_consul=requires_consul, gives_devices=gives_devices
+            job,
+            group,
+            requires_consul=requires_consul,
+            gives_devices=gives_devices,
+            is_early=is_early,
         )
         self.distinct = Distinct(job, group)
         self.disk_mb = group.ephemeral_disk.size_mb

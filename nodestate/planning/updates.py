@@ -10,10 +10,11 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
-from nodestate.fsm.jobs import is_same_spec
+from nodestate.fsm.jobs import is_same_spec, with_released_pace
 from nodestate.fsm.state import State
 from nodestate.jobspec.blocks import blocks_of
 from nodestate.jobspec.shown import as_written
+from nodestate.model.deployment import with_explicit_pace
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource, Record
@@ -220,6 +221,18 @@ def as_stored(state: State, sent: Job) -> Job:
     kept = replace(sent, task_groups=groups)
     is_upgraded = state.version >= NAMESPACES_VERSION
     return sent if is_upgraded and not is_same_spec(known, kept) else kept
+
+
+def with_known_pace(state: State, sent: Job) -> Job:
+    """Return a job that was read and sent back: its defaults do not count as written."""
+    known = with_released_pace(state, state.job(sent.key) or sent)
+    before = {group.name: group.update for group in known.task_groups}
+    names = set()
+    for group in sent.task_groups:
+        old, new = before.get(group.name), group.update
+        if new and (old if old and old.stagger == new.stagger else new).explicit_pace:
+            names.add(group.name)
+    return with_explicit_pace(sent, names)
 
 
 def _group_as_released(sent: TaskGroup, known: TaskGroup | None) -> TaskGroup:

@@ -33,8 +33,8 @@ class _Nodes(NamedTuple):
 class JobView(State):
     """What planning one job reads of the state, as it was when the view was opened.
 
-    It has the nodes, the allocations by id and by node, the settings, and the job's versions,
-    deployments and open evaluations. Reading anything else raises `AttributeError`.
+    It has the nodes, the allocations by id and by node, the settings, and the job's parent,
+    versions, deployments and open evaluations. Anything else raises `AttributeError`.
     """
 
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
@@ -44,7 +44,8 @@ class JobView(State):
         self.settings = state.settings.copy()
         self.node_pools = state.node_pools.copy()
         job = state.job(key)
-        self.jobs = {} if job is None else {key: job}
+        keys = [key, job.parent_key] if job else []
+        self.jobs = {one: state.jobs[one] for one in keys if one and one in state.jobs}
         self._copy(State.job_versions, state.versions_of(key))
         self._copy(State.deployments, state.deployments_of(key))
         # Without indexes: a system job may have an open evaluation for each node.

@@ -21,7 +21,7 @@ from nodestate.jobspec.agent_support import (
     why_unsupported,
 )
 from nodestate.jobspec.blocks import blocks_of
-from nodestate.jobspec.later_fields import later_demands
+from nodestate.jobspec.later_fields import ignored_parts, later_demands
 from nodestate.jobspec.rules import faults_of
 from nodestate.model.acl import ACLPolicy
 from nodestate.model.allocation import Allocation
@@ -284,10 +284,9 @@ def _unsupported(job: Job, group: TaskGroup) -> Iterator[str]:
     if reason := why_unsupported(job, group):
         yield reason
     yield from later_demands(job, group).values()
+    yield from ignored_parts(job, group)
     if any(one.type == "csi" for one in (group.volumes or {}).values()):
         yield "it has a CSI volume, and CSI is not supported"
-    if any(task.csi_plugin_config for task in group.tasks):
-        yield "it is a CSI plugin, and CSI is not supported"
 
 
 def _calls(job: Job, group: TaskGroup, functions: re.Pattern[str]) -> bool:

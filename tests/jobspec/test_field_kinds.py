@@ -12,13 +12,12 @@ from msgspec.structs import replace
 from nodestate.jobspec import blocks, file_blocks
 from nodestate.jobspec.field_kinds import KINDS
 from nodestate.jobspec.keys import _keys_of
-from nodestate.jobspec.later_fields import LATER_FEATURES
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.decoding import keys_of
 from nodestate.model.fields import fields_of
 from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
 from nodestate.model.node import HostVolume
-from tests.planning.test_agents_that_fit import NOMAD, able, nodes
+from tests.planning.test_agents_that_fit import able, nodes
 from tests.planning.test_placement_rules import homes, run
 
 OF_JOB = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
@@ -130,17 +129,15 @@ def test_a_harmless_key_gets_a_warning(kind, name):
 
 
 @pytest.mark.parametrize(("kind", "name"), keys("needed"), ids=ids)
-def test_a_needed_key_keeps_its_group_off_real_agents_and_says_so(kind, name):
+def test_a_needed_key_is_ignored_on_our_agent_and_says_so(kind, name):
     sent = job_with(kind, **{name: VALUES.get(name, {"x": 1})})
     volumes = {"data": HostVolume(name="data", path="/data")}
-    kinds = NOMAD, able("identity", *LATER_FEATURES), {}
-    agents = [replace(one, host_volumes=volumes) for one in nodes(*kinds)]
-    job = read_submission(sent | {"Type": "system"}).job
+    (agent,) = nodes(able())
+    job = read_submission(sent).job
 
-    assert homes(run(job, *agents)) == ["node-3"]
-    assert len(warnings(sent) - warnings(job_with(kind))) == 1
-    without = read_submission(job_with(kind) | {"Type": "system"}).job
-    assert len(homes(run(without, *agents))) == len(agents)
+    assert homes(run(job, replace(agent, host_volumes=volumes))) == ["node-1"]
+    added = warnings(sent) - warnings(job_with(kind))
+    assert sum(" is ignored: " in one for one in added) == 1
 
 
 NO_EFFECT = {

@@ -242,8 +242,9 @@ def test_a_later_key_that_asks_for_nothing_leaves_the_job_as_it_was(place, key, 
 def test_a_key_that_releases_dropped_is_not_refused_for_its_type(place, key, value):
     _, text = with_key(place, key, value)
 
-    is_harmless = key in ("UI", "Actions", "Identities")
-    assert (f"{key} has no effect" if is_harmless else "No agent can run") in text
+    is_kept = key in ("Multiregion", "Sticky", "Schedule")
+    other = " is ignored: " if is_kept else f"{key} has no effect"
+    assert ("No agent can run" if key == "Secrets" else other) in text
 
 
 @pytest.mark.parametrize(
@@ -265,7 +266,7 @@ def test_a_key_that_releases_dropped_is_not_refused_for_its_type(place, key, val
 def test_a_secret_without_its_block_is_named(task, is_named):
     found = "".join(in_task(**task))
 
-    assert ('${secret.db.password}, but no secret block "db"' in found) is is_named
+    assert ("${secret.db.password} stays text" in found) is is_named
 
 
 def test_a_secret_in_a_service_is_warned_of_unless_a_check_sends_it():

@@ -2,7 +2,6 @@
 
 import pytest
 
-from nodestate.jobspec.blocks import BLOCKS_MAX
 from nodestate.jobspec.features import why_task_lacks
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.fleet import Fleet
@@ -250,32 +249,6 @@ def test_our_agent_gets_no_payload_that_it_would_not_write(file, count):
     assert homes(run(job(of_task=task), *nodes(OWN)))  # not dispatched: no payload
 
 
-@pytest.mark.parametrize("driver", ["raw_exec", "docker"])
-@pytest.mark.parametrize(
-    ("task", "group", "feature"),
-    [
-        ({}, CONNECT, "connect"),
-        (CONNECT, {}, "connect"),
-        ({}, {"Services": [{}, {"connect": {"Native": True}}]}, "connect"),
-        ({}, {"Services": [{"Tags": 1, "Connect": {}}]}, "connect"),
-        ({}, {"Services": [{}] * BLOCKS_MAX + CONNECT["Services"]}, "connect"),
-        (CSI_PLUGIN, {}, "csi_plugin"),
-    ],
-)
-def test_our_agent_gets_no_connect_and_no_csi_plugin(driver, task, group, feature):
-    wanted = job(of_task=task | {"Driver": driver, "Config": {"image": "i"}}, **group)
-
-    cluster = run(wanted, *nodes(OWN | {f"driver.{driver}": "1"}))
-
-    [blocked] = cluster.state.blocked_evaluations()
-    [reason] = blocked.failed_tg_allocs["g"].constraint_filtered
-    assert reason.endswith(f'(feature "{feature}")')
-
-
-def test_a_connect_block_that_is_null_needs_no_feature():
-    assert homes(run(job(Services=[{"Name": "web", "Connect": None}]), *nodes(OWN)))
-
-
 def test_our_agent_restarts_a_task_with_connect_or_a_csi_plugin_that_it_was_given():
     wanted = job(of_task=CSI_PLUGIN, **CONNECT)
     [group] = wanted.task_groups
@@ -284,11 +257,12 @@ def test_our_agent_restarts_a_task_with_connect_or_a_csi_plugin_that_it_was_give
 
 
 @pytest.mark.parametrize("kind", ["service", "system"])
-@pytest.mark.parametrize(("task", "group"), [({}, CONNECT), (CSI_PLUGIN, SERVICE)])
-def test_connect_or_a_csi_plugin_is_not_added_in_place(kind, task, group):
-    cluster = run(job({"Type": kind}, **SERVICE), *nodes(OWN))
+def test_what_needs_a_feature_is_not_added_in_place(kind):
+    task = {"Driver": "docker", "Config": {"image": "i"}}
+    service = {"Name": "web", "Provider": "nomad", "AddressMode": "alloc"}
+    cluster = run(job({"Type": kind}, task), *nodes(OWN | {"driver.docker": "1"}))
 
-    cluster.register(job({"Type": kind}, task, **group)).rest()
+    cluster.register(job({"Type": kind}, task, Services=[service])).rest()
 
     assert [one.job_version for one in cluster.live()] == [0]
     assert cluster.evaluations("blocked")

@@ -7,34 +7,19 @@ from nodestate.model.command import EvaluateJob
 from nodestate.model.node import NodeStatus
 from nodestate.model.versions import DEVICES_VERSION
 from nodestate.planning import placement, ranking
-from tests.build import new_state
+from tests.build import new_state, set_version
 from tests.planning import test_cores as cores, test_devices as devices
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling
-from tests.planning.test_agents_that_fit import CONNECT, CSI_PLUGIN, NOMAD, ONCE, OWN
+from tests.planning.test_agents_that_fit import NOMAD, ONCE, OWN
 from tests.planning.test_placement_rules import job
 from tests.planning.works import with_count
 
 
-def with_connect(cluster, patch, kind):
-    patch.setattr(ranking, "demands_of", lambda *_: {})
-    cluster.add(roomy(1, attributes=OWN)).register(job({"Type": kind}, **CONNECT))
-
-
-def with_csi_plugin(cluster, patch, kind):
-    patch.setattr(ranking, "demands_of", lambda *_: {})
-    cluster.add(roomy(1, attributes=OWN)).register(job({"Type": kind}, CSI_PLUGIN))
-
-
 def with_once_on_nomads_agent(cluster, patch, kind):
+    set_version(cluster.state, 7)  # which does not know how old its jobs are
     patch.setattr(ranking, "later_demands", lambda *_: {})
     cluster.add(roomy(1, attributes=NOMAD)).register(job({"Type": kind}, ONCE))
-
-
-def with_a_dropped_secret(cluster, patch, kind):
-    patch.setattr(ranking, "later_demands", lambda *_: {})
-    task = {"Config": {"command": "a", "args": ["${secret.db.password}"]}}
-    cluster.add(roomy(1, attributes=OWN)).register(job({"Type": kind}, task))
 
 
 def with_too_many_cores(cluster, patch, kind):
@@ -91,12 +76,9 @@ def any_gpu(task):
 @pytest.mark.parametrize(
     "place",
     [
-        with_connect,
-        with_csi_plugin,
         with_too_many_cores,
         with_a_shared_gpu,
         with_once_on_nomads_agent,
-        with_a_dropped_secret,
     ],
 )
 @pytest.mark.parametrize("is_upgraded", [False, True])

@@ -146,7 +146,8 @@ def test_every_dropped_field_is_named_and_weighed(edited):
     report = edited.imported().report
 
     assert len(report.losses) == len(unknown) + 1
-    why = "the group has a volume with per_alloc; its field Tasks.Consul is dropped"
+    why = "per_alloc is ignored: all allocations on a node share the volume"
+    why += "; its field Tasks.Consul is dropped"
     assert at_risk(report) == [("sys.g[0]", why)]
 
 

@@ -134,7 +134,7 @@ from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.roster import Roster
-from nodestate.planning.updates import as_stored
+from nodestate.planning.updates import as_stored, with_known_pace
 from nodestate.planning.views import JobViews
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
@@ -562,6 +562,8 @@ async def submitted_job(
         if call.services.view.state().version < LATER_FIELDS_VERSION:
             job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
     job = replace(job, consul_token="", vault_token="")
+    if value_at(sent, "CreateIndex"):
+        job = with_known_pace(call.services.view.state(), job)
     return submission._replace(job=as_stored(call.services.view.state(), job))
 
 

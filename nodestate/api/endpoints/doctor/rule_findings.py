@@ -10,9 +10,11 @@ from heapq import nsmallest
 from typing import Final
 
 from nodestate.acl.permissions import Permissions
+from nodestate.acl.policies import LIST_JOBS
 from nodestate.api.endpoints.metrics.gauges import missing_gauges
 from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.state import State
+from nodestate.jobspec.later_fields import ignored_parts
 from nodestate.model.conditions import DUPLICATE_AGENT, UNREACHABLE
 from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey
 from nodestate.model.node_rule import Standing
@@ -110,6 +112,16 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
         title = f"Jobs that run fewer allocations than they want: {_named([*jobs])}"
         command = "nodestate job status -namespace '*' JOB"
         notes.append(note(check="jobs-short", title=title, command=command))
+    ignoring = set[str]()
+    for job in [one for one in state.jobs.values() if not one.stop]:
+        yield
+        parts = (part for one in job.task_groups for part in ignored_parts(job, one))
+        if allowed.allows_namespace(job.namespace, LIST_JOBS) and any(parts):
+            ignoring.add(job.parent_id or job.id)
+    if ignoring:
+        title = f"Jobs that run without a part that they ask for: {_named([*ignoring])}"
+        command = "nodestate job inspect JOB | nodestate job validate -"
+        notes.append(note(check="jobs-ignored", title=title, command=command))
     return notes
 
 

@@ -1,0 +1,20 @@
+"""`doctor` names the jobs that run without a part that they ask for."""
+
+from nodestate.acl.permissions import Permissions
+from nodestate.api.endpoints.doctor.rule_findings import find_notes
+from tests.api.working import submit
+from tests.steps import finish
+
+REGIONS = {"Regions": [{"Name": "a"}]}
+
+
+async def test_a_job_with_an_ignored_part_is_a_note_for_those_who_may_list_it(api):
+    await submit(api, "plain")
+    await submit(api, "wide", Multiregion=REGIONS)
+    await submit(api, "stopped", Multiregion=REGIONS, Stop=True)
+
+    found = (await api.get("/v1/status/doctor")).json["Findings"]
+
+    (note,) = (one for one in found if one["Check"] == "jobs-ignored")
+    assert (note["Severity"], note["Title"].partition(": ")[2]) == ("note", "wide")
+    assert not finish(find_notes(api.replica.state(), Permissions(), 0))

@@ -1,0 +1,104 @@
+"""A job that 0.3.0 placed and ran is placed again, with a warning of what is ignored."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.jobspec.submission import read_submission
+from nodestate.model.command import RaiseVersion
+from nodestate.model.node import HostVolume
+from tests.build import new_state
+from tests.fsm.pooling import dispatch
+from tests.planning.rolling import Rolling
+from tests.planning.test_agents_that_fit import (
+    CONNECT,
+    CSI_PLUGIN,
+    NOMAD,
+    ONCE,
+    OWN,
+    SECRET,
+    able,
+    nodes,
+)
+from tests.planning.test_placement_rules import homes, job, run
+
+VOLUME = {"Type": "host", "Source": "data"}
+NATIVE = {"Services": [{"Name": "web", "connect": {"Native": True}}]}
+BOTH = NOMAD, OWN
+
+# Of the job, of the task, of the group, the agents that ran it, and the warning.
+ROWS = [
+    ({"Multiregion": {"Regions": [{"Name": "a"}]}}, {}, {}, BOTH, "multiregion is ignored"),
+    ({}, {}, {"Volumes": {"v": VOLUME | {"PerAlloc": True}}}, BOTH, "per_alloc is ignored"),
+    ({}, {}, {"Volumes": {"v": VOLUME | {"Sticky": True}}}, BOTH, "sticky is ignored"),
+    ({"Type": "batch"}, {}, {"MaxRunDuration": "5m"}, BOTH, "MaxRunDuration has no effect"),
+    ({"Type": "batch"}, {}, {"MaxRunDuration": -1}, BOTH, "max_run_duration is ignored"),
+    ({}, {"Env": {"P": "${secret.db.password}"}}, {}, BOTH, "${secret.db.password} stays text"),
+    ({}, {"Identities": [{"Name": "a", "File": True}]}, {}, BOTH, "identity is ignored"),
+    ({}, {"Schedule": {"Cron": {"Start": "0 9"}}}, {}, BOTH, "schedule is ignored"),
+    ({}, CSI_PLUGIN, {}, BOTH, "CSI is not supported"),
+    ({}, {"Vault": {}}, {}, [OWN], "empty vault block is ignored"),
+    ({}, NATIVE, {}, [OWN], "connect is ignored"),
+    ({}, {}, CONNECT, [OWN], "connect is ignored"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("of_job", "task", "group", "agents", "warning"), ROWS)
+def test_what_a_release_ignored_is_placed_with_a_warning(
+    of_job, task, group, agents, warning
+):
+    volumes = {"data": HostVolume(name="data", path="/data")}
+    fleet = [replace(one, host_volumes=volumes) for one in nodes(*agents)]
+    apart = {"Count": len(agents), "Constraints": [{"Operand": "distinct_hosts"}]}
+    sent = {"ID": "job", "TaskGroups": [group | {"Tasks": [task]}], **of_job}
+
+    cluster = run(job(of_job, task, **group, **apart), *fleet)
+
+    assert len(homes(cluster)) == len(agents)
+    assert read_submission(sent).warnings.count(warning) == 1
+
+
+def stored_by(version, wanted):
+    cluster = Rolling(new_state(version=version))
+    return cluster.add(*nodes(NOMAD, able("templates"))).register(wanted).rest()
+
+
+@pytest.mark.parametrize(("version", "count"), [(0, 0), (6, 2), (7, 0), (8, 0)])
+def test_once_needs_no_agent_that_has_it_in_a_job_that_ran_without(version, count):
+    cluster = stored_by(version, job(of_task=ONCE))
+    assert bool(cluster.live()) == bool(count)
+    cluster.upgrade()
+
+    cluster.register(job(of_task=ONCE | {"Env": {"A": "b"}}, Count=2)).rest()
+
+    assert [one.job_version for one in cluster.live()] == [1] * count
+
+
+def test_once_needs_no_agent_that_has_it_in_the_child_of_such_a_job():
+    parent = job({"Type": "batch", "ParameterizedJob": {}}, ONCE)
+    cluster = stored_by(6, parent)
+    cluster.upgrade()
+
+    cluster.accept(dispatch(parent))
+
+    assert len(cluster.settle().state.allocations) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "task"), [("other", ONCE), ("job", {"Secrets": [SECRET]})]
+)
+def test_a_new_job_and_a_new_secret_need_their_features_after_the_upgrade(name, task):
+    cluster = stored_by(6, job())
+    cluster.upgrade()
+
+    cluster.register(job({"ID": name}, task)).rest()
+
+    assert cluster.evaluations("blocked")
+
+
+@pytest.mark.parametrize(("version", "is_noted"), [(7, False), (8, True)])
+def test_only_version_8_notes_which_jobs_are_older_than_version_7(version, is_noted):
+    cluster = stored_by(6, job())
+
+    cluster.accept(RaiseVersion(at_ns=0, version=version))
+
+    assert cluster.state.later_fields_index == cluster.index * is_noted
