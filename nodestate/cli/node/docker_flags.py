@@ -63,7 +63,7 @@ DOCKER_FLAGS: Final = [
     Flag(
         "docker-allow-caps",
         "<names>",
-        "further capabilities that jobs may add, with commas, or all",
+        "further capabilities that jobs may add, with commas, or all; with net_raw or all, every container has net_raw",
         default="",
     ),
     *(
