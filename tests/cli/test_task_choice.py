@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.api.conftest import NODE_PATH, SECRET
 from tests.api.working import add_node, schedule, submit
 from tests.build import group_body
 from tests.cli.conftest import run_at
@@ -15,6 +16,12 @@ async def run(api):
     groups = [group_body(Name=one, Tasks=[task | {"Name": one}]) for one in "ab"]
     await submit(api, TaskGroups=groups)
     schedule(api)
+    reports = [
+        {"ID": one.id, "ClientStatus": status, "TaskStates": {one.task_group: {}}}
+        for one in api.replica.state().allocations.values()
+        for status in ["running" if one.task_group == "a" else "complete"]
+    ]
+    await api.put(f"{NODE_PATH}/allocations", {"SecretID": SECRET, "Alloc": reports})
     return lambda line: run_at(f"http://127.0.0.1:{api.port}", line)
 
 

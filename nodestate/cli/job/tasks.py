@@ -91,12 +91,7 @@ async def named_allocation(
                 f'Job "{job_id}" has no allocations',
                 hint=f"'nodestate job status {job_id}' says why",
             )
-        # An allocation lists its tasks only once its agent has reported.
-        groups = (await client.jobs.read(job_id)).task_groups if task else ()
-        tasks = {group.name: [one.name for one in group.tasks] for group in groups}
-        having = [
-            x for x in listed if task in (x.task_states or tasks.get(x.task_group, ()))
-        ]
+        having = [one for one in listed if task in (one.task_states or ())]
         named = min(having or listed, key=lambda one: one.client_status != RUNNING).id
         if len(listed) > 1:
             shown = short_id(named, verbose=session.args.verbose)
