@@ -141,7 +141,7 @@ def attribution_of(state: State, command: Command) -> Attribution:
         parts = getattr(
             command, "registrations", getattr(command, "reports", [command])
         )
-        node = state.node(parts[0].key) if len(parts) == 1 else None  # type: ignore[union-attr]  # each has a key
+        node = state.node(parts[0].key) if len(parts) == 1 else None
         actor = AGENT_PREFIX + (node.id if node else "*")
     return Attribution(command.at_ns, actor, name, reason)
 

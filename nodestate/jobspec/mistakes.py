@@ -147,9 +147,7 @@ def _secret_block_faults(job: Job, task: Task) -> Iterator[str]:
         keys = set(one.config) if isinstance(one.config, dict) else None
         if one.provider == NOMAD and one.config and keys != {"namespace"}:
             yield f'the config of the secret "{one.name}" takes only namespace'
-        elif (
-            one.provider == NOMAD and not one.config and one.namespace != job.namespace
-        ):
+        if one.provider == NOMAD and not one.config and one.namespace != job.namespace:
             config = f'config {{ namespace = "{job.namespace}" }}'
             yield f'the secret "{one.name}" reads the namespace "default" without {config}'
 
