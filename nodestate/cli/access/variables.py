@@ -1,6 +1,7 @@
 """`var`: put, get, list, purge."""
 
 import re
+from contextlib import suppress
 from typing import Annotated, Final
 
 from msgspec.structs import replace
@@ -22,14 +23,15 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import columns, go_time, pairs
-from nodestate.client import Client
-from nodestate.errors import ResponseError
+from nodestate.client import Client, Query
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.encoding import encode_json
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import VariableShown
 
 LOCK_ID: Final = "NODESTATE_LOCK_ID"
 """The environment variable in which `var lock` gives its command the lock's id."""
+MERGES_MAX: Final = 32
 
 _LOCKED_HINT: Final = (
     "under `var lock`, add -locked; `var unlock` takes a lock from its holder"
@@ -108,8 +110,27 @@ def _to_put(session: Session, words: list[str]) -> VariableShown:
         namespace=namespace,
         path=path,
         modify_index=0 if is_copy else read.modify_index,
-        items={key: value for key, value in items.items() if changes.get(key) != ""},
+        items={k: v for k, v in items.items() if args.merge or changes.get(k) != ""},
     )
+
+
+async def _merge(client: Client, sent: VariableShown, lock_id: str) -> VariableShown:
+    changes = sent.items or {}
+    for _ in range(MERGES_MAX):
+        items, cas = changes, 0
+        try:
+            stored = await client.variables.read(sent.path, Query(consistent=True))
+            items, cas = (stored.items or {}) | items, stored.modify_index
+        except ResponseError as error:
+            if error.status != 404:
+                raise CommandError(f"-merge must read the variable: {error}") from error
+        kept = {key: value for key, value in items.items() if changes.get(key) != ""}
+        try:
+            return await client.variables.put(sent.path, kept, cas=cas, lock_id=lock_id)
+        except ResponseError as error:
+            if not error.text.startswith("cas conflict"):
+                raise
+    raise CommandError(f"Nothing was written: others were first {MERGES_MAX} times")
 
 
 def _write(session: Session, variable: VariableShown, form: str) -> None:
@@ -142,6 +163,7 @@ def _write(session: Session, variable: VariableShown, form: str) -> None:
     flags=[
         *_CONDITION_FLAGS,
         switch("force", "replace the variable if it exists"),
+        switch("merge", "keep its other items; <key>= removes one"),
         one_of("in", FORMATS, "the file's format; else its name or content tells"),
         one_of("out", _OUTPUTS, "write the stored variable, with its items"),
     ],
@@ -157,33 +179,40 @@ async def _put(
     variable in HCL or JSON.
     """
     args = session.args
-    if args.force and args.check_index is not None:
-        raise session.refuse("-force can't be combined with -check-index")
+    if args.force + args.merge + (args.check_index is not None) > 1:
+        raise session.refuse("-force, -merge and -check-index can't be combined")
     lock_id, sent = _lock_id(session), _to_put(session, [*words])
     cas = sent.modify_index if args.check_index is None else args.check_index
     # A locked variable always exists, and is its holder's to replace.
     is_forced = args.force or (lock_id and not cas and args.check_index is None)
     if sent.namespace:
         client.namespace = sent.namespace
+    items, dropped = sent.items or {}, ""
+    if not args.merge and (is_forced or not cas):
+        with suppress(NodestateError):  # there may be none, or no right to read it
+            stored = (await client.variables.read(sent.path)).items or {}
+            dropped = ", ".join(f'"{key}"' for key in sorted(stored.keys() - items))
     try:
         with failing("Error writing variable"):
-            variable = await client.variables.put(
-                sent.path,
-                sent.items or {},
-                cas=None if is_forced else cas,
-                lock_id=lock_id,
-            )
+            if args.merge:
+                variable = await _merge(client, sent, lock_id)
+            else:
+                variable = await client.variables.put(
+                    sent.path, items, cas=None if is_forced else cas, lock_id=lock_id
+                )
     except CommandError as error:
         is_conflict = _refusal(error) not in {"", LOCK_NOT_HELD}
         if _refusal(error) == LOCKED:
             error.hint = _LOCKED_HINT
         elif is_conflict and cas == 0:
-            error.hint = "-force replaces a variable that exists"
+            error.hint = f"-merge keeps other items; -force drops {dropped or 'them'}"
         elif is_conflict and args.check_index is None:
             error.hint = (
                 f"the file was read at index {cas}; -force writes it all the same"
             )
         raise
+    if dropped and is_forced:
+        session.console.error(f"Warning: dropped {dropped}; -merge keeps other items")
     if variable.lock:  # its id is a secret, and output ends up in logs
         variable = replace(variable, lock=replace(variable.lock, id=""))
     if session.wrote_json(variable):

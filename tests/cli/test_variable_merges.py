@@ -1,0 +1,92 @@
+"""`var put -merge`, and the keys that `var put` drops without it."""
+
+import json
+from functools import partial
+
+import pytest
+
+from nodestate.cli.access import variables
+from nodestate.client.variables import Variables
+from tests.api.conftest import running_api
+from tests.api.guarding import KINDS, guard
+from tests.cli.conftest import run_at
+
+
+@pytest.fixture
+def run(api):
+    return partial(run_at, f"http://127.0.0.1:{api.port}")
+
+
+async def items_of(api):
+    return (await api.get("/v1/var/a")).json["Items"]
+
+
+async def test_a_merge_creates_sets_removes_and_keeps_the_rest(api, run):
+    assert (await run("var put -merge a kept=1 set=2 gone=3")).code == 0
+    assert (await run("var put -merge a set=4 gone= new=5")).code == 0
+
+    assert await items_of(api) == {"kept": "1", "set": "4", "new": "5"}
+
+
+@pytest.mark.slow
+async def test_a_file_is_merged_too_and_an_empty_value_is_kept(api, run):
+    await api.put("/v1/var/a", {"Items": {"kept": "", "gone": "2"}})
+    typed = json.dumps({"Items": {"new": "3"}})
+
+    assert (await run("var put -merge a - gone=", typed=typed)).code == 0
+    assert await items_of(api) == {"kept": "", "new": "3"}
+
+
+@pytest.mark.parametrize(("rival_count", "code"), [(2, 0), (3, 1)])
+async def test_a_merge_loses_nothing_that_another_writes_meanwhile(
+    api, run, monkeypatch, rival_count, code
+):
+    put, rivals = Variables.put, {}
+
+    async def put_late(self, path, items, **conditions):
+        if len(rivals) < rival_count:
+            rivals[f"rival{len(rivals)}"] = "1"
+            await put(self, path, rivals)
+        return await put(self, path, items, **conditions)
+
+    monkeypatch.setattr(Variables, "put", put_late)
+    monkeypatch.setattr(variables, "MERGES_MAX", 3)
+
+    ran = await run("var put -merge a own=1")
+
+    assert (ran.code, "-force" in ran.hint) == (code, False)
+    assert await items_of(api) == rivals | ({} if code else {"own": "1"})
+
+
+@pytest.mark.parametrize("flag", ["-force", "-check-index 0"])
+async def test_a_merge_takes_no_other_condition(run, flag):
+    ran = await run(f"var put -merge {flag} a k=1")
+
+    assert (ran.code, "can't be combined" in ran.err) == (1, True)
+
+
+async def test_keys_that_are_or_would_be_dropped_are_named_without_values(run):
+    await run("var put a user=hidden port=hidden password=hidden")
+
+    refused = await run("var put a password=new")
+    forced = await run("var put -force a password=new")
+
+    assert refused.hint == ('-merge keeps other items; -force drops "port", "user"')
+    assert forced.err == 'Warning: dropped "port", "user"; -merge keeps other items\n'
+    assert (await run("var put -force a password=newer")).err == ""
+
+
+@pytest.mark.slow
+async def test_a_token_that_may_not_read_can_replace_but_not_merge():
+    async with running_api(acl_enabled=True) as api:
+        guarded = await guard(api)
+        rule = 'variables { path "a" { capabilities = ["write"] } }'
+        token = guarded.may(team=f'namespace "default" {{ {rule} }}')
+        await guarded.put("/v1/var/a", KINDS["management"], {"Items": {"k": "1"}})
+        put = partial(run_at, f"http://127.0.0.1:{api.port}", f"var put -token {token}")
+
+        merged = await put("-merge", "a", "new=2")
+
+        assert (merged.code, "-merge must read" in merged.err) == (1, True)
+        assert (await put("a", "new=2")).hint.endswith("-force drops them")
+        assert (await put("-force", "a", "new=2")).code == 0
