@@ -1,4 +1,4 @@
-"""What `job status` says of a job's health: failures with stderr, services and checks.
+"""A job's health: the failures, services and checks of `job status`, and `job wait`.
 
 Logs and checks come from agents, any of which may be what is broken. So few are asked, all
 at once, and one that does not answer in time is named and fails nothing.
@@ -7,14 +7,19 @@ at once, and one that does not answer in time is named and fails nothing.
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
+from nodestate.cli.flags import duration
 from nodestate.cli.job.failures import stderr_lines
-from nodestate.cli.job.work import CHECKS_S_MAX, cause_of, newest_first
-from nodestate.cli.session import Session
+from nodestate.cli.job.restart_health import awaited_task, ending, starts_of
+from nodestate.cli.job.shortages import node_shortage
+from nodestate.cli.job.work import CHECKS_S_MAX, cause_of, failure_report, newest_first
+from nodestate.cli.lookup import act_on_job
+from nodestate.cli.session import CommandError, Session, command, duration_flag
 from nodestate.cli.terminal import columns, short_id
-from nodestate.client import Client
-from nodestate.errors import NodestateError
+from nodestate.client import Client, Query
+from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.allocation import (
     AWAITS_NODE,
     COMPLETE,
@@ -24,8 +29,10 @@ from nodestate.model.allocation import (
     TIMED_OUT,
     failing_task,
 )
-from nodestate.model.job import Job, TaskGroup
+from nodestate.model.deployment import DEPLOYMENT_FAILED
+from nodestate.model.job import DEFAULT_UPDATE, Job, TaskGroup, version_key
 from nodestate.model.service import CRITICAL, PASSING, WARNING
+from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation
 
@@ -33,7 +40,10 @@ CAUSES_MAX: Final = 5
 """Different causes of failures that are shown, of current ones and of past ones."""
 CHECKED_MAX: Final = 20
 """Allocations whose agents are asked for their checks."""
+LOOK_EVERY_S: Final = 1.0
+EXIT_TIMEOUT: Final = 2
 
+_LATEST: Final = Query(consistent=True)
 _WORDS: Final = {PASSING: "healthy", WARNING: "failing", CRITICAL: "failing"}
 _UNHEALTHY: Final = "Alloc Unhealthy"
 _AFTER_RUNNING: Final = frozenset({"Terminated", "Restart Signaled", _UNHEALTHY})
@@ -232,3 +242,95 @@ def _show_checks(
     if alike:
         session.console.heading("Checks")
         session.console.output(columns(rows))
+
+
+@command(
+    "job wait",
+    "-timeout 5m web",
+    does="read",
+    asks="server",
+    flags=[duration("timeout", "then give up, with exit code 2", default="15m")],
+)
+async def _wait(session: Session, client: Client, job: str) -> None:
+    """Wait until a job's current version is healthy, or has done all its work."""
+    clock, said, known, since_s = session.clock, "", set[int](), 0.0
+    end_s = clock.monotonic_s() + duration_flag(session, "timeout") / NANOSECONDS
+    read = partial(client.jobs.read, query=_LATEST)
+    first = await act_on_job(client, job, read, kind="job")
+    if first.is_parent:
+        raise CommandError(f'Job "{first.id}" runs nothing itself: wait for a child')
+    updates = (one.update or DEFAULT_UPDATE for one in first.task_groups)
+    steady_s = max(one.min_healthy_time for one in updates) / NANOSECONDS
+    while True:
+        try:
+            awaited, starts = await _look(client, first)
+        except NodestateError as error:
+            if "job not found" in str(error):
+                raise CommandError("The job was purged") from error
+            if not is_temporary(error):
+                raise
+            awaited, starts = f"an answer ({error})", set()
+        if awaited or starts != known:  # a task may crash and start between two looks
+            known, since_s = starts, clock.monotonic_s()
+        if starts and clock.monotonic_s() < since_s + steady_s:
+            awaited = f"{steady_s:g}s without a fault"
+        if not awaited:
+            break
+        if clock.monotonic_s() >= end_s:
+            raise CommandError(f"Timed out waiting for {awaited}", EXIT_TIMEOUT)
+        if awaited != said:
+            session.console.output(f"{session.now()}: Waiting for {awaited}")
+        said = awaited
+        await clock.sleep(LOOK_EVERY_S)
+    end = "is complete" if first.type.runs_to_completion else "is healthy"
+    end = end if any(x.count for x in first.task_groups) else "wants no allocations"
+    session.console.output(f'Version {first.version} of job "{first.id}" {end}')
+
+
+async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
+    """Raise a failure; return what is awaited, or else the starts that no verdict covers."""
+    before = await client.jobs.evaluations(first.id, _LATEST)
+    listed = await client.jobs.allocations(first.id, _LATEST)
+    job = await client.jobs.read(first.id, _LATEST)
+    evaluations = await client.jobs.evaluations(job.id, _LATEST)
+    is_settled = before == evaluations and all(one.is_terminal for one in evaluations)
+    deployments = await client.jobs.deployments(job.id, _LATEST)
+    own = (one for one in deployments if one.job_version == first.version)
+    rollout = max(own, key=lambda one: one.create_index, default=None)
+    active = rollout if rollout and rollout.is_active else None
+    if rollout and rollout.status == DEPLOYMENT_FAILED:
+        raise CommandError(f"The deployment has ended: {rollout.status_description}")
+    if job.stop or version_key(job) != version_key(first):
+        raise CommandError(f"The job was {'stopped' if job.stop else 'changed'}")
+    is_batch, starts = job.type.runs_to_completion, set[int]()
+    current = [x for x in listed if x.version == job.version and not x.next_allocation]
+    current = [x for x in current if is_batch or x.desired_status == RUN]
+    instances = await client.services.of_job(job.id, _LATEST)
+    ailing_ids = {one.alloc_id for one in instances if not one.is_healthy}
+    for one in current:
+        is_done = one.client_status == COMPLETE and one.client_description != TIMED_OUT
+        if (is_batch and is_done) or not (group := job.group(one.task_group)):
+            continue
+        name, status = f'allocation "{one.id}"', one.deployment_status
+        if is_settled and not active and (why := ending(one, may_complete=False)):
+            raise CommandError(f"The {name} {why}")
+        if task := awaited_task(one, group, {}, may_complete=is_batch):
+            return f"{task} in {name}", set()
+        was_never_well = status and status.healthy is False and not status.checks
+        if is_batch or was_never_well or one.id in ailing_ids:
+            return f"{name} to {'end' if is_batch else 'pass its checks'}", set()
+        judged_ns = status.timestamp.ns if status and status.healthy else 0
+        starts |= {ns for ns in starts_of(one).values() if ns > judged_ns}
+    if active and not any(x.is_blocked for x in evaluations):
+        return f"the deployment: {active.status_description}", set()
+    counts = Counter(one.task_group for one in current)
+    is_short = any(counts[one.name] < one.count for one in job.task_groups)
+    # Only the scheduler knows on how many nodes a job for every node is to run.
+    if not (is_short or active) and (is_settled or not job.type.runs_on_every_node):
+        return "", starts
+    recent = (x for x in evaluations if x.modify_index > job.job_modify_index)
+    failed = next((x.failed_tg_allocs for x in recent if x.failed_tg_allocs), None)
+    why = await failure_report(client, failed, job) or await node_shortage(client, job)
+    if is_batch and is_settled:
+        raise CommandError(f"Not all work of version {job.version} has run\n{why}")
+    return f"version {job.version} to be placed\n{why}".strip(), set()
