@@ -57,7 +57,7 @@ def the_docker_guide(directory):
     docker = docker_with_busybox(directory)
     with reading(DOCKER_GUIDE, directory, DOCKER_HOST=docker.endpoint) as reader:
         reader.play("nodestate var put")
-        reader.play("cat > hello.nomad.hcl")
+        reader.play("cat > httpd.nomad.hcl")
         assert "successful" in reader.play("nodestate job run")
         assert reader.play("curl").endswith("Hello\n")
         logs = reader.take("nodestate alloc logs")
@@ -65,7 +65,7 @@ def the_docker_guide(directory):
         shell = reader.take("nodestate alloc exec")
         assert reader.run(f"echo 'echo $PASSWORD' | {shell}").stdout == "hunter2\n"
 
-        job = reader.run("nodestate job inspect hello").stdout
+        job = reader.run("nodestate job inspect httpd").stdout
         assert "secret.app.password" in job
         assert "hunter2" not in job
 
@@ -76,14 +76,14 @@ def the_docker_guide(directory):
         )
         of_group, of_task = volume.split("\n\n")
         image = serve_image(busybox_archive())
-        login = login.replace("registry.example.com/hello:1", image)
-        path = reader.folder / "hello.nomad.hcl"
+        login = login.replace("registry.example.com/httpd:1", image)
+        path = reader.folder / "httpd.nomad.hcl"
         text = path.read_text().replace('image = "busybox:1.36"', login)
         task = 'task "server" {'
         path.write_text(text.replace(task, f"{of_group}\n{task}\n{of_task}"))
         (directory / "data").mkdir()
         # Docker's bridge is idle when the page's own agent starts.
-        reader.run("nodestate job stop -purge hello")
+        reader.run("nodestate job stop -purge httpd")
         until(lambda: not docker.running_allocations())
         words = [sys.executable, "-m", *reader.take("nodestate node agent").split()]
         words += [f"-host-volume=data={directory}/data"]
@@ -91,13 +91,13 @@ def the_docker_guide(directory):
             start(directory, "two", *words, env=reader.environment)
         until(lambda: reader.run("nodestate node status").stdout.count("ready") == 2)
 
-        assert "successful" in reader.run("nodestate job run hello.nomad.hcl").stdout
+        assert "successful" in reader.run("nodestate job run httpd.nomad.hcl").stdout
         reader.run(f"echo 'echo kept > /data/file' | {shell}")
         assert (directory / "data/file").read_text() == "kept\n"
         address = re.search(
-            r"[0-9.]+:8080", reader.run("nodestate service info hello").stdout
+            r"[0-9.]+:8080", reader.run("nodestate service info httpd").stdout
         )[0]
-        call = f"nodestate alloc exec -job hello wget -qO- http://{address}"
+        call = f"nodestate alloc exec -job httpd wget -qO- http://{address}"
         assert reader.run(call).stdout == "Hello\n"
 
 
