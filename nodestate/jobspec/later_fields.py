@@ -102,9 +102,9 @@ def ignored_parts(job: Job, group: TaskGroup) -> Iterator[str]:
             yield "a volume's sticky is ignored: a replacement may get another node"
         if volume.per_alloc:
             yield "per_alloc is ignored: all allocations on a node share the volume"
-    for owner in (group, *group.tasks):
+    for services in (group.services, *(task.services for task in group.tasks)):
         # Read as sent: `blocks_of` has no services at all if one of them is malformed.
-        if any(value_at(x, "Connect") is not None for x in dicts_in(owner.services)):
+        if any(value_at(x, "Connect") is not None for x in dicts_in(services)):
             yield "connect is ignored: no proxy runs, and no traffic is encrypted"
     for task in group.tasks:
         if task.schedule:

@@ -562,7 +562,7 @@ async def submitted_job(
         if call.services.view.state().version < LATER_FIELDS_VERSION:
             job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
     job = replace(job, consul_token="", vault_token="")
-    if value_at(sent, "CreateIndex"):
+    if isinstance(sent, dict) and value_at(sent, "CreateIndex"):
         job = with_known_pace(call.services.view.state(), job)
     return submission._replace(job=as_stored(call.services.view.state(), job))
 
