@@ -63,7 +63,8 @@ def client_context(
 def _trust_folder(context: ssl.SSLContext, folder: str, loaded: str = "") -> None:
     """Trust every file, as Go does. OpenSSL finds only those with a hashed name."""
     context.load_verify_locations(capath=folder)
-    known = {*map(os.path.realpath, (loaded, *Path(folder).glob(f"{'?' * 8}.0")))}
+    hashed = map(str, Path(folder).glob("????????.0"))
+    known = {os.path.realpath(one) for one in (loaded, *hashed)}
     for file in Path(folder).glob("*"):
         with suppress(OSError):
             if file.is_file() and os.path.realpath(file) not in known:

@@ -131,18 +131,18 @@ _RECORDS: Final[dict[str, type[Record]]] = {HEALTH: _HealthEntry, CHECKS: _Consu
 
 def _record(route: str, one: FoundInstance) -> Record:
     tagged = dict.fromkeys(("lan", "wan"), one.node_address)
-    node = (one.node_id, one.node_name, one.node_address, one.datacenter, tagged, {})
+    node = (one.node_id, one.node_name, one.node_address, one.datacenter, tagged)
     named = (one.id, one.service_name, one.tags)
     meta = {"external-source": "nomad"} | (one.meta or {})  # as Nomad registers
     service = (*named, one.address, one.port, meta, _WEIGHTS, {"Native": False}, _PROXY)
     if route in (SERVICES, CATALOG):
-        return _CatalogEntry(*(node + service))
+        return _CatalogEntry(*(*node, {}, *service))
     status = _STATUSES.get(one.health or PASSING, CRITICAL)
     id_, name = f"service:{one.id}", f"Service '{one.service_name}' check"
     check = _ConsulCheck(one.node_name, id_, status, *named, one.modify_index, name)
     if route == CHECKS:
         return check
-    return _HealthEntry(_ConsulNode(*node), _ConsulService(*service), (check,))
+    return _HealthEntry(_ConsulNode(*node, {}), _ConsulService(*service), (check,))
 
 
 class _Question:
