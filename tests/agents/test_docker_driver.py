@@ -305,12 +305,16 @@ async def test_a_removal_waits_for_a_long_kill_timeout(node):
     ("start", "expected"),
     [
         ({}, [["node"]]),
-        ({"dns_servers": ["own"]}, [["own"]]),
+        ({"dns_servers": ["10.0.0.2"]}, [["10.0.0.2"]]),
         ({"networks": BRIDGE}, [["node"], []]),
         (
-            {"networks": [{"Mode": "bridge", "DNS": {"Servers": ["own"]}}]},
-            [["own"], []],
+            {"networks": [{"Mode": "bridge", "DNS": {"Servers": ["10.0.0.2"]}}]},
+            [["10.0.0.2"], []],
         ),
+        ({"dns_servers": ["127.0.0.54:53", "::2", "dns.test"]}, [["::2"]]),
+        ({"dns_servers": ["", "", "10.0.0.2/8"]}, [["node"]]),
+        ({"networks": [{"DNS": {"Servers": ["${meta.no}", "::2"]}}]}, [["::2"]]),
+        ({"networks": [{"Mode": "bridge", "DNS": {"Servers": ["a"]}}]}, [["node"], []]),
         ({"network_mode": "users"}, [["node"]]),
         *(({"network_mode": one}, [[]]) for one in ("none", "macvlan", "lan")),
     ],
@@ -326,3 +330,12 @@ async def test_which_containers_get_the_node_as_name_server(
     async with node.running(**start):
         made = engine.containers.values()
         assert [one.body["HostConfig"]["Dns"] for one in made] == expected
+
+
+async def test_a_name_server_that_is_no_address_is_warned_of(node, engine):
+    async with node.running(dns_servers=["127.0.0.54:53"]):
+        (made,) = engine.containers.values()
+    assert made.body["HostConfig"]["Dns"] == []
+    assert (
+        "The DNS server '127.0.0.54:53' is left out: it is no IP address" in node.notes
+    )

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -347,6 +348,12 @@ class Docker:
 
     async def _create(self, start: Start, name: str, body: Body) -> str:
         host, own = body["HostConfig"], self.name_server()
+        for text in host.get("Dns", ()):
+            try:
+                ip_address(text)
+            except ValueError:
+                start.note(f"The DNS server {text!r} is left out: it is no IP address")
+                host["Dns"] = [one for one in host["Dns"] if one != text]
         if own and await self._reaches_node(host["NetworkMode"]):
             host["Dns"] = host.get("Dns") or [own]
         labels = body.get("Labels", {}) | {
