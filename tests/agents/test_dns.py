@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +39,7 @@ class Node:
                 instance("10.0.0.1", tags=("V1.2",)),
                 instance("10.0.0.1", 81),
                 instance("10.0.0.2", datacenter="EU.west"),
-                instance("fd00::1", tags=("six",)),
+                instance("fd00::1", tags=("six", "_sip._udp", "_a._b._c")),
                 instance("10.0.0.3", health=CRITICAL, tags=("ill",)),
             ],
             "bare": [instance("", node_address="10.0.0.9")],
@@ -66,7 +67,7 @@ def texts(section):
 def forwarded(tmp_path, monkeypatch):
     (port,) = take_free_ports(1, for_udp=True)
     monkeypatch.setattr(forwarding, "PORT", port)
-    for name in ("OF_MACHINE", "OF_RESOLVED"):
+    for name in ("OF_MACHINE", "OF_RESOLVED", "OF_STUB", "RESOLVED_CONFIG"):
         monkeypatch.setattr(forwarding, name, tmp_path / name)
     forwarding.OF_MACHINE.write_text(f"nameserver {HOST}\n")
     with resolving(HOST, port) as names:
@@ -89,6 +90,11 @@ async def node(tmp_path, forwarded):
         ("web.service.eu.west.consul A", ["10.0.0.2"]),
         ("_web._v1.service.consul SRV", None),
         ("_web._tcp.eu.west.consul SRV", ["1 1 80 0a000002.addr.consul."]),
+        ("_sip._udp.web.service.consul AAAA", ["fd00::1"]),
+        ("_a._b._c.web.service.dc1.consul AAAA", ["fd00::1"]),
+        ("_web._six.service.dc1.consul AAAA", ["fd00::1"]),
+        ("_six._web.service.consul AAAA", None),
+        ("consul.service.consul A", None),
         ("0a000002.addr.consul A", ["10.0.0.2"]),
         ("0a000002.addr.dc1.consul AAAA", []),
         ("bare.service.consul A", ["10.0.0.9"]),
@@ -123,11 +129,50 @@ async def test_answers_are_shuffled_and_follow_the_catalog(node):
 
 @pytest.mark.parametrize(
     ("how", "count"),
-    [({}, 29), ({"payload": 4096}, 74), ({"by": asyncquery.tcp}, 100)],
+    [
+        ({}, 29),
+        ({"payload": 1232}, 74),
+        ({"payload": 4096}, 100),
+        ({"by": asyncquery.tcp}, 100),
+    ],
 )
 async def test_a_long_answer_is_cut_and_says_so(node, how, count):
     answer = await node.ask("many.service.consul A", **how)
     assert (len(answer.answer), flags.TC in answer.flags) == (count, count < 100)
+
+
+def test_an_answer_fits_one_datagram_whatever_the_asker_says():
+    query = message.make_query("many.service.consul", "A", payload=65_535)
+    question = zone.read_question(query.to_wire()[2:])
+    _, records = zone.look_up(question, [instance("10.0.0.1")])
+    answer = zone.write_answer(question, 0, records * 5000, is_tcp=False)
+    assert 65_490 < len(b"id" + answer) <= 65_507
+
+
+@pytest.mark.parametrize(
+    ("api", "bridge", "for_machine", "for_container"),
+    [
+        ("10.0.0.5", "172.17.0.1", ["10.0.0.5"], ["10.0.0.5"]),
+        ("0.0.0.0", "172.17.0.1", ["172.17.0.1"], ["172.17.0.1"]),
+        ("::", "", [HOST], []),
+        (HOST, "172.17.0.1", [HOST], []),
+    ],
+)
+async def test_the_service_consul_is_where_the_asker_reaches_consuls_api(
+    node, monkeypatch, api, bridge, for_machine, for_container
+):
+    monkeypatch.setattr(dns, "_bridge_address", lambda: bridge)
+    node.server.consul_api = instance(api, 8501)
+    from_outside = partial(asyncquery.udp, source="127.0.0.2")
+
+    question = "consul.service.consul A"
+    assert texts((await node.ask(question)).answer) == for_machine
+    assert texts((await node.ask(question, from_outside)).answer) == for_container
+    answer = await node.ask("_consul._tcp.service.dc1.consul SRV")
+    assert (answer.answer[0][0].port, texts(answer.additional)) == (8501, for_machine)
+    assert not (await node.ask("other.service.consul A")).answer
+    node.services["consul"] = [instance("10.0.0.8")]
+    assert texts((await node.ask(question)).answer) == ["10.0.0.8"]
 
 
 async def test_a_host_name_is_followed_but_not_for_ever(node):
@@ -153,15 +198,11 @@ async def test_other_names_go_to_the_first_resolver_that_answers(node, by):
     assert first == ["consul.test."]
 
 
-def test_neither_resolved_nor_the_node_is_a_resolver(forwarded):
-    forwarding.OF_MACHINE.write_text("nameserver 127.0.0.53\n#nameserver 10.0.0.8\n")
-    forwarding.OF_RESOLVED.write_text("nameserver 10.0.0.1\nnameserver fe80::1%2\n")
-    assert forwarding.read_resolvers({"10.0.0.1"}) == ["fe80::1%2"]
-
-
 async def test_resolvers_that_hang_leave_room_for_services(node, monkeypatch):
     monkeypatch.setattr(forwarding, "WAITING_MAX", 2)
-    monkeypatch.setattr(forwarding, "forward", lambda *_, **__: asyncio.Future())
+    monkeypatch.setattr(
+        forwarding.Forwarder, "forward", lambda *_, **__: asyncio.Future()
+    )
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         for _ in range(3):
             udp.sendto(message.make_query("a.test", "A").to_wire(), (HOST, node.port))

@@ -43,6 +43,12 @@ def aliases(facts):
     }
 
 
+def test_the_interface_for_resolved_is_never_the_nodes(links, tmp_path):
+    del links["eth0"]
+    links |= {"nodestate0": ["192.0.0.8"], "wg0": ["10.8.0.5"]}
+    assert aliases(Facts(HostSpec(), tmp_path)) == {"default": "10.8.0.5"}
+
+
 def test_a_host_network_is_offered_while_it_has_an_address(links, tmp_path):
     named = (
         HostNetwork(name="lan", cidr="10.1.0.0/16"),

@@ -8,12 +8,10 @@ from tests.cli.test_install import _machine, dry_run, written  # noqa: F401  a f
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    ("given", "address"), [("0.0.0.0:8600", "127.0.0.1:8600"), ("::1", "[::1]:53")]
-)
-def test_resolved_is_set_up_if_it_runs_and_dns_is_asked_for(given, address):
+@pytest.mark.parametrize(("given", "port"), [("0.0.0.0:8600", 8600), ("::1", 53)])
+def test_resolved_is_set_up_if_it_runs_and_dns_is_asked_for(given, port):
     line = f"node install -dns {given}"
-    assert "[Resolve]" not in dry_run(line).out
+    assert "resolvectl" not in dry_run(line).out
     resolved.OF_RESOLVED.touch()
-    assert "[Resolve]" not in dry_run("node install").out
-    assert f"\nDNS={address}\n" in written(resolved.DROP_IN, line)
+    assert "resolvectl" not in dry_run("node install").out
+    assert f" nodestate0 192.0.0.8:{port};" in written(resolved.DROP_IN, line)

@@ -20,6 +20,7 @@ from nodestate import __version__
 from nodestate.agents.devices import DeviceSpec, registered_devices
 from nodestate.agents.host.disk_offer import DiskOffer
 from nodestate.agents.host.drivers.interface import Fingerprint
+from nodestate.agents.host.names.askers import LINK
 from nodestate.agents.identities import NOMAD_VERSION
 from nodestate.errors import ConfigError
 from nodestate.jobspec.agent_support import (
@@ -323,7 +324,7 @@ def _interfaces(
     usable = [
         _Interface(name, address, links[name].speed or ASSUMED_MBITS)
         for name, addresses in psutil.net_if_addrs().items()
-        if name in up
+        if name in up and name != LINK
         for one in addresses
         if one.family in (socket.AF_INET, socket.AF_INET6)
         and not (address := ipaddress.ip_address(one.address)).is_link_local

@@ -13,6 +13,9 @@ from nodestate.clock import Clock
 READING_S_MAX: Final = 1.0
 CONTAINER_BRIDGE: Final = re.compile(r"docker.*|br-[0-9a-f]{12}|(cni-)?podman\d+")
 """Other bridges, such as `br0` or `br-lan`, may lead to other machines."""
+LINK: Final = "nodestate0"
+LINK_ADDRESS: Final = "192.0.0.8"
+"""RFC 7600's dummy address. By an interface, systemd-resolved 249 reaches no loopback."""
 
 
 def read_interfaces() -> list[tuple[str, IPv4Interface | IPv6Interface]]:

@@ -15,16 +15,19 @@ from typing import Final
 import structlog
 from dns import message, rcode
 from dns.exception import DNSException
+from msgspec.structs import replace
 
 from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers.docker.driver import Docker
 from nodestate.agents.host.names import forwarding, zone
-from nodestate.agents.host.names.askers import Askers, read_interfaces
+from nodestate.agents.host.names.askers import LINK_ADDRESS, Askers, read_interfaces
 from nodestate.agents.host.names.catalog import Catalog
-from nodestate.agents.host.names.forwarding import HEADER_BYTES, PORT, start_stand_in
+from nodestate.agents.host.names.forwarding import HEADER_BYTES, PORT, local_port
+from nodestate.agents.host.names.zone import Found
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import ConfigError, UnreachableError, system_reason
 from nodestate.model.text import host_and_port
+from nodestate.wire.services import FoundInstance
 
 QUERY_BYTES_MAX: Final = 1024
 CONNECTIONS_MAX: Final = 256
@@ -47,9 +50,11 @@ class NameServer:
         self._opened = ExitStack()
         self._sockets: dict[tuple[str, int], socket.socket] = {}
         self._own: set[str] = set()
+        self._forwarder = forwarding.Forwarder(self._own)
         self._stand_ins: dict[str, Popen[bytes]] = {}
         self._tasks = defaultdict[str, set[asyncio.Task[None]]](set)
         self._fault = ""
+        self.consul_api: FoundInstance | None = None
 
     @asynccontextmanager
     async def serving(
@@ -60,8 +65,9 @@ class NameServer:
 
         async def follow_interfaces() -> None:
             while True:
-                with suppress(OSError):
-                    self._listen(host, port)
+                for one in (host, LINK_ADDRESS):
+                    with suppress(OSError):
+                        self._listen(one, port)
                 if docker:
                     docker.name_server()
                 await self._clock.sleep(LOOK_EVERY_S)
@@ -81,7 +87,8 @@ class NameServer:
                 yield
             finally:
                 self._opened.close()
-                tasks = [x for each in self._tasks.values() for x in each if x.cancel()]
+                groups = (*self._tasks.values(), self._forwarder.latest.values())
+                tasks = [x for each in groups for x in each if x.cancel()]
                 await asyncio.gather(*tasks, return_exceptions=True)
                 if not self._directory.keeps_tasks:
                     forwarding.dismiss_stand_ins(self._directory.path)
@@ -106,7 +113,7 @@ class NameServer:
                     new.callback(loop.remove_reader, made)
                 self._opened.push(new.pop_all())
             self._sockets[host, port] = udp
-            self._own = {one for one, number in self._sockets if number == PORT}
+            self._own |= {host} if port == PORT else set()
 
     def _for_containers(self, host: str, port: int) -> str:
         """Return a container's name server, or "". Its resolv.conf can name no port."""
@@ -117,7 +124,8 @@ class NameServer:
             self._listen(host, PORT)
             if host not in self._stand_ins or self._stand_ins[host].poll() is not None:
                 udp = self._sockets[host, PORT].fileno()
-                self._stand_ins[host] = start_stand_in(folder, host, udp, self._own)
+                stand_in = forwarding.start_stand_in(folder, host, udp, self._own)
+                self._stand_ins[host] = stand_in
         except (OSError, ValueError) as error:
             fault = str(error) if host else "there is no interface docker0"
             if fault != self._fault:
@@ -134,7 +142,8 @@ class NameServer:
     def _receive(self, udp: socket.socket) -> None:
         async def answer() -> None:
             with suppress(OSError):
-                udp.sendto(await self._answer(packet, is_tcp=False), asker)
+                port = local_port(asker, udp)
+                udp.sendto(await self._answer(packet, port, is_tcp=False), asker)
 
         with suppress(OSError):
             packet, asker = udp.recvfrom(QUERY_BYTES_MAX)
@@ -146,13 +155,14 @@ class NameServer:
 
     def _accept(self, tcp: socket.socket) -> None:
         with suppress(OSError):
-            connection, (host, *_) = tcp.accept()
-            if self._askers.allows(host) and len(self._tasks["tcp"]) < CONNECTIONS_MAX:
-                self._start("tcp", self._converse(connection))
+            connection, asker = tcp.accept()
+            has_room = len(self._tasks["tcp"]) < CONNECTIONS_MAX
+            if self._askers.allows(asker[0]) and has_room:
+                self._start("tcp", self._converse(connection, local_port(asker, tcp)))
             else:
                 connection.close()
 
-    async def _converse(self, connection: socket.socket) -> None:
+    async def _converse(self, connection: socket.socket, port: int) -> None:
         reader, writer = await asyncio.open_connection(sock=connection)
         with suppress(OSError, EOFError), ExitStack() as ending:
             ending.callback(writer.transport.abort)
@@ -161,31 +171,41 @@ class NameServer:
                     packet = (await forwarding.read_packet(reader))[:QUERY_BYTES_MAX]
                     if not _is_query(packet):
                         return
-                    answer = await self._answer(packet, is_tcp=True)
+                    answer = await self._answer(packet, port, is_tcp=True)
                     if not writer.is_closing():
                         writer.write(len(answer).to_bytes(2) + answer)
                     await writer.drain()
                 await asyncio.sleep(0)  # a full buffer must not hold up heartbeats
 
-    async def _answer(self, packet: bytes, *, is_tcp: bool, depth: int = 0) -> bytes:
+    async def _answer(
+        self, packet: bytes, port: int, *, is_tcp: bool, depth: int = 0
+    ) -> bytes:
         question = zone.read_question(packet[2:])
-        found: zone.Found = rcode.SERVFAIL, []
+        found: Found = rcode.SERVFAIL, []
         if not question.is_foreign:
             with suppress(UnreachableError, DNSException):
-                found = await self._records(question, depth)
-        elif answer := await forwarding.forward(packet, self._own, is_tcp=is_tcp):
+                found = await self._records(question, port, depth)
+        elif answer := await self._forwarder.forward(packet, port, is_tcp=is_tcp):
             return answer
         return packet[:2] + zone.write_answer(question, *found, is_tcp=is_tcp)
 
-    async def _records(self, question: zone.Question, depth: int) -> zone.Found:
+    async def _records(self, question: zone.Question, port: int, depth: int) -> Found:
         known = question.service and await self._catalog.instances(question.service)
-        code, records = zone.look_up(question, known.value if known else ())
+        instances = known.value if known else ()
+        if question.service == "consul" and not instances and (api := self.consul_api):
+            if ip_address(api.address).is_unspecified:
+                api = replace(api, address=_bridge_address() or "127.0.0.1")
+            # In a container, loopback is its own.
+            instances = (
+                (api,) if port or not ip_address(api.address).is_loopback else ()
+            )
+        code, records = zone.look_up(question, instances)
         self._shuffle(records)
         if records and (host := records[0].alias_of):
             del records[1:]
             if depth < ALIASES_MAX:  # the resolver of a C library follows no alias
                 query = message.make_query(host, question.type, use_edns=0).to_wire()
-                answer = await self._answer(query, is_tcp=False, depth=depth + 1)
+                answer = await self._answer(query, 0, is_tcp=False, depth=depth + 1)
                 code = answer[3] & 0xF
                 records += [
                     zone.Record(zone.record(one.rdtype, one.to_text(), each.name))

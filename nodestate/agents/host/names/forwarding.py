@@ -21,38 +21,114 @@ from nodestate.clock import SystemClock
 PORT: Final = 53
 OF_MACHINE: Final = Path("/etc/resolv.conf")
 OF_RESOLVED: Final = Path("/run/systemd/resolve/resolv.conf")
+OF_STUB: Final = OF_RESOLVED.with_name("stub-resolv.conf")
+RESOLVED_CONFIG: Final = Path("/etc/systemd/resolved.conf")
 RESOLVED_STUBS: Final = ("127.0.0.53", "127.0.0.54")
 RESOLVERS_MAX: Final = 3
 FORWARD_S_MAX: Final = 4.5
+TURN_S: Final = 3.0
+SILENT_TURN_S: Final = 0.1
 WAITING_MAX: Final = 512
 """Questions that wait for resolvers; as many again may wait for the servers."""
 PACKET_BYTES_MAX: Final = 65_535
 HEADER_BYTES: Final = 12
 
 
-def read_resolvers(own: Collection[str]) -> list[str]:
-    """Leave out `own` and systemd-resolved, which would send the question back."""
-    for path in (OF_MACHINE, OF_RESOLVED):
+def _find(pattern: str, *paths: Path) -> list[str]:
+    found = []
+    for path in paths:
         with suppress(OSError):
-            text = path.read_text("ascii", errors="replace")
-            found = re.findall(r"(?m)^nameserver[ \t]+([\da-fA-F]*[.:][^\s#;]+)", text)
-            if others := [one for one in found if one not in {*own, *RESOLVED_STUBS}]:
-                return others[:RESOLVERS_MAX]
+            found += re.findall(pattern, path.read_text("ascii", errors="replace"))
+    return found
+
+
+def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
+    """Return the name servers of the first file that has any but the skipped ones."""
+    for path in paths:
+        found = _find(r"(?m)^nameserver[ \t]+([\da-fA-F]*[.:][^\s#;]+)", path)
+        if others := [one for one in dict.fromkeys(found) if one not in skipped]:
+            return others[:RESOLVERS_MAX]
     return []
 
 
-async def forward(packet: bytes, own: Collection[str], *, is_tcp: bool) -> bytes:
-    """Ask the resolvers in turn; return nothing if none answers."""
-    resolvers, answer = read_resolvers(own), b""
-    for host in resolvers:
-        with suppress(OSError, EOFError):
-            async with asyncio.timeout(FORWARD_S_MAX / len(resolvers)):
-                got = await (_by_tcp if is_tcp else _by_udp)(packet, host)
-            if len(got) >= HEADER_BYTES and got[:2] == packet[:2]:
-                answer = got
-                if answer[3] & 0xF not in (2, 5):  # SERVFAIL, REFUSED
-                    break
-    return answer
+def _is_resolved(port: int, *, is_tcp: bool) -> bool:
+    """Say whether a port is systemd-resolved's; one that has closed may have been."""
+    with suppress(OSError):
+        user = str(OF_RESOLVED.stat().st_uid)
+        tables = Path("/proc/net").glob("tcp*" if is_tcp else "udp*")
+        owners = _find(rf":{port:04X} \w+:\w+ \w+ \S+ \S+ \w+ +(\d+)", *tables)
+        return not owners or user in owners
+    return False
+
+
+def _has_global_domain(packet: bytes) -> bool:
+    """Say whether systemd-resolved asks none but its global servers for a name."""
+    paths = [RESOLVED_CONFIG, *Path(f"{RESOLVED_CONFIG}.d").glob("*.conf")]
+    domains = " ".join(_find(r"(?m)^Domains=(.*)", *paths)).lower().split()
+    labels = ([*re.findall(r"[^~.]+", one), ""] for one in domains)
+    endings = ("".join(chr(len(x)) + x for x in one).encode() for one in labels)
+    return any(one in packet.lower() for one in endings)
+
+
+class Forwarder:
+    """Asks the resolvers in their order: an earlier one may know names that others deny."""
+
+    def __init__(self, own: Collection[str]) -> None:
+        self._own = own
+        self.latest: dict[str, asyncio.Task[bytes]] = {}
+        """The last question to each resolver. Until it is answered, that one is silent."""
+
+    async def forward(self, packet: bytes, port: int, *, is_tcp: bool) -> bytes:
+        """Return the answer, or nothing. `port` is the asker's, if that is this machine."""
+        if not (port and _is_resolved(port, is_tcp=is_tcp)):
+            hosts = read_resolvers(self._own, OF_MACHINE, OF_STUB)
+            return await self._race(packet, hosts, is_tcp=is_tcp)
+        # The agent is a global server of resolved, whose stub would send the question
+        # back. It asks its other servers itself, perhaps by TLS.
+        hosts = read_resolvers(self._own, OF_RESOLVED)
+        if not _has_global_domain(packet):
+            hosts = read_resolvers({*self._own, *RESOLVED_STUBS, *hosts}, OF_MACHINE)
+        refusal = packet[:2] + bytes([packet[2] | 0x80, 5]) + packet[4:]  # QR, REFUSED
+        return await self._race(packet, hosts, is_tcp=is_tcp) or refusal
+
+    async def _race(self, packet: bytes, hosts: list[str], *, is_tcp: bool) -> bytes:
+        asked, waiting, answer = {}, set(), b""
+        try:
+            while hosts or waiting:
+                if hosts:
+                    host = hosts.pop(0)
+                    asked[host] = asyncio.create_task(_ask(packet, host, is_tcp=is_tcp))
+                    waiting.add(asked[host])
+                last = self.latest.get(host)
+                is_silent = last and not (last.done() and last.result())
+                turn_s = SILENT_TURN_S if is_silent else TURN_S
+                done, waiting = await asyncio.wait(
+                    waiting, timeout=turn_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                for answer in filter(None, (one.result() for one in done)):
+                    if answer[3] & 0xF not in (2, 5):  # SERVFAIL, REFUSED
+                        return answer
+            return answer
+        finally:
+            for host, task in asked.items():
+                if host in self.latest and not self.latest[host].done():
+                    task.cancel()
+                else:
+                    self.latest[host] = task
+
+
+async def _ask(packet: bytes, host: str, *, is_tcp: bool) -> bytes:
+    with suppress(OSError, EOFError):
+        async with asyncio.timeout(FORWARD_S_MAX):
+            answer = await (_by_tcp if is_tcp else _by_udp)(packet, host)
+        if len(answer) >= HEADER_BYTES and answer[:2] == packet[:2]:
+            return answer
+    return b""
+
+
+def local_port(asker: Any, asked: socket.socket) -> int:
+    """Return an asker's port if it is in this machine's network, and not a container's; or 0."""
+    return asker[1] if asker[0] in ("127.0.0.1", asked.getsockname()[0]) else 0
 
 
 async def _by_udp(packet: bytes, host: str) -> bytes:
@@ -95,18 +171,20 @@ async def _stand_in(udp: socket.socket, own: Collection[str]) -> None:
     """Serve until the file that is standard output has been removed."""
 
     async def relay(packet: bytes, asker: Any) -> None:
-        if answer := await forward(packet, own, is_tcp=False):
+        port = local_port(asker, udp)
+        if answer := await forwarder.forward(packet, port, is_tcp=False):
             with suppress(OSError):
                 udp.sendto(answer, asker)
 
     loop, askers = asyncio.get_running_loop(), Askers(SystemClock())
+    forwarder = Forwarder(own)
     async with asyncio.TaskGroup() as group:
         while os.fstat(1).st_nlink:
             with suppress(OSError):
                 async with asyncio.timeout(1):
                     packet, asker = await loop.sock_recvfrom(udp, PACKET_BYTES_MAX)
                 # Without an answer the container asks again, and finds the next agent.
-                if b"\x06consul\x00" in packet.lower():
+                if len(packet) < HEADER_BYTES or b"\x06consul\x00" in packet.lower():
                     continue
                 if askers.allows(asker[0]) and len(asyncio.all_tasks()) < WAITING_MAX:
                     group.create_task(relay(packet, asker))

@@ -20,10 +20,13 @@ from nodestate.wire.services import FoundInstance
 CACHED_MAX: Final = 4096
 PLAIN_BYTES_MAX: Final = 512
 EDNS_BYTES_MAX: Final = 1232
+DATAGRAM_BYTES_MAX: Final = 65_507
 ZONE: Final = name.from_text("consul.")
 
 _SERVICE: Final = re.compile(r"(?:(.+)\.)?([^.]+)\.service(?:\.(.+))?\.consul\.")
-_RFC_2782: Final = re.compile(r"_([^.]+)\._([^.]+)(?:\.service)?(?:\.(.+))?\.consul\.")
+_RFC_2782: Final = re.compile(
+    r"_([^.]+)\._([^.]+)(?:\.service)?(?!.*\.service\.)(?:\.(.+))?\.consul\."
+)
 _ADDRESS: Final = re.compile(r"([\da-f]{8}|[\da-f]{32})\.addr(\.[^.]+)?\.consul\.")
 _OPT: Final = re.compile(rb"(?s)\0\0\x29(?P<size>..).(?P<version>.)")  # RFC 6891
 _ASKED_NAME: Final = b"\xc0\x0c"  # a pointer to the question (RFC 1035, 4.1.4)
@@ -150,7 +153,7 @@ def write_answer(
         authority = [] if records else [_SOA]
     if question.edns_bytes:
         extras = [struct.pack(">xHHB5x", OPT, EDNS_BYTES_MAX, code >> 4)]
-    room = min(question.edns_bytes or PLAIN_BYTES_MAX, EDNS_BYTES_MAX)
+    room = min(question.edns_bytes or PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX)
     room = (0xFFFF if is_tcp else room) - 12 - len(question.wire + b"".join(extras))
     for one in records:
         if (room := room - len(one.wire)) < 0:

@@ -1,0 +1,212 @@
+"""Which resolvers get a question for another name, and whose answer counts."""
+
+import asyncio
+import os
+import socket
+import sys
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+from dns import asyncquery, message, rcode, rrset
+
+from nodestate.agents.host.names import forwarding
+from tests.agents.resolver import ADDRESS, resolving
+from tests.agents.test_dns import HOST, forwarded, node, texts  # noqa: F401  fixtures
+from tests.waiting import DEADLINE_S, soon
+
+# ruff: noqa: F811  the fixtures
+STUB = "127.0.0.53"
+NEVER_S = 10 * DEADLINE_S
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+
+
+def write(path, *hosts):
+    path.write_text("".join(f"nameserver {one}\n" for one in hosts))
+
+
+class Resolver:
+    """Answers only when it is told to."""
+
+    def __init__(self, udp, host):
+        self.udp, self.host = udp, host
+        udp.bind((host, forwarding.PORT))
+        udp.setblocking(False)
+
+    async def hear(self):
+        async with asyncio.timeout(DEADLINE_S):
+            heard = await asyncio.get_running_loop().sock_recvfrom(self.udp, 512)
+        self.query, self.asker = message.from_wire(heard[0]), heard[1]
+
+    def say(self, code=rcode.NOERROR):
+        answer = message.make_response(self.query)
+        answer.set_rcode(code)
+        if not code:
+            name = self.query.question[0].name
+            answer.answer.append(rrset.from_text(name, 0, "IN", "A", self.host))
+        self.udp.sendto(answer.to_wire(), self.asker)
+
+    def was_asked(self):
+        try:
+            return bool(self.udp.recv(512))
+        except BlockingIOError:
+            return False
+
+
+@pytest.fixture
+def pair(forwarded, monkeypatch):
+    """A private resolver and a public one, whose turns end at once."""
+    monkeypatch.setattr(forwarding, "TURN_S", 0)
+    monkeypatch.setattr(forwarding, "SILENT_TURN_S", 0)
+    hosts = ("127.0.0.2", "127.0.0.3")
+    write(forwarding.OF_MACHINE, *hosts)
+    with ExitStack() as stack:
+        made = (socket.socket(type=socket.SOCK_DGRAM) for _ in hosts)
+        yield list(map(Resolver, map(stack.enter_context, made), hosts))
+
+
+async def asking(node, *resolvers):
+    answer = asyncio.create_task(node.ask("db.test A"))
+    for one in resolvers:
+        await one.hear()
+    return answer
+
+
+async def test_a_resolver_is_still_heard_after_its_turn(node, pair):
+    private, _ = pair
+    answer = await asking(node, *pair)
+    private.say()
+    assert texts((await answer).answer) == [private.host]
+
+
+async def test_a_silent_resolver_holds_nothing_up_until_it_answers(
+    node, pair, monkeypatch
+):
+    private, public = pair
+    answer = await asking(node, *pair)
+    public.say()
+    assert texts((await answer).answer) == [public.host]
+    late = private.query, private.asker
+
+    monkeypatch.setattr(forwarding, "TURN_S", NEVER_S)
+    answer = await asking(node, *pair)
+    public.say(rcode.NXDOMAIN)
+    assert (await answer).rcode() == rcode.NXDOMAIN
+
+    private.query, private.asker = late
+    private.say()
+    await node.ask("consul A")
+    answer = await asking(node, private)
+    await node.ask("consul A")
+    private.say()
+    assert texts((await answer).answer) == [private.host]
+    assert not public.was_asked()
+
+
+async def test_a_resolver_that_timed_out_is_still_asked_first(node, pair, monkeypatch):
+    private, public = pair
+    with monkeypatch.context() as impatient:
+        impatient.setattr(forwarding, "FORWARD_S_MAX", 0.01)
+        assert (await (await asking(node, *pair))).rcode() == rcode.SERVFAIL
+    monkeypatch.setattr(forwarding, "TURN_S", NEVER_S)
+
+    answer = await asking(node, *pair)
+    private.say()
+    await answer
+    answer = await asking(node, private)
+    await node.ask("consul A")
+    private.say()
+    await answer
+
+    assert not public.was_asked()
+
+
+async def test_a_silent_resolver_keeps_one_socket_open(node, pair):
+    before = len(asyncio.all_tasks())
+    for _ in range(3):
+        answer = await asking(node, *pair)
+        pair[1].say()
+        await answer
+    await soon(lambda: len(asyncio.all_tasks()) == before + 1)
+
+
+@pytest.mark.parametrize(
+    ("of_machine", "of_stub", "expected"),
+    [
+        ([STUB], [STUB], [STUB]),
+        ([STUB], None, [STUB]),
+        (["10.0.0.1", "10.0.0.2", "fe80::1%2"], [STUB], ["10.0.0.2", "fe80::1%2"]),
+        (["10.0.0.1"], [STUB], [STUB]),
+        (["10.0.0.1"], None, []),
+        (["10.0.0.1"], ["10.0.0.1", "10.0.0.3"], ["10.0.0.3"]),  # DNSStubListener=no
+        (["::1", "::1", "::2", "::3", "::4"], None, ["::1", "::2", "::3"]),
+    ],
+)
+async def test_the_resolvers_are_the_machines_without_the_node(
+    forwarded, monkeypatch, of_machine, of_stub, expected
+):
+    write(forwarding.OF_MACHINE, *of_machine)
+    if of_stub:
+        write(forwarding.OF_STUB, *of_stub)
+    asked = []
+
+    async def fail(_, host, **__):
+        asked.append(host)
+
+    monkeypatch.setattr(forwarding, "_ask", fail)
+    await forwarding.Forwarder({"10.0.0.1"}).forward(b"", 0, is_tcp=False)
+    assert asked == expected
+
+
+@needs_linux
+@pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
+async def test_resolved_gets_only_what_it_cannot_ask_for_itself(node, forwarded, by):
+    """Its file is this user's, so this process counts as systemd-resolved."""
+    write(forwarding.OF_RESOLVED, HOST)
+    write(forwarding.OF_MACHINE, STUB, HOST)
+    with resolving(STUB, forwarding.PORT) as stub:
+        assert (await node.ask("db.test A", by)).rcode() == rcode.REFUSED
+        assert (await node.ask("web.service.consul A", by)).answer
+        assert forwarded == []
+
+        write(forwarding.OF_RESOLVED)
+        assert texts((await node.ask("db.test A", by)).answer) == [ADDRESS]
+        assert stub == []
+
+
+@needs_linux
+@pytest.mark.parametrize(
+    ("domains", "is_forwarded"),
+    [("~consul", False), ("b.test db", False), ("~consul Test", True), ("~.", True)],
+)
+async def test_resolved_is_answered_for_names_that_it_sends_nowhere_else(
+    node, forwarded, domains, is_forwarded
+):
+    write(forwarding.OF_RESOLVED, HOST)
+    forwarding.RESOLVED_CONFIG.write_text(f"#Domains=test\nDomains={domains}\n")
+    await node.ask("db.TEST A")
+    assert bool(forwarded) is is_forwarded
+
+
+@needs_linux
+async def test_a_container_is_not_taken_for_resolved(node):
+    write(forwarding.OF_RESOLVED, HOST)
+    assert (
+        await node.ask("db.test A", partial(asyncquery.udp, source="127.0.0.2"))
+    ).answer
+
+
+@needs_linux
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_other_askers_get_the_answer_of_resolveds_stub(node, forwarded):
+    write(forwarding.OF_MACHINE, STUB)
+    write(forwarding.OF_RESOLVED, HOST)
+    os.chown(forwarding.OF_RESOLVED, 1, 1)
+    with resolving(STUB, forwarding.PORT) as stub:
+        for by in (asyncquery.udp, asyncquery.tcp):
+            assert (await node.ask("db.test A", by)).answer
+        with socket.socket(type=socket.SOCK_DGRAM) as gone:  # it may have been resolved
+            query = message.make_query("gone.test", "A")
+            gone.sendto(query.to_wire(), (HOST, node.port))
+        await node.ask("db.test A")
+    assert (stub, forwarded) == (["db.test."] * 3, [])
