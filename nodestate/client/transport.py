@@ -269,10 +269,6 @@ class _Connector(aiohttp.TCPConnector):
             return shared_context()
         return super()._get_ssl_context(req)
 
-    @property
-    def is_full(self) -> bool:
-        return 0 < self.limit <= len(self._acquired)
-
 
 class Connections:
     """A connection pool for any number of servers.
@@ -447,8 +443,7 @@ class Connections:
                 # Only aiohttp's retry failed to connect; the first attempt may have
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
-            pool = session.connector
-            if isinstance(pool, _Connector) and pool.is_full:
+            if (pool := session.connector) and 0 < pool.limit <= len(pool._acquired):  # noqa: SLF001  no public count
                 text = f"no connection to {url.origin()}: all that the client may have are in use"
                 raise UnreachableError(text) from error
             raise
