@@ -15,6 +15,7 @@ from typing import Final, TextIO
 
 STARTING: Final = "starting"
 STOPPING: Final = "stopping"
+LEFT: Final = "left"
 FAILED: Final = "failed"
 REMOVED: Final = "removed"
 HAS_LEADER: Final = "has a leader"
@@ -64,10 +65,10 @@ def ready(describe: Callable[[], str]) -> None:
     _send(f"READY=1\n{_status(describe())}")
 
 
-def stopping() -> None:
+def stopping(word: str = STOPPING) -> None:
     global _describe  # noqa: PLW0603  see above
-    _describe = lambda: STOPPING  # noqa: E731  not a new name
-    _send(f"STOPPING=1\n{_status(STOPPING)}")
+    _describe = lambda: word  # noqa: E731  not a new name
+    _send(f"STOPPING=1\n{_status(word)}")
 
 
 def failed(reason: str) -> str:

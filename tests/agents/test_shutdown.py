@@ -32,6 +32,19 @@ async def test_a_shutdown_stops_kept_tasks_in_order_and_tells_the_servers(node):
     assert node.cluster.statuses[node.id] == "down"
 
 
+@pytest.mark.parametrize("deadline_s", [0, 60])
+@virtual
+async def test_a_node_that_leaves_is_down_once_its_tasks_have_ended(node, deadline_s):
+    await working(node, goes_down=False, deadline_s=deadline_s)
+    node.agent.is_leaving.set()
+    await node.at(11)
+    assert node.cluster.statuses[node.id] == "ready"
+    await node.running
+
+    assert (node.times("stop"), node.times("stop", "proxy")) == ([10], [12])
+    assert (node.cluster.statuses[node.id], node.cluster.shutdowns) == ("down", [])
+
+
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
 async def test_without_a_drain_the_node_is_closed_while_its_tasks_stop(

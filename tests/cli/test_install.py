@@ -78,6 +78,30 @@ def test_a_node_without_a_driver_is_warned_of():
     assert "can run no task" not in dry_run("node install -class big").err
 
 
+@pytest.mark.parametrize(
+    ("line", "is_warned"),
+    [
+        ("-drain-on-shutdown 1h", True),
+        ("-max-kill-timeout 10m", True),
+        ("-drain-on-shutdown 25m", False),
+    ],
+)
+def test_a_stop_that_outlasts_a_reboot_is_warned_of(line, is_warned):
+    ran = dry_run(f"node install -raw-exec {line}")
+    assert (ran.code, "30 minutes" in ran.err) == (0, is_warned)
+
+
+def test_a_server_that_stays_on_loopback_is_warned_of(monkeypatch):
+    monkeypatch.setattr(
+        "socket.getaddrinfo", lambda *_: [(0, 0, 0, "", ("127.0.1.1",))]
+    )
+    Path("prod/a/server.toml").write_text('http = "m21.lan:4646"\n')
+
+    ran = dry_run("server install prod/a")
+
+    assert (ran.code, "is 127.0.1.1 here" in ran.err) == (0, True)
+
+
 def test_text_stays_text():
     table = {"meta": {'a.b"': '"\nraw_exec = true\\ \x7f\x1b %h $A \N{ROCKET}'}}
     assert tomllib.loads(service.toml(table)) == table

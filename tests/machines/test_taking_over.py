@@ -1,5 +1,7 @@
 """Services that were made by hand are taken over, changed and removed, on a real systemd."""
 
+import re
+
 import pytest
 
 from tests.machines.network import private_network
@@ -8,7 +10,8 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 SERVER_BY_HAND = """
-nodestate cluster init -out prod -server a=10.0.0.1
+echo '127.0.1.1 one.lan one' >> /etc/hosts
+nodestate cluster init -out prod -server a=one.lan
 cp -r prod/a /var/lib/nodestate
 for user in nodestate nodestate-node; do useradd --system --user-group $user; done
 chown -R nodestate: /var/lib/nodestate
@@ -27,6 +30,7 @@ nodestate job run -detach - <<END
 job "nap" {
   task "nap" {
     driver = "raw_exec"
+    service { name = "nap" }
     config {
       command = "/bin/sleep"
       args    = ["infinity"]
@@ -61,6 +65,25 @@ sed 's,/var/lib/nodestate,/srv/a,; s/^User=.*/User=daemon/' prod/a/nodestate.ser
 systemctl daemon-reload
 systemctl start nodestate
 """
+TUNNELS = ("wg-quick@any", "openvpn-client@any", "tailscaled", "nebula")
+# Each notes what still runs at its stop. `nebula` would close a cycle through the target.
+TUNNELS_AFTER_THE_INSTALL = f"""
+cd /etc/systemd/system
+cat > stand-in <<'END'
+[Service]
+RemainAfterExit=yes
+ExecStart=/bin/true
+ExecStop=/bin/sh -c 'echo %p $$(pgrep -x "nodestate|sleep") >> /root/stopped'
+[Install]
+WantedBy=multi-user.target
+END
+for unit in {" ".join(TUNNELS)}; do cp stand-in ${{unit%any}}.service; done
+printf '[Unit]\\nAfter=multi-user.target\\n' >> nebula.service
+systemctl enable --now {" ".join(TUNNELS)}
+"""
+IN_VAIN = (
+    "-docker -dns 127.0.0.1:8600 -host-network vpn=wg0 -host-volume db=/srv/n-fs/db"
+)
 JOBS = ". prod/admin.env; nodestate job status"
 TASK = "pgrep -u nodestate-node -x sleep"
 AGENT = "systemctl show -p MainPID nodestate-node"
@@ -73,6 +96,7 @@ def test_services_made_by_hand_are_taken_over_and_no_task_stops():
         run(SERVER_BY_HAND)
         until(lambda: machine.path("/var/lib/nodestate/data/lock").exists())
         run("nodestate server install")
+        run("for port in 4646 4647 4648; do : </dev/tcp/10.0.0.1/$port; done")
         run(NODE_BY_HAND)
         task = until(lambda: run(TASK, exits=None))
 
@@ -101,8 +125,8 @@ def test_services_made_by_hand_are_taken_over_and_no_task_stops():
         run("systemctl start nodestate")
         assert run(TASK) == task
 
-        run("nodestate node uninstall -delete-data; nodestate server uninstall")
-        run(TASK, exits=1)
+        reboot_with_tunnels(machine)
+        uninstall(run)
         run("test ! -e /var/lib/nodestate-node -a -e /var/lib/nodestate/data/lock")
 
         # A takeover that fails has moved the data, which the earlier unit still needs.
@@ -111,3 +135,41 @@ def test_services_made_by_hand_are_taken_over_and_no_task_stops():
         until(lambda: "nap" in run(JOBS, exits=None))
         run("nodestate server install")
         assert "nap" in run(JOBS)
+
+
+def reboot_with_tunnels(machine):
+    run = machine.run
+    run(TUNNELS_AFTER_THE_INSTALL)
+
+    machine.reboot()
+
+    assert set(run("cat stopped").splitlines()) == {x.split("@")[0] for x in TUNNELS}
+    until(lambda: run(TASK, exits=None))
+    run(f"systemctl is-active {' '.join(TUNNELS)}")
+    assert "ordering cycle" not in run("journalctl")
+    scope = run("systemctl show -p TasksMax,After 'nodestate-task-*.scope'")
+    assert "TasksMax=infinity" in scope
+    assert "nodestate.slice" in scope
+    order = run("systemctl show -p After nodestate.slice")
+    assert all(one in order for one in TUNNELS)
+
+
+def uninstall(run):
+    services = ". prod/admin.env; nodestate service list"
+    until(lambda: "nap" in run(services))
+
+    assert "Warning" not in run("nodestate node uninstall")
+    run(TASK, exits=1)
+    assert "nap" not in run(services, exits=None)
+    assert " lost " in run(f"{JOBS} nap")
+
+    said = run(f"mkdir -p /srv/n-fs/db; nodestate node install {IN_VAIN} 2>&1")
+    assert "x2dfs.mount" in run("systemctl show -p After nodestate-node")
+    for words in ("docker is unhealthy", "use -dns", "has no address", "limits"):
+        assert re.search(f"(?m)^Warning: .*{words}", said), said
+    assert said.endswith("see the warnings above.\n")
+
+    run("nodestate server uninstall")
+    assert "no server was told" in run("nodestate node uninstall -delete-data")
+    run(TASK, exits=1)
+    assert not run("find /etc/systemd -name 'nodestate*.conf' -o -name '*@*.d'")

@@ -87,6 +87,8 @@ class HostAgent:
     ) -> None:
         self.allocations: dict[str, HostAllocation] = {}
         """Those that have a record, also if the servers have forgotten them."""
+        self.is_leaving = asyncio.Event()
+        """Set before the stop: no task is kept, and no hold makes work wait for the node."""
         self._machine = machine
         self._clock = clock
         self._check_names = ",".join(sorted({DUPLICATE_AGENT, *(checks or ())}))
@@ -146,13 +148,14 @@ class HostAgent:
                 systemd.stopping()
                 log.info("agent stopping", allocations=len(self._running))
                 is_going_down = await asyncio.to_thread(self._machine.is_going_down)
-                if is_going_down:
-                    log.info("the machine goes down, so its tasks stop")
+                is_leaving = self.is_leaving.is_set()
+                if is_going_down or is_leaving:
+                    log.info("the node goes down, so its tasks stop")
                     keeps_tasks = False
                     with suppress(TimeoutError):  # the agent may only just have started
                         await asyncio.wait_for(self._has_resumed.wait(), RESUME_S_MAX)
                 deadline_s = self._machine.spec.drain_deadline_s
-                is_node = self._registered or self._running
+                is_node = (self._registered or self._running) and not is_leaving
                 if deadline_s and is_node and not keeps_tasks:
                     systemd.extend_timeout(deadline_s + AFTER_DRAIN_S)
                     await self._hold.drain()
@@ -217,6 +220,9 @@ class HostAgent:
             async with asyncio.timeout(LEAVE_S_MAX):
                 if keeps_tasks:
                     await self._agent.step_out()
+                elif self.is_leaving.is_set():
+                    await self._agent.leave()
+                    systemd.stopping(systemd.LEFT)
                 else:
                     await self._hold.place()  # without it, all work would be lost
                     await self._agent.leave()
@@ -288,7 +294,9 @@ class HostAgent:
             return f"{systemd.NOT_JOINED}: {error}"
         if agent.overdue_s > 0:
             return f"{systemd.NO_CONTACT}: {error}"
-        return f"{systemd.JOINED}: {agent.identity.name} ({agent.node_id})"
+        drivers = self._fingerprinted.values()
+        faults = "".join(f"; {one.fault}" for one in drivers if one.fault)
+        return f"{systemd.JOINED}: {agent.identity.name} ({agent.node_id}){faults}"
 
     def _fingerprints(self) -> dict[str, Fingerprint]:
         drivers = self._machine.drivers.items()

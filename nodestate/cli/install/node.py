@@ -7,6 +7,7 @@ import re
 import shlex
 import tempfile
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ from nodestate.cli.session import (
     duration_flag,
 )
 from nodestate.model.text import NANOSECONDS
+from nodestate.systemd import LEFT
 from nodestate.wire.join_tokens import JoinText
 
 UNIT: Final = Path("/etc/systemd/system/nodestate-node.service")
@@ -38,6 +40,7 @@ JOIN_FILE: Final = Path("/run/nodestate-join.env")
 TASK_USER: Final = "nodestate-task"
 PROBE_S_MAX: Final = 10
 STOP_SPARE_S: Final = 60
+REBOOT_S_MAX: Final = 1800
 
 _DEFAULTS: Final = {
     "data_dir": "/var/lib/nodestate-node",
@@ -125,6 +128,7 @@ def _install(session: Session) -> None:
     own = settings.get("join_file") or session.args.config or "-"
     if token and own not in {"-", str(CONFIG)}:
         session.console.output(f"Delete any join token in {own}: it is not read again.")
+    service.tell_warnings(session, UNIT)
 
 
 def _given(args: argparse.Namespace) -> dict[str, Any]:
@@ -180,7 +184,7 @@ def _checked(session: Session, settings: Mapping[str, Any]) -> Session:
     names = session.environment.keys() & {"DOCKER_HOST", "NODESTATE_JOIN_TOKEN"}
     environment = {name: session.environment[name] for name in names}
     agent = replace(session, args=args, environment=environment)
-    Facts(read_spec(agent), Path("/")).read({})
+    Facts(replace(read_spec(agent), host_networks=()), Path("/")).read({})
     read_checks(agent)
     agent.client()
     data = Path(args.data_dir)
@@ -201,16 +205,22 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
     if rest != variables:
         files[VARIABLES] = InstalledFile(rest.encode(), "(not shown)\n")
     if kept.get("docker"):
-        text = f"{service.MARK}[Unit]\nBefore={UNIT.name}\n"
-        files[CONTAINER_ORDER] = InstalledFile(text.encode(), text, 0o644)
-    files |= resolved.files(session)
+        files[CONTAINER_ORDER] = service.systemd_file(f"[Unit]\nBefore={UNIT.name}\n")
+    files |= resolved.files(session) | service.tunnel_order(UNIT)
     # A leader, the other main tasks and the sidecars stop one after the other.
     stop_ns = 3 * duration_flag(session, "max-kill-timeout")
     stop_ns += duration_flag(session, "drain-on-shutdown")
+    if stop_ns > REBOOT_S_MAX * NANOSECONDS:
+        session.console.error("Warning: a reboot cuts the drain off after 30 minutes.")
     lines = _LINES.format(stop_s=stop_ns // NANOSECONDS + STOP_SPARE_S)
+    paths = {Path(one.path).resolve() for one in read_spec(session).host_volumes}
+    paths |= {above for path in paths for above in path.parents}
+    after = _AFTER
+    with suppress(CommandError):  # remote-fs.target leaves out mounts with `nofail`
+        after += " " + call("systemd-escape", "-p", "--suffix=mount", *sorted(paths))
     words = f"node agent -config {CONFIG}"
     files[UNIT] = service.unit_file(
-        Path(kept["data_dir"]), role="node", after=_AFTER, words=words, lines=lines
+        Path(kept["data_dir"]), role="node", after=after, words=words, lines=lines
     )
     return files
 
@@ -239,6 +249,14 @@ def _make_task_user(name: str) -> None:
 @command("node uninstall", does="destroy", asks="nobody", flags=[service.DELETE_DATA])
 def _uninstall(session: Session) -> None:
     """Stop this machine's agent and its tasks, and remove the service."""
+    service.require_systemd()
+    if service.read_earlier(session, UNIT).startswith(service.MARK):
+        with suppress(CommandError):  # the agent may not run
+            call("systemctl", "kill", "--kill-who=main", "-sUSR2", UNIT.name)
+        call("systemctl", "stop", UNIT.name)
+        if service.state_of(UNIT)["StatusText"] != LEFT:
+            why = "its work is replaced when its heartbeat is missed"
+            session.console.error(f"Warning: no server was told, so {why}.")
     service.remove_unit(session, UNIT)
     CONTAINER_ORDER.unlink(missing_ok=True)
     resolved.tell(session, is_wanted=False)

@@ -12,6 +12,7 @@ from typing import Any, Final
 from nodestate.cli.install import service
 from nodestate.cli.install.service import InstalledFile, call, has_files
 from nodestate.cli.session import CommandError, Session, command
+from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
 from nodestate.config.sources import load_config
 from nodestate.systemd import NO_LEADER
@@ -63,7 +64,7 @@ def _install(session: Session, folder: str | None = None) -> None:
     given = {name: text for name, text in shell.items() if text}
     config = load_config(source, {}, given)
     settings = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
-    files = _relocate(source.parent, settings)
+    files = _relocate(source.parent, settings) | service.tunnel_order(UNIT)
     data = Path(settings["data_dir"])
     if is_rerun:
         old = load_config(earlier, {}, {})
@@ -81,6 +82,8 @@ def _install(session: Session, folder: str | None = None) -> None:
     files[UNIT] = service.unit_file(
         data, role="server", after="", words=f"agent -config {CONFIG}", lines=lines
     )
+    for warning in warnings_about_loopback(config):
+        session.console.error(f"Warning: {warning}")
     if session.args.dry_run:
         move = f", move {brought} there" if brought else ""
         service.show(session, files, f"make the user {USER} and {data}{move}")

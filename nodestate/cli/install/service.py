@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
 from nodestate.agents.host.directory import replace_file
+from nodestate.agents.host.drivers.cgroups import SLICE
 from nodestate.agents.host.mounts import mount_table
 from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session
@@ -37,11 +38,21 @@ _REPLACEABLE_LINE: Final = re.compile(
     r"|(After|Wants)=(network-online.target| |docker.service)*|ExecStart=[^$%\\]*"
     r"|EnvironmentFile=-?/etc/nodestate/node.env"
 )
+_TUNNEL_TEMPLATES: Final = "wg-quick openvpn openvpn-client openvpn-server nebula tinc"
+_AFTER_TUNNELS: Final = """\
+After=tailscaled.service zerotier-one.service nebula.service netbird.service netclient.service
+After=strongswan.service strongswan-starter.service ipsec.service openvpn.service tinc.service
+After=yggdrasil.service warp-svc.service systemd-resolved.service dnsmasq.service"""
 _UNIT: Final = """\
 [Unit]
 Description=nodestate {role}
-Wants=network-online.target
-After=network-online.target nss-lookup.target remote-fs.target{after}
+Wants=sysinit.target network-online.target
+After=basic.target network-online.target nss-lookup.target remote-fs.target{after}
+{tunnels}
+# With the defaults, a tunnel that starts after multi-user.target would close a cycle.
+DefaultDependencies=no
+Conflicts=shutdown.target
+Before=shutdown.target
 RequiresMountsFor={data}
 StartLimitIntervalSec=0
 
@@ -114,8 +125,20 @@ def _value(value: object) -> str:
 
 
 def unit_file(data: Path, **parts: str) -> InstalledFile:
-    text = MARK + _UNIT.format(program=quoted(*program()), data=quoted(data), **parts)
-    return InstalledFile(text.encode(), text, 0o644)
+    parts |= {"program": quoted(*program()), "tunnels": _AFTER_TUNNELS}
+    return systemd_file(_UNIT.format(data=quoted(data), **parts))
+
+
+def systemd_file(text: str) -> InstalledFile:
+    return InstalledFile((MARK + text).encode(), MARK + text, 0o644)
+
+
+def tunnel_order(unit: Path) -> dict[Path, InstalledFile]:
+    """Return drop-ins for the tasks' slice, and for templates: `After=` takes no glob."""
+    before = systemd_file(f"[Unit]\nBefore={unit.name} {SLICE}\n")
+    files = {f"{one}@.service": before for one in _TUNNEL_TEMPLATES.split()}
+    files[SLICE] = systemd_file(f"[Unit]\n{_AFTER_TUNNELS}\n")
+    return {unit.parent / f"{x}.d/{unit.stem}.conf": file for x, file in files.items()}
 
 
 def read_earlier(session: Session, path: Path) -> str:
@@ -273,6 +296,22 @@ def start(session: Session, unit: Path) -> str:
     )
 
 
+def tell_warnings(session: Session, unit: Path) -> None:
+    """Show the last warning of each kind that the service has logged since its start."""
+    found = {}
+    this_run = f"_SYSTEMD_INVOCATION_ID={state_of(unit)['InvocationID']}"
+    with suppress(CommandError, ValueError):
+        call("journalctl", "--sync")
+        log = call("journalctl", "-q", "-ocat", "-pwarning", this_run)
+        for said in map(json.loads, re.findall(r'(?m)^{.*"event".*}$', log)):
+            parts = [str(v) for k, v in said.items() if k not in {"time", "level"}]
+            found[said["event"], said.get("name")] = ": ".join(parts)
+    for warning in found.values():
+        session.console.error(f"Warning: {warning}")
+    if found:
+        session.console.output("Not everything may work: see the warnings above.")
+
+
 def remove_unit(session: Session, unit: Path) -> None:
     require_systemd()
     if unit.exists():
@@ -280,6 +319,9 @@ def remove_unit(session: Session, unit: Path) -> None:
             raise CommandError(f"{unit} was made by hand: 'install' takes it over")
         call("systemctl", "disable", "--now", unit.name)
         unit.unlink()
+        for path in [*unit.parent.glob(f"*.d/{unit.stem}.conf")]:
+            path.unlink()
+            call("rmdir", "--ignore-fail-on-non-empty", path.parent)
         call("systemctl", "daemon-reload")
     session.console.output(f"This machine has no {unit.name} now.")
 

@@ -154,6 +154,8 @@ async def _node_agent(session: Session) -> None:
                 listening = api.listening(*read_listener(session, "consul-api"))
                 await opened.enter_async_context(listening)
             await announce(trusted.result(), directory.node_id, agent.links, opened)
+            leave = agent.is_leaving.set  # `node uninstall` asks for it
+            asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, leave)
             await agent.run(told_to_stop)
 
 
