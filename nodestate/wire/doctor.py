@@ -16,11 +16,11 @@ SEVERITIES: Final = (CRITICAL, WARNING, UNKNOWN, NOTE)
 CHECKS: Final = frozenset({
     "address", "agents-without-tls", "audit-log", "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
-    "certificate-names", "clock", "dead-nodes", "digests", "disk", "history", "jobs-short",
-    "leader-service", "no-leader", "no-member", "no-spare", "no-vote", "open-access",
-    "releases", "root-keys", "rule-budget", "rule-person", "rule-room", "rule-suspended",
-    "scheduler-paused", "server-away", "server-behind", "set-aside", "token", "unchecked",
-    "unhealthy-nodes",
+    "certificate-names", "clock", "dead-nodes", "digests", "disk", "duplicate-agent",
+    "history", "jobs-ignored", "jobs-short", "leader-service", "no-leader", "no-member",
+    "no-spare", "no-vote", "open-access", "releases", "root-keys", "rule-budget",
+    "rule-person", "rule-room", "rule-suspended", "scheduler-paused", "server-away",
+    "server-behind", "set-aside", "token", "unchecked", "unhealthy-nodes",
 })  # fmt: skip
 """The values of `Finding.check` in this release."""
 

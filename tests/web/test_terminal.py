@@ -161,6 +161,7 @@ def test_a_job_shows_its_description_and_links_and_runs_an_action(site, own_page
     assert_accessible(page)
 
     click(page, "button", "Run…")
+    expect(page.get_by_role("heading", level=1)).to_contain_text("web.main[")
     expect(main(page)).to_contain_text("No command runs")
     click(page, "button", "Start")
 
