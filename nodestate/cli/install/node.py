@@ -206,7 +206,8 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
         files[VARIABLES] = InstalledFile(rest.encode(), "(not shown)\n")
     if kept.get("docker"):
         files[CONTAINER_ORDER] = service.systemd_file(f"[Unit]\nBefore={UNIT.name}\n")
-    files |= resolved.files(session) | service.tunnel_order(UNIT)
+    files |= resolved.files(session)
+    files |= service.tunnel_order(UNIT)
     # A leader, the other main tasks and the sidecars stop one after the other.
     stop_ns = 3 * duration_flag(session, "max-kill-timeout")
     stop_ns += duration_flag(session, "drain-on-shutdown")
