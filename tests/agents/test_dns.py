@@ -141,6 +141,13 @@ async def test_a_long_answer_is_cut_and_says_so(node, how, count):
     assert (len(answer.answer), flags.TC in answer.flags) == (count, count < 100)
 
 
+@pytest.mark.parametrize("kind", ["A", "SRV"])
+async def test_addresses_are_cut_silently_for_haproxys_default_size(node, kind):
+    answer = await node.ask(f"many.service.consul {kind}", payload=512)
+    assert answer.answer
+    assert (flags.TC in answer.flags) is (kind == "SRV")
+
+
 def test_an_answer_fits_one_datagram_whatever_the_asker_says():
     query = message.make_query("many.service.consul", "A", payload=65_535)
     question = zone.read_question(query.to_wire()[2:])
@@ -162,7 +169,7 @@ async def test_the_service_consul_is_where_the_asker_reaches_consuls_api(
     node, monkeypatch, api, bridge, for_machine, for_container
 ):
     monkeypatch.setattr(dns, "_bridge_address", lambda: bridge)
-    node.server.consul_api = instance(api, 8501)
+    node.server.consul_api = api, 8501, "dc1"
     from_outside = partial(asyncquery.udp, source="127.0.0.2")
 
     question = "consul.service.consul A"

@@ -20,18 +20,21 @@ pytestmark = pytest.mark.slow
 INSTANCES = [
     ("web", "10.0.0.1", ["v1.2", "Main"]),
     ("web", "10.0.0.2", []),
-    ("web", "fd00::1", ["six"]),
+    ("web", "fd00::1", ["six", "_sip._udp"]),
     ("named", "db.test", []),
 ]
 NAMES = """
 web.service WEB.service.dc1 main.web.service v1.2.web.service.dc1 six.web.service
 no.web.service _web._tcp.service _web._main.service.dc1 _web._udp.service
+_sip._udp.web.service _sip._udp.web.service.dc1 _web._six.service _udp.web.service
 named.service other.service service web
 """
 
 
 def own_resolver(directory):
-    (directory / "resolv.conf").write_text("nameserver 127.0.0.7\n")
+    (directory / "resolv.conf").write_text(
+        "nameserver 127.0.0.7\nsearch corp.test\noptions ndots:2\n"
+    )
     mount = ["mount", "--bind", directory / "resolv.conf", "/etc/resolv.conf"]
     subprocess.run(mount, check=True)  # only the box sees this
     return resolving("127.0.0.7")
@@ -85,14 +88,18 @@ def stand_ins():
 
 
 def containers_find_names(directory):
-    def look_up(name, inside):
+    def run(inside, *words):
         id_ = docker.run("ps", "-qf", f"name=^{inside}-").strip()
-        return docker.run("exec", id_, "nslookup", "-type=a", name)
+        return docker.run("exec", id_, *words)
+
+    def look_up(name, inside):
+        return run(inside, "nslookup", "-type=a", f"{name}.")
 
     with own_resolver(directory) as forwarded, running_site(directory) as site:
         docker = Docker(directory)
         docker.import_infra_image()
         flags = ("-dns=127.0.0.1:8600", "-keep-tasks", "-docker-allow-privileged")
+        flags += ("-consul-api=0.0.0.0",)
         ours = start_ours(site, docker, *flags)
         modes = {"shared": "", "alone": "bridge", "host": "host"}
         tasks = [container(x, "sleep 999", network_mode=modes[x]) for x in modes]
@@ -105,6 +112,10 @@ def containers_find_names(directory):
         for inside in modes:
             assert "10.0.0.1" in look_up("db.service.consul", inside)
             assert ADDRESS in look_up("other.test", inside)
+            lines = set(run(inside, "cat", "/etc/resolv.conf").splitlines())
+            assert {"search corp.test", "options ndots:2"} <= lines
+        url = "http://consul.service.consul.:8500/v1/catalog/services"
+        assert '"db"' in run("alone", "wget", "-qO-", url)
 
         ours.kill()
         ours.wait()

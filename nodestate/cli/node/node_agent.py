@@ -143,6 +143,9 @@ async def _node_agent(session: Session) -> None:
                 from nodestate.agents.host.names.dns import NameServer  # noqa: PLC0415  slow
 
                 names = NameServer(agent.catalog, directory, session.clock, session.ids)
+                if spec.consul_api_address:
+                    host, port = read_listener(session, "consul-api")
+                    names.consul_api = host, port, spec.datacenter
                 serving = names.serving(*read_listener(session, "dns"), machine.drivers)
                 await opened.enter_async_context(serving)
             if spec.consul_api_address:

@@ -15,7 +15,6 @@ from typing import Final
 import structlog
 from dns import message, rcode
 from dns.exception import DNSException
-from msgspec.structs import replace
 
 from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers.docker.driver import Docker
@@ -54,7 +53,8 @@ class NameServer:
         self._stand_ins: dict[str, Popen[bytes]] = {}
         self._tasks = defaultdict[str, set[asyncio.Task[None]]](set)
         self._fault = ""
-        self.consul_api: FoundInstance | None = None
+        self.consul_api: tuple[str, int, str] | None = None
+        """The host, port and datacenter of `consul.service.consul`."""
 
     @asynccontextmanager
     async def serving(
@@ -192,13 +192,13 @@ class NameServer:
     async def _records(self, question: zone.Question, port: int, depth: int) -> Found:
         known = question.service and await self._catalog.instances(question.service)
         instances = known.value if known else ()
-        if question.service == "consul" and not instances and (api := self.consul_api):
-            if ip_address(api.address).is_unspecified:
-                api = replace(api, address=_bridge_address() or "127.0.0.1")
-            # In a container, loopback is its own.
-            instances = (
-                (api,) if port or not ip_address(api.address).is_loopback else ()
-            )
+        if question.service == "consul" and self.consul_api and not instances:
+            host, api_port, datacenter = self.consul_api
+            if ip_address(host).is_unspecified:
+                host = _bridge_address() or "127.0.0.1"
+            if port or not ip_address(host).is_loopback:  # a container has its own
+                api = FoundInstance(address=host, port=api_port, datacenter=datacenter)
+                instances = (api,)
         code, records = zone.look_up(question, instances)
         self._shuffle(records)
         if records and (host := records[0].alias_of):

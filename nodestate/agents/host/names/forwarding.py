@@ -92,7 +92,8 @@ class Forwarder:
         return await self._race(packet, hosts, is_tcp=is_tcp) or refusal
 
     async def _race(self, packet: bytes, hosts: list[str], *, is_tcp: bool) -> bytes:
-        asked, waiting, answer = {}, set(), b""
+        waiting: set[asyncio.Task[bytes]] = set()
+        asked, answer, host = {}, b"", ""
         try:
             while hosts or waiting:
                 if hosts:

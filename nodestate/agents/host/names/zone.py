@@ -157,7 +157,9 @@ def write_answer(
     room = (0xFFFF if is_tcp else room) - 12 - len(question.wire + b"".join(extras))
     for one in records:
         if (room := room - len(one.wire)) < 0:
-            bits |= 0 if is_tcp else flags.TC.value
+            # HAProxy's default: it drops addresses that come with TC, and tries no TCP.
+            is_haproxy = question.edns_bytes == PLAIN_BYTES_MAX and question.type != SRV
+            bits |= 0 if is_tcp or is_haproxy else flags.TC.value
             break
         answers.append(one.wire)
     for wire in dict.fromkeys(one.additional for one in records):
