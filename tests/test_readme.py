@@ -209,7 +209,8 @@ def test_the_quick_start(programs, tmp_path):
         assert f"started {killed}" in reader.play("nodestate local heal")
         status = reader.take("nodestate local status")
         until(lambda: reader.run(status).returncode == 0)
-        assert reader.left == []
+        # tests/rpc/test_guides.py plays the rest, with Docker.
+        assert reader.left[0] == "nodestate up -node -docker"
 
         # What `up` itself suggests first.
         for command in re.findall(r"^  (nodestate job .*)", up.output(), re.MULTILINE):

@@ -105,6 +105,18 @@ def test_the_docker_guide(play_with_docker):
     play_with_docker(the_docker_guide)
 
 
+def the_container_of_the_quick_start(directory):
+    docker = docker_with_busybox(directory)
+    page = "docs/start/quick-start.md"
+    with reading(page, directory, DOCKER_HOST=docker.endpoint) as reader:
+        reader.play("nodestate job run")
+        assert "UTC" in reader.play("nodestate alloc logs")
+
+
+def test_the_container_of_the_quick_start(play_with_docker):
+    play_with_docker(the_container_of_the_quick_start)
+
+
 def the_services_guide(directory):
     with reading("docs/jobs/services.md", directory) as reader:
         reader.play("cat > api.nomad.hcl")
