@@ -78,9 +78,10 @@ _PRINTED: Final = re.compile(
 )
 """Matches a variable that a template prints; in a condition it may be unset on purpose."""
 _NOT_IN_A_NAME: Final = re.compile(r"\W", re.ASCII)
-_SHELLS_TOO: Final = re.compile(r"(?<!\$)\$\{(\w++[+%/][-+*/%\w. ]++)\}")
+_STEP: Final = r'[-+*/%][-(" ]*+\w++(?:\.\d++)?[)" ]*+'
+_SHELLS_TOO: Final = re.compile(rf"(?<!\$)\$\{{(\w++)(?=[+%/])(?:{_STEP})++}}")
 """Matches `${N+1}`, `${N%10}` and `${N/2}`. A shell refuses a space after the name."""
-_MAY_BE_NUMBER: Final = re.compile(r"[-+]?\d[\d.]*|\$\{.*")
+_NUMBER: Final = re.compile(r"[-+]?\d+(\.\d+)?|\$\{[^}]*\}")
 
 _DURATIONS: Final = {
     "update": "stagger min_healthy_time healthy_deadline progress_deadline",
@@ -300,10 +301,11 @@ def _shell_faults(task: Task, templates: Sequence[Template]) -> Iterator[str]:
     words += (config.get("command") for config in dicts_in([task.config]))
     # A single word is no script, and a template may set any variable to a number.
     script = "\n".join(one for one in words if isinstance(one, str) and " " in one)
-    env, other = task.env or {}, "1" if any(one.envvars for one in templates) else ""
+    env, has_envvars = task.env or {}, any(one.envvars for one in templates)
     for found in _SHELLS_TOO.finditer(script):
-        names = re.findall(r"\b(?!NOMAD_)[^\W\d]\w*", found[1])
-        if all(_MAY_BE_NUMBER.fullmatch(env.get(name, other)) for name in names):
+        names = re.findall(r"\b(?!NOMAD_)[^\W\d]\w*", found[0])
+        assumed = {found[1]: "1"} if has_envvars else {}
+        if all(_NUMBER.fullmatch(env.get(x, assumed.get(x, ""))) for x in names):
             advice = "write one more $ for the shell, or spaces around the operator"
             yield f"{found[0]} is computed before a shell sees it: {advice}"
     if re.search(r"printf [^|;&\n]{0,256}?%%\{", script):

@@ -6,6 +6,7 @@ from nodestate.jobspec.interpolation import filled_config
 from nodestate.jobspec.submission import read_submission
 
 ENV = {"N": "110", "M": "2", "F": "a.txt", "PORT": "${meta.port}"}
+ENV |= {"V": "1.2.3", "R": "1.5", "DIR": "${NOMAD_TASK_DIR}/x"}
 
 
 def warnings(config, **fields):
@@ -28,6 +29,9 @@ def of_script(text, **fields):
         "${N+M}",
         "${N+ 1}",
         "${N%1*2}",
+        "${R%0.5}",
+        '${N+"1"}',
+        "${N+(-1)}",
     ],
 )
 def test_arithmetic_that_is_also_an_expansion_is_named(text):
@@ -47,6 +51,8 @@ def test_a_template_may_set_any_variable():
         "echo ${X+1}", Templates=[template | {"Envvars": True}]
     )
     assert not of_script("echo ${X+1}", Templates=[template])
+    patterns = "echo ${X%.txt} ${X/a/b} ${X+set}"
+    assert not of_script(patterns, Templates=[template | {"Envvars": True}])
 
 
 PRINTF = "printf '%%{x}'"
@@ -62,6 +68,8 @@ def test_each_word_of_the_command_is_looked_at(config):
     [
         *("echo ${N + 1}", "echo ${N*2}", "--port=${N+1}", "echo $${N+1}"),
         *("echo ${1} ${F%.*} ${F/a/b} ${F:-d}", "echo ${F+1} ${X+1} ${N+x} ${N-1}"),
+        *("echo ${1%.*} ${1%/} ${0%/*} ${R%.*}", "echo ${N%%0*} ${N//1/2} ${N/1/}"),
+        *("echo ${V%1} ${DIR/1/2}", "echo ${NOMAD_ALLOC_DIR%/*}"),
         "curl -w '%%{http_code}' a",
     ],
 )
