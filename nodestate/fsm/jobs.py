@@ -78,6 +78,7 @@ from nodestate.model.outcome import JOB_NOT_FOUND, Accepted, RefusalCode, Refuse
 from nodestate.model.text import NANOSECONDS, listed
 from nodestate.model.versions import (
     DEFAULT_DEPLOYMENTS_VERSION,
+    EARLY_JOBS_VERSION,
     INHERITED_SOURCES_VERSION,
     NAMESPACES_VERSION,
 )
@@ -206,6 +207,7 @@ def decide_version(
 def with_released_pace(state: State, job: Job) -> Job:
     """Return a system job that 0.3.0 stored as it was paced then, by the job's stagger."""
     is_early = 0 < job.job_modify_index < state.later_fields_index
+    is_early &= state.version >= EARLY_JOBS_VERSION
     if is_early and job.type.is_daemon and job.update.stagger == DEFAULT_UPDATE.stagger:
         return with_explicit_pace(job, {group.name for group in job.task_groups})
     return job

@@ -65,8 +65,9 @@ def decide_raise_version(
         return []
     known = state.settings.get(StateVersion.kind, StateVersion(create_index=index))
     version = replace(known, number=command.version, modify_index=index)
-    if 0 < before < LATER_FIELDS_VERSION and command.version >= EARLY_JOBS_VERSION:
-        version = replace(version, later_fields_index=index)
+    if 0 < before < EARLY_JOBS_VERSION <= command.version:
+        since = index if before < LATER_FIELDS_VERSION else state.later_fields_index
+        version = replace(version, later_fields_index=since)
     events: list[Event] = [SettingUpdated(version)]
     if before < NODE_POOLS_VERSION <= command.version:
         events += _pools_in_use(state, index)

@@ -558,12 +558,16 @@ class State(Tables):
 
     @property
     def later_fields_index(self) -> int:
-        """Return the index before which 0.3.0's rules stored jobs; 0 if it is unknown."""
+        """Return an index after which 0.3.0's rules stored no job; 0 before version 7."""
         setting = self.settings.get(VERSION)
-        return setting.later_fields_index if type(setting) is StateVersion else 0
+        if type(setting) is not StateVersion:
+            return 0
+        # Version 7 noted no index, but its raise changed the record.
+        is_noted = setting.number != LATER_FIELDS_VERSION
+        return setting.later_fields_index if is_noted else setting.modify_index
 
     def is_early(self, job: Job) -> bool:
-        """Say whether a job, or its parent, was first stored by 0.3.0's rules."""
+        """Say whether a job, or its parent, may have been stored by 0.3.0's rules."""
         first = self.jobs.get(job.parent_key or job.key, job)
         is_before = first.create_index < self.later_fields_index
         return is_before or 0 < self.version < LATER_FIELDS_VERSION

@@ -24,6 +24,8 @@ SECRETS: Final = "secrets"
 WORK_DIR: Final = "work_dir"
 LATER_FEATURES: Final = frozenset({MAX_RUN_DURATION, ONCE, SECRETS, WORK_DIR})
 """Those that our agent has. Any other demand of this module is met by no agent."""
+WAIVED: Final = frozenset({MAX_RUN_DURATION, ONCE})
+"""Those without which any agent ran the jobs of 0.3.0, and still does."""
 SECRETS_MAX: Final = 64
 """Secret blocks of a task: the agent reads each before the task starts."""
 

@@ -43,7 +43,7 @@ from nodestate.jobspec.features import (
     demands_of,
     features_of,
 )
-from nodestate.jobspec.later_fields import LATER_FEATURES, later_demands
+from nodestate.jobspec.later_fields import LATER_FEATURES, WAIVED, later_demands
 from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
 from nodestate.model.decoding import dicts_in, value_at
 from nodestate.model.job import (
@@ -402,14 +402,11 @@ def _lacks_of_own_agent(job: Job) -> list[_Lack]:
             (f"gets no task with {demand.text}", demand.feature, True)
             for demand in demands_of(job, group)
         )
-        asked += (
-            (
-                f"gets no new allocation, since {reason}",
-                feature,
-                feature in LATER_FEATURES,
-            )
-            for feature, reason in later_demands(job, group).items()
-        )
+        for feature, reason in later_demands(job, group).items():
+            text = f"gets no new allocation, since {reason}"
+            if feature in WAIVED:
+                text += ", but a job from 0.3.0 or older runs without it"
+            asked.append((text, feature, feature in LATER_FEATURES))
         asked += (
             (f"ignores a service's {key}", "", value_at(service, key))
             for services in (group.services, *(one.services for one in group.tasks))

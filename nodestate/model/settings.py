@@ -38,7 +38,7 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     restore_index: Annotated[int | UnsetType, Since(5)] = UNSET
     """The entry that finished the last restore: see `fsm.disconnects.is_unconfirmed`."""
     later_fields_index: Annotated[int, Since(8)] = 0
-    """The entry that raised `number` past 7; 0 if it stopped at 7, which noted none."""
+    """The entry that raised `number` to 7 or past it, or else a later one."""
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):

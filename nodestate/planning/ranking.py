@@ -36,7 +36,7 @@ from nodestate.jobspec.constraints import (
     target_reader,
 )
 from nodestate.jobspec.features import demands_of, features_of
-from nodestate.jobspec.later_fields import ONCE, later_demands
+from nodestate.jobspec.later_fields import WAIVED, later_demands
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
     MISSING_DRIVERS,
@@ -664,11 +664,11 @@ class Conditions:
         gives_devices: bool = True,
         is_early: bool = False,
     ) -> None:
-        self._requirements = requirements_of(
+        needed = requirements_of(
             job, group, requires_consul=requires_consul, gives_devices=gives_devices
         )
-        if is_early:  # 0.3.0 ran a template with `once` on any agent
-            self._requirements = tuple(x for x in self._requirements if x.terms != ONCE)
+        waived = WAIVED if is_early else ()
+        self._requirements = tuple(one for one in needed if one.terms not in waived)
         self.devices = DeviceNeeds(group)
         self.affinities = Affinities(job, group)
         self.spreads = Spreads(job, group)

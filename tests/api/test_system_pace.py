@@ -150,9 +150,12 @@ async def test_a_stored_job_keeps_the_pace_of_its_release(
     assert (stored(api).version, pace_s(api)) == (2, seconds)
 
 
-async def test_an_older_state_stores_no_explicit_pace(api):
+@pytest.mark.parametrize(("versions", "seconds"), [([], 10), ([7], 10), ([7, 8], 30)])
+async def test_only_version_8_gives_an_old_job_its_pace_back(api, versions, seconds):
     store(api, 6, SLOW)
+    for version in versions:
+        api.replica.apply(RaiseVersion(at_ns=0, version=version))
 
     await api.put("/v1/job/web/scale", {"Count": 1, "Target": {"Group": "g"}})
 
-    assert (stored(api).version, pace_s(api)) == (2, 10)
+    assert (stored(api).version, pace_s(api)) == (2, seconds)

@@ -73,6 +73,42 @@ def test_once_needs_no_agent_that_has_it_in_a_job_that_ran_without(version, coun
     assert [one.job_version for one in cluster.live()] == [1] * count
 
 
+@pytest.mark.parametrize("is_raised", [False, True])
+def test_once_needs_no_such_agent_in_a_job_that_passed_through_version_7(is_raised):
+    cluster = stored_by(6, job(of_task=ONCE))
+    cluster.accept(RaiseVersion(at_ns=0, version=7))
+    cluster.register(job({"ID": "later"}, ONCE)).rest()
+    if is_raised:
+        cluster.upgrade()
+
+    cluster.register(job(of_task=ONCE, Count=2)).rest()
+    cluster.register(job({"ID": "later"}, ONCE, Count=2)).rest()
+
+    placed = [one.job_id for one in cluster.state.allocations.values()]
+    assert placed == ["job", "job"]
+
+
+def test_a_job_whose_max_run_duration_was_dropped_can_be_submitted_again():
+    cluster = stored_by(6, job({"Type": "batch"}))
+    cluster.upgrade()
+
+    cluster.register(job({"Type": "batch"}, MaxRunDuration=10**12, Count=2)).rest()
+
+    assert len(cluster.live()) == 2
+
+
+@pytest.mark.parametrize(
+    ("task", "is_said"), [(ONCE, True), ({"Secrets": [SECRET]}, False)]
+)
+def test_the_warning_of_an_agent_names_the_exception_for_older_jobs(task, is_said):
+    sent = {"ID": "job", "TaskGroups": [{"Tasks": [task]}]}
+
+    warnings = read_submission(sent, nodes=nodes(NOMAD)).warnings
+
+    assert "gets no new allocation" in warnings
+    assert ("a job from 0.3.0 or older runs without it" in warnings) == is_said
+
+
 def test_once_needs_no_agent_that_has_it_in_the_child_of_such_a_job():
     parent = job({"Type": "batch", "ParameterizedJob": {}}, ONCE)
     cluster = stored_by(6, parent)
@@ -101,4 +137,6 @@ def test_only_version_8_notes_which_jobs_are_older_than_version_7(version, is_no
 
     cluster.accept(RaiseVersion(at_ns=0, version=version))
 
-    assert cluster.state.later_fields_index == cluster.index * is_noted
+    assert (
+        cluster.state.settings["version"].later_fields_index == cluster.index * is_noted
+    )
