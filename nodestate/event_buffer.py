@@ -138,9 +138,8 @@ def attribution_of(state: State, command: Command) -> Attribution:
     actor, is_new = command.asked_by, state.version >= AGENT_ACTORS_VERSION
     if is_new and command.is_of_agent and actor == ANONYMOUS:
         # One entry may hold the registrations or the reports of many nodes.
-        parts = getattr(
-            command, "registrations", getattr(command, "reports", [command])
-        )
+        reports = getattr(command, "reports", [command])
+        parts = getattr(command, "registrations", reports)
         node = state.node(parts[0].key) if len(parts) == 1 else None
         actor = AGENT_PREFIX + (node.id if node else "*")
     return Attribution(command.at_ns, actor, name, reason)

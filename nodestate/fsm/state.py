@@ -560,11 +560,9 @@ class State(Tables):
     def later_fields_index(self) -> int:
         """Return an index after which 0.3.0's rules stored no job; 0 before version 7."""
         setting = self.settings.get(VERSION)
-        if type(setting) is not StateVersion:
-            return 0
-        # Version 7 noted no index, but its raise changed the record.
-        is_noted = setting.number != LATER_FIELDS_VERSION
-        return setting.later_fields_index if is_noted else setting.modify_index
+        if type(setting) is StateVersion and setting.number == LATER_FIELDS_VERSION:
+            return setting.modify_index  # set by the raise to 7, or by a later entry
+        return setting.later_fields_index if type(setting) is StateVersion else 0
 
     def is_early(self, job: Job) -> bool:
         """Say whether a job, or its parent, may have been stored by 0.3.0's rules."""

@@ -2,7 +2,7 @@
 
 A group with one goes only to simulated nodes and to agents that list its feature, unless it
 runs already. Releases ran what no agent has, so that is ignored with a warning. But a secret
-is never ignored: the task would start with the secret's name as its password.
+block is never ignored: the task would start with the secret's name as its password.
 """
 
 import re
@@ -118,8 +118,7 @@ def ignored_parts(job: Job, group: TaskGroup) -> Iterator[str]:
         if task.vault == {}:
             yield "an empty vault block is ignored: the task gets no token of Vault"
         declared = {one.name for one in task.secrets or ()}
-        for name, key in secrets_named(
-            task.env, task.meta, task.config, task.artifacts
-        ):
+        named = secrets_named(task.env, task.meta, task.config, task.artifacts)
+        for name, key in named:
             if name not in declared:
                 yield f'${{secret.{name}.{key}}} stays text: there is no secret block "{name}"'

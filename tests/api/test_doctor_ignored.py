@@ -1,7 +1,10 @@
 """`doctor` names the jobs that run without a part that they ask for."""
 
+from msgspec.structs import replace
+
 from nodestate.acl.permissions import Permissions
 from nodestate.api.endpoints.doctor.rule_findings import find_notes
+from nodestate.model.job import JobStatus
 from tests.api.working import submit
 from tests.steps import finish
 
@@ -12,9 +15,13 @@ async def test_a_job_with_an_ignored_part_is_a_note_for_those_who_may_list_it(ap
     await submit(api, "plain")
     await submit(api, "wide", Multiregion=REGIONS)
     await submit(api, "stopped", Multiregion=REGIONS, Stop=True)
+    await submit(api, "done", Multiregion=REGIONS)
+    jobs = api.replica.state().jobs
+    jobs["default", "done"] = replace(jobs["default", "done"], status=JobStatus.DEAD)
 
     found = (await api.get("/v1/status/doctor")).json["Findings"]
 
     (note,) = (one for one in found if one["Check"] == "jobs-ignored")
     assert (note["Severity"], note["Title"].partition(": ")[2]) == ("note", "wide")
+    assert "job inspect -namespace '*' JOB" in note["Command"]
     assert not finish(find_notes(api.replica.state(), Permissions(), 0))

@@ -16,6 +16,7 @@ from nodestate.calls.rule_filters import RuleFilter, current_plan
 from nodestate.fsm.state import State
 from nodestate.jobspec.later_fields import ignored_parts
 from nodestate.model.conditions import DUPLICATE_AGENT, UNREACHABLE
+from nodestate.model.job import JobStatus
 from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey
 from nodestate.model.node_rule import Standing
 from nodestate.model.text import NANOSECONDS
@@ -113,14 +114,15 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
         command = "nodestate job status -namespace '*' JOB"
         notes.append(note(check="jobs-short", title=title, command=command))
     ignoring = set[str]()
-    for job in [one for one in state.jobs.values() if not one.stop]:
+    unfinished = [one for one in state.jobs.values() if one.status != JobStatus.DEAD]
+    for job in (one for one in unfinished if not one.stop):
         yield
         parts = (part for one in job.task_groups for part in ignored_parts(job, one))
         if allowed.allows_namespace(job.namespace, LIST_JOBS) and any(parts):
             ignoring.add(job.parent_id or job.id)
     if ignoring:
         title = f"Jobs that run without a part that they ask for: {_named([*ignoring])}"
-        command = "nodestate job inspect JOB | nodestate job validate -"
+        command = "nodestate job inspect -namespace '*' JOB | nodestate job validate -"
         notes.append(note(check="jobs-ignored", title=title, command=command))
     return notes
 
