@@ -120,9 +120,8 @@ def with_explicit_pace(job: Job, names: Collection[str] = ()) -> Job:
     for group in job.task_groups:
         is_explicit = group.name in names or msgspec.UNSET
         update = group.update and replace(group.update, explicit_pace=is_explicit)
-        groups.append(
-            group if update == group.update else replace(group, update=update)
-        )
+        is_same = update == group.update  # caches know a group by its identity
+        groups.append(group if is_same else replace(group, update=update))
     return replace(job, task_groups=tuple(groups))
 
 
