@@ -399,7 +399,7 @@ def run(config: ServerConfig, greet: Callable[[str], None] | None = None) -> int
     _raise_open_files_limit(config, logger)
     _warn_if_open_to_all(config, logger)
     for warning in warnings_about_loopback(config):
-        logger.warning("listening on loopback only", advice=warning)
+        logger.warning("name resolves to loopback", advice=warning)
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet))

@@ -65,10 +65,11 @@ class RpcListener:
         """Listen until the spawner's tasks end; return the address with the bound port."""
         address = self._config.rpc
         host, port = listen_address(self._config, "rpc")
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        is_dual = not host and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if ":" in host or is_dual else socket.AF_INET
         try:
             listening = socket.create_server(
-                (host, port), family=family, backlog=BACKLOG_MAX
+                (host, port), family=family, backlog=BACKLOG_MAX, dualstack_ipv6=is_dual
             )
         except OSError as error:
             raise ConfigError(

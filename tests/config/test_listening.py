@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.clock import SystemClock
+from nodestate.config import listening
 from nodestate.config.listening import listen_address, warnings_about_loopback
 from nodestate.config.settings import ServerConfig, ServerEntry
 from tests.cli.conftest import run_command
@@ -18,8 +19,11 @@ HOSTS = {
     "alias.test": ["127.0.0.1", "::1"],
     "localhost": ["127.0.0.1"],
     "a.localhost": ["127.0.0.1"],
+    "localhost.localdomain": ["127.0.0.1"],
+    "OWN.lan": ["::1"],
     "127.0.1.1": ["127.0.1.1"],
 }
+OPENED, CLOSED = "listens on all interfaces", "no other machine reaches"
 PORTS = {"http": 4646, "peer": 4647, "rpc": 4648}
 
 
@@ -32,6 +36,8 @@ def _resolver(monkeypatch):
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     monkeypatch.setattr(socket, "gethostname", lambda: "Own")
+    yield
+    listening._loopback_address.cache_clear()
 
 
 def secure(*hosts):
@@ -54,29 +60,32 @@ def opened(config):
 
 
 @pytest.mark.parametrize(
-    ("hosts", "is_opened"),
+    ("hosts", "warning"),
     [
-        ("m21.lan m22.lan", True),
-        ("m21.lan alias.test m22.lan", True),
-        ("m21.lan unknown.lan", True),
-        ("both.lan m22.lan", True),
-        ("alias.test m22.lan", True),
-        ("m21.lan", True),
-        ("own.lan", True),
-        ("alias.test", False),
-        ("m21.lan m21.lan alias.test", False),
-        ("m22.lan m21.lan", False),
-        ("unknown.lan m22.lan", False),
-        ("localhost m22.lan", False),
-        ("a.localhost m22.lan", False),
-        ("127.0.1.1 m22.lan", False),
+        ("m21.lan m22.lan", OPENED),
+        ("m21.lan alias.test m22.lan", OPENED),
+        ("m21.lan unknown.lan", OPENED),
+        ("both.lan m22.lan", OPENED),
+        ("alias.test m22.lan", OPENED),
+        ("m21.lan", OPENED),
+        ("own.lan", OPENED),
+        ("OWN.lan", OPENED),
+        ("alias.test", CLOSED),
+        ("m21.lan m21.lan alias.test", CLOSED),
+        ("m22.lan m21.lan", ""),
+        ("unknown.lan m22.lan", ""),
+        ("localhost m22.lan", ""),
+        ("a.localhost m22.lan", ""),
+        ("localhost.localdomain m22.lan", ""),
+        ("127.0.1.1 m22.lan", ""),
     ],
 )
-def test_a_secure_server_listens_everywhere_if_its_name_would_hide_it(hosts, is_opened):
+def test_a_secure_server_listens_everywhere_if_its_name_would_hide_it(hosts, warning):
     config = secure(*hosts.split())
 
-    assert opened(config) == ([*PORTS] if is_opened else [])
-    assert warnings_about_loopback(config) == []
+    assert opened(config) == ([*PORTS] if warning == OPENED else [])
+    warnings = warnings_about_loopback(config)
+    assert [warning in one for one in warnings] == ([True] if warning else [])
 
 
 def test_a_server_that_joins_expects_other_machines():
@@ -97,8 +106,9 @@ def test_without_tls_or_acls_a_port_stays_closed_with_a_warning(change, closed):
 
     assert opened(config) == [one for one in PORTS if one not in closed]
     warnings = warnings_about_loopback(config)
-    assert [one.split()[0] for one in warnings] == closed
-    assert all("127.0.1.1" in one and "/etc/hosts" in one for one in warnings)
+    named = [one.partition(":")[0] for one in warnings if CLOSED in one]
+    assert "".join(named) == ", ".join(closed)
+    assert all("127.0.1.1" in one for one in warnings)
 
 
 def test_a_check_says_where_the_server_would_listen(tmp_path):
@@ -108,7 +118,6 @@ def test_a_check_says_where_the_server_would_listen(tmp_path):
     ran = run_command(["agent", "-check", "-config", str(tmp_path / "a/server.toml")])
     plain = run_command(["agent", "-check", "-http", "m21.lan:4646"])
 
-    assert "is right: a would listen at m21.lan:4646, on all interfaces" in ran.out
+    assert (ran.code, OPENED in ran.err) == (0, True)
     assert plain.code == 0
-    assert "127.0.1.1" in plain.err
-    assert "all interfaces" not in plain.out
+    assert CLOSED in plain.err

@@ -48,6 +48,19 @@ async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
     assert reason in served.dropped_for()[0]
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+async def test_all_interfaces_are_those_of_both_families(serve, monkeypatch, host):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("needs IPv6")
+    monkeypatch.setattr("nodestate.rpc.listener.listen_address", lambda *_: ("", 0))
+    served = await serve()
+
+    _, writer = await asyncio.open_connection(host, served.address.split(":")[1])
+    writer.close()
+
+
 def cancel_when_made(monkeypatch, task):
     """Return the list of connections that are made, each of which cancels the task."""
     made, connection_made = [], connection.Connection.connection_made

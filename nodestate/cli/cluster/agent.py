@@ -14,7 +14,7 @@ from nodestate import __version__, systemd
 from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
-from nodestate.config.listening import listen_address, warnings_about_loopback
+from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import (
     SECRET_SETTINGS,
     SETTINGS,
@@ -137,9 +137,8 @@ def _check(session: Session, config: ServerConfig) -> int:
     for warning in warnings:
         session.console.error(f"Warning: {warning}")
     verdict = "has warnings" if warnings else "is right"
-    where = "" if listen_address(config, "http")[0] else ", on all interfaces"
     session.console.output(
-        f"The configuration {verdict}: {config.name} would listen at {config.http}{where}"
+        f"The configuration {verdict}: {config.name} would listen at {config.http}"
     )
     return EXIT_OK
 
