@@ -109,11 +109,15 @@ def test_the_key_for_backups_is_made_once_and_stays_with_the_operator():
     assert ("prod/backup.key" in said, "AGE-SECRET" in said) == (True, False)
 
 
-def test_a_key_for_backups_that_is_there_is_not_replaced():
-    Path("backup.key").write_text("mine")
+@pytest.mark.parametrize("name", ["backup.key", "backup.pub"])
+def test_a_key_for_backups_that_is_there_is_left_alone_with_a_warning(name):
+    Path(name).write_text("mine")
 
-    assert "is there already" in run("cluster init -out . -server a=h").err
-    assert tree() == {"backup.key": b"mine"}
+    ran = run("cluster init -out . -server a=h")
+
+    assert (ran.code, "open no variable" in ran.out) == (0, True)
+    assert [one.read_text() for one in Path().glob("backup.*")] == ["mine"]
+    assert config_of("a").backup_public_keys == ()
 
 
 def test_a_folder_without_a_key_for_backups_gets_none_later():

@@ -69,9 +69,7 @@ HTTP_PORT_DEFAULT: Final = 4646
 HTTP_PORT_MAX: Final = 65_533
 FOLDER_MODE: Final = 0o700
 
-_SECRET_FILES: Final = frozenset(
-    {ADMIN_FILE, CA_KEY, SERVER_KEY, AGENT_KEY, BACKUP_KEY}
-)
+_SECRET_FILES: Final = (ADMIN_FILE, CA_KEY, SERVER_KEY, AGENT_KEY, BACKUP_KEY)
 _SERVER_FILES: Final = (SETTINGS_FILE, SERVER_KEY, SERVER_CERTIFICATE, CA_CERTIFICATE)
 _HOST_NAME: Final = re.compile(r"([a-z0-9][a-z0-9_-]*\.)*[a-z][a-z0-9_-]*")
 # These two units are for scripts that install by hand; `install` writes its own.
@@ -209,11 +207,15 @@ def _init(session: Session) -> None:
         ADMIN_FILE: _admin_file(folder, servers, token),
         NODE_UNIT_FILE: _NODE_UNIT.encode(),
     }
-    public_keys = tuple(args.backup_public_key)
-    if not public_keys:
+    public_keys, about_key = tuple(args.backup_public_key), ""
+    is_taken = any(os.path.lexists(folder / x) for x in (BACKUP_KEY, BACKUP_PUBLIC_KEY))
+    if is_taken and not public_keys:
+        about_key = f"Warning: they open no variable until each {SETTINGS_FILE} has your key in backup_public_keys.\n"
+    elif not public_keys:
         public_key, files[BACKUP_KEY] = new_key_pair()
         files[BACKUP_PUBLIC_KEY] = f"{public_key}\n".encode()
         public_keys = (public_key,)
+        about_key = f"Keep a copy of {folder / BACKUP_KEY}: nothing else opens the variables in them.\n"
     cluster = ServerConfig(
         region=args.region,
         servers=tuple(one.entry for one in servers),
@@ -228,7 +230,8 @@ def _init(session: Session) -> None:
     session.console.output(
         f"Wrote {folder}. Keep it safe and off the servers: {CA_KEY} issues certificates,\n"
         f"and {ADMIN_FILE} has the management token.\n\n"
-        f"{_about_backups(folder, files)}\n\n"
+        f"Each server saves a backup every hour, once installed into {SERVER_HOME}/{OWN_BACKUP_DIR}.\n"
+        f"{about_key}\n"
         f"{_how_to_start(folder, servers)}\n\n"
         f"When all servers run, on this machine:\n  . {admin}\n  nodestate server members\n"
         "  nodestate node join-token create   # prints the line that installs a node"
@@ -555,13 +558,6 @@ def _admin_file(folder: Path, servers: Sequence[_Server], token: str) -> bytes:
             f"export {prefix}_TOKEN={token}",
         ]
     return os.fsencode("\n".join([*lines, ""]))
-
-
-def _about_backups(folder: Path, files: _Files) -> str:
-    text = f"Each server saves a backup every hour, once installed into {SERVER_HOME}/{OWN_BACKUP_DIR}."
-    if BACKUP_KEY not in files:
-        return text
-    return f"{text}\nKeep a copy of {folder / BACKUP_KEY}: nothing else opens the variables in them."
 
 
 def _how_to_start(folder: Path, servers: Sequence[_Server]) -> str:
