@@ -95,7 +95,7 @@ def test_a_server_that_stays_on_loopback_is_warned_of(monkeypatch):
     monkeypatch.setattr(
         "socket.getaddrinfo", lambda *_: [(0, 0, 0, "", ("127.0.1.1",))]
     )
-    Path("prod/a/server.toml").write_text('http = "m21.lan:4646"\n')
+    Path("prod/a/server.toml").write_text('http = "hidden.lan:4646"\n')
 
     ran = dry_run("server install prod/a")
 
@@ -194,3 +194,17 @@ def test_a_join_token_replaces_the_operators_token_and_ca():
     found = flags(f"-address https://b -join {token}", **shell)
 
     assert not found.keys() & {"join", "token", "ca_cert"}
+
+
+def test_uninstalling_the_server_leaves_the_drop_ins_of_others(monkeypatch):
+    monkeypatch.setattr(service, "require_systemd", lambda: None)
+    monkeypatch.setattr(service, "call", lambda *_: "")
+    own = [server.UNIT, *service.tunnel_order(server.UNIT)]
+    others = [node.CONTAINER_ORDER, *service.tunnel_order(node.UNIT)]
+    for path in (*own[:-1], *others):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(service.MARK)
+
+    assert run_command(["server", "uninstall"]).code == 0
+
+    assert [one for one in (*own, *others) if one.exists()] == others

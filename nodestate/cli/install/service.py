@@ -319,7 +319,7 @@ def remove_unit(session: Session, unit: Path) -> None:
             raise CommandError(f"{unit} was made by hand: 'install' takes it over")
         call("systemctl", "disable", "--now", unit.name)
         unit.unlink()
-        for path in [*unit.parent.glob(f"*.d/{unit.stem}.conf")]:
+        for path in filter(Path.exists, tunnel_order(unit)):
             path.unlink()
             call("rmdir", "--ignore-fail-on-non-empty", path.parent)
         call("systemctl", "daemon-reload")
