@@ -117,6 +117,17 @@ async def test_a_lacking_daemon_is_warned_of_once_and_used(
     assert warned == ([] if word == "Healthy" else [shown["HealthDescription"]])
 
 
+async def test_the_daemon_is_used_while_it_is_asked_what_it_lacks(node, monkeypatch):
+    async def lack(_):
+        return node.driver.fingerprint().fault
+
+    monkeypatch.setattr(node.driver._engine, "lack", lack)
+    node.driver._version = ""
+    await node.driver._check()
+
+    assert node.driver.fingerprint().warning == ""
+
+
 async def test_a_pulled_image_goes_three_minutes_after_its_last_allocation(node):
     await node.run_once("app:1")
     assert await node.images_after(179) == {"app1"}

@@ -100,7 +100,7 @@ async def test_the_next_agent_joins_an_open_cluster_only_as_a_new_node_or_at_a_n
             "joined_id": "ours",
         }
         store = SimpleNamespace(read=lambda _: json.dumps(kept).encode())
-        machine = SimpleNamespace(store=store, node_id=NODE_ID)
+        machine = SimpleNamespace(store=store, node_id=NODE_ID, boot_id="boot")
         await KnownServers([link], None, machine, learns=False).load()
 
         if changed and not has_acls:

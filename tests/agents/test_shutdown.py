@@ -9,6 +9,7 @@ from nodestate.agents.host.service import HostAgent
 from nodestate.errors import ResponseError
 from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.cluster import unreachable
+from tests.agents.test_membership import conditions_of
 from tests.agents.virtual import OTHER_ID, task, virtual
 
 TASKS = (task("stop_s=2"), task("", "proxy", "prestart", sidecar=True))
@@ -43,6 +44,36 @@ async def test_a_node_that_leaves_is_down_once_its_tasks_have_ended(node, deadli
 
     assert (node.times("stop"), node.times("stop", "proxy")) == ([10], [12])
     assert (node.cluster.statuses[node.id], node.cluster.shutdowns) == ("down", [])
+
+
+@pytest.mark.parametrize(
+    ("past", "wait_s", "is_told"),
+    [
+        ("twin", 100, False),
+        ("copy", 5, False),
+        ("copy", 100, True),
+        ("reboot", 5, True),
+        ("restart", 5, True),
+    ],
+)
+@virtual
+async def test_what_may_be_a_copy_leaves_without_a_word(node, past, wait_s, is_told):
+    await working(node, goes_down=past == "reboot")
+    await node.running
+    if past in {"copy", "reboot"}:
+        node.machine.reboot()
+    node.start()
+    conditions_of(node)
+    node.cluster.heartbeat_fields["has_twin"] = past == "twin"
+    await asyncio.sleep(wait_s)
+    reports = len(node.cluster.reports)
+
+    node.agent.is_leaving.set()
+    node.told_to_stop.set()
+    await node.running
+
+    assert (node.cluster.statuses[node.id] == "down") == is_told
+    assert (len(node.cluster.reports) > reports) == is_told
 
 
 @pytest.mark.parametrize("keeps_tasks", [False, True])

@@ -191,3 +191,4 @@ async def test_without_cgroups_tasks_run_and_the_agent_says_so_once(tmp_path, dr
 
     assert sum("no cgroups" in line["event"] for line in lines) == 1
     assert not one.fingerprint().features
+    assert one.fingerprint().warning == "no memory limits"

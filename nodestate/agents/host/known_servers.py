@@ -28,6 +28,7 @@ class _Kept(msgspec.Struct, frozen=True):
     given: list[str]
     cluster: ClusterListed
     joined_id: str = ""
+    boot_id: str = ""
 
 
 class KnownServers:
@@ -43,6 +44,8 @@ class KnownServers:
     ) -> None:
         self.links = list(given)
         self.given = sorted(one.address for one in given)
+        self.may_be_copied = False
+        """Whether the list is of another boot, whose shutdown the servers do not know of."""
         self._connect = connect
         self._learns = learns
         self._machine = machine
@@ -59,6 +62,7 @@ class KnownServers:
                 self._machine.store.read(FILE) or b"", type=_Kept
             )
             self._joined_id = kept.joined_id
+            self.may_be_copied = kept.boot_id not in {"", self._machine.boot_id}
             is_own = kept.node_id == self._machine.node_id
             if is_own:
                 self._stay(is_new_address=set(kept.given).isdisjoint(self.given))
@@ -78,6 +82,7 @@ class KnownServers:
         ):
             self._cluster = cluster
         self._joined_id = cluster.id if cluster else ""
+        self.may_be_copied &= not written.has_shutdown_hold
         self._stay()
         self._heard.set()
 
@@ -91,9 +96,8 @@ class KnownServers:
         while True:
             await self._heard.wait()
             self._heard.clear()
-            kept = _Kept(
-                self._machine.node_id, self.given, self._cluster, self._joined_id
-            )
+            node_id, boot_id = self._machine.node_id, self._machine.boot_id
+            kept = _Kept(node_id, self.given, self._cluster, self._joined_id, boot_id)
             try:
                 if kept != self._kept:
                     await self._link(kept.cluster)

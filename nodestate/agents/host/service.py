@@ -20,10 +20,7 @@ from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.drivers.interface import Driver, Fingerprint
 from nodestate.agents.host.health.conditions import Conditions
-from nodestate.agents.host.health.node_checks import (
-    NodeCheck,
-    twin_check,
-)
+from nodestate.agents.host.health.node_checks import NodeCheck, twin_check
 from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.machine import Machine
@@ -60,7 +57,7 @@ HEAD_START_S: Final = 2.0
 DRIVERS_S_MAX: Final = 1.0
 """Longest wait for the drivers before the node joins."""
 SILENT_DRIVER_S_MAX: Final = 20.0
-"""After this long an agent that ends leaves the tasks of a silent driver as they are."""
+"""How long an agent that starts or ends waits for a driver; then its tasks stay as they are."""
 TWIN_S_MAX: Final = 60.0
 """How long the leader may take to notice a second agent of the node."""
 _OTHER_CLUSTER: Final = (
@@ -148,7 +145,9 @@ class HostAgent:
                 systemd.stopping()
                 log.info("agent stopping", allocations=len(self._running))
                 is_going_down = await asyncio.to_thread(self._machine.is_going_down)
-                is_leaving = self.is_leaving.is_set()
+                # A copy would take the original's services and work with it.
+                is_copy = self._may_have_twin(has_sign=self._known.may_be_copied)
+                is_leaving = self.is_leaving.is_set() and not is_copy
                 if is_going_down or is_leaving:
                     log.info("the node goes down, so its tasks stop")
                     keeps_tasks = False
@@ -220,12 +219,11 @@ class HostAgent:
             async with asyncio.timeout(LEAVE_S_MAX):
                 if keeps_tasks:
                     await self._agent.step_out()
-                elif self.is_leaving.is_set():
+                else:
+                    if not self.is_leaving.is_set():
+                        await self._hold.place()  # without it, all work would be lost
                     await self._agent.leave()
                     systemd.stopping(systemd.LEFT)
-                else:
-                    await self._hold.place()  # without it, all work would be lost
-                    await self._agent.leave()
         except (NodestateError, TimeoutError):
             log.warning("no server was told; the node is down when its TTL is over")
         await self.catalog.flush()  # a full disk may have room by now
@@ -294,8 +292,11 @@ class HostAgent:
             return f"{systemd.NOT_JOINED}: {error}"
         if agent.overdue_s > 0:
             return f"{systemd.NO_CONTACT}: {error}"
-        drivers = self._fingerprinted.values()
-        faults = "".join(f"; {one.fault}" for one in drivers if one.fault)
+        is_early = self._clock.monotonic_s() < self._started_s + SILENT_DRIVER_S_MAX
+        if is_early and not all(one.is_set() for one in self._is_open.values()):
+            return systemd.STARTING
+        lacks = (one.fault or one.warning for one in self._fingerprints().values())
+        faults = "".join(f"; {one}" for one in lacks if one)
         return f"{systemd.JOINED}: {agent.identity.name} ({agent.node_id}){faults}"
 
     def _fingerprints(self) -> dict[str, Fingerprint]:
@@ -378,9 +379,12 @@ class HostAgent:
         is_own = assignment.id in self._left or self._strays.include(assignment.id)
         if is_own or all(map(self._machine.has_address, addresses)):
             return False
+        return self._may_have_twin(has_sign=assignment.client_status == RUNNING)
+
+    def _may_have_twin(self, *, has_sign: bool) -> bool:
+        """Go by a sign of one's own until the leader has had the time to notice a twin."""
         is_early = self._clock.monotonic_s() < self._started_s + TWIN_S_MAX
-        is_running = assignment.client_status == RUNNING
-        return self._agent.is_suspected_twin or (is_early and is_running)
+        return self._agent.is_suspected_twin or (is_early and has_sign)
 
     def _start_work(
         self, assignment: Assignment, on_change: Callable[[], None]

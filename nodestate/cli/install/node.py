@@ -206,8 +206,7 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
         files[VARIABLES] = InstalledFile(rest.encode(), "(not shown)\n")
     if kept.get("docker"):
         files[CONTAINER_ORDER] = service.systemd_file(f"[Unit]\nBefore={UNIT.name}\n")
-    files |= resolved.files(session)
-    files |= service.tunnel_order(UNIT)
+    files |= resolved.files(session) | service.tunnel_order(UNIT)
     # A leader, the other main tasks and the sidecars stop one after the other.
     stop_ns = 3 * duration_flag(session, "max-kill-timeout")
     stop_ns += duration_flag(session, "drain-on-shutdown")
@@ -256,8 +255,7 @@ def _uninstall(session: Session) -> None:
             call("systemctl", "kill", "--kill-who=main", "-sUSR2", UNIT.name)
         call("systemctl", "stop", UNIT.name)
         if service.state_of(UNIT)["StatusText"] != LEFT:
-            why = "its work is replaced when its heartbeat is missed"
-            session.console.error(f"Warning: no server was told, so {why}.")
+            session.console.error("Warning: no server was told that the node has left.")
     service.remove_unit(session, UNIT)
     CONTAINER_ORDER.unlink(missing_ok=True)
     resolved.tell(session, is_wanted=False)

@@ -107,9 +107,7 @@ def _use_secret(session: Session, card: _Card) -> str:
     addresses = set(session.setting("address", "ADDR").split(","))
     is_unverified = card.ca_der and session.tls().verify_mode is ssl.CERT_NONE
     if is_unverified or not addresses <= set(card.address.split(",")):
-        return (
-            f"the node's secret goes only to {card.address}, verified as by its agent"
-        )
+        return f"the node's secret goes only to {card.address}, with TLS verified"
     path = Path(args.data_dir or card.data_dir or DATA, "node.json")
     try:
         identity = read_identity(path)

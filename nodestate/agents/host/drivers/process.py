@@ -76,8 +76,11 @@ class Processes:
         self._found = await asyncio.to_thread(find_tasks, self._directory)
 
     def fingerprint(self) -> Fingerprint | None:
-        features = [MEMORY_LIMITS] if "memory" in self._cgroups.controllers else []
-        return Fingerprint(features=frozenset(features)) if self._is_enabled else None
+        if not self._is_enabled:
+            return None
+        if "memory" in self._cgroups.controllers:
+            return Fingerprint(features=frozenset({MEMORY_LIMITS}))
+        return Fingerprint(warning="no memory limits" if self._makes_cgroups else "")
 
     async def watch(self) -> None:
         pass

@@ -123,12 +123,13 @@ class Docker:
                 log.warning("driver docker is unhealthy", error=str(error))
             self._version, self._is_silent = "", True
             return
-        if not self._version:
+        is_back = not self._version
+        self._version, self._is_silent = version, False
+        if is_back:
             log.info("driver docker is healthy", version=version)
             self._lack = await self._engine.lack(CHECK_S_MAX)
             if self._lack:
                 log.warning(self._lack)
-        self._version, self._is_silent = version, False
 
     async def _remove_leftovers(self) -> None:
         if self._version:
