@@ -1,10 +1,13 @@
 """Checks and clients trust the CAs that Go's clients trust, and no others."""
 
+import asyncio
 import datetime
 import os
 import ssl
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
 import pytest
@@ -40,7 +43,9 @@ class Issued:
             now + datetime.timedelta(days=days),
         ).add_extension(x509.BasicConstraints(not address, None), critical=True)
         if address:
-            names = x509.SubjectAlternativeName([x509.IPAddress(ip_address(address))])
+            names = x509.SubjectAlternativeName(
+                [x509.IPAddress(ip_address(address)), x509.DNSName(f"{name}.test")]
+            )
             builder = builder.add_extension(names, critical=False)
         signed = builder.sign(issuer.key, hashes.SHA256())
         self.pem = signed.public_bytes(serialization.Encoding.PEM)
@@ -111,6 +116,31 @@ async def test_the_machines_cas_decide(cas, tmp_path, place, trusted, shown, ref
     assert (found.status == "failure", bool(said)) == (bool(refusal),) * 2
     assert refusal in found.output
     assert refusal in said
+
+
+@pytest.mark.usefixtures("cas")
+async def test_a_check_takes_a_name_that_ends_in_a_dot(tmp_path):
+    (tmp_path / "ca.pem").write_bytes(ROOT.pem)
+
+    async with serving(LEADER, tls=LEAF.accepting(tmp_path)) as (probe, _):
+        dotted = probe._replace(scheme="https", tls_server_name="leaf.test.")
+        assert (await run_probe(dotted)).status == "success"
+
+
+@pytest.mark.usefixtures("cas")
+async def test_a_check_does_not_wait_for_the_threads_of_a_slow_disk(tmp_path):
+    loop, disk = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+
+    async with serving(LEADER, tls=LEAF.accepting(tmp_path)) as (probe, _):
+        busy = loop.run_in_executor(None, disk.wait)
+        found = await run_probe(
+            probe._replace(scheme="https", is_verified=False, timeout_s=5)
+        )
+        disk.set()
+        await busy
+
+    assert found.status == "success"
 
 
 async def test_a_given_folder_needs_no_hashes_and_replaces_the_machines(cas, tmp_path):

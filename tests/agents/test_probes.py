@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from nodestate.agents.host.health import probes
 from nodestate.agents.host.health.probes import (
     HEADER_BYTES_MAX,
     LINES_MAX,
@@ -191,6 +192,34 @@ async def test_the_body_is_shown_but_decides_nothing(rest, output):
     assert found == ("success", output, 202)
 
 
+async def test_a_length_below_0_does_not_read_on_for_ever():
+    head = b"HTTP/1.1 500 X\r\nTransfer-Encoding: x\r\nContent-Length: -1\r\n\r\nmore"
+    async with serving(head) as (probe, _), asyncio.timeout(5):
+        assert await run_probe(probe) == ("failure", "", 500)
+
+
+async def test_an_address_keeps_its_zone(monkeypatch):
+    dialled = []
+
+    async def connect(found, **_):
+        dialled.extend(address[:2] for *_, address in found)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(probes, "start_connection", connect)
+    await run_probe(Probe("fe80::1%1", 80, 30))
+
+    assert dialled == [("fe80::1%1", 80)]
+
+
+async def test_a_name_is_sent_in_ascii(monkeypatch):
+    connect = probes._connect
+    monkeypatch.setattr(probes, "_connect", lambda _, port: connect("127.0.0.1", port))
+    async with serving(OK) as (probe, requests):
+        await run_probe(probe._replace(host="bücher.test"))
+
+    assert "Host: xn--bcher-kva.test:" in requests[0]
+
+
 @pytest.mark.parametrize(
     ("method", "code"), [("HEAD", 202), ("GET", 204), ("GET", 101)]
 )
@@ -205,6 +234,7 @@ async def test_an_answer_that_has_no_body_is_not_waited_for(method, code):
         ("/%7Ea%2f[1];b?x=%2F%3a&y=[]|", "/%7Ea%2f[1];b?x=%2F%3a&y=[]|"),
         ("/a b|é?c d#e", "/a%20b%7C%C3%A9?c%20d"),
         ("//a/b/../c", "//a/c"),
+        ("/5%/%4z%41?x=5%", "/5%25/%254z%41?x=5%"),
         ("", "/"),
     ],
 )

@@ -113,7 +113,8 @@ async def _connect(host: str, port: int) -> socket.socket:
     dial = f"dial tcp {host_and_port(host, port)}"
     try:
         try:
-            found = lookup(flags=socket.AI_NUMERICHOST)
+            # The address stays as it is written: uvloop would drop a parsed IPv6 zone.
+            found = [(*lookup(flags=socket.AI_NUMERICHOST)[0][:4], (host, port))]
         except socket.gaierror:
             found = await asyncio.get_running_loop().run_in_executor(_LOOKUPS, lookup)
         return await start_connection(found, happy_eyeballs_delay=NEXT_ADDRESS_S)
@@ -132,15 +133,12 @@ async def _follow(probe: Probe, url: str, opened: ExitStack) -> "_Answer":
         scheme, host, port = origin = _origin(url)
         request, tls, name = _request(probe, url, headers.copy()), None, None
         if scheme == "https":
-            tls = await asyncio.to_thread(
-                shared_context, skip_verify=not probe.is_verified, is_lax=True
-            )
-            name = probe.tls_server_name or host
+            # Not on a thread: they may all wait for a slow disk, and CAs load only once.
+            tls = shared_context(skip_verify=not probe.is_verified, is_lax=True)
+            name = (probe.tls_server_name or host).removesuffix(".")
+        connected = await _connect(host, port)
         reader, writer = await asyncio.open_connection(
-            sock=await _connect(host, port),
-            ssl=tls,
-            server_hostname=name,
-            limit=HEADER_BYTES_MAX,
+            sock=connected, ssl=tls, server_hostname=name, limit=HEADER_BYTES_MAX
         )
         opened.callback(writer.close)  # held, as a collected writer hangs up
         # Closing TLS in order would read on, and wait for the task.
@@ -173,7 +171,7 @@ def _request(probe: Probe, url: str, headers: CIMultiDict[str]) -> bytes:
     """Write a request. Escapes in the URL stay as they are, and no error quotes a value."""
     parts, body = urlsplit(url), probe.body.encode()
     login, _, host = parts.netloc.rpartition("@")
-    host = headers.pop("Host", "") or host
+    host = headers.pop("Host", "") or host.encode("idna").decode()
     for name in ("Host", "Content-Length", "Transfer-Encoding"):
         headers.popall(name, None)
     headers.setdefault("User-Agent", "nodestate")
@@ -187,7 +185,8 @@ def _request(probe: Probe, url: str, headers: CIMultiDict[str]) -> bytes:
         headers["Content-Length"] = str(len(body))
     if not _TOKEN.fullmatch(probe.method):
         raise ConnectionError("invalid method")
-    path = quote(parts.path, safe="/%:@!$&'()*+,;=[]") or "/"
+    path = re.sub("%(?![0-9A-Fa-f]{2})", "%25", parts.path)
+    path = quote(path, safe="/%:@!$&'()*+,;=[]") or "/"
     query = parts.query and f"?{quote(parts.query, safe=punctuation)}"
     lines = [f"{probe.method} {path}{query} HTTP/1.1"]
     for name, value in (("Host", host), *headers.items()):
@@ -240,7 +239,7 @@ class _Answer:
                         await self._read_line()
                 else:
                     size = int(headers.get(b"content-length") or OUTPUT_BYTES_MAX)
-                    size = min(size, OUTPUT_BYTES_MAX)
+                    size = max(0, min(size, OUTPUT_BYTES_MAX))
                     while piece := await reader.read(size - len(body)):
                         body += piece
         with suppress(zlib.error):  # most bodies are not gzip
