@@ -200,19 +200,21 @@ async def test_a_groups_check_has_the_values_of_the_task_that_it_names(
     monkeypatch.setattr(checks, "run_probe", ask)
     host.start(node)
     host.client.words = {"a": "hunter2"}
-    check = {"Type": "http", "Path": f"/${{UP}}{WORD}", "Header": {"Key": [WORD]}}
-    check |= {"Interval": SECOND, "Timeout": SECOND}
+    check = {"Type": "http", "Path": f"/${{UP}}{WORD}${{X}}", "Interval": SECOND}
+    check |= {"Header": {"Key": [WORD, "${X}"]}, "Timeout": SECOND}
     service = SERVICE | {"Checks": [check]}
     {"check": check, "service": service, "nothing": {}}[namer]["TaskName"] = "web"
     with capture_logs() as logged:
-        web = task(Env={"UP": "up"}, Secrets=[DB])
+        web = task(Env={"UP": "up", "X": WORD}, Secrets=[DB])
         node.add("service", web, fields=PORTS, Services=[service])
         await soon(lambda: probes and node.cluster.instances)
         await asyncio.sleep(5)
 
-    sent = (WORD, "${UP}") if namer == "nothing" else ("hunter2", "up")
-    assert probes[-1].headers == (("Key", sent[0]),)
-    assert probes[-1].path == f"/{sent[1]}{WORD}"
+    values, path = ["hunter2", "hunter2"], f"/up{WORD}{WORD}"
+    if namer == "nothing":
+        values, path = [WORD, "${X}"], check["Path"]
+    assert [value for _, value in probes[-1].headers] == values
+    assert probes[-1].path == path
     shown = [node.cluster.instances, node.stored, node.work.checks.results(), logged]
     assert "hunter2" not in repr(shown)
 

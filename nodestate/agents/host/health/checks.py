@@ -17,7 +17,7 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents.assignments import Assignment
-from nodestate.agents.environment import interpolate
+from nodestate.agents.environment import Filler, interpolate
 from nodestate.agents.host.health.probes import (
     FAILURE,
     SUCCESS,
@@ -319,15 +319,10 @@ class Checks:
             finding = Finding("", output)
         else:
             finding = await run_probe(check.probe)
-            status, code = (
-                PASSING if finding.status == SUCCESS else CRITICAL,
-                finding.status_code,
-            )
-            if (
-                check.is_consuls
-                and code
-                and not HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES
-            ):
+            status = PASSING if finding.status == SUCCESS else CRITICAL
+            code = finding.status_code
+            is_2xx = HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES
+            if check.is_consuls and code and not is_2xx:
                 status = WARNING if code == HTTPStatus.TOO_MANY_REQUESTS else CRITICAL
         if check.task in self._recorder.record.tasks:
             # An answer may quote the header that was sent, and `read-job` shows the output.
@@ -428,8 +423,11 @@ def _check(
     variables: _Variables,
 ) -> Check:
     """Fill in the variables of the check's task too, but its secrets only into headers."""
-    private = {**variables.get(task.name if task else sent.task_name, {}), **known}
-    public = {x: private[x] for x in private if not x.startswith("secret.")}
+    own = variables.get(task.name if task else sent.task_name, {})
+    secrets = {x: own[x] for x in own if x.startswith("secret.")}
+    public = {x: own[x] for x in own if x not in secrets} | dict(known)
+    filler = Filler(secrets)  # a variable of `env` may stand for a secret
+    private = {x: filler.text(public[x]) for x in public} | secrets
     texts = ("name", "path", "protocol", "port_label", "method")
     check = replace(
         sent, **{name: interpolate(getattr(sent, name), public) for name in texts}
