@@ -4,9 +4,11 @@ import asyncio
 
 import pytest
 
+from nodestate.cli.job import health
 from nodestate.errors import NoLeaderError
 from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import format_rfc3339
+from nodestate.wire.agent_proxy import CheckResult
 from tests.api.conftest import NODE_PATH, OTHER_ID, SECRET, running_api
 from tests.api.guarding import guard
 from tests.api.leading import ROUND_S, running_site, service
@@ -270,6 +272,33 @@ async def test_a_check_that_fails_after_the_deployment_is_waited_for(waiter):
 
 
 @slow
+@pytest.mark.parametrize(
+    ("listed", "mode", "status", "said"),
+    [
+        ("passing", "healthiness", "pending", 'check "up" to run'),
+        ("critical", "healthiness", "failure", "busy"),
+        ("critical", "readiness", "failure", ""),
+    ],
+)
+async def test_the_agent_tells_of_checks_that_are_new_or_ignored(
+    waiter, monkeypatch, listed, mode, status, said
+):
+    async def ask(_client, allocation_id):
+        result = CheckResult(check="up", mode=mode, status=status, output="busy")
+        return [result] if allocation_id in ids or listed == "passing" else []
+
+    monkeypatch.setattr(health, "_checks_of", ask)
+    await waiter.submit("service", Count=3, **NO_DEPLOYMENT)
+    await waiter.take(HEALTHY)
+    ids = sorted(waiter.live())[1:2]
+    await register_services(waiter.api, instance_body(*ids, CheckStatus=listed))
+
+    ran = await waiter.wait(limit="5s")
+
+    assert (ran.code, said in ran.err) == (2 if said else 0, True)
+
+
+@slow
 async def test_a_rollback_is_a_failure_of_the_version_waited_for(waiter):
     await waiter.site.deploy(service(count=1, AutoRevert=True))
     await waiter.site.begin(service("2", count=1, AutoRevert=True, ProgressDeadline=0))
@@ -277,6 +306,44 @@ async def test_a_rollback_is_a_failure_of_the_version_waited_for(waiter):
     ran = await waiter.wait(FAILS | {"DeploymentStatus": {"Healthy": False}}, HEALTHY)
 
     assert (ran.code, "rolling back to job version 0" in ran.err) == (1, True)
+
+
+@slow
+@pytest.mark.parametrize("then", ["run", "scale"])
+async def test_a_rollback_before_the_wait_is_a_failure_until_the_job_is_sent_again(
+    waiter, then
+):
+    good = service(count=1, AutoRevert=True)
+    await waiter.site.deploy(good)
+    id_ = await waiter.site.begin(service("2", count=1, AutoRevert=True))
+    await waiter.api.put(f"/v1/deployment/fail/{id_}", {"DeploymentID": id_})
+    await waiter.take(HEALTHY)
+
+    ran = await waiter.wait(HEALTHY)
+
+    assert (ran.code, "rolling back to job version 0" in ran.err) == (1, True)
+    if then == "run":
+        await waiter.api.put("/v1/jobs", {"Job": good})
+    else:
+        body = {"Count": 2, "Target": {"Group": good["TaskGroups"][0]["Name"]}}
+        assert (await waiter.api.put("/v1/job/web/scale", body)).status == 200
+    assert (await waiter.wait(HEALTHY)).code == 0
+
+
+@slow
+@pytest.mark.parametrize("then", ["purge", "scale"])
+async def test_a_failed_deployment_of_another_version_does_not_count(waiter, then):
+    job = service(count=1)
+    id_ = await waiter.site.begin(job)
+    await waiter.api.put(f"/v1/deployment/fail/{id_}", {"DeploymentID": id_})
+    if then == "purge":
+        await waiter.api.ask("DELETE", "/v1/job/web?purge=true")
+        await waiter.site.begin(job)
+    else:
+        body = {"Count": 2, "Target": {"Group": job["TaskGroups"][0]["Name"]}}
+        assert (await waiter.api.put("/v1/job/web/scale", body)).status == 200
+
+    assert (await waiter.wait(HEALTHY, HEALTHY)).code == 0
 
 
 @slow

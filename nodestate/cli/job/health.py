@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from nodestate.cli.flags import duration
 from nodestate.cli.job.failures import stderr_lines
-from nodestate.cli.job.restart_health import awaited_task, ending, starts_of
+from nodestate.cli.job.restart_health import awaited_check, awaited_task, ending
 from nodestate.cli.job.shortages import node_shortage
 from nodestate.cli.job.work import CHECKS_S_MAX, cause_of, failure_report, newest_first
 from nodestate.cli.lookup import act_on_job
@@ -29,7 +29,8 @@ from nodestate.model.allocation import (
     TIMED_OUT,
     failing_task,
 )
-from nodestate.model.deployment import DEPLOYMENT_FAILED
+from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK
+from nodestate.model.evaluation import Trigger
 from nodestate.model.job import DEFAULT_UPDATE, Job, TaskGroup, version_key
 from nodestate.model.service import CRITICAL, PASSING, WARNING
 from nodestate.model.text import NANOSECONDS
@@ -74,9 +75,8 @@ def _failure_of(one: Allocation) -> _Failure | None:
         return _Failure(one, one.client_description, "")
     if found := failing_task(one.task_states):
         task, event = found
-        return _Failure(
-            one, cause_of(one), task if event.type in _AFTER_RUNNING else ""
-        )
+        logging_task = task if event.type in _AFTER_RUNNING else ""
+        return _Failure(one, cause_of(one), logging_task)
     for task, state in sorted((one.task_states or {}).items()):
         for event in reversed(state.events or ()):
             if event.type == _UNHEALTHY and _is_unhealthy(one):
@@ -210,14 +210,10 @@ async def _show_instances(
     for one in instances:
         health = one.health or _health(results.get(one.alloc_id), one.service_name)
         counts.setdefault(one.service_name, Counter())[_WORDS.get(health, health)] += 1
-    rows = [
-        [
-            name,
-            str(each.total()),
-            ", ".join(f"{n} {k}" for k, n in sorted(each.items())),
-        ]
-        for name, each in sorted(counts.items())
-    ]
+    rows = []
+    for name, each in sorted(counts.items()):
+        health = ", ".join(f"{n} {k}" for k, n in sorted(each.items()))
+        rows.append([name, str(each.total()), health])
     if rows:
         session.console.heading("Services")
         session.console.output(columns([["Name", "Instances", "Health"], *rows]))
@@ -230,9 +226,8 @@ def _show_checks(
     alike: dict[tuple[str, str, str], list[tuple[str, CheckResult]]] = {}
     for id_, checks in results.items():
         for one in checks or ():
-            alike.setdefault((one.service, one.check, one.status), []).append(
-                (id_, one)
-            )
+            key = one.service, one.check, one.status
+            alike.setdefault(key, []).append((id_, one))
     rows = [["Service", "Check", "Status", "Allocations", "Example", "Output"]]
     for key, found in sorted(alike.items()):
         id_, one = found[0]
@@ -273,7 +268,7 @@ async def _wait(session: Session, client: Client, job: str) -> None:
         if awaited or starts != known:  # a task may crash and start between two looks
             known, since_s = starts, clock.monotonic_s()
         if starts and clock.monotonic_s() < since_s + steady_s:
-            awaited = f"{steady_s:g}s without a fault"
+            awaited = f"tasks to run for {steady_s:g}s without a restart"
         if not awaited:
             break
         if clock.monotonic_s() >= end_s:
@@ -298,8 +293,13 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
     own = (one for one in deployments if one.job_version == first.version)
     rollout = max(own, key=lambda one: one.create_index, default=None)
     active = rollout if rollout and rollout.is_active else None
-    if rollout and rollout.status == DEPLOYMENT_FAILED:
-        raise CommandError(f"The deployment has ended: {rollout.status_description}")
+    recent = [x for x in evaluations if x.modify_index >= job.job_modify_index]
+    is_submitted = any(x.triggered_by == Trigger.JOB_REGISTER for x in recent)
+    for ended in (x for x in deployments if x.status == DEPLOYMENT_FAILED):
+        why, age = ended.status_description, job.version - ended.job_version
+        is_undone = age == 1 and ROLLING_BACK.format("") in why
+        if ended is rollout or (is_undone and not is_submitted):
+            raise CommandError(f"The deployment has ended: {why}")
     if job.stop or version_key(job) != version_key(first):
         raise CommandError(f"The job was {'stopped' if job.stop else 'changed'}")
     is_batch, starts = job.type.runs_to_completion, set[int]()
@@ -307,6 +307,7 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
     current = [x for x in current if is_batch or x.desired_status == RUN]
     instances = await client.services.of_job(job.id, _LATEST)
     ailing_ids = {one.alloc_id for one in instances if not one.is_healthy}
+    sample_ids = {one.task_group: one.id for one in current}.values()
     for one in current:
         is_done = one.client_status == COMPLETE and one.client_description != TIMED_OUT
         if (is_batch and is_done) or not (group := job.group(one.task_group)):
@@ -317,10 +318,16 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
         if task := awaited_task(one, group, {}, may_complete=is_batch):
             return f"{task} in {name}", set()
         was_never_well = status and status.healthy is False and not status.checks
-        if is_batch or was_never_well or one.id in ailing_ids:
+        # The registry counts checks that updates ignore, and lags behind a changed one.
+        is_asked = not is_batch and (one.id in ailing_ids or one.id in sample_ids)
+        results = await _checks_of(client, one.id) if is_asked else None
+        if check := awaited_check(results or (), {}):
+            return f"{check} in {name}", set()
+        if is_batch or was_never_well or (one.id in ailing_ids and not results):
             return f"{name} to {'end' if is_batch else 'pass its checks'}", set()
         judged_ns = status.timestamp.ns if status and status.healthy else 0
-        starts |= {ns for ns in starts_of(one).values() if ns > judged_ns}
+        states = (one.task_states or {}).values()
+        starts |= {x.started_at.ns for x in states if x.started_at.ns > judged_ns}
     if active and not any(x.is_blocked for x in evaluations):
         return f"the deployment: {active.status_description}", set()
     counts = Counter(one.task_group for one in current)
@@ -328,7 +335,6 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
     # Only the scheduler knows on how many nodes a job for every node is to run.
     if not (is_short or active) and (is_settled or not job.type.runs_on_every_node):
         return "", starts
-    recent = (x for x in evaluations if x.modify_index > job.job_modify_index)
     failed = next((x.failed_tg_allocs for x in recent if x.failed_tg_allocs), None)
     why = await failure_report(client, failed, job) or await node_shortage(client, job)
     if is_batch and is_settled:
