@@ -211,6 +211,11 @@ async def test_an_address_keeps_its_zone(monkeypatch):
     assert dialled == [("fe80::1%1", 80)]
 
 
+@pytest.mark.parametrize(("scheme", "port"), [("http", 80), ("https", 443)])
+def test_a_redirect_without_a_port_goes_to_the_usual_one(scheme, port):
+    assert probes._origin(f"{scheme}://shop.test/") == (scheme, "shop.test", port)
+
+
 async def test_a_name_is_sent_in_ascii(monkeypatch):
     connect = probes._connect
     monkeypatch.setattr(probes, "_connect", lambda _, port: connect("127.0.0.1", port))

@@ -299,6 +299,27 @@ async def test_the_agent_tells_of_checks_that_are_new_or_ignored(
 
 
 @slow
+@pytest.mark.parametrize(
+    ("group", "task", "asked", "code"),
+    [({}, "app", 0, 0), (NO_DEPLOYMENT, "init", 1, 0), (NO_DEPLOYMENT, "app", 1, 2)],
+)
+async def test_without_a_deployment_one_agent_is_asked_of_tasks_that_run(
+    waiter, monkeypatch, group, task, asked, code
+):
+    async def ask(_client, allocation_id):
+        ids.add(allocation_id)
+        return [CheckResult(check="up", task=task, status="pending")]
+
+    ids = set()
+    monkeypatch.setattr(health, "_checks_of", ask)
+    await waiter.submit("service", Count=3, **group)
+    states = HEALTHY["TaskStates"] | {"init": {"State": "dead"}}
+    await waiter.take(HEALTHY | {"TaskStates": states})
+
+    assert ((await waiter.wait(limit="5s")).code, len(ids)) == (code, asked)
+
+
+@slow
 async def test_a_rollback_is_a_failure_of_the_version_waited_for(waiter):
     await waiter.site.deploy(service(count=1, AutoRevert=True))
     await waiter.site.begin(service("2", count=1, AutoRevert=True, ProgressDeadline=0))

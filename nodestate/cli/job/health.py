@@ -307,7 +307,7 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
     current = [x for x in current if is_batch or x.desired_status == RUN]
     instances = await client.services.of_job(job.id, _LATEST)
     ailing_ids = {one.alloc_id for one in instances if not one.is_healthy}
-    sample_ids = {one.task_group: one.id for one in current}.values()
+    sample_ids = {one.task_group: one.id for one in current if not rollout}.values()
     for one in current:
         is_done = one.client_status == COMPLETE and one.client_description != TIMED_OUT
         if (is_batch and is_done) or not (group := job.group(one.task_group)):
@@ -321,13 +321,14 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
         # The registry counts checks that updates ignore, and lags behind a changed one.
         is_asked = not is_batch and (one.id in ailing_ids or one.id in sample_ids)
         results = await _checks_of(client, one.id) if is_asked else None
-        if check := awaited_check(results or (), {}):
+        states = one.task_states or {}
+        up = {"", *(task for task in states if states[task].state == RUNNING)}
+        if check := awaited_check((x for x in results or () if x.task in up), {}):
             return f"{check} in {name}", set()
         if is_batch or was_never_well or (one.id in ailing_ids and not results):
             return f"{name} to {'end' if is_batch else 'pass its checks'}", set()
         judged_ns = status.timestamp.ns if status and status.healthy else 0
-        states = (one.task_states or {}).values()
-        starts |= {x.started_at.ns for x in states if x.started_at.ns > judged_ns}
+        starts |= {ns for x in states.values() if (ns := x.started_at.ns) > judged_ns}
     if active and not any(x.is_blocked for x in evaluations):
         return f"the deployment: {active.status_description}", set()
     counts = Counter(one.task_group for one in current)

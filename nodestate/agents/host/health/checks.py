@@ -17,7 +17,7 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents.assignments import Assignment
-from nodestate.agents.environment import Filler, interpolate
+from nodestate.agents.environment import interpolate
 from nodestate.agents.host.health.probes import (
     FAILURE,
     SUCCESS,
@@ -38,6 +38,7 @@ from nodestate.agents.services import instance_id, known_to, locate
 from nodestate.clock import Clock
 from nodestate.jobspec.agent_support import CHECK_TIME_MIN_NS, own_agent_runs_check
 from nodestate.jobspec.blocks import CONSUL, JobBlocks, JobService, ServiceCheck
+from nodestate.jobspec.interpolation import Filler
 from nodestate.model.allocation import FAILED_CHECK
 from nodestate.model.job import Job, Task
 from nodestate.model.node import PORT_MAX

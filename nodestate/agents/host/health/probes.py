@@ -17,7 +17,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from http import HTTPStatus
 from string import punctuation
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
 
 from aiohappyeyeballs import start_connection
@@ -113,8 +113,8 @@ async def _connect(host: str, port: int) -> socket.socket:
     dial = f"dial tcp {host_and_port(host, port)}"
     try:
         try:
-            # The address stays as it is written: uvloop would drop a parsed IPv6 zone.
-            found = [(*lookup(flags=socket.AI_NUMERICHOST)[0][:4], (host, port))]
+            *kind, _ = lookup(flags=socket.AI_NUMERICHOST)[0]
+            found: list[Any] = [(*kind, (host, port))]  # uvloop drops a parsed zone
         except socket.gaierror:
             found = await asyncio.get_running_loop().run_in_executor(_LOOKUPS, lookup)
         return await start_connection(found, happy_eyeballs_delay=NEXT_ADDRESS_S)
