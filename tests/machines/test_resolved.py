@@ -64,6 +64,11 @@ def test_only_names_under_consul_change():
         assert "only FallbackDNS" in node.run("nodestate node install")
         node.run("ip link show nodestate0", exits=1)
 
+        node.run("systemctl stop systemd-resolved")  # which leaves its files
+        assert "does not run" in node.run("nodestate node route-dns 8600", exits=1)
+        node.run("ip link show nodestate0", exits=1)
+        node.run("systemctl start systemd-resolved")
+
         node.run("resolvectl dns vpn 10.7.0.1; systemctl restart nodestate-node")
         until(lambda: "10.0.0.1" in node.run(FIND, exits=None))
         node.run("nodestate node uninstall")

@@ -124,7 +124,7 @@ def _install(session: Session) -> None:
         finally:
             JOIN_FILE.unlink(missing_ok=True)
     session.console.output(f"{UNIT.name} runs: {status}\nIts flags are in {CONFIG}.")
-    resolved.tell(session, is_wanted=bool(agent.args.dns))
+    resolved.tell(agent, is_wanted=bool(agent.args.dns))
     own = settings.get("join_file") or session.args.config or "-"
     if token and own not in {"-", str(CONFIG)}:
         session.console.output(f"Delete any join token in {own}: it is not read again.")
@@ -206,13 +206,13 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
         files[VARIABLES] = InstalledFile(rest.encode(), "(not shown)\n")
     if kept.get("docker"):
         files[CONTAINER_ORDER] = service.systemd_file(f"[Unit]\nBefore={UNIT.name}\n")
-    files |= resolved.files(session) | service.tunnel_order(UNIT)
     # A leader, the other main tasks and the sidecars stop one after the other.
     stop_ns = 3 * duration_flag(session, "max-kill-timeout")
     stop_ns += duration_flag(session, "drain-on-shutdown")
     if stop_ns > REBOOT_S_MAX * NANOSECONDS:
         session.console.error("Warning: a reboot cuts the drain off after 30 minutes.")
     lines = _LINES.format(stop_s=stop_ns // NANOSECONDS + STOP_SPARE_S)
+    lines += resolved.unit_line(session) if kept.get("dns") else ""
     paths = {Path(one.path).resolve() for one in read_spec(session).host_volumes}
     paths |= {above for path in paths for above in path.parents}
     after = _AFTER
@@ -222,7 +222,7 @@ def _files(session: Session, settings: dict[str, Any], variables: str) -> servic
     files[UNIT] = service.unit_file(
         Path(kept["data_dir"]), role="node", after=after, words=words, lines=lines
     )
-    return files
+    return files | service.tunnel_order(UNIT)
 
 
 async def _probe(agent: Session, token: JoinText | None, data: Path) -> None:

@@ -8,47 +8,58 @@ from pathlib import Path
 from typing import Final
 
 from nodestate.agents.host.names.askers import LINK, LINK_ADDRESS
-from nodestate.agents.host.names.forwarding import OF_RESOLVED
-from nodestate.cli.install.service import MARK, Files, InstalledFile, call
+from nodestate.cli.install.service import call, program, quoted
 from nodestate.cli.node.network_flags import read_listener
-from nodestate.cli.session import CommandError, Session
+from nodestate.cli.session import CommandError, Session, command
 
-DROP_IN: Final = Path("/etc/systemd/system/nodestate-node.service.d/dns.conf")
 OF_0_4_0: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
-_TEXT: Final = rf"""{MARK}[Service]
-# An interface with a server turns FallbackDNS off, so none is made where that is in use.
-ExecStartPre=-/bin/sh -ec '\
-  if resolvectl status | grep "Fallback DNS" && \
-    ! resolvectl dns | grep -v ": [^ ]*:{{port}}$$" | grep -q ": [^ ]"; then \
-    echo "only FallbackDNS, so no {LINK}"; ip link delete {LINK}; exit; fi; \
-  ip link show {LINK} || ip link add {LINK} type dummy || ip link add {LINK} type bridge; \
-  ip address replace {LINK_ADDRESS}/32 scope site dev {LINK}; \
-  for off in default-route dnssec dnsovertls llmnr mdns; do resolvectl $$off {LINK} no; done; \
-  resolvectl domain {LINK} "~consul"; resolvectl dns {LINK} {LINK_ADDRESS}:{{port}}; \
-  ip link set {LINK} up'
-"""
 
 
-def files(agent: Session) -> Files:
-    if not (agent.args.dns and OF_RESOLVED.exists()):
-        return {}
-    text = _TEXT.format(port=read_listener(agent, "dns")[1])
-    return {DROP_IN: InstalledFile(text.encode(), text, 0o644)}
+@command("node route-dns", "8600", does="write", asks="nobody")
+def _route_dns(_: Session, port: str) -> None:
+    """Have systemd-resolved ask the agent for .consul. The service runs this."""
+    if "=active" not in call("systemctl", "show", "-pActiveState", "systemd-resolved"):
+        raise CommandError("systemd-resolved does not run")
+    # An interface with a server would turn FallbackDNS off.
+    has_server = ": " in call("resolvectl", "dns").replace(f"({LINK}): ", "")
+    if not has_server and "Fallback DNS" in call("resolvectl", "status"):
+        _remove_link()
+        raise CommandError("systemd-resolved has only FallbackDNS: set DNS= for it")
+    for kind in ("dummy", "bridge"):  # the kernel may lack one, or the link may exist
+        with suppress(CommandError):
+            call("ip", "link", "add", LINK, "type", kind)
+    call("ip", "address", "replace", LINK_ADDRESS, "scope", "site", "dev", LINK)
+    for feature in ("default-route", "dnssec", "dnsovertls", "llmnr", "mdns"):
+        call("resolvectl", feature, LINK, "no")
+    call("resolvectl", "domain", LINK, "~consul")
+    call("resolvectl", "dns", LINK, f"{LINK_ADDRESS}:{port}")
+    call("ip", "link", "set", LINK, "up")
 
 
-def tell(session: Session, *, is_wanted: bool) -> None:
+def unit_line(agent: Session) -> str:
+    port = read_listener(agent, "dns")[1]
+    return f"ExecStartPre=-{quoted(*program())} node route-dns {port}\n"
+
+
+def _remove_link() -> None:
+    with suppress(CommandError):
+        call("ip", "link", "delete", LINK)
+
+
+def tell(agent: Session, *, is_wanted: bool) -> None:
     if OF_0_4_0.exists():
         OF_0_4_0.unlink()
-        if OF_RESOLVED.exists():
+        with suppress(CommandError):  # it may be masked
             call("systemctl", "try-restart", "systemd-resolved")
-    if is_wanted:
-        with suppress(CommandError):
-            call("getent", "ahosts", "7f000001.addr.consul.")
+    if not is_wanted:
+        _remove_link()
+        return
+    why = "/etc/resolv.conf does not name systemd-resolved's stub, 127.0.0.53"
+    try:
+        _route_dns(agent, str(read_listener(agent, "dns")[1]))  # now for the reason
+    except CommandError as error:
+        why = str(error)
+    with suppress(CommandError):
+        if call("getent", "ahosts", "7f000001.addr.consul.").startswith("127.0.0.1 "):
             return
-        why = "the machine does not use systemd-resolved, or that has only FallbackDNS"
-        session.console.error(f"Warning: processes find no .consul name: {why}.")
-    elif DROP_IN.exists():
-        DROP_IN.unlink()
-        call("systemctl", "daemon-reload")
-        with suppress(CommandError):
-            call("ip", "link", "delete", LINK)
+    agent.console.error(f"Warning: processes find no .consul name: {why}.")
