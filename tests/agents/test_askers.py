@@ -26,6 +26,12 @@ def test_only_the_machine_and_its_containers_may_ask(interfaces):
     assert list(filter(Askers(FakeClock()).allows, 2 * (own + others))) == 2 * own
 
 
+def test_a_container_is_told_from_the_machine_by_its_bridge(interfaces):
+    hosts = ["127.0.0.9", "10.0.0.5", "172.17.0.1", "172.17.0.2"]
+    found = map(Askers(FakeClock()).interface_of, hosts)
+    assert list(found) == ["lo", "lo", "lo", "docker0"]
+
+
 async def test_a_bridge_counts_only_while_it_exists(interfaces):
     clock = FakeClock()
     judge = Askers(clock)

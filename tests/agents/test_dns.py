@@ -11,6 +11,7 @@ from dns import asyncquery, flags, message, rcode, rdata, rrset
 from hypothesis import given, strategies as st
 
 from nodestate.agents.host.names import dns, forwarding, zone
+from nodestate.agents.host.names.askers import Askers
 from nodestate.agents.host.names.catalog import Known
 from nodestate.clock import SystemIdSource
 from nodestate.errors import ConfigError, UnreachableError
@@ -61,6 +62,13 @@ class Node:
 
 def texts(section):
     return [str(one[0]) for one in section]
+
+
+def from_bridge(monkeypatch, name):
+    """Return a way to ask as a container on this bridge."""
+    names = {"127.0.0.2": name}
+    monkeypatch.setattr(Askers, "interface_of", lambda _, host: names.get(host, "lo"))
+    return partial(asyncquery.udp, source="127.0.0.2")
 
 
 @pytest.fixture
@@ -170,7 +178,7 @@ async def test_the_service_consul_is_where_the_asker_reaches_consuls_api(
 ):
     monkeypatch.setattr(dns, "_bridge_address", lambda: bridge)
     node.server.consul_api = api, 8501, "dc1"
-    from_outside = partial(asyncquery.udp, source="127.0.0.2")
+    from_outside = from_bridge(monkeypatch, "docker0")
 
     question = "consul.service.consul A"
     assert texts((await node.ask(question)).answer) == for_machine

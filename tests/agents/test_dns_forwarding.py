@@ -8,11 +8,13 @@ from contextlib import ExitStack
 from functools import partial
 
 import pytest
-from dns import asyncquery, message, rcode, rrset
+from dns import asyncquery, flags, message, rcode, rrset
 
-from nodestate.agents.host.names import forwarding
+from nodestate.agents.host.names import dns, forwarding
+from nodestate.agents.host.names.askers import Askers
+from nodestate.clock import SystemClock
 from tests.agents.resolver import ADDRESS, resolving
-from tests.agents.test_dns import HOST, forwarded, node, texts  # noqa: F401  fixtures
+from tests.agents.test_dns import HOST, forwarded, from_bridge, node, texts  # noqa: F401  fixtures
 from tests.waiting import DEADLINE_S, soon
 
 # ruff: noqa: F811  the fixtures
@@ -22,7 +24,7 @@ needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 
 def write(path, *hosts):
-    path.write_text("".join(f"nameserver {one}\n" for one in hosts))
+    path.write_text("# Büro\n" + "".join(f"nameserver {one}\n" for one in hosts))
 
 
 class Resolver:
@@ -38,9 +40,10 @@ class Resolver:
             heard = await asyncio.get_running_loop().sock_recvfrom(self.udp, 512)
         self.query, self.asker = message.from_wire(heard[0]), heard[1]
 
-    def say(self, code=rcode.NOERROR):
+    def say(self, code=rcode.NOERROR, bits=0):
         answer = message.make_response(self.query)
         answer.set_rcode(code)
+        answer.flags |= bits
         if not code:
             name = self.query.question[0].name
             answer.answer.append(rrset.from_text(name, 0, "IN", "A", self.host))
@@ -58,6 +61,7 @@ def pair(forwarded, monkeypatch):
     """A private resolver and a public one, whose turns end at once."""
     monkeypatch.setattr(forwarding, "TURN_S", 0)
     monkeypatch.setattr(forwarding, "SILENT_TURN_S", 0)
+    monkeypatch.setattr(forwarding, "FORWARD_S_MAX", NEVER_S)
     hosts = ("127.0.0.2", "127.0.0.3")
     write(forwarding.OF_MACHINE, *hosts)
     with ExitStack() as stack:
@@ -121,6 +125,15 @@ async def test_a_resolver_that_timed_out_is_still_asked_first(node, pair, monkey
     assert not public.was_asked()
 
 
+@needs_linux
+async def test_the_node_does_not_ask_itself(node, monkeypatch):
+    monkeypatch.setattr(dns, "PORT", forwarding.PORT)
+    node.server._listen("127.0.0.2", forwarding.PORT)
+    write(forwarding.OF_MACHINE, "127.0.0.2", HOST)
+    assert (await node.ask("db.test A")).answer
+    assert [*node.server._forwarder.latest] == [HOST]
+
+
 async def test_a_silent_resolver_keeps_one_socket_open(node, pair):
     before = len(asyncio.all_tasks())
     for _ in range(3):
@@ -154,7 +167,8 @@ async def test_the_resolvers_are_the_machines_without_the_node(
         asked.append(host)
 
     monkeypatch.setattr(forwarding, "_ask", fail)
-    await forwarding.Forwarder({"10.0.0.1"}).forward(b"", 0, is_tcp=False)
+    forwarder = forwarding.Forwarder({"10.0.0.1"}, Askers(SystemClock()))
+    await forwarder.forward(b"", HOST, 0, is_tcp=False)
     assert asked == expected
 
 
@@ -189,11 +203,72 @@ async def test_resolved_is_answered_for_names_that_it_sends_nowhere_else(
 
 
 @needs_linux
-async def test_a_container_is_not_taken_for_resolved(node):
+async def test_a_container_is_not_taken_for_resolved(node, monkeypatch):
+    write(forwarding.OF_RESOLVED, HOST, "127.0.0.2")
+    assert (await node.ask("db.test A", from_bridge(monkeypatch, "docker0"))).answer
+
+
+@needs_linux
+@pytest.mark.parametrize("named_in", ["", "RESOLVED_CONFIG", "OF_RESOLVED"])
+async def test_resolved_is_suspected_only_at_an_address_that_it_knows(node, named_in):
+    """So containers on the host's network cost no reading of all the machine's sockets."""
     write(forwarding.OF_RESOLVED, HOST)
-    assert (
-        await node.ask("db.test A", partial(asyncquery.udp, source="127.0.0.2"))
-    ).answer
+    if named_in:
+        text = f"nameserver {HOST}\nnameserver 127.0.0.2\nDNS=::9 127.0.0.2:8600\n"
+        getattr(forwarding, named_in).write_text(text)
+    answer = await node.ask("db.test A", partial(asyncquery.udp, source="127.0.0.2"))
+    assert (answer.rcode() == rcode.REFUSED) is bool(named_in)
+
+
+@needs_linux
+async def test_an_alias_is_followed_for_resolved_too(node):
+    write(forwarding.OF_RESOLVED, HOST)
+    assert ADDRESS in texts((await node.ask("named.service.consul A")).answer)
+
+
+@needs_linux
+@pytest.mark.parametrize(
+    ("bridge", "first", "code", "bits", "goes_round"),
+    [
+        ("docker0", STUB, rcode.NOERROR, flags.AA, True),  # from /etc/hosts
+        ("docker0", STUB, rcode.REFUSED, 0, True),  # .local
+        ("docker0", STUB, rcode.NOERROR, 0, False),
+        ("docker0", STUB, rcode.NXDOMAIN, 0, False),
+        ("docker0", STUB, rcode.SERVFAIL, 0, False),  # DNSSEC or TLS has failed
+        ("docker0", "127.0.0.3", rcode.NOERROR, flags.AA, False),
+        ("br-0123456789ab", STUB, rcode.NOERROR, flags.AA, False),
+        ("lo", STUB, rcode.REFUSED, 0, False),
+    ],
+)
+async def test_the_default_bridge_is_spared_the_stubs_own_answers(
+    node, forwarded, monkeypatch, bridge, first, code, bits, goes_round
+):
+    write(forwarding.OF_MACHINE, first)
+    write(forwarding.OF_RESOLVED, HOST)
+    by = from_bridge(monkeypatch, bridge)
+    with socket.socket(type=socket.SOCK_DGRAM) as udp:
+        resolver = Resolver(udp, first)
+        asked = asyncio.create_task(node.ask("db.test A", by))
+        await resolver.hear()
+        resolver.say(code, bits)
+        answer = await asked
+    assert (texts(answer.answer) == [ADDRESS]) is goes_round
+    assert bool(forwarded) is goes_round
+
+
+@needs_linux
+@pytest.mark.parametrize(
+    ("bridge", "uplinks", "asks_stub"),
+    [("docker0", [HOST], False), ("docker0", [], True), ("lo", [HOST], True)],
+)
+async def test_the_default_bridge_waits_for_no_llmnr(
+    node, monkeypatch, bridge, uplinks, asks_stub
+):
+    write(forwarding.OF_MACHINE, STUB)
+    write(forwarding.OF_RESOLVED, *uplinks)
+    with resolving(STUB, forwarding.PORT) as stub:
+        answer = await node.ask("my-nas A", from_bridge(monkeypatch, bridge))
+    assert (answer.rcode(), bool(stub)) == (rcode.NXDOMAIN, asks_stub)
 
 
 @needs_linux

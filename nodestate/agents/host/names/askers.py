@@ -14,8 +14,8 @@ READING_S_MAX: Final = 1.0
 CONTAINER_BRIDGE: Final = re.compile(r"docker.*|br-[0-9a-f]{12}|(cni-)?podman\d+")
 """Other bridges, such as `br0` or `br-lan`, may lead to other machines."""
 LINK: Final = "nodestate0"
-LINK_ADDRESS: Final = "192.0.0.8"
-"""RFC 7600's dummy address. By an interface, systemd-resolved 249 reaches no loopback."""
+LINK_ADDRESS: Final = "198.51.100.253"
+"""RFC 5737. systemd-resolved 249 reaches no loopback; Consul binds a private address."""
 
 
 def read_interfaces() -> list[tuple[str, IPv4Interface | IPv6Interface]]:
@@ -39,15 +39,19 @@ class Askers:
         self._interfaces: list[tuple[str, IPv4Interface | IPv6Interface]] = []
 
     def allows(self, host: str) -> bool:
+        return bool(self.interface_of(host))
+
+    def interface_of(self, host: str) -> str:
+        """Return "lo" for this machine, the bridge of a container, or "" for a stranger."""
         try:
             ip = ip_address(host.removeprefix("::ffff:") if "." in host else host)
         except ValueError:
-            return False
+            return ""
         if not ip.is_loopback and self._clock.monotonic_s() >= self._due_s:
             self._due_s = self._clock.monotonic_s() + READING_S_MAX
             with suppress(OSError):  # out of files: the last reading stays
                 self._interfaces = read_interfaces()
-        return ip.is_loopback or any(
-            ip in own.network if CONTAINER_BRIDGE.fullmatch(name) else ip == own.ip
-            for name, own in self._interfaces
-        )
+        if ip.is_loopback or any(ip == own.ip for _, own in self._interfaces):
+            return "lo"
+        near = (name for name, own in self._interfaces if ip in own.network)
+        return next(filter(CONTAINER_BRIDGE.fullmatch, near), "")

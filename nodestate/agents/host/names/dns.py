@@ -21,8 +21,7 @@ from nodestate.agents.host.drivers.docker.driver import Docker
 from nodestate.agents.host.names import forwarding, zone
 from nodestate.agents.host.names.askers import LINK_ADDRESS, Askers, read_interfaces
 from nodestate.agents.host.names.catalog import Catalog
-from nodestate.agents.host.names.forwarding import HEADER_BYTES, PORT, local_port
-from nodestate.agents.host.names.zone import Found
+from nodestate.agents.host.names.forwarding import HEADER_BYTES, PORT, start_stand_in
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import ConfigError, UnreachableError, system_reason
 from nodestate.model.text import host_and_port
@@ -49,7 +48,7 @@ class NameServer:
         self._opened = ExitStack()
         self._sockets: dict[tuple[str, int], socket.socket] = {}
         self._own: set[str] = set()
-        self._forwarder = forwarding.Forwarder(self._own)
+        self._forwarder = forwarding.Forwarder(self._own, self._askers)
         self._stand_ins: dict[str, Popen[bytes]] = {}
         self._tasks = defaultdict[str, set[asyncio.Task[None]]](set)
         self._fault = ""
@@ -100,7 +99,8 @@ class NameServer:
                 if one.version <= ip.version:
                     self._listen(str(one.ip), port)
         elif (host, port) not in self._sockets:
-            loop, family = asyncio.get_running_loop(), forwarding.family_of(host)
+            loop = asyncio.get_running_loop()
+            family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
             with ExitStack() as new:
                 tcp = new.enter_context(create_server((host, port), family=family))
                 udp = new.enter_context(socket.socket(family, socket.SOCK_DGRAM))
@@ -124,8 +124,7 @@ class NameServer:
             self._listen(host, PORT)
             if host not in self._stand_ins or self._stand_ins[host].poll() is not None:
                 udp = self._sockets[host, PORT].fileno()
-                stand_in = forwarding.start_stand_in(folder, host, udp, self._own)
-                self._stand_ins[host] = stand_in
+                self._stand_ins[host] = start_stand_in(folder, host, udp, self._own)
         except (OSError, ValueError) as error:
             fault = str(error) if host else "there is no interface docker0"
             if fault != self._fault:
@@ -142,8 +141,7 @@ class NameServer:
     def _receive(self, udp: socket.socket) -> None:
         async def answer() -> None:
             with suppress(OSError):
-                port = local_port(asker, udp)
-                udp.sendto(await self._answer(packet, port, is_tcp=False), asker)
+                udp.sendto(await self._answer(packet, asker[:2], is_tcp=False), asker)
 
         with suppress(OSError):
             packet, asker = udp.recvfrom(QUERY_BYTES_MAX)
@@ -155,15 +153,14 @@ class NameServer:
 
     def _accept(self, tcp: socket.socket) -> None:
         with suppress(OSError):
-            connection, asker = tcp.accept()
-            has_room = len(self._tasks["tcp"]) < CONNECTIONS_MAX
-            if self._askers.allows(asker[0]) and has_room:
-                self._start("tcp", self._converse(connection, local_port(asker, tcp)))
+            connection, (host, port, *_) = tcp.accept()
+            if self._askers.allows(host) and len(self._tasks["tcp"]) < CONNECTIONS_MAX:
+                self._start("tcp", self._converse(connection, (host, port)))
             else:
                 connection.close()
 
-    async def _converse(self, connection: socket.socket, port: int) -> None:
-        reader, writer = await asyncio.open_connection(sock=connection)
+    async def _converse(self, tcp: socket.socket, asker: tuple[str, int]) -> None:
+        reader, writer = await asyncio.open_connection(sock=tcp)
         with suppress(OSError, EOFError), ExitStack() as ending:
             ending.callback(writer.transport.abort)
             while True:
@@ -171,32 +168,33 @@ class NameServer:
                     packet = (await forwarding.read_packet(reader))[:QUERY_BYTES_MAX]
                     if not _is_query(packet):
                         return
-                    answer = await self._answer(packet, port, is_tcp=True)
+                    answer = await self._answer(packet, asker, is_tcp=True)
                     if not writer.is_closing():
                         writer.write(len(answer).to_bytes(2) + answer)
                     await writer.drain()
                 await asyncio.sleep(0)  # a full buffer must not hold up heartbeats
 
     async def _answer(
-        self, packet: bytes, port: int, *, is_tcp: bool, depth: int = 0
+        self, packet: bytes, asker: tuple[str, int], depth: int = 0, *, is_tcp: bool
     ) -> bytes:
         question = zone.read_question(packet[2:])
-        found: Found = rcode.SERVFAIL, []
+        found: zone.Found = rcode.SERVFAIL, []
         if not question.is_foreign:
             with suppress(UnreachableError, DNSException):
-                found = await self._records(question, port, depth)
-        elif answer := await self._forwarder.forward(packet, port, is_tcp=is_tcp):
+                found = await self._find(question, asker[0], depth)
+        elif answer := await self._forwarder.forward(packet, *asker, is_tcp=is_tcp):
             return answer
         return packet[:2] + zone.write_answer(question, *found, is_tcp=is_tcp)
 
-    async def _records(self, question: zone.Question, port: int, depth: int) -> Found:
+    async def _find(self, question: zone.Question, peer: str, depth: int) -> zone.Found:
         known = question.service and await self._catalog.instances(question.service)
         instances = known.value if known else ()
         if question.service == "consul" and self.consul_api and not instances:
             host, api_port, datacenter = self.consul_api
             if ip_address(host).is_unspecified:
                 host = _bridge_address() or "127.0.0.1"
-            if port or not ip_address(host).is_loopback:  # a container has its own
+            is_local = self._askers.interface_of(peer) == "lo"
+            if is_local or not ip_address(host).is_loopback:  # a container has its own
                 api = FoundInstance(address=host, port=api_port, datacenter=datacenter)
                 instances = (api,)
         code, records = zone.look_up(question, instances)
@@ -205,7 +203,7 @@ class NameServer:
             del records[1:]
             if depth < ALIASES_MAX:  # the resolver of a C library follows no alias
                 query = message.make_query(host, question.type, use_edns=0).to_wire()
-                answer = await self._answer(query, 0, is_tcp=False, depth=depth + 1)
+                answer = await self._answer(query, (peer, 0), depth + 1, is_tcp=False)
                 code = answer[3] & 0xF
                 records += [
                     zone.Record(zone.record(one.rdtype, one.to_text(), each.name))

@@ -32,6 +32,7 @@ WAITING_MAX: Final = 512
 """Questions that wait for resolvers; as many again may wait for the servers."""
 PACKET_BYTES_MAX: Final = 65_535
 HEADER_BYTES: Final = 12
+_ONE_LABEL: Final = re.compile(rb"(?s).{13}[\w-]+\0")
 
 
 def _find(pattern: str, *paths: Path) -> list[str]:
@@ -51,21 +52,27 @@ def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
     return []
 
 
-def _is_resolved(port: int, *, is_tcp: bool) -> bool:
-    """Say whether a port is systemd-resolved's; one that has closed may have been."""
-    with suppress(OSError):
+def _resolved_setting(key: str) -> list[str]:
+    paths = [RESOLVED_CONFIG, *Path(f"{RESOLVED_CONFIG}.d").glob("*.conf")]
+    return " ".join(_find(rf"(?m)^{key} *=(.*)", *paths)).lower().split()
+
+
+def _is_resolved(host: str, port: int, *, is_tcp: bool) -> bool:
+    """Say whether systemd-resolved asks; a port that has closed may have been its own."""
+    with suppress(OSError, ValueError):
         user = str(OF_RESOLVED.stat().st_uid)
-        tables = Path("/proc/net").glob("tcp*" if is_tcp else "udp*")
-        owners = _find(rf":{port:04X} \w+:\w+ \w+ \S+ \S+ \w+ +(\d+)", *tables)
-        return not owners or user in owners
+        # The tables are slow to read, and containers on the host's network ask much.
+        servers = f"127.0.0.1 {_resolved_setting('DNS')} {OF_RESOLVED.read_text()}"
+        if host in servers:
+            tables = Path("/proc/net").glob("tcp*" if is_tcp else "udp*")
+            owners = _find(rf":{port:04X} \w+:\w+ \w+ \S+ \S+ \w+ +(\d+)", *tables)
+            return not owners or user in owners
     return False
 
 
 def _has_global_domain(packet: bytes) -> bool:
     """Say whether systemd-resolved asks none but its global servers for a name."""
-    paths = [RESOLVED_CONFIG, *Path(f"{RESOLVED_CONFIG}.d").glob("*.conf")]
-    domains = " ".join(_find(r"(?m)^Domains=(.*)", *paths)).lower().split()
-    labels = ([*re.findall(r"[^~.]+", one), ""] for one in domains)
+    labels = ([*re.findall(r"[^~.]+", x), ""] for x in _resolved_setting("Domains"))
     endings = ("".join(chr(len(x)) + x for x in one).encode() for one in labels)
     return any(one in packet.lower() for one in endings)
 
@@ -73,23 +80,32 @@ def _has_global_domain(packet: bytes) -> bool:
 class Forwarder:
     """Asks the resolvers in their order: an earlier one may know names that others deny."""
 
-    def __init__(self, own: Collection[str]) -> None:
-        self._own = own
+    def __init__(self, own: Collection[str], askers: Askers) -> None:
+        self._own, self._askers = own, askers
         self.latest: dict[str, asyncio.Task[bytes]] = {}
         """The last question to each resolver. Until it is answered, that one is silent."""
 
-    async def forward(self, packet: bytes, port: int, *, is_tcp: bool) -> bytes:
-        """Return the answer, or nothing. `port` is the asker's, if that is this machine."""
-        if not (port and _is_resolved(port, is_tcp=is_tcp)):
-            hosts = read_resolvers(self._own, OF_MACHINE, OF_STUB)
-            return await self._race(packet, hosts, is_tcp=is_tcp)
-        # The agent is a global server of resolved, whose stub would send the question
-        # back. It asks its other servers itself, perhaps by TLS.
-        hosts = read_resolvers(self._own, OF_RESOLVED)
-        if not _has_global_domain(packet):
-            hosts = read_resolvers({*self._own, *RESOLVED_STUBS, *hosts}, OF_MACHINE)
-        refusal = packet[:2] + bytes([packet[2] | 0x80, 5]) + packet[4:]  # QR, REFUSED
-        return await self._race(packet, hosts, is_tcp=is_tcp) or refusal
+    async def forward(self, query: bytes, ip: str, port: int, *, is_tcp: bool) -> bytes:
+        """Return the answer for an asker, or nothing. No port: the agent asks for it."""
+        interface = self._askers.interface_of(ip)
+        uplinks = read_resolvers(self._own, OF_RESOLVED)
+        if interface == "lo" and port and _is_resolved(ip, port, is_tcp=is_tcp):
+            # The agent is a global server of resolved, whose stub would send the
+            # question back. It asks its other servers itself, perhaps by TLS.
+            others = read_resolvers({*self._own, *RESOLVED_STUBS, *uplinks}, OF_MACHINE)
+            hosts = uplinks if _has_global_domain(query) else others
+            refusal = query[:2] + bytes([query[2] | 0x80, 5]) + query[4:]  # REFUSED
+            return await self._race(query, hosts, is_tcp=is_tcp) or refusal
+        hosts = read_resolvers(self._own, OF_MACHINE, OF_STUB)
+        # Docker's default bridge knows nothing of the stub's own ways: seconds of LLMNR for
+        # `nas`, REFUSED for `db.local`, and 127.0.1.1, flagged AA, for the machine's name.
+        spares_stub = interface == "docker0" and {*hosts} <= {*RESOLVED_STUBS}
+        if spares_stub and uplinks and _ONE_LABEL.match(query):
+            return await self._race(query, uplinks, is_tcp=is_tcp)
+        answer = await self._race(query, hosts, is_tcp=is_tcp)
+        if spares_stub and answer and (answer[3] & 0xF == 5 or answer[2] & 4):
+            return await self._race(query, uplinks, is_tcp=is_tcp) or answer
+        return answer
 
     async def _race(self, packet: bytes, hosts: list[str], *, is_tcp: bool) -> bytes:
         waiting: set[asyncio.Task[bytes]] = set()
@@ -127,15 +143,11 @@ async def _ask(packet: bytes, host: str, *, is_tcp: bool) -> bytes:
     return b""
 
 
-def local_port(asker: Any, asked: socket.socket) -> int:
-    """Return an asker's port if it is in this machine's network, and not a container's; or 0."""
-    return asker[1] if asker[0] in ("127.0.0.1", asked.getsockname()[0]) else 0
-
-
 async def _by_udp(packet: bytes, host: str) -> bytes:
-    with socket.socket(family_of(host), socket.SOCK_DGRAM) as udp:
+    family, *_, address = socket.getaddrinfo(host, PORT, flags=socket.AI_NUMERICHOST)[0]
+    with socket.socket(family, socket.SOCK_DGRAM) as udp:
         udp.setblocking(False)
-        udp.connect(socket.getaddrinfo(host, PORT, flags=socket.AI_NUMERICHOST)[0][4])
+        udp.connect(address)
         udp.send(packet)
         return await asyncio.get_running_loop().sock_recv(udp, PACKET_BYTES_MAX)
 
@@ -149,10 +161,6 @@ async def _by_tcp(packet: bytes, host: str) -> bytes:
 
 async def read_packet(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
-
-
-def family_of(host: str) -> int:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET
 
 
 def start_stand_in(data_dir: Path, host: str, udp: int, own: set[str]) -> Popen[bytes]:
@@ -172,13 +180,12 @@ async def _stand_in(udp: socket.socket, own: Collection[str]) -> None:
     """Serve until the file that is standard output has been removed."""
 
     async def relay(packet: bytes, asker: Any) -> None:
-        port = local_port(asker, udp)
-        if answer := await forwarder.forward(packet, port, is_tcp=False):
+        if answer := await forwarder.forward(packet, asker[0], asker[1], is_tcp=False):
             with suppress(OSError):
                 udp.sendto(answer, asker)
 
     loop, askers = asyncio.get_running_loop(), Askers(SystemClock())
-    forwarder = Forwarder(own)
+    forwarder = Forwarder(own, askers)
     async with asyncio.TaskGroup() as group:
         while os.fstat(1).st_nlink:
             with suppress(OSError):
