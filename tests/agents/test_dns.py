@@ -75,7 +75,8 @@ def from_bridge(monkeypatch, name):
 def forwarded(tmp_path, monkeypatch):
     (port,) = take_free_ports(1, for_udp=True)
     monkeypatch.setattr(forwarding, "PORT", port)
-    for name in ("OF_MACHINE", "OF_RESOLVED", "OF_STUB", "RESOLVED_CONFIG"):
+    files = ("OF_MACHINE", "OF_RESOLVED", "OF_STUB", "RESOLVED_CONFIG", "OF_DOCKER")
+    for name in files:
         monkeypatch.setattr(forwarding, name, tmp_path / name)
     forwarding.OF_MACHINE.write_text(f"nameserver {HOST}\n")
     with resolving(HOST, port) as names:

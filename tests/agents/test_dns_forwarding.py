@@ -6,11 +6,12 @@ import socket
 import sys
 from contextlib import ExitStack
 from functools import partial
+from ipaddress import ip_interface
 
 import pytest
 from dns import asyncquery, flags, message, rcode, rrset
 
-from nodestate.agents.host.names import dns, forwarding
+from nodestate.agents.host.names import askers, dns, forwarding
 from nodestate.agents.host.names.askers import Askers
 from nodestate.clock import SystemClock
 from tests.agents.resolver import ADDRESS, resolving
@@ -169,6 +170,44 @@ async def test_the_resolvers_are_the_machines_without_the_node(
     monkeypatch.setattr(forwarding, "_ask", fail)
     forwarder = forwarding.Forwarder({"10.0.0.1"}, Askers(SystemClock()))
     await forwarder.forward(b"", HOST, 0, is_tcp=False)
+    assert asked == expected
+
+
+DAEMON_JSON = """{
+  "dns-search": ["10.9.9.9"], "ipv6": true,
+  "dns" : [
+    "172.17.0.1", "10.7.0.1",
+    "fd00::7"
+  ], "bip": "172.17.0.1/16"
+}"""
+
+
+@pytest.mark.parametrize(
+    ("asker", "text", "expected"),
+    [
+        ("172.17.0.2", DAEMON_JSON, ["10.7.0.1", "fd00::7"]),
+        ("172.17.0.1", DAEMON_JSON, ["10.7.0.1", "fd00::7"]),  # on the host's network
+        ("10.0.0.5", DAEMON_JSON, [HOST]),
+        ("127.0.0.1", DAEMON_JSON, [HOST]),
+        ("172.17.0.2", '{"dns": ["172.17.0.1"]}', [HOST]),
+        ("172.17.0.2", '{"dns": [], "bip": "172.17.0.1/16"}', [HOST]),
+    ],
+)
+async def test_containers_keep_the_resolvers_of_dockers_settings(
+    forwarded, monkeypatch, asker, text, expected
+):
+    forwarding.OF_DOCKER.write_text(text)
+    addresses = {"docker0": "172.17.0.1/16", "eth0": "10.0.0.5/24"}
+    interfaces = [(name, ip_interface(one)) for name, one in addresses.items()]
+    monkeypatch.setattr(askers, "read_interfaces", lambda: interfaces)
+    asked = []
+
+    async def fail(_, host, **__):
+        asked.append(host)
+
+    monkeypatch.setattr(forwarding, "_ask", fail)
+    forwarder = forwarding.Forwarder({"172.17.0.1"}, Askers(SystemClock()))
+    await forwarder.forward(b"", asker, 0, is_tcp=False)
     assert asked == expected
 
 

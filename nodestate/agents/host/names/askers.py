@@ -41,6 +41,12 @@ class Askers:
     def allows(self, host: str) -> bool:
         return bool(self.interface_of(host))
 
+    def is_container(self, host: str) -> bool:
+        """One on the host's network asks from `docker0`'s own address."""
+        if self.interface_of(host) != "lo":
+            return True
+        return ("docker0", host) in ((name, str(x.ip)) for name, x in self._interfaces)
+
     def interface_of(self, host: str) -> str:
         """Return "lo" for this machine, the bridge of a container, or "" for a stranger."""
         try:

@@ -23,6 +23,7 @@ OF_MACHINE: Final = Path("/etc/resolv.conf")
 OF_RESOLVED: Final = Path("/run/systemd/resolve/resolv.conf")
 OF_STUB: Final = OF_RESOLVED.with_name("stub-resolv.conf")
 RESOLVED_CONFIG: Final = Path("/etc/systemd/resolved.conf")
+OF_DOCKER: Final = Path("/etc/docker/daemon.json")
 RESOLVED_STUBS: Final = ("127.0.0.53", "127.0.0.54")
 RESOLVERS_MAX: Final = 3
 FORWARD_S_MAX: Final = 4.5
@@ -50,6 +51,13 @@ def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
         if others := [one for one in dict.fromkeys(found) if one not in skipped]:
             return others[:RESOLVERS_MAX]
     return []
+
+
+def _of_docker(skipped: Collection[str]) -> list[str]:
+    """Return the name servers that Docker's settings would have given to a container."""
+    listed = "".join(_find(r'"dns"\s*:\s*\[([^]]*)', OF_DOCKER))
+    hosts = [one for one in re.findall(r'"(.+?)"', listed) if one not in skipped]
+    return hosts[:RESOLVERS_MAX]
 
 
 def _resolved_setting(key: str) -> list[str]:
@@ -96,6 +104,8 @@ class Forwarder:
             hosts = uplinks if _has_global_domain(query) else others
             refusal = query[:2] + bytes([query[2] | 0x80, 5]) + query[4:]  # REFUSED
             return await self._race(query, hosts, is_tcp=is_tcp) or refusal
+        if self._askers.is_container(ip) and (hosts := _of_docker(self._own)):
+            return await self._race(query, hosts, is_tcp=is_tcp)
         hosts = read_resolvers(self._own, OF_MACHINE, OF_STUB)
         # Docker's default bridge knows nothing of the stub's own ways: seconds of LLMNR for
         # `nas`, REFUSED for `db.local`, and 127.0.1.1, flagged AA, for the machine's name.
