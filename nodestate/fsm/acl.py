@@ -65,6 +65,7 @@ from nodestate.model.outcome import (
     Accepted,
     RefusalCode,
     Refused,
+    invalid,
 )
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import (
@@ -124,7 +125,7 @@ def decide_upsert_tokens(
     for write in command.tokens:
         accessor_id = write.token.accessor_id
         if accessor_id in accessor_ids or write.secret in secrets:
-            return _invalid(f"token {accessor_id}, or its secret, is there twice")
+            return invalid(f"token {accessor_id}, or its secret, is there twice")
         token = _written_token(state, write, index)
         if isinstance(token, Refused):
             return token
@@ -171,11 +172,11 @@ def _changed_token(known: ACLToken | None, token: ACLToken) -> ACLToken | Refuse
     if known is None:
         return Refused(RefusalCode.NOT_FOUND, f"cannot find token {accessor_id}")
     if token.is_global != known.is_global:
-        return _invalid(f"cannot toggle global mode of {accessor_id}")
+        return invalid(f"cannot toggle global mode of {accessor_id}")
     if token.expiration_ttl not in {"", known.expiration_ttl}:
-        return _invalid("cannot update expiration TTL")
+        return invalid("cannot update expiration TTL")
     if token.expiration_time.ns not in {0, known.expiration_time.ns}:
-        return _invalid("cannot update expiration time")
+        return invalid("cannot update expiration time")
     return replace(
         known,
         name=token.name,
@@ -195,7 +196,7 @@ def _linked_roles(
             state.acl_roles.get(link.id) if link.id else state.acl_role_named(link.name)
         )
         if role is None:
-            return _invalid(f"cannot find role {link.id or link.name}")
+            return invalid(f"cannot find role {link.id or link.name}")
         linked[role.id] = RoleLink(id=role.id, name=role.name)
     return tuple(linked.values())
 
@@ -208,7 +209,7 @@ def decide_delete_tokens(
     accessor_ids = list(dict.fromkeys(command.accessor_ids))
     absent = [id_ for id_ in accessor_ids if id_ not in state.acl_tokens]
     if absent:
-        return _invalid(f"Cannot delete nonexistent tokens: {', '.join(absent)}")
+        return invalid(f"Cannot delete nonexistent tokens: {', '.join(absent)}")
     return [ACLTokenDeleted(state.acl_tokens[id_]) for id_ in accessor_ids]
 
 
@@ -236,8 +237,8 @@ def decide_bootstrap(
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is not None and command.reset_index != known.modify_index:
         if command.reset_index == 0:
-            return _invalid(ACL_BOOTSTRAP_DONE.format(known.modify_index))
-        return _invalid(
+            return invalid(ACL_BOOTSTRAP_DONE.format(known.modify_index))
+        return invalid(
             ACL_BOOTSTRAP_WRONG_RESET.format(command.reset_index, known.modify_index)
         )
     token = _bootstrap_token(command)
@@ -302,7 +303,7 @@ def decide_upsert_roles(
         if isinstance(role, Refused):
             return role
         if role.id in ids or role.name in names:
-            return _invalid(f"role {role.id}, or its name, is there twice")
+            return invalid(f"role {role.id}, or its name, is there twice")
         ids[role.id] = None
         names.add(role.name)
         events.append(ACLRoleUpserted(role))
@@ -313,16 +314,16 @@ def _written_role(state: State, write: RoleWrite, index: int) -> ACLRole | Refus
     role = write.role
     known = state.acl_roles.get(role.id)
     if known is None and not write.is_new:
-        return _invalid(f"cannot find role {role.id}")
+        return invalid(f"cannot find role {role.id}")
     if known is not None and write.is_new:
         return Refused(RefusalCode.CONFLICT, f"role {role.id} already exists")
     namesake = state.acl_role_named(role.name)
     if namesake is not None and namesake.id != role.id:
-        return _invalid(f"role with name {role.name} already exists")
+        return invalid(f"role with name {role.name} already exists")
     names = tuple(dict.fromkeys(link.name for link in role.policies))
     for name in names:
         if name not in state.acl_policies:
-            return _invalid(f"cannot find policy {name}")
+            return invalid(f"cannot find policy {name}")
     role = replace(
         role,
         policies=tuple(PolicyLink(name=name) for name in names),
@@ -341,10 +342,6 @@ def decide_delete_roles(
     if any(id_ not in state.acl_roles for id_ in ids):
         return Refused(RefusalCode.NOT_FOUND, ACL_ROLE_NOT_FOUND)
     return [ACLRoleDeleted(state.acl_roles[id_]) for id_ in ids]
-
-
-def _invalid(reason: str) -> Refused:
-    return Refused(RefusalCode.INVALID, reason)
 
 
 @evolves(ACLPolicyUpserted)

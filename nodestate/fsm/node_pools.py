@@ -20,6 +20,7 @@ from nodestate.model.outcome import (
     NODE_POOL_OF_JOB_NOT_FOUND,
     RefusalCode,
     Refused,
+    invalid,
 )
 from nodestate.model.versions import NODE_POOLS_VERSION
 
@@ -39,7 +40,7 @@ def decide_upsert_node_pools(
         return refused
     for pool in command.pools:
         if pool.name in BUILT_IN_POOLS:
-            return _invalid(f'modifying node pool "{pool.name}" is not allowed')
+            return invalid(f'modifying node pool "{pool.name}" is not allowed')
     return [
         NodePoolUpserted(_written(state.node_pools.get(pool.name), pool, index))
         for pool in command.pools
@@ -63,7 +64,7 @@ def decide_delete_node_pools(
     events: list[Event] = []
     for name in dict.fromkeys(command.names):
         if name in BUILT_IN_POOLS:
-            return _invalid(f'deleting node pool "{name}" is not allowed')
+            return invalid(f'deleting node pool "{name}" is not allowed')
         pool = state.node_pools.get(name)
         if pool is None:
             return Refused(RefusalCode.NOT_FOUND, NODE_POOL_NOT_FOUND)
@@ -90,12 +91,8 @@ def place_in_pool(state: State, job: Job) -> Job | Refused:
     if not has_pools(state):
         return replace(job, node_pool=ALL_POOLS)
     if state.node_pool(job.node_pool) is None:
-        return _invalid(NODE_POOL_OF_JOB_NOT_FOUND.format(job.id, job.node_pool))
+        return invalid(NODE_POOL_OF_JOB_NOT_FOUND.format(job.id, job.node_pool))
     return job
-
-
-def _invalid(reason: str) -> Refused:
-    return Refused(RefusalCode.INVALID, reason)
 
 
 @evolves(NodePoolUpserted)

@@ -28,7 +28,7 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
-from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.outcome import RefusalCode, Refused, invalid
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
@@ -118,7 +118,7 @@ def evolve_step(state: State, command: Restoring, index: int) -> Refused | None:
                 assert_never(command)
     except SnapshotError as error:
         state.restore = None
-        return _invalid(f"the state cannot be restored: {error}")
+        return invalid(f"the state cannot be restored: {error}")
     return None
 
 
@@ -126,13 +126,13 @@ def _decide_begin(state: State, command: BeginRestore) -> Refused | None:
     if state.restore is not None:
         return Refused(RefusalCode.CONFLICT, UNDER_WAY)
     if not 0 < len(command.restore_id) <= RESTORE_ID_LENGTH_MAX:
-        return _invalid(f"an id of {len(command.restore_id)} characters")
+        return invalid(f"an id of {len(command.restore_id)} characters")
     if not 0 < command.byte_count <= RESTORE_BYTES_MAX:
-        return _invalid(
+        return invalid(
             f"a state of {command.byte_count} bytes, at most {RESTORE_BYTES_MAX} are taken"
         )
     if len(command.sha256) != sha256().digest_size:
-        return _invalid(f"a SHA-256 of {len(command.sha256)} bytes")
+        return invalid(f"a SHA-256 of {len(command.sha256)} bytes")
     return None
 
 
@@ -146,7 +146,7 @@ def _decide_add_piece(state: State, command: AddRestorePiece) -> Refused | None:
             f"piece {command.number} where {restore.next_number} comes next",
         )
     if restore.received_bytes + len(command.piece) > restore.byte_count:
-        return _invalid(f"more than the {restore.byte_count} bytes that were announced")
+        return invalid(f"more than the {restore.byte_count} bytes that were announced")
     return None
 
 
@@ -168,11 +168,11 @@ def _decide_finish(state: State, command: FinishRestore) -> Refused | None:
     if restore is None:
         return _UNKNOWN
     if restore.received_bytes != restore.byte_count:
-        return _invalid(
+        return invalid(
             f"{restore.received_bytes} bytes of {restore.byte_count} have come"
         )
     if restore.received_sha256.digest() != restore.sha256:
-        return _invalid("the pieces do not have the SHA-256 that was announced")
+        return invalid("the pieces do not have the SHA-256 that was announced")
     return None
 
 
@@ -227,7 +227,3 @@ def _find(state: State, restore_id: str) -> StagedRestore | None:
     if restore is None or restore.restore_id != restore_id:
         return None
     return restore
-
-
-def _invalid(reason: str) -> Refused:
-    return Refused(RefusalCode.INVALID, reason)

@@ -79,6 +79,10 @@ class Refused(msgspec.Struct, frozen=True, gc=False, tag="refused", omit_default
     is_replayed: bool = False
 
 
+def invalid(reason: str) -> Refused:
+    return Refused(RefusalCode.INVALID, reason)
+
+
 class RegistrationResult(
     msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
 ):
