@@ -112,7 +112,7 @@ class _JobCounts:
         self, before: Evaluation | None, after: Evaluation | None
     ) -> None:
         """Update the number of open evaluations, and the queued counts."""
-        self.open_count += _open(after) - _open(before)
+        self.open_count += _live(after) - _live(before)
         if after is None or self.job is None or _is_only_touched(before, after):
             return
         for group, count in (after.queued_allocations or {}).items():
@@ -169,12 +169,8 @@ def job_status(job: Job, live_count: int, open_count: int) -> JobStatus:
     return JobStatus.PENDING if open_count else JobStatus.DEAD
 
 
-def _live(allocation: Allocation | None) -> int:
-    return 0 if allocation is None or allocation.is_terminal else 1
-
-
-def _open(evaluation: Evaluation | None) -> int:
-    return 0 if evaluation is None or evaluation.is_terminal else 1
+def _live(record: Allocation | Evaluation | None) -> int:
+    return 0 if record is None or record.is_terminal else 1
 
 
 def _is_only_touched(before: Evaluation | None, after: Evaluation) -> bool:
