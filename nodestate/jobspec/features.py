@@ -5,12 +5,12 @@ earlier release has no such attribute, and so no feature. What no agent can do y
 feature too, such as `artifacts.git`: a later agent that lists it gets such work from these
 servers.
 
-To add a feature, yield a `Demand` for it from one of `_FINDERS`, and add its name to the
+To add a feature, yield a `Demand` for it from `_task_demands`, and add its name to the
 agent's list in `agents/host/facts.py`. A new option of Docker or function of templates needs
 neither step: see `later_features`.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -152,8 +152,7 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
             yield Demand(f"{driver}.volumes", "a volume_mount, but no container")
         if is_bridged and "bridge" not in traits.can:
             yield Demand(f"{driver}.bridge", "a bridge network, but no container")
-    of_driver = _DRIVERS_FINDERS.get(driver, ())
-    if not (used or of_driver):
+    if not (used or driver == DOCKER):
         return  # every release of the agent runs such a task
     view = blocks_of(job)
     if view.are_too_many:
@@ -163,8 +162,10 @@ def _task_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
         # Such a list is read as empty: the task would start without its files.
         if name in view.of(group, task).faults:
             yield Demand("blocks.malformed", f"{name} that cannot be read")
-    for find in (*_FINDERS, *of_driver):
-        yield from find(job, group, task)
+    yield from _artifact_demands(job, group, task)
+    yield from _template_demands(job, group, task)
+    if driver == DOCKER:
+        yield from _docker_demands(job, group, task)
 
 
 def _artifact_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
@@ -204,12 +205,3 @@ def _docker_demands(job: Job, group: TaskGroup, task: Task) -> Iterator[Demand]:
         }
         if service.provider == NOMAD and modes & {"alloc", "driver"}:
             yield Demand("docker.address_mode", "a service at its container's address")
-
-
-_FINDERS: Final[tuple[Callable[[Job, TaskGroup, Task], Iterator[Demand]], ...]] = (
-    _artifact_demands,
-    _template_demands,
-)
-"""Each yields what one kind of block needs beyond its plain feature."""
-_DRIVERS_FINDERS: Final = {DOCKER: (_docker_demands,)}
-"""For the drivers whose `config` can need features."""
