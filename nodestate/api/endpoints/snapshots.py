@@ -34,6 +34,7 @@ from nodestate.api.route import (
     Operation,
     Parameter,
     Route,
+    ask,
     flag,
     integer,
 )
@@ -460,12 +461,7 @@ ROUTES: Final = (
         "operator.save_keyring",
         save_keyring,
         MANAGEMENT,
-        Operation(
-            summary="Save the keys that open the variables of snapshots",
-            parameters=READING,
-            answer=FILE,
-            errors=(503,),
-        ),
+        ask("Save the keys that open the variables of snapshots", FILE, *READING),
         audit=Audit.SECRETS,
     ),
     Route(
