@@ -396,14 +396,10 @@ def _uuidv5(space: str, name: str) -> str:
     if not re.fullmatch("[0-9a-fA-F]{32}", space := space.replace("-", "")):
         raise UnsuitableError("the namespace is dns, url, oid, x500 or a UUID")
     named = bytes.fromhex(space) + name.encode()
-    return uuid_text(hashlib.sha1(named, usedforsecurity=False).digest(), 5)
-
-
-def uuid_text(content: bytes, version: int) -> str:
-    """Return the UUID that is made of the first 16 bytes."""
+    content = hashlib.sha1(named, usedforsecurity=False).digest()
     digits = content.hex()
     variant = f"{8 | content[8] >> 4 & 3:x}{digits[17:20]}"
-    return f"{digits[:8]}-{digits[8:12]}-{version}{digits[13:16]}-{variant}-{digits[20:32]}"
+    return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}-{digits[20:32]}"
 
 
 def _network(value: Value) -> Any:
