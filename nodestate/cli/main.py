@@ -36,16 +36,10 @@ from nodestate.clock import SystemClock, SystemIdSource
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
     """Speed up imports. Do nothing but import inside this context."""
-    with _gc_paused(), _module_hidden("rich"):
-        yield
-
-
-@contextlib.contextmanager
-def _gc_paused() -> Iterator[None]:
-    """Pause garbage collection, then freeze the imported objects."""
     gc.disable()
     try:
-        yield
+        with _module_hidden("rich"):
+            yield
     finally:
         gc.freeze()
         gc.enable()
