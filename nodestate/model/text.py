@@ -139,13 +139,10 @@ def _day_start_s(year_text: str, month_text: str, day_text: str) -> int | None:
     year, month, day = int(year_text), int(month_text), int(day_text)
     if not (1 <= month <= 12 and 1 <= day <= _DAYS_IN_MONTH[month - 1]):
         return None
-    if month == 2 and day == 29 and not _is_leap(year):
+    is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    if month == 2 and day == 29 and not is_leap:
         return None
     return _days_from_civil(year, month, day) * 86_400
-
-
-def _is_leap(year: int) -> bool:
-    return year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
 
 
 def _days_from_civil(year: int, month: int, day: int) -> int:
