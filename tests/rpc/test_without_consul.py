@@ -354,7 +354,8 @@ def beside_a_real_consul(directory):
         # Traefik 2 reads the catalog's list, and Prometheus 3 sends filters.
         path = "/v1/catalog/service/web?tag=METRICS&filter=ServicePort!=8004"
         (entry,), (real,) = read(f"http://{ours}", path), consul.ask(path)
-        assert {key for key in entry if entry[key] != real[key]} == {"ID"}
+        different = {x: (entry[x], real[x]) for x in entry if entry[x] != real[x]}
+        assert different.keys() == {"ID"}, different
     assert "Traceback" not in (directory / "node1.log").read_text()
 
 

@@ -54,7 +54,7 @@ _PARAMETERS: Final = {
     FABIO_KEYS: {"index", "wait", "dc", "recurse"},
 }
 _WEIGHTS: Final = {"Passing": 1, "Warning": 1}
-_PROXY: Final = {"DestinationServiceName": "", "DestinationServiceID": ""}
+_NODE_META: Final = {"consul-network-segment": ""}
 _STATUSES: Final = {PASSING: PASSING, WARNING: WARNING}
 _PRIVATE_HOST: Final = re.compile(
     r"([\d.]+|\[[\da-f:.]+\]|[\w-]*|[\w.-]+\.(localhost|internal|consul)\.?)(:\d+)?"
@@ -80,6 +80,17 @@ class _ConsulNode(Record, frozen=True):
     meta: dict[str, str]
 
 
+class _Connect(Record, frozen=True, omit_defaults=True):
+    native: bool = False
+
+
+class _Proxy(Record, frozen=True, omit_defaults=True):
+    mesh_gateway: dict[str, str]
+    expose: dict[str, str]
+    destination_service_name: str = ""
+    destination_service_id: str = ""
+
+
 class _ConsulService(Record, frozen=True):
     id: str
     service: str
@@ -88,8 +99,8 @@ class _ConsulService(Record, frozen=True):
     port: int
     meta: dict[str, str]
     weights: dict[str, int]
-    connect: dict[str, bool]
-    proxy: dict[str, str]
+    connect: _Connect
+    proxy: _Proxy
     kind: str = ""
 
 
@@ -121,8 +132,8 @@ class _CatalogEntry(_ConsulNode, frozen=True):
     service_port: int
     service_meta: dict[str, str]
     service_weights: dict[str, int]
-    service_connect: dict[str, bool]
-    service_proxy: dict[str, str]
+    service_connect: _Connect
+    service_proxy: _Proxy
     service_kind: str = ""
 
 
@@ -130,19 +141,23 @@ _RECORDS: Final[dict[str, type[Record]]] = {HEALTH: _HealthEntry, CHECKS: _Consu
 
 
 def _record(route: str, one: FoundInstance) -> Record:
-    tagged = dict.fromkeys(("lan", "wan"), one.node_address)
+    ip = "ipv6" if ":" in one.node_address else "ipv4"
+    tagged = dict.fromkeys(("lan", f"lan_{ip}", "wan", f"wan_{ip}"), one.node_address)
     node = (one.node_id, one.node_name, one.node_address, one.datacenter, tagged)
     named = (one.id, one.service_name, one.tags)
     meta = {"external-source": "nomad"} | (one.meta or {})  # as Nomad registers
-    service = (*named, one.address, one.port, meta, _WEIGHTS, {"Native": False}, _PROXY)
+    mesh = (_Connect(), _Proxy({}, {}))
+    service = (*named, one.address, one.port, meta, _WEIGHTS, *mesh)
     if route in (SERVICES, CATALOG):
-        return _CatalogEntry(*(*node, {}, *service))
+        return _CatalogEntry(*(*node, _NODE_META, *service))
     status = _STATUSES.get(one.health or PASSING, CRITICAL)
     id_, name = f"service:{one.id}", f"Service '{one.service_name}' check"
     check = _ConsulCheck(one.node_name, id_, status, *named, one.modify_index, name)
     if route == CHECKS:
         return check
-    return _HealthEntry(_ConsulNode(*node, {}), _ConsulService(*service), (check,))
+    return _HealthEntry(
+        _ConsulNode(*node, _NODE_META), _ConsulService(*service), (check,)
+    )
 
 
 class _Question:
