@@ -173,11 +173,17 @@ async def test_the_resolvers_are_the_machines_without_the_node(
     assert asked == expected
 
 
+@pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
+async def test_a_mistyped_resolver_is_passed_over(node, by):
+    write(forwarding.OF_MACHINE, "10.7..1", HOST)
+    assert (await node.ask("db.test A", by)).answer
+
+
 DAEMON_JSON = """{
   "dns-search": ["10.9.9.9"], "ipv6": true,
   "dns" : [
-    "172.17.0.1", "10.7.0.1",
-    "fd00::7"
+    "", "10.7.0.1",
+    "fd00::7", "172.17.0.1", "10.8.0.1"
   ], "bip": "172.17.0.1/16"
 }"""
 
@@ -189,7 +195,8 @@ DAEMON_JSON = """{
         ("172.17.0.1", DAEMON_JSON, ["10.7.0.1", "fd00::7"]),  # on the host's network
         ("10.0.0.5", DAEMON_JSON, [HOST]),
         ("127.0.0.1", DAEMON_JSON, [HOST]),
-        ("172.17.0.2", '{"dns": ["172.17.0.1"]}', [HOST]),
+        ("172.17.0.2", '{"dns": ["172.17.0.1", "10.8.0.1"]}', [HOST]),
+        ("172.17.0.2", '{"dns": ["172.17.0.2"]}', [HOST]),  # it would ask again
         ("172.17.0.2", '{"dns": [], "bip": "172.17.0.1/16"}', [HOST]),
     ],
 )

@@ -11,6 +11,7 @@ import socket
 import sys
 from collections.abc import Collection
 from contextlib import closing, suppress
+from itertools import takewhile
 from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 from typing import Any, Final
@@ -53,11 +54,11 @@ def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
     return []
 
 
-def _of_docker(skipped: Collection[str]) -> list[str]:
-    """Return the name servers that Docker's settings would have given to a container."""
+def _of_docker(looping: Collection[str]) -> list[str]:
+    """Return the name servers of Docker's settings, up to one that leads back here."""
     listed = "".join(_find(r'"dns"\s*:\s*\[([^]]*)', OF_DOCKER))
-    hosts = [one for one in re.findall(r'"(.+?)"', listed) if one not in skipped]
-    return hosts[:RESOLVERS_MAX]
+    hosts = re.findall(r'"([\w.:]+)"', listed)[:RESOLVERS_MAX]
+    return [*takewhile(lambda one: one not in looping, hosts)]
 
 
 def _resolved_setting(key: str) -> list[str]:
@@ -104,7 +105,7 @@ class Forwarder:
             hosts = uplinks if _has_global_domain(query) else others
             refusal = query[:2] + bytes([query[2] | 0x80, 5]) + query[4:]  # REFUSED
             return await self._race(query, hosts, is_tcp=is_tcp) or refusal
-        if self._askers.is_container(ip) and (hosts := _of_docker(self._own)):
+        if self._askers.is_container(ip) and (hosts := _of_docker({*self._own, ip})):
             return await self._race(query, hosts, is_tcp=is_tcp)
         hosts = read_resolvers(self._own, OF_MACHINE, OF_STUB)
         # Docker's default bridge knows nothing of the stub's own ways: seconds of LLMNR for
@@ -145,7 +146,7 @@ class Forwarder:
 
 
 async def _ask(packet: bytes, host: str, *, is_tcp: bool) -> bytes:
-    with suppress(OSError, EOFError):
+    with suppress(OSError, EOFError, UnicodeError):  # the last for a mistyped address
         async with asyncio.timeout(FORWARD_S_MAX):
             answer = await (_by_tcp if is_tcp else _by_udp)(packet, host)
         if len(answer) >= HEADER_BYTES and answer[:2] == packet[:2]:
