@@ -57,7 +57,7 @@ def read_resolvers(skipped: Collection[str], *paths: Path) -> list[str]:
 def _of_docker(looping: Collection[str]) -> list[str]:
     """Return the name servers of Docker's settings, up to one that leads back here."""
     listed = "".join(_find(r'"dns"\s*:\s*\[([^]]*)', OF_DOCKER))
-    hosts = re.findall(r'"([\w.:]+)"', listed)[:RESOLVERS_MAX]
+    hosts = re.findall(r'"([\w.:%-]+)"', listed)[:RESOLVERS_MAX]
     return [*takewhile(lambda one: one not in looping, hosts)]
 
 
