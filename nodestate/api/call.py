@@ -29,12 +29,12 @@ from nodestate.api.lists import (
     RecordCache,
     Selection,
     encode_parts,
+    joined,
 )
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, Reply
 from nodestate.api.request import STALE_QUERIES
 from nodestate.api.shapes import (
     encode,
-    join_list,
     join_pretty_list,
     prettify,
     prettify_part,
@@ -690,7 +690,7 @@ def next_page_line(token: str) -> bytes:
 async def list_body(call: HttpCall, parts: Sequence[bytes]) -> Body:
     """Join encoded entries into a JSON list, indented for `?pretty`."""
     if not call.is_pretty():
-        return Body(join_list(parts))
+        return await joined(parts)
     pretty = await encode_parts(call.services.clock, parts, prettify_part)
     return Body(join_pretty_list(pretty))
 

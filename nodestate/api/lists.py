@@ -35,6 +35,8 @@ from nodestate.watch import WatchKey, prefix_key, table_key
 
 SLICE_NODES: Final = 128
 """Records that are handled between two checks whether to yield to the event loop."""
+THREAD_PARTS_MIN: Final = 8192
+"""A list of so many records has several megabytes."""
 ENTRY_BYTES_MAX: Final = 128 << 20
 """Cached list entries of one table: enough for about 150,000 nodes."""
 STRAY_ENTRIES_MAX: Final = 1000
@@ -65,6 +67,14 @@ async def encode_parts(
 ) -> list[bytes]:
     """Return the JSON of each record, in slices."""
     return await in_slices(mapped(encode, records), clock)
+
+
+async def joined(parts: Sequence[bytes]) -> Body:
+    """Return the JSON list of encoded parts."""
+    if len(parts) < THREAD_PARTS_MIN:
+        return Body(join_list(parts))
+    # Copying 100 MB takes a tenth of a second, and `join` releases the interpreter lock.
+    return Body(await asyncio.to_thread(join_list, parts))
 
 
 # Which records a list has, and how they are read
@@ -303,9 +313,9 @@ class TableLists(Generic[R]):
         copy = self.copy(state)
         selection = Selection(namespace, is_by_creation=copy.creations is not None)
         page = await in_slices(_steps(copy, selection), self._clock)
-        parts = await self.entries(page.records)
+        body = await joined(await self.entries(page.records))
         self._kept.pop(namespace, None)
-        self._kept[namespace] = EncodedList(copy.index, Body(join_list(parts)))
+        self._kept[namespace] = EncodedList(copy.index, body)
         if len(self._kept) > LISTS_MAX:
             del self._kept[next(iter(self._kept))]
 

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import json
 import random
+import threading
 from urllib.parse import quote
 
 import msgspec
@@ -835,3 +836,20 @@ def test_only_a_small_page_without_a_filter_is_one_step():
     assert not Selection("default", per_page=1).is_one_step()
     assert not Selection(per_page=1, sees=bool).is_one_step()
     assert not Selection(per_page=1, is_wanted=bool).is_one_step()
+
+
+@pytest.mark.parametrize(
+    ("count", "is_here"),
+    [(lists.THREAD_PARTS_MIN - 1, True), (lists.THREAD_PARTS_MIN, False)],
+)
+async def test_a_long_list_is_joined_off_the_event_loop(monkeypatch, count, is_here):
+    threads, join = [], lists.join_list
+
+    def noting(parts):
+        threads.append(threading.current_thread())
+        return join(parts)
+
+    monkeypatch.setattr(lists, "join_list", noting)
+
+    assert json.loads((await lists.joined([b"1"] * count)).plain) == [1] * count
+    assert (threads == [threading.current_thread()]) is is_here
