@@ -18,8 +18,9 @@ from typing import BinaryIO, Final
 MACOS_OPEN_FILES_MAX: Final = 10_240
 """The highest limit macOS accepts, though it reports the hard limit as infinite."""
 # Young objects of a request die young; a collection every 700 of them costs more than
-# it frees when almost nothing that lives long is in a cycle.
-GC_THRESHOLDS: Final = (50_000, 20, 50)
+# it frees when almost nothing that lives long is in a cycle. One of 50,000 would hold
+# the event loop for 20 to 60 ms.
+GC_THRESHOLDS: Final = (10_000, 100, 50)
 
 
 def sync_data(descriptor: int) -> None:
