@@ -189,6 +189,15 @@ def decide_update_evaluations(
     return updates.events
 
 
+def decide_evaluation_changed(
+    state: State, change: EvaluationChange, index: int, at_ns: int
+) -> list[Event]:
+    """Return the events of one change; none if it is stale."""
+    updates = _Updates(state, index, at_ns)
+    updates.take(change)
+    return updates.events
+
+
 class _Updates:
     """The changes of one entry, one after the other."""
 

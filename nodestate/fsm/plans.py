@@ -27,8 +27,8 @@ from nodestate.fsm.deployments import (
     over_budget,
     with_counters,
 )
-from nodestate.fsm.disconnects import decide_no_longer_unknown
-from nodestate.fsm.evaluations import created_evaluation
+from nodestate.fsm.disconnects import decide_no_longer_unknown, restore_index
+from nodestate.fsm.evaluations import created_evaluation, decide_evaluation_changed
 from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import (
@@ -38,7 +38,7 @@ from nodestate.model.allocation import (
     Allocation,
     DeploymentStatus,
 )
-from nodestate.model.command import ApplyPlan
+from nodestate.model.command import ApplyPlan, EvaluationChange
 from nodestate.model.conditions import NODE_UNREACHABLE
 from nodestate.model.evaluation import (
     Annotation,
@@ -92,7 +92,7 @@ def decide_apply_plan(
     ):
         return Refused(RefusalCode.CONFLICT, PLAN_IS_OLD)
     check = _Check(state, plan)
-    if _is_outdated(state, plan, index):
+    if _is_outdated(state, command, index):
         check.drop_everything()
         result = PlanResult(dropped=tuple(sorted(check.dropped)), refresh_index=index)
         return Decision([], Accepted(plan=result))
@@ -108,7 +108,10 @@ def decide_apply_plan(
     return Decision(events, Accepted(plan=result))
 
 
-def _is_outdated(state: State, plan: Plan, index: int) -> bool:
+def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
+    plan = command.plan
+    if command.completed is not None and plan.snapshot_index < restore_index(state):
+        return True  # the restored job may need more, and would be left without an evaluation
     if plan.rollout is not None:
         return is_stale(state, plan.rollout)
     if state.version < RAISED_PLANS_VERSION or not plan.stops:
@@ -405,6 +408,12 @@ class _PlanEvents:
             for sent in self._command.evaluations
             if sent.id not in self._state.evaluations
         ]
+        if is_whole and (completed := self._command.completed) is not None:
+            change = EvaluationChange(completed, evaluation.modify_index)
+            ended = decide_evaluation_changed(
+                self._state, change, self._index, self._at_ns
+            )
+            return [*events, *made, *ended]
         if not events and not made:
             return []
         # A later evaluation of the job waits until this index has been seen.

@@ -38,7 +38,6 @@ from nodestate.model.command import (
 )
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import (
-    EVAL_BLOCKED,
     EVAL_CANCELED,
     EVAL_COMPLETE,
     EVAL_FAILED,
@@ -448,14 +447,12 @@ class Scheduler(LeaderService):
             return
         result = await self._schedule(stored, delivery)
         self._guard.release(of_job(stored.job_key))
-        status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
-        self._metrics.evaluations.add(label=status)
-        self._is_queue_moving |= stored.is_blocked and status == EVAL_COMPLETE
-        if result.changes:
-            # Before the ack: written after the job's next result, these would undo it.
-            ended = result.changes[0].evaluation
-            answered = self._broker.take_answered(ended)
-            await self._end_unplanned(answered, partial(with_result_of, ended))
+        ended = result.evaluation
+        self._metrics.evaluations.add(label=ended.status)
+        self._is_queue_moving |= stored.is_blocked and ended.status == EVAL_COMPLETE
+        # Before the ack: written after the job's next result, these would undo it.
+        answered = self._broker.take_answered(ended)
+        await self._end_unplanned(answered, partial(with_result_of, ended))
         superseded = self._broker.take_superseded(stored.job_key)
         self._ack(delivery)
         if result.blocked is not None:

@@ -712,10 +712,14 @@ class StartAllocation(_Command, frozen=True, kw_only=True, tag="allocation.start
 
 
 class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
-    """Apply the parts of a plan that still fit, and create its follow-up evaluations."""
+    """Apply the parts of a plan that still fit, and create its follow-up evaluations.
+
+    `completed` replaces the plan's evaluation, unless a part of the plan is dropped.
+    """
 
     plan: Plan
     evaluations: tuple[Evaluation, ...] = ()
+    completed: Annotated[Evaluation | None, Since(8)] = None
 
     @property
     @override

@@ -142,6 +142,8 @@ AGENT_ACTORS_VERSION: Final = 8
 """The history credits what needs a node's secret to that node's agent."""
 EARLY_JOBS_VERSION: Final = 8
 """Records which jobs are older than version 7, and whether an update's pace was written."""
+ENDING_PLANS_VERSION: Final = 8
+"""An evaluation's last plan may complete the evaluation."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

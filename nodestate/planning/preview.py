@@ -427,8 +427,7 @@ class Rehearsal:
                 scheduling.take(accepted.plan)
         yield
         result = scheduling.end(state, self._now_ns)
-        ended = result.blocked or result.changes[0].evaluation
-        self._failures[evaluation.job_key] = ended.failed_tg_allocs or {}
+        self._failures[evaluation.job_key] = result.evaluation.failed_tg_allocs or {}
         self._apply(UpdateEvaluations(at_ns=self._now_ns, changes=result.changes))
 
     # The agents

@@ -20,6 +20,7 @@ from nodestate.model.evaluation import (
     Trigger,
 )
 from nodestate.model.node import NodeKey
+from nodestate.model.versions import ENDING_PLANS_VERSION
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import (
     Backlog,
@@ -52,11 +53,17 @@ class EvaluationResult(NamedTuple):
     """The result of an evaluation; `changes` are written atomically.
 
     `blocked` is set if the evaluation stays blocked, with the index it has seen. There may
-    be no changes then.
+    be no changes then. There are none if its last plan has written it as `completed`.
     """
 
     changes: tuple[EvaluationChange, ...]
     blocked: Evaluation | None = None
+    completed: Evaluation | None = None
+
+    @property
+    def evaluation(self) -> Evaluation:
+        """Return the evaluation with its new status."""
+        return self.completed or self.blocked or self.changes[0].evaluation
 
 
 class Scheduling:
@@ -85,6 +92,7 @@ class Scheduling:
         self._backlog: Backlog | None = None
         self._queued: Counter[str] = Counter()
         self._next_eval = evaluation.next_eval
+        self._completed: Evaluation | None = None
         if evaluation.triggered_by not in KNOWN_TRIGGERS:
             self._failure = (
                 f"scheduler cannot handle '{evaluation.triggered_by}' evaluation reason"
@@ -131,26 +139,37 @@ class Scheduling:
         if computed.is_empty:
             self._is_done = not computed.is_cut
             return None
+        # Counted as applied; `take` corrects that.
+        self._queued.subtract(one.task_group for one in computed.plan.placements)
+        for follow_up in computed.follow_ups:
+            if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
+                self._next_eval = follow_up.id
+        is_last = not (computed.is_cut or computed.failed)
+        # A job may end with its evaluation, and streams tell that as `EvaluationUpdated`.
+        keeps_running = computed.plan.placements or computed.plan.updates
+        if is_last and keeps_running and state.version >= ENDING_PLANS_VERSION:
+            self._completed = _as_complete(self._ended(state, now_ns))
+            rollout = computed.plan.rollout
+            if rollout and (id_ := rollout.deployment.id) not in state.deployments:
+                self._completed = replace(self._completed, deployment_id=id_)
         return ApplyPlan(
             at_ns=now_ns,
             asked_by=SERVER,
             plan=computed.plan,
             evaluations=computed.follow_ups,
+            completed=self._completed,
         )
 
     def take(self, result: PlanResult) -> None:
         """Record the result of the proposed plan."""
         assert self._computed is not None, "a plan is proposed once it is there"
-        for follow_up in self._computed.follow_ups:
-            if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
-                self._next_eval = follow_up.id
         dropped = set(result.dropped)
-        for placement in self._computed.plan.placements:
-            if placement.id not in dropped:
-                self._queued[placement.task_group] -= 1
+        for placement in self._computed.plan.placements if dropped else ():
+            self._queued[placement.task_group] += placement.id in dropped
         if not (result.refresh_index or self._computed.is_cut):
             self._is_done = True
             return
+        self._completed = None
         is_progress = (
             not result.refresh_index
             or result.placed_count
@@ -171,28 +190,32 @@ class Scheduling:
     def end(self, state: State, now_ns: int) -> EvaluationResult:
         """Return the changes to this evaluation, and its blocked evaluations."""
         assert not self.is_open, "an evaluation ends only when no attempt is left"
+        if self._completed is not None:
+            return EvaluationResult((), completed=self._completed)
         stored = state.evaluations.get(self._evaluation.id, self._evaluation)
         self._evaluation = stored
-        computed = self._computed
-        failed = computed.failed if computed is not None else {}
-        ended = replace(
-            stored,
+        computed, ended = self._computed, self._ended(state, now_ns)
+        writer = _EvaluationWriter(state, stored, self._snapshot_index, now_ns)
+        if self._failure:
+            return self._fail(ended, writer)
+        if computed is not None and computed.failed:
+            if writer.type.runs_on_every_node:
+                return _end_system(ended, computed, writer)
+            return _end_generic(ended, writer)
+        return EvaluationResult((writer.change(_as_complete(ended)),))
+
+    def _ended(self, state: State, now_ns: int) -> Evaluation:
+        """Return the evaluation with its results, but for its status."""
+        failed = self._computed.failed if self._computed is not None else {}
+        return replace(
+            self._evaluation,
             failed_tg_allocs=_shortened(failed) or None,
             queued_allocations={group: max(0, n) for group, n in self._queued.items()},
             snapshot_index=self._snapshot_index,
             modify_time=now_ns,
             next_eval=self._next_eval,
-            deployment_id=_deployment_id(state, stored),
+            deployment_id=_deployment_id(state, self._evaluation),
         )
-        writer = _EvaluationWriter(state, stored, self._snapshot_index, now_ns)
-        if self._failure:
-            return self._fail(ended, writer)
-        if computed is not None and failed:
-            if writer.type.runs_on_every_node:
-                return _end_system(ended, computed, writer)
-            return _end_generic(ended, writer)
-        complete = replace(ended, status=EVAL_COMPLETE, status_description="")
-        return EvaluationResult((writer.change(complete),))
 
     def _fail(self, ended: Evaluation, writer: "_EvaluationWriter") -> EvaluationResult:
         failed = replace(ended, status=EVAL_FAILED, status_description=self._failure)
@@ -201,6 +224,10 @@ class Scheduling:
         blocked = writer.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)
         return EvaluationResult(writer.superseding(failed, blocked))
+
+
+def _as_complete(ended: Evaluation) -> Evaluation:
+    return replace(ended, status=EVAL_COMPLETE, status_description="")
 
 
 def _deployment_id(state: State, evaluation: Evaluation) -> str:
@@ -365,12 +392,7 @@ def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResu
         writer.blocked(Trigger.QUEUED_ALLOCS, REMAINING),
         failed_tg_allocs=ended.failed_tg_allocs,
     )
-    complete = replace(
-        ended,
-        status=EVAL_COMPLETE,
-        status_description="",
-        blocked_eval=blocked.id,
-    )
+    complete = replace(_as_complete(ended), blocked_eval=blocked.id)
     return EvaluationResult(writer.superseding(complete, blocked))
 
 
@@ -400,5 +422,4 @@ def _end_system(
     if is_waiting_on:
         again = _block_again(ended, writer)
         return EvaluationResult((*again.changes, *others), blocked=again.blocked)
-    complete = replace(ended, status=EVAL_COMPLETE, status_description="")
-    return EvaluationResult((writer.change(complete), *others))
+    return EvaluationResult((writer.change(_as_complete(ended)), *others))

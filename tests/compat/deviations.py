@@ -369,6 +369,14 @@ def _without_events(expected, change):
     return replace(expected, json={**node, "Events": kept})
 
 
+def _completed_by_plans(expected, _):
+    """Leave out the first entry that does nothing but write an evaluation."""
+    alone = [{"Topic": "Evaluation", "Type": "EvaluationUpdated"}]
+    kept = [*expected.json]
+    kept.remove(alone)
+    return replace(expected, json=kept)
+
+
 def _every_key(expected, change):
     """V35: what has no value is there all the same."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
@@ -407,6 +415,7 @@ EVALUATION_ZEROS = {
 RULES = {
     "every_key": _every_key,
     "job_as_registered": _job_as_registered,
+    "completed_by_plans": _completed_by_plans,
     "completed_once": _completed_once,
     "later_fields": _with_later_fields,
     "memory_max": _with_memory_max,

@@ -20,6 +20,7 @@ from nodestate.model.evaluation import (
     PlanResult,
     RejectedNode,
 )
+from nodestate.model.event import EvaluationUpdated
 from nodestate.model.job import version_key
 from nodestate.model.node import NetworkResource, NodeResources, NodeStatus, Port
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode
@@ -36,6 +37,7 @@ from tests.fsm.entries import (
     registration,
     status,
 )
+from tests.fsm.saving import restoring
 from tests.fsm.work import (
     ROOM,
     WEB,
@@ -235,6 +237,60 @@ def test_a_plan_of_nothing_writes_nothing(log):
 
     assert told.index == 0
     assert told.plan is not None
+
+
+# Completing the evaluation
+
+
+def completing(log, *parts, **fields):
+    command = log.plan(*parts, **fields)
+    stored = log.state.evaluations[command.plan.eval_id]
+    ended = replace(stored, status="complete", queued_allocations={group().name: 2})
+    return replace(command, completed=ended)
+
+
+def test_a_plan_completes_its_evaluation_with_one_event(log):
+    command = completing(log, placement("a-1"))
+
+    events = log.apply(command).events
+
+    stored = log.state.evaluations[command.plan.eval_id]
+    assert (stored.status, stored.modify_index) == ("complete", log.index)
+    assert [x.evaluation for x in events if type(x) is EvaluationUpdated] == [stored]
+    counts = log.state.job_summaries[WEB].summary[group().name]
+    assert (counts.starting, counts.queued) == (1, 2)
+
+
+def test_a_plan_that_completes_its_evaluation_makes_its_follow_ups(log):
+    later = Evaluation(id="later", namespace=WEB[0], job_id=WEB[1])
+
+    log.accept(replace(completing(log, placement("a-1")), evaluations=(later,)))
+
+    assert log.state.evaluations["later"].status == "pending"
+
+
+def test_a_plan_that_loses_a_part_leaves_its_evaluation_open(log):
+    command = completing(log, placement("a-1"), placement("a-2", key(9)))
+
+    result = log.accept(command).plan
+
+    assert (result.placed_count, result.dropped) == (1, ("a-2",))
+    assert log.state.evaluations[command.plan.eval_id].status == "pending"
+
+
+def test_a_plan_from_before_a_restore_completes_nothing(log):
+    steps = restoring(log.state)
+    early = completing(log, placement("a-1"))
+    early = replace(early, plan=replace(early.plan, snapshot_index=log.index))
+    for step in steps:
+        log.accept(step)
+    late = replace(early, plan=replace(early.plan, snapshot_index=log.index))
+
+    assert log.accept(early).plan.dropped == ("a-1",)
+    assert log.state.evaluations[early.plan.eval_id].status == "pending"
+
+    assert log.accept(late).plan.dropped == ()
+    assert log.state.evaluations[early.plan.eval_id].status == "complete"
 
 
 # Old plans

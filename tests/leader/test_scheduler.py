@@ -39,14 +39,14 @@ from tests.planning.works import SECOND_NS, group, job
 
 
 @pytest.mark.row("BR10")
-async def test_a_job_is_placed_with_two_entries(office):
+async def test_a_job_is_placed_with_one_entry(office):
     office.add(roomy(1)).register(job(group(count=3)))
     await office.run()
 
     assert len(office.live()) == 3
     assert office.statuses() == ["complete"]
     kinds = [type(command) for command in office.world.proposer.commands]
-    assert kinds == [ApplyPlan, UpdateEvaluations]
+    assert kinds == [ApplyPlan]
     assert office.metrics.evaluations.counts == {"complete": 1}
     assert office.metrics.plans.counts == {"": 1}
     assert office.scheduler.evaluation_count() == 0
@@ -264,14 +264,17 @@ async def test_what_was_refused_is_tried_again_and_blames_no_job(
 ):
     refused = Refused(RefusalCode.CONFLICT, "it has changed")
     spoil_first(office, monkeypatch, lambda one: type(one) is kind, refused)
-    office.add(roomy(1)).register(job(group(count=1)))
+    count = int(
+        kind is ApplyPlan
+    )  # only without a plan does the end have its own entry
+    office.add(roomy(1)).register(job(group(count=count)))
     await office.run()
     assert office.statuses() == ["pending"]
     assert not office.scheduler._guard.subjects
 
     await office.run(FIRST_DELAY_S + 1)
 
-    assert (office.statuses(), len(office.live())) == (["complete"], 1)
+    assert (office.statuses(), len(office.live())) == (["complete"], count)
 
 
 async def test_evaluations_whose_common_end_was_lost_do_not_stay_pending(

@@ -18,7 +18,7 @@ from nodestate.leader.guard import (
 from nodestate.leader.scheduler import Scheduler
 from nodestate.model import command as commands
 from nodestate.model.batch import Periodic
-from nodestate.model.job import JobKey, JobType
+from nodestate.model.job import Constraint, JobKey, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import NotAnswered, ReadTroubles, Trouble
 from nodestate.model.text import Timestamp
@@ -176,7 +176,12 @@ async def empty_drains(site):
 
 
 async def migrations(site, deadline_s=3600):
-    await site.each(job(group(count=1))).step(1)
+    for number, name in enumerate(NAMES, 1):
+        homes = Constraint(
+            l_target="${node.unique.name}", operand="regexp", r_target=f"[{number}4]"
+        )
+        site.register(replace(job(group(count=1, constraints=(homes,))), id=name))
+    await site.step(1)
     await site.obey().step(1)
     first = [site.of(name)[0].id for name in NAMES]
     site.add(roomy(4))

@@ -1,6 +1,7 @@
 """Random stories of rollouts, in which anything may come between a plan and its entry."""
 
 import random
+from contextlib import suppress
 
 import pytest
 from msgspec import UNSET
@@ -18,6 +19,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, MigrateStrategy, version_key
 from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import Refused
 from nodestate.model.versions import LATEST_VERSION
 from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
@@ -26,6 +28,10 @@ from tests.planning.rolling import DEADLINE_S, Rolling, service, with_group
 from tests.planning.works import SECOND_NS
 
 NODE_COUNT = 5
+
+
+class CanceledError(Exception):
+    """A stop of the job has canceled the evaluation whose plan was under way."""
 
 
 class Story(Rolling):
@@ -51,7 +57,14 @@ class Story(Rolling):
     def propose(self, scheduling, command):
         if not self.is_calm and self.rng.random() < 0.25:
             self.happen()
+            if self.state.evaluations[command.plan.eval_id].is_terminal:
+                assert isinstance(self.apply(command), Refused)
+                raise CanceledError
         super().propose(scheduling, command)
+
+    def evaluate(self, evaluation):
+        with suppress(CanceledError):
+            super().evaluate(evaluation)
 
     def change_job(self):
         choose = self.rng.choice

@@ -38,7 +38,7 @@ def test_a_job_is_placed():
     assert evaluation.queued_allocations == {"web": 0}
     assert evaluation.snapshot_index == 12
     assert evaluation.failed_tg_allocs is None
-    assert len(cluster.entries) == 4, "node, job, plan, end"
+    assert len(cluster.entries) == 3, "node, job, plan"
 
 
 @pytest.mark.row("RC61", "M18")

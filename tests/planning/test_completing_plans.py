@@ -1,0 +1,110 @@
+"""An evaluation that its last plan completes ends as it would in an entry of its own."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.command import ApplyPlan, UpdateEvaluations
+from nodestate.model.job import JobType
+from nodestate.model.versions import ENDING_PLANS_VERSION
+from nodestate.planning.scheduling import Scheduling
+from tests.build import new_state
+from tests.planning.clusters import Cluster, roomy
+from tests.planning.rolling import service
+from tests.planning.works import group, job, with_command
+
+
+def kinds(cluster):
+    own = (ApplyPlan, UpdateEvaluations)
+    return [type(one) for one in cluster.entries if isinstance(one, own)]
+
+
+def placed(cluster):
+    cluster.add(roomy(1), roomy(2)).register(job(group(count=3)))
+
+
+def deployed(cluster):
+    cluster.add(roomy(1), roomy(2)).register(service(count=3))
+
+
+def updated_in_place(cluster):
+    placed(cluster)
+    cluster.rest().register(job(group(count=3), priority=70))
+
+
+def replaced(cluster):
+    deployed(cluster)
+    cluster.rest().register(with_command(service(count=3)))
+
+
+def unblocked(cluster):
+    cluster.register(job(group(count=3))).settle().add(roomy(1))
+    cluster.register(job(group(count=2)))
+
+
+def on_every_node(cluster):
+    cluster.add(roomy(1), roomy(2)).register(job(group(count=1), kind=JobType.SYSTEM))
+
+
+@pytest.mark.parametrize(
+    "story", [placed, deployed, updated_in_place, replaced, unblocked, on_every_node]
+)
+def test_one_entry_leaves_what_two_would(story, monkeypatch):
+    def play():
+        cluster = Cluster()
+        story(cluster)
+        if is_apart:
+            name = "nodestate.planning.scheduling.ENDING_PLANS_VERSION"
+            monkeypatch.setattr(name, ENDING_PLANS_VERSION + 1)
+        cluster.entries.clear()
+        cluster.evaluate(*cluster.pending())
+        state = cluster.state
+        records = *state.evaluations.values(), *state.job_summaries.values()
+        return kinds(cluster), [replace(one, modify_index=0) for one in records]
+
+    is_apart = False
+    one, together = play()
+    is_apart = True
+    two, apart = play()
+
+    assert (one, two) == ([ApplyPlan], [ApplyPlan, UpdateEvaluations])
+    assert together == apart
+
+
+def test_an_older_cluster_ends_an_evaluation_in_an_entry_of_its_own():
+    cluster = Cluster(new_state(version=ENDING_PLANS_VERSION - 1))
+    placed(cluster)
+
+    assert kinds(cluster.settle()) == [ApplyPlan, UpdateEvaluations]
+    assert cluster.entries[-2].completed is None
+
+
+def test_a_plan_that_only_stops_leaves_the_end_of_the_job_to_the_evaluation():
+    cluster = Cluster()
+    placed(cluster)
+    cluster.settle().entries.clear()
+
+    assert kinds(cluster.deregister().settle()) == [ApplyPlan, UpdateEvaluations]
+
+
+def test_a_plan_that_leaves_work_without_room_leaves_a_blocked_evaluation():
+    cluster = Cluster().add(roomy(1, cpu=100)).register(job(group(count=9))).settle()
+
+    assert kinds(cluster) == [ApplyPlan, UpdateEvaluations]
+    assert len(cluster.state.blocked_ids) == 1
+
+
+def test_what_was_dropped_and_then_finds_no_room_is_queued():
+    cluster = Cluster().add(roomy(1)).register(job(group(count=2)))
+    (evaluation,) = cluster.pending()
+    scheduling = Scheduling(evaluation)
+    command = cluster.plan(scheduling, evaluation)
+    assert command.completed is not None
+
+    cluster.set_eligibility(1, "ineligible").propose(scheduling, command)
+    assert cluster.plan(scheduling, evaluation) is None
+    ended = scheduling.end(cluster.state, cluster.now_ns).evaluation
+
+    assert (ended.queued_allocations, [*ended.failed_tg_allocs]) == (
+        {"web": 2},
+        ["web"],
+    )
