@@ -62,7 +62,8 @@ from nodestate.planning.system_reconcile import reconcile_system
 from nodestate.planning.system_rollouts import SystemRollout
 
 PLACEMENTS_MAX: Final = 256
-"""Placements per plan, and in-place updates per plan."""
+"""Placements per plan, and in-place updates per plan. A replacement counts twice: it also
+writes its predecessor."""
 STOPS_MAX: Final = 256
 """Stops without a replacement per plan: applying an entry blocks every server."""
 ANNOTATIONS_MAX: Final = 512
@@ -244,7 +245,7 @@ class _PlanBuilder:
             attempt.state, attempt.evaluation.job_key
         )
         self._failure = ""
-        self._byte_count = 0
+        self._byte_count = self._replacement_count = 0
         self._is_all_at_once = attempt.job is not None and attempt.job.all_at_once
         self._rollout: Rollout | None = None
         self._system: SystemRollout | None = None
@@ -479,6 +480,7 @@ class _PlanBuilder:
             stop_bytes = STOP_BYTES * len(self.stops)
             return self._byte_count + stop_bytes >= ALL_AT_ONCE_BYTES_MAX
         count_max = self._attempt.placements_max or PLACEMENTS_MAX
+        count += self._replacement_count
         return count >= count_max or self._byte_count >= PLAN_BYTES_MAX
 
     def _count_bytes(self, part: Placement | InPlaceUpdate) -> None:
@@ -639,6 +641,7 @@ class _PlanBuilder:
             beside=request.beside,
         )
         self._placements.append(placement)
+        self._replacement_count += previous is not None
         self._count_bytes(placement)
         if self._system is not None:
             self._system.placed[request.group.name] += 1

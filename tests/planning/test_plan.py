@@ -228,7 +228,7 @@ def test_a_long_change_is_cut(change):
     cluster.register(replace(change(cluster.state.jobs[JOB]), priority=70)).settle()
 
     sizes = [(len(one.placements), len(one.updates)) for one in plans(cluster)]
-    cut = [(3, 0), (3, 0), (1, 0)]
+    cut = [(2, 0), (2, 0), (2, 0), (1, 0)]  # a replacement counts twice
     assert sizes == (cut if change is with_command else [(0, 3), (0, 3), (0, 1)])
     assert {one.job_version for one in cluster.live()} == {1}
     assert sorted(one.index for one in cluster.live()) == list(range(7))
