@@ -169,10 +169,20 @@ _turns: Final[WeakKeyDictionary[Clock, asyncio.Lock]] = WeakKeyDictionary()
 """One lock for each server, keyed by its clock: one slice runs per turn of the event loop."""
 
 
+async def give_way(clock: Clock) -> None:
+    """Let the requests that have arrived be answered first.
+
+    That takes two turns of uvloop: the first only reads them, and queues their
+    handlers behind the caller.
+    """
+    await clock.sleep(0)
+    await clock.sleep(0)
+
+
 async def take_turn(clock: Clock) -> None:
-    """Yield to the event loop, queueing behind other sliced work."""
+    """Give way, queueing behind other sliced work."""
     async with _turns.setdefault(clock, asyncio.Lock()):
-        await clock.sleep(0)
+        await give_way(clock)
 
 
 class Pace:

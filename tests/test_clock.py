@@ -2,10 +2,13 @@
 
 import asyncio
 import random
+import socket
 import time
 import uuid
+from contextlib import closing
 
 import pytest
+import uvloop
 
 from nodestate.clock import (
     SLICE_S_MAX,
@@ -81,7 +84,7 @@ def steps(clock, count, took_s=0):
 
 
 async def turns(clock, count, took_s=0):
-    """Return how many turns another task has while the work goes on."""
+    """Return how many turns another task has while the work goes on: two for each pause."""
     had = 0
 
     async def other():
@@ -97,14 +100,37 @@ async def turns(clock, count, took_s=0):
 
 
 @pytest.mark.parametrize(
-    ("count", "had"), [(0, 0), (1, 0), (SLICE_STEPS_MAX - 1, 0), (SLICE_STEPS_MAX, 1)]
+    ("count", "had"), [(0, 0), (1, 0), (SLICE_STEPS_MAX - 1, 0), (SLICE_STEPS_MAX, 2)]
 )
 async def test_a_slice_has_so_many_steps(count, had):
     assert await turns(FakeClock(), count) == had
 
 
 async def test_a_slice_takes_so_long():
-    assert await turns(FakeClock(), 4, SLICE_S_MAX / 2) == 2
+    assert await turns(FakeClock(), 4, SLICE_S_MAX / 2) == 4
+
+
+def test_a_request_that_comes_during_a_slice_is_answered_before_the_next():
+    clock, loop, order = FakeClock(), uvloop.new_event_loop(), []
+    ours, theirs = socket.socketpair()
+
+    def read():
+        ours.recv(1)
+        loop.call_soon(order.append, "answer")
+
+    def work():
+        for _ in range(2):
+            order.append("slice")
+            theirs.send(b"?")
+            clock.pause(2 * SLICE_S_MAX)
+            yield
+
+    with ours, theirs, closing(loop):
+        loop.add_reader(ours, read)
+        loop.run_until_complete(in_slices(work(), clock))
+        loop.remove_reader(ours)
+
+    assert order[:3] == ["slice", "answer", "slice"]
 
 
 async def test_a_hundred_long_works_hold_up_others_for_a_slice_or_two():

@@ -29,9 +29,8 @@ from nodestate.watch import Watch
 def forgets_requests(patch: Patches) -> None:
     """The state machine recognises neither a repeated proposal nor an idempotency key."""
 
-    def mutant(state: Any, index: int, command: Any, request: Any = None) -> Any:
-        del request
-        return machine._apply_command(state, index, command)
+    def mutant(state: Any, index: int, command: Any, *_: Any) -> Any:
+        return machine._apply_command(state, index, command, None)
 
     patch.put(machine, "apply", mutant)
 

@@ -56,11 +56,12 @@ from cluster.workload.operations import AddMachine, RunTasks
 from nodestate.api.endpoints import agents as agent_routes
 from nodestate.calls import agents, change_logs
 from nodestate.errors import NodestateError
+from nodestate.fsm import machine
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import encode_json
-from nodestate.raft import core
+from nodestate.raft import core, pysyncobj
 from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
 from nodestate.rpc import server as rpc_server
@@ -73,6 +74,9 @@ SETTLE_S_MAX: Final = 20.0
 RAISE_LOOK_S: Final = 0.1
 SEGMENT_BYTES: Final = 64 << 10
 """Small, because preallocating a journal segment costs more than filling it."""
+LARGE_ENTRY_BYTES: Final = 512
+SLICED_EVENTS_MIN: Final = 2
+"""Low, so that small plans, too, are decided some turns before they are written."""
 SETTINGS: Final = {
     "election_timeout_s_min": 0.5,
     "election_timeout_s_max": 1.0,
@@ -112,6 +116,8 @@ def play(
         mock.patch.object(change_logs, "WRITES_MAX", scenario.environment.writes_max),
         mock.patch.object(agents, "ALLOCATIONS_PER_REPORT_MAX", REPORT_ALLOCATIONS_MAX),
         mock.patch.object(rpc_server, "CALL_BYTES_MAX", REPORT_PART_BYTES_MAX),
+        mock.patch.object(pysyncobj, "LARGE_ENTRY_BYTES", LARGE_ENTRY_BYTES),
+        mock.patch.object(machine, "SLICED_EVENTS_MIN", SLICED_EVENTS_MIN),
         mock.patch.object(agent_routes, "web", agent_socket),
         # At each start PySyncObj scans all attributes for replicated methods; we have
         # none.

@@ -4,7 +4,7 @@
 or events that carry the finished records (in a `Decision`, if the proposer is told more). A
 function marked `@evolves(Event)` writes them and cannot refuse, so no change is left half
 done. A change and its evaluations are one entry; Nomad writes two, and a crash between them
-loses the second.
+loses the second. `machine.decide_ahead` lets a caller pause between deciding and writing.
 
 `state` declares every table and index once, with the means of `tables` and `indexes`.
 Rollouts and drains count a job's allocations by `buckets`, and never read them all.

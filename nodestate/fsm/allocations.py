@@ -40,7 +40,7 @@ from nodestate.fsm.jobs import (
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import Decision, decides, evolves
-from nodestate.fsm.sharing import share_placed, share_task_states
+from nodestate.fsm.sharing import share_task_states
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
 from nodestate.fsm.system_failures import failed_deployment
@@ -571,9 +571,7 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
 )
 def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
     known = state.allocations.get(event.allocation.id)
-    if known is None:
-        share_placed(event.allocation)
-    elif event.allocation.task_states is not known.task_states:
+    if known is not None and event.allocation.task_states is not known.task_states:
         share_task_states(event.allocation)
     state.put(State.allocations, event.allocation)
     if known is None or known.version_key == event.allocation.version_key:

@@ -4,7 +4,7 @@ Both go through `_decide`, which finds a command's rule in `rules.DECIDE`. Only 
 registrations and the steps of a restore have their own ways: they write between decisions.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -38,6 +38,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
 from nodestate.fsm.rules import DECIDE, EVOLVE, Decision
+from nodestate.fsm.sharing import share_placed
 from nodestate.fsm.state import NODES, State
 from nodestate.fsm.summaries import decide_job_summaries
 from nodestate.fsm.waits import with_waits
@@ -49,6 +50,7 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.model.event import (
+    AllocationPlaced,
     AllocationUpdated,
     EvaluationCreated,
     Event,
@@ -68,6 +70,10 @@ from nodestate.model.versions import PERMITS_VERSION
 
 EVERYTHING: Final[WatchKey] = ()
 """The watch key of a restore: it wakes every waiter."""
+SLICED_EVENTS_MIN: Final = 64
+"""With fewer events, an entry is applied in a few milliseconds."""
+
+Decided = Decision | Event | Refused
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
@@ -83,17 +89,21 @@ class Applied(msgspec.Struct, frozen=True, gc=False):
 
 
 def apply(
-    state: State, index: int, command: Command, request: Request | None = None
+    state: State,
+    index: int,
+    command: Command,
+    request: Request | None = None,
+    decided: Decided | None = None,
 ) -> Applied:
     """Apply one entry. Total: every command in every state has an outcome.
 
     A `request` that was applied before is not applied again: its first outcome comes
-    back, and nothing changes.
+    back, and nothing changes. `decided` is what `decide_ahead` returned for this entry.
     """
     if state.restore is not None:
         restores.drop_if_late(state, index)
     if request is None or request.floor == 0:
-        return _apply_command(state, index, command)
+        return _apply_command(state, index, command, decided)
     known = requests.decide_request(state, request)
     if known is not None:
         return Applied(known, (), (), is_repeat=True)
@@ -101,11 +111,30 @@ def apply(
         # Whoever asks it again, with a permit of now, asks for the first time.
         applied = Applied(acl.OUTDATED, (), ())
     elif request.idempotency is None:
-        applied = _apply_command(state, index, command)
+        applied = _apply_command(state, index, command, decided)
     else:
-        applied = _apply_under_key(state, index, command, request.idempotency)
+        applied = _apply_under_key(state, index, command, request.idempotency, decided)
     requests.evolve_request_answered(state, request, applied.outcome, index)
     return applied
+
+
+def decide_ahead(
+    state: State, index: int, command: Command
+) -> Generator[None, None, Decided | None]:
+    """Do the part of `apply` that writes nothing; yield where the caller may pause.
+
+    The result holds only if no other entry is applied before this one.
+    """
+    if type(command) not in DECIDE:
+        return None
+    decided = _decide(state, index, command)
+    if isinstance(decided, Decision):
+        is_long = len(decided.events) >= SLICED_EVENTS_MIN
+        if is_long:
+            yield
+        if _share(decided.events) and is_long:
+            yield
+    return decided
 
 
 def check(state: State, command: Command) -> Refused | None:
@@ -132,7 +161,7 @@ def check(state: State, command: Command) -> Refused | None:
 # Deciding
 
 
-def _decide(state: State, index: int, command: Command) -> Decision | Event | Refused:
+def _decide(state: State, index: int, command: Command) -> Decided:
     """Run the command's rule, and add the events that follow from the rule's.
 
     Most entries change one node and nothing else: their one event comes back bare.
@@ -185,26 +214,35 @@ def _with_consequences(
 
 
 def _apply_under_key(
-    state: State, index: int, command: Command, key: IdempotencyKey
+    state: State,
+    index: int,
+    command: Command,
+    key: IdempotencyKey,
+    decided: Decided | None,
 ) -> Applied:
     """Apply a request, or replay the outcome stored under its idempotency key."""
     known = requests.decide_key(state, key, command)
     if known is not None:
         return Applied(known, (), (), is_repeat=True)
-    applied = _apply_command(state, index, command)
+    applied = _apply_command(state, index, command, decided)
     is_kept = requests.uses_up_key(command, applied.outcome)
     if is_kept or state.version < PERMITS_VERSION:
         requests.evolve_key_used(state, key, command, applied.outcome, index)
     return applied
 
 
-def _apply_command(state: State, index: int, command: Command) -> Applied:
+def _apply_command(
+    state: State, index: int, command: Command, decided: Decided | None
+) -> Applied:
     if type(command) not in DECIDE:
         if isinstance(command, RegisterNodes):
             return _apply_registrations(state, index, command)
         assert isinstance(command, Restoring), type(command)
         return _apply_restoring(state, index, command)
-    decided = _decide(state, index, command)
+    if decided is None:
+        decided = _decide(state, index, command)
+        if isinstance(decided, Decision):
+            _share(decided.events)
     if isinstance(decided, Refused):
         return Applied(decided, (), ())
     if not isinstance(decided, Decision):
@@ -255,6 +293,14 @@ def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
     if isinstance(command, FinishRestore):
         return Applied(outcome, (StateRestored(command.restore_id),), (EVERYTHING,))
     return Applied(outcome, (), ())
+
+
+def _share(events: Sequence[Event]) -> bool:
+    """Let new allocations share their equal parts; say whether there are any."""
+    placed = [one.allocation for one in events if type(one) is AllocationPlaced]
+    for allocation in placed:
+        share_placed(allocation)
+    return bool(placed)
 
 
 def _evolve(state: State, index: int, events: Sequence[Event]) -> list[WatchKey]:

@@ -14,7 +14,7 @@ from zlib import crc32
 
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.clock import Clock, Pace, Wakeup, in_slices, wait_or_set
+from nodestate.clock import Clock, Pace, Wakeup, give_way, in_slices, wait_or_set
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     DamagedChunkError,
@@ -366,6 +366,7 @@ class History:
 
     async def _chunk_of(self, queued: _Queued) -> Indexed:
         if queued.chunk is None:
+            await give_way(self.clock)  # the entry that closed it may have taken long
             packing = queued.batch.pack(self._node_change_counts)
             queued.chunk = await in_slices(packing, self.clock)
         return queued.chunk

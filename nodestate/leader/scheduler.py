@@ -16,8 +16,9 @@ from typing import Final
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.clock import in_slices
+from nodestate.clock import give_way, in_slices
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.machine import SLICED_EVENTS_MIN
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS
 from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
@@ -129,6 +130,7 @@ class Scheduler(LeaderService):
         self._broker = EvaluationBroker(term.clock, term.ids)
         self._blocked = BlockedEvaluations()
         self._is_ready = asyncio.Event()
+        self._turn = asyncio.Lock()
         self._followed: dict[str, Evaluation] | None = None
         self._followed_index = -1
         self._room_index = -1
@@ -470,6 +472,7 @@ class Scheduler(LeaderService):
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
+            await self._take_turn()
             await self._let_system_jobs_pass(stored)
             command = await self._plan(scheduling, stored.job_key)
             if command is not None:
@@ -482,6 +485,11 @@ class Scheduler(LeaderService):
             self._broker.pause(stored.id, delivery.token)
             await self._write(result.changes)
         return result
+
+    async def _take_turn(self) -> None:
+        """Give way, one worker at a time; not behind other sliced work, such as long lists."""
+        async with self._turn:
+            await give_way(self._term.clock)
 
     async def _plan(self, scheduling: Scheduling, key: JobKey) -> ApplyPlan | None:
         replica, clock = self._term.view, self._term.clock
@@ -519,6 +527,10 @@ class Scheduler(LeaderService):
     ) -> None:
         eval_id = delivery.evaluation.id
         self._broker.pause(eval_id, delivery.token)
+        plan = command.plan
+        part_count = len(plan.placements) + len(plan.updates) + len(plan.stops)
+        if part_count >= SLICED_EVENTS_MIN:
+            await self._take_turn()  # checking and encoding take a whole slice
         outcome = await self._term.propose(command)
         if isinstance(outcome, Refused):
             raise _StaleError(outcome.reason)

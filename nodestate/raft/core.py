@@ -117,7 +117,8 @@ class EnginePorts(NamedTuple):
 
     `apply` is called with the index and body of each committed entry, once and in order;
     `wake` asks for a tick soon; `members_changed` is called when another configuration is
-    in effect.
+    in effect. Before a large entry is applied, `prepare` is called with it, once in a tick,
+    until it returns true.
     """
 
     journal: Journal
@@ -130,6 +131,7 @@ class EnginePorts(NamedTuple):
     clock: Clock
     ids: IdSource
     logger: structlog.stdlib.BoundLogger
+    prepare: Callable[[Entry], bool] = lambda _: True
 
 
 class _ReadRound(NamedTuple):
@@ -224,6 +226,7 @@ class Engine(SyncObjBase):
             ports.journal,
             apply=ports.apply,
             on_role_changed=self._on_role_changed,
+            prepare=ports.prepare,
         )
         self._load_hard_state()
         assert self._journal.last_index() >= FIRST_COMMIT_INDEX, "no first entry"
@@ -843,10 +846,12 @@ class Engine(SyncObjBase):
         give_up_at_s = self._clock.monotonic_s() + APPLY_S_MAX
         up_to = self._applied_index + APPLY_ENTRIES_MAX
         while True:
+            before = self._applied_index
             self._apply_step()
             if self._applied_index == self._commit_index:
                 return
-            if self._applied_index >= up_to or self._clock.monotonic_s() > give_up_at_s:
+            goes_on = before < self._applied_index < up_to
+            if not goes_on or self._clock.monotonic_s() > give_up_at_s:
                 self._wake()
                 return
 

@@ -31,7 +31,7 @@ FIRST_COMMIT_INDEX: Final = 1
 APPLY_STEP_ENTRIES: Final = 16
 """How many entries one run of the base's apply loop gets."""
 LARGE_ENTRY_BYTES: Final = 4096
-"""Such an entry ends a run: a full plan has some 20,000 bytes, and takes over 10 ms to apply."""
+"""Such an entry has a run of its own: a full plan has some 20,000 bytes, and takes over 10 ms."""
 
 # The base's numbers for a server's role.
 FOLLOWER: Final = 0
@@ -180,6 +180,7 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         *,
         apply: Callable[[int, bytes], None],
         on_role_changed: Callable[[int, int], None],
+        prepare: Callable[[Entry], bool] = lambda _: True,
     ) -> None:
         """`on_role_changed` is called with the old role and the new one."""
         super().__init__(
@@ -193,14 +194,18 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         self._journal = journal
         self._log = self.__raftLog = JournalView(journal)
         self._apply = apply
+        self._prepare = prepare
 
     @override
     def __getEntries(self, fromIDx: int, count: int) -> Iterable[tuple[Any, ...]]:
         """Give the apply loop one step: the stock one gives it all at once (F23)."""
         last = fromIDx + min(count, APPLY_STEP_ENTRIES) - 1
         for entry in self._journal.entries_between(fromIDx, last):
+            is_large = len(entry.body) >= LARGE_ENTRY_BYTES
+            if is_large and (entry.index > fromIDx or not self._prepare(entry)):
+                return
             yield astuple(entry)
-            if len(entry.body) >= LARGE_ENTRY_BYTES:
+            if is_large:
                 return
 
     @override

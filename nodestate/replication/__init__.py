@@ -10,7 +10,8 @@ What holds here:
 - Nothing is acknowledged or counted before it is durable. A message that reveals a term or a
   vote waits for the journal.
 - A disk that hangs delays writes, and nothing else: heartbeats are answered without it.
-- An entry is applied exactly once and in order, or the server stops.
+- An entry is applied exactly once and in order, or the server stops. Its events are written in
+  one turn of the event loop; a large entry is decoded and decided before (`preparation`).
 - A proposal ends in exactly one way: applied, certainly not in the log, or unknown.
 - The event history up to a snapshot is on disk before the snapshot is. Only event streams
   depend on it.

@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from nodestate.calls.keyring import Keyring, Members
-from nodestate.clock import Clock, IdSource, Timer, Wakeup
+from nodestate.clock import Clock, IdSource, Timer, Wakeup, give_way
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, NodestateError, NoLeaderError
 from nodestate.event_buffer import EventBuffer, attribution_of
@@ -74,6 +74,7 @@ from nodestate.replication.formation import (
 )
 from nodestate.replication.leader_calls import HISTORY, KEYRING, PeerRequests, Reads
 from nodestate.replication.peers import Peers
+from nodestate.replication.preparation import Preparation
 from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
 from nodestate.storage.applied import AppliedFile
@@ -303,6 +304,7 @@ class Replica:
         self._leader_id: str | None = ""  # as last logged
         self._is_caught_up = False
         self._recovery: RecoveryTracker | None = None
+        self._preparation = Preparation(self.state)
         self._applied_bytes = 0  # since the last tick
         self._woken = Wakeup()
         self._timer: Timer | None = None
@@ -388,8 +390,7 @@ class Replica:
             if self.engine is not None:
                 self._tick(self.engine)
             if self._woken.is_set:
-                # Let other tasks run, however much is to be applied.
-                await asyncio.sleep(0)
+                await give_way(self._clock)  # however much is to be applied
 
     def _set_timer(self) -> None:
         self._woken.set()
@@ -465,12 +466,16 @@ class Replica:
     def _apply(self, index: int, encoded: bytes) -> None:
         """Apply one committed entry; whatever goes wrong stops the server."""
         try:
-            body = entries.decode_body(encoded)
+            if (ready := self._preparation.ready) is None:
+                body, decided = entries.decode_body(encoded), None
+            else:
+                body, decided = ready
+                self._preparation.forget()
             byte_count = len(encoded)
             if encoded[0] == entries.COMPRESSED_COMMAND:
                 byte_count = entries.plain_size(encoded)
             if isinstance(body, Envelope):
-                self._apply_command(index, body, byte_count)
+                self._apply_command(index, body, byte_count, decided)
             elif isinstance(body, Noop) and body.origin is not None:
                 self.proposals.resolve(body.origin, Resolved(index, None))
                 if body.origin.boot_id == entries.ELECTION_BOOT_ID:
@@ -486,14 +491,20 @@ class Replica:
             self._logger.critical("entry could not be applied", index=index, term=term)
             raise
 
-    def _apply_command(self, index: int, envelope: Envelope, byte_count: int) -> None:
+    def _apply_command(
+        self,
+        index: int,
+        envelope: Envelope,
+        byte_count: int,
+        decided: machine.Decided | None,
+    ) -> None:
         state, command = self._state, envelope.command
         request = Request(envelope.origin, envelope.floor, envelope.idempotency)
         if index % ENTRIES_PER_TIMING:
-            applied = machine.apply(state, index, command, request)
+            applied = machine.apply(state, index, command, request, decided)
         else:
             started_s = self._clock.monotonic_s()
-            applied = machine.apply(state, index, command, request)
+            applied = machine.apply(state, index, command, request, decided)
             self._apply_timing.observe(self._clock.monotonic_s() - started_s)
         self._touched += applied.keys
         if applied.events:
@@ -561,6 +572,7 @@ class Replica:
         # A read may be using the old state, so a copy of it is emptied.
         old = self._state.shallow_copy()
         self._state = state
+        self._preparation.forget()
         self._spawner.spawn(release(old, self._clock), name="release old state")
         self.event_buffer.skip_to(index)
         if self._history is not None:
@@ -775,6 +787,7 @@ class Replica:
                 send=send,
                 is_connected=self.peers.is_connected,
                 apply=self._apply,
+                prepare=self._preparation.advance,
                 wake=self._woken.set,
                 members_changed=self._on_members_changed,
                 installs=self.snapshots,

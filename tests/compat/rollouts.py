@@ -160,6 +160,7 @@ class RolloutPlayer:
 
     async def _ask_on_time(self, step):
         await self._wait_until(step["at_s"] - wait_s(step))
+        self._learn_ids()  # of what the leader has made since the last answer
         asking = asyncio.create_task(self._ask(step))
         if wait_s(step):
             await self._api.until_waiting()

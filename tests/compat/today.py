@@ -120,6 +120,7 @@ class TodayPlayer:
     # The agent
 
     async def _report(self):
+        await self.api.clock.step(0)  # what was just registered is placed
         state = self.api.replica.state()
         for allocation in [*state.allocations.values()]:
             report = self._report_on(allocation, state.job_of(allocation))

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from nodestate import clock
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import State
 from nodestate.leader.broker import FIRST_DELAY_S, LATER_DELAY_S, NACK_TIMEOUT_S
@@ -331,6 +332,26 @@ async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
 
     assert len(office.live()) == 2
     assert office.statuses() == ["complete"]
+
+
+async def test_workers_plan_in_different_turns_and_not_behind_long_lists(
+    office, monkeypatch
+):
+    loop, turns, planned = asyncio.get_running_loop(), [0], []
+
+    def compute(attempt):
+        planned.append(turns[0])
+        loop.call_soon(turns.__setitem__, 0, turns[0] + 1)
+        return compute_plan(attempt)
+
+    monkeypatch.setattr("nodestate.planning.scheduling.compute_plan", compute)
+    office.add(roomy(1))
+    for name in "abc":
+        office.register(replace(job(group(count=1)), id=name))
+    async with clock._turns.setdefault(office.world.clock, asyncio.Lock()):
+        await office.run()
+
+    assert planned == [0, 1, 2]
 
 
 async def test_a_plan_that_a_restore_overtakes_is_not_proposed(office, monkeypatch):

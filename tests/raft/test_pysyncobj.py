@@ -223,6 +223,25 @@ def with_a_backlog(count, size=0):
     return a
 
 
+def test_a_large_entry_is_prepared_once_in_each_tick_after_those_before_it():
+    a = HandCluster("A").elect("A")
+    for body in "before", "large".ljust(LARGE_ENTRY_BYTES), "after":
+        a.propose(body)
+    a.sync()
+    answers, applied_counts = [False, False, True], []
+
+    def prepare(entry):
+        assert entry.index == a.engine.applied_index() + 1
+        return answers.pop(0)
+
+    a.engine._prepare = prepare
+    while answers:
+        a.tick()
+        applied_counts.append(len(a.bodies()))
+
+    assert applied_counts == [1, 1, 3]
+
+
 def test_one_tick_applies_a_bounded_number_of_entries():
     a = with_a_backlog(APPLY_ENTRIES_MAX + 5)
 

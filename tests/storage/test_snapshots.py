@@ -285,7 +285,7 @@ async def test_a_state_is_let_go_of_in_slices():
 
     await release(state, clock)
 
-    assert clock.sleeps == [0] * 7
+    assert clock.sleeps == [0, 0] * 7
     assert (state.nodes, state.allocations, state.evaluations) == ({}, {}, {})
     assert kept.id
 
