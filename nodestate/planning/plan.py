@@ -429,7 +429,8 @@ class _PlanBuilder:
             if number % STEP_RECORDS == 0:
                 yield
             count = len(self._placements)
-            if count < limit and not self._is_full(count):
+            # Replacements count once here: what is left waits for a whole stagger.
+            if count < limit and not self._is_full(count - self._replacement_count):
                 yield
                 yield from self._place(selector, one)
                 continue

@@ -589,6 +589,17 @@ def test_a_system_job_is_replaced_in_steps_that_other_evaluations_do_not_hasten(
     assert not cluster.state.deployments
 
 
+@pytest.mark.parametrize(("max_parallel", "new_count"), [(4, 4), (5, 4)])
+def test_a_step_of_a_system_job_may_fill_a_plan(monkeypatch, max_parallel, new_count):
+    cluster, new = running(system("old"), node_count=6), system("new")
+    new = replace(new, update=replace(new.update, max_parallel=max_parallel))
+    monkeypatch.setattr(plan, "PLACEMENTS_MAX", 4)
+
+    cluster.evaluate(*cluster.register(new).pending())
+
+    assert sum(cluster.versions()) == new_count
+
+
 @pytest.mark.parametrize("left_out", ["max_parallel", "stagger"])
 def test_a_system_job_without_a_pace_is_replaced_at_once(left_out):
     cluster, new = running(system("old"), node_count=5), system("new")
