@@ -366,7 +366,10 @@ class History:
 
     async def _chunk_of(self, queued: _Queued) -> Indexed:
         if queued.chunk is None:
-            await give_way(self.clock)  # the entry that closed it may have taken long
+            # The entry that closed it may have taken long. If every batch waited, steady
+            # writes would close batches faster than they are packed.
+            if queued is self._queue[-1]:
+                await give_way(self.clock)
             packing = queued.batch.pack(self._node_change_counts)
             queued.chunk = await in_slices(packing, self.clock)
         return queued.chunk

@@ -261,6 +261,23 @@ async def test_a_batch_is_packed_when_it_closes_and_not_again(kept, packed):
     await kept.check_from(1)
 
 
+async def test_only_the_newest_batch_waits_for_a_turn_before_it_is_packed(
+    kept, packed, monkeypatch
+):
+    packed_counts = []
+
+    async def give_way(_):
+        packed_counts.append(len(packed))
+
+    monkeypatch.setattr(recorder, "give_way", give_way)
+    await kept.rest()
+
+    kept.change(12)
+    await kept.rest()
+
+    assert (packed, packed_counts) == ([1, 5, 9], [2])
+
+
 async def test_batches_that_close_all_the_time_do_not_put_off_their_writing(
     kept, packed
 ):
