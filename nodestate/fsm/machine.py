@@ -125,7 +125,8 @@ def decide_ahead(
 
     The result holds only if no other entry is applied before this one.
     """
-    if type(command) not in DECIDE:
+    # `apply` may drop a late restore before it decides, and a rule may ask for the restore.
+    if type(command) not in DECIDE or state.is_restoring:
         return None
     decided = _decide(state, index, command)
     if isinstance(decided, Decision):

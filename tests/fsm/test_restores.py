@@ -11,6 +11,7 @@ from nodestate.fsm.machine import EVERYTHING, Applied
 from nodestate.fsm.restores import UNDER_WAY, UNKNOWN
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
 from nodestate.model.acl import ACLBootstrap
+from nodestate.model.command import RemoveRootKey
 from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
 from tests.build import key, new_state
@@ -30,6 +31,7 @@ from tests.fsm.saving import (
 )
 from tests.fsm.states import full_state
 from tests.fsm.work import job, register_job
+from tests.steps import finish as run_steps
 
 KEPT = {
     "erasures",
@@ -303,6 +305,18 @@ def test_a_restore_that_takes_too_long_is_dropped(replica, monkeypatch):
 
     assert not replica.state.is_restoring
     assert replica.refuse(add(0, pieces[0])).reason == UNKNOWN
+
+
+def test_deciding_ahead_does_not_see_a_restore_that_the_entry_drops(monkeypatch):
+    monkeypatch.setattr(restores, "RESTORE_ENTRIES_MAX", 0)
+    log, command = Log(), RemoveRootKey(at_ns=1, key_id="unknown")
+    log.accept(restoring(log.state)[0])
+    index = log.index + 1
+
+    decided = run_steps(machine.decide_ahead(log.state, index, command))
+    applied = machine.apply(log.state, index, command, decided=decided)
+
+    assert applied.outcome.code is RefusalCode.NOT_FOUND
 
 
 def test_a_restore_opens_no_bootstrap():
