@@ -117,8 +117,8 @@ class EnginePorts(NamedTuple):
 
     `apply` is called with the index and body of each committed entry, once and in order;
     `wake` asks for a tick soon; `members_changed` is called when another configuration is
-    in effect. Before a large entry is applied, `prepare` is called with it, once in a tick,
-    until it returns true.
+    in effect. Before a large entry is applied, `prepare` is called with it until it returns
+    true: once in a tick, unless this is a follower that is behind.
     """
 
     journal: Journal

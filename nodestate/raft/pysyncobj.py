@@ -202,11 +202,23 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         last = fromIDx + min(count, APPLY_STEP_ENTRIES) - 1
         for entry in self._journal.entries_between(fromIDx, last):
             is_large = len(entry.body) >= LARGE_ENTRY_BYTES
-            if is_large and (entry.index > fromIDx or not self._prepare(entry)):
+            if is_large and (entry.index > fromIDx or not self._is_ready(entry, count)):
                 return
             yield astuple(entry)
             if is_large:
                 return
+
+    def _is_ready(self, entry: Entry, backlog_count: int) -> bool:
+        """Prepare a large entry: one step of it, or all on a follower that is behind.
+
+        A leader's proposers wait for its pauses. Nothing waits for a follower's, so one that
+        is busy with reads would fall further and further behind.
+        """
+        is_behind = backlog_count > APPLY_STEP_ENTRIES and not self.is_leader()
+        while not self._prepare(entry):
+            if not is_behind:
+                return False
+        return True
 
     @override
     def __doApplyCommand(self, command: bytes) -> None:

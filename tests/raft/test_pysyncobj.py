@@ -242,6 +242,34 @@ def test_a_large_entry_is_prepared_once_in_each_tick_after_those_before_it():
     assert applied_counts == [1, 1, 3]
 
 
+@pytest.mark.parametrize(
+    ("name", "backlog", "step_count"),
+    [
+        ("B", APPLY_STEP_ENTRIES, 1),
+        ("B", APPLY_STEP_ENTRIES + 1, 3),
+        ("A", APPLY_STEP_ENTRIES + 1, 1),
+    ],
+)
+def test_a_follower_that_is_behind_prepares_without_a_pause(name, backlog, step_count):
+    cluster = HandCluster("AB")
+    a, server = cluster.elect("A"), cluster[name]
+    a.propose("large", LARGE_ENTRY_BYTES)
+    for _ in range(backlog - 1):
+        a.propose("small")
+    answers = [False, False, True]
+    server.engine._prepare = lambda _: answers.pop(0)
+
+    a.step()
+    cluster.deliver("A", "B")
+    a.engine.deliver("B", cluster.links["B", "A"].pop())
+    if server is not a:
+        cluster.beat(a)
+        server.engine.deliver("A", cluster.links["A", "B"].pop())
+    server.tick()
+
+    assert 3 - len(answers) == step_count
+
+
 def test_one_tick_applies_a_bounded_number_of_entries():
     a = with_a_backlog(APPLY_ENTRIES_MAX + 5)
 
