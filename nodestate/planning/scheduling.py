@@ -164,7 +164,7 @@ class Scheduling:
         """Record the result of the proposed plan."""
         assert self._computed is not None, "a plan is proposed once it is there"
         dropped = set(result.dropped)
-        for placement in self._computed.plan.placements if dropped else ():
+        for placement in self._computed.plan.placements:
             self._queued[placement.task_group] += placement.id in dropped
         if not (result.refresh_index or self._computed.is_cut):
             self._is_done = True

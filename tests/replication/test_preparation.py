@@ -66,6 +66,7 @@ def test_preparing_changes_nothing_and_leads_to_the_same_state():
     body, decided = preparation.ready
     applied = machine.apply(ahead.state, index, body.command, decided=decided)
 
+    assert applied.events == tuple(decided.events)
     assert applied == machine.apply(plain.state, index, command)
     assert encode_state(ahead.state) == encode_state(plain.state)
     first, second, *_ = ahead.state.allocations.values()
