@@ -1,7 +1,6 @@
 """Random stories of rollouts, in which anything may come between a plan and its entry."""
 
 import random
-from contextlib import suppress
 
 import pytest
 from msgspec import UNSET
@@ -21,6 +20,7 @@ from nodestate.model.job import DEFAULT_UPDATE, Constraint, MigrateStrategy, ver
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Refused
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.planning.scheduling import EvaluationResult
 from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
 from tests.planning.clusters import JOB, roomy
@@ -63,8 +63,10 @@ class Story(Rolling):
         super().propose(scheduling, command)
 
     def evaluate(self, evaluation):
-        with suppress(CanceledError):
-            super().evaluate(evaluation)
+        try:
+            return super().evaluate(evaluation)
+        except CanceledError:
+            return EvaluationResult(())
 
     def change_job(self):
         choose = self.rng.choice
