@@ -116,7 +116,7 @@ def closes_nodes_that_are_missed(
 @flaw(STATE_MACHINE_SAFETY, "all")
 @instead_of(machine, "apply")
 def reads_the_clock_while_it_applies(
-    real: Any, state: Any, index: int, command: Any, request: Any = None
+    real: Any, state: Any, index: int, command: Any, request: Any = None, *_: Any
 ) -> Any:
     """The result of an entry depends on the time at which a server applies it."""
     now_ns = round(asyncio.get_running_loop().time() * 1e9)

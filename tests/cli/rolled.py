@@ -158,7 +158,7 @@ class Fleet:
         reports = tuple(
             AgentReport(one.node_key, self.state.node_secrets[one.node_key], (news,))
             for one in self.state.allocations.values()
-            if (news := self._news_of(one))
+            if one.node_key in self.state.nodes and (news := self._news_of(one))
         )
         if reports:
             self._do(ReportAllocations, reports=reports)

@@ -202,11 +202,11 @@ async def test_others_have_their_turn_by_time_and_by_count(look_s, count):
     state = wide_state(78 * 64)
 
     info = await store.write(meta(), state)
-    assert clock.sleeps == [0] * count
+    assert clock.sleeps == [0, 0] * count
     clock.sleeps.clear()
     await store.load(info)
 
-    assert clock.sleeps == [0] * count
+    assert clock.sleeps == [0, 0] * count
 
 
 @pytest.mark.parametrize("load", [SnapshotStore.load, SnapshotStore.load_now])
