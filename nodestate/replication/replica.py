@@ -25,7 +25,7 @@ from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
-from nodestate.model.command import AskOfMember, CollectGarbage
+from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
@@ -516,6 +516,9 @@ class Replica:
                 callback(index, applied.events)
             if type(command) is CollectGarbage:
                 self.snapshots.on_collected(len(applied.events))
+            elif type(command) is FinishRestore:
+                # Now: whoever follows the new tables must see the tick's next entries.
+                self._watch.wake_all()
         elif self._history is not None:
             self._history.pass_over()
             if type(command) is AskOfMember and not applied.is_repeat:

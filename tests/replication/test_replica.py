@@ -34,6 +34,7 @@ from nodestate.replication.replica import (
     StatusCache,
 )
 from tests.fakes import FakeClock, settle
+from tests.fsm.saving import restoring
 from tests.replication.clusters import (
     KEY,
     in_virtual_time,
@@ -216,6 +217,24 @@ async def test_an_error_while_applying_stops_every_server_at_that_entry(
     indexes = {s.replica.applied_index() for s in servers(cluster)}
     assert len(indexes) == 1
     assert all(isinstance(s.spawner.error, JournalError) for s in servers(cluster))
+
+
+@with_cluster()
+async def test_a_restore_is_told_before_the_next_entry_of_its_tick(leader):
+    """Whoever follows the tables' changes would else miss that entry's."""
+    replica, node_counts = leader.replica, []
+    *steps, last = restoring(replica.state())
+    for step in steps:
+        await leader.proposer.propose(step, deadline_s=3.0)
+    replica._watch.on_wake_all.append(
+        lambda: node_counts.append(len(replica.state().nodes))
+    )
+
+    await asyncio.gather(
+        leader.proposer.propose(last, deadline_s=3.0), register(leader)
+    )
+
+    assert (node_counts[0], len(replica.state().nodes)) == (0, 1)
 
 
 @with_cluster()
