@@ -354,6 +354,23 @@ async def test_workers_plan_in_different_turns_and_not_behind_long_lists(
     assert planned == [0, 1, 2]
 
 
+@pytest.mark.parametrize(("count", "turn_count"), [(2, 1), (3, 2)])
+async def test_a_worker_gives_way_again_before_it_proposes_a_large_plan(
+    office, monkeypatch, count, turn_count
+):
+    proposed_counts = []
+
+    async def give_way(_):
+        proposed_counts.append(len(office.world.proposed(ApplyPlan)))
+
+    monkeypatch.setattr("nodestate.leader.scheduler.give_way", give_way)
+    monkeypatch.setattr("nodestate.leader.scheduler.SLICED_EVENTS_MIN", 3)
+    office.add(roomy(1)).register(job(group(count=count)))
+    await office.run()
+
+    assert (len(office.live()), proposed_counts) == (count, [0] * turn_count)
+
+
 async def test_a_plan_that_a_restore_overtakes_is_not_proposed(office, monkeypatch):
     def compute(attempt):
         monkeypatch.undo()
