@@ -97,9 +97,11 @@ from nodestate.model.event import (
     NodeChanged,
 )
 from nodestate.model.job import Job, JobKey, version_key
+from nodestate.model.node import ELIGIBLE
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Accepted, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
 from nodestate.model.versions import (
+    CLOSED_GAPS_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
     SYSTEM_FAILURES_VERSION,
 )
@@ -287,6 +289,9 @@ def system_members(
     state: State, deployment: Deployment, leaving_ids: AbstractSet[str]
 ) -> dict[str, Headcount]:
     """Return by group the allocations of a system job's deployment on nodes that are up."""
+    if state.version >= CLOSED_GAPS_VERSION:
+        ended = state.completed_allocations_of(deployment.job_key)
+        leaving_ids = leaving_ids | {x.id for x in ended if _is_abandoned(state, x)}
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):
         is_gone = host_of(state.node(one.node_key)) is Host.GONE
@@ -296,6 +301,14 @@ def system_members(
         if _is_awaited(deployment, one) and (is_broken(one) or not has_left):
             members[one.task_group].append((one, count))
     return members
+
+
+def _is_abandoned(state: State, ended: Allocation) -> bool:
+    """Say whether it ended without a fault, on a node that takes no replacement."""
+    node, job = state.node(ended.node_key), state.job(ended.job_key)
+    if node is None or job is None or is_broken(ended):
+        return False
+    return node.scheduling_eligibility != ELIGIBLE or not job.is_for(node)
 
 
 def is_rolled_out(

@@ -37,7 +37,7 @@ from nodestate.model.acl import (
     secret_digest,
 )
 from nodestate.model.admission import Admission
-from nodestate.model.allocation import LOST, Allocation, InstanceName
+from nodestate.model.allocation import COMPLETE, LOST, Allocation, InstanceName
 from nodestate.model.batch import PERIODIC_INFIX, LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingHistory
 from nodestate.model.erasure import Erasure
@@ -507,6 +507,16 @@ class State(Tables):
         """Return the allocations of a job's buckets whose sample is wanted, sorted by id."""
         buckets = (one for one in self.buckets_of(key) if is_wanted(one.sample))
         return self._allocations([id_ for one in buckets for id_ in one.members])
+
+    def completed_allocations_of(self, key: JobKey) -> list[Allocation]:
+        """Return those of a job's allocations that completed unasked, and have no successor."""
+        return self.allocations_like(
+            key,
+            lambda one: (
+                one.client_status == COMPLETE
+                and not (one.is_server_terminal or one.next_allocation)
+            ),
+        )
 
     def allocations_from(self, eval_id: str) -> list[Allocation]:
         """Return the allocations that an evaluation made or changed, sorted by id."""

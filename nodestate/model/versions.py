@@ -144,6 +144,8 @@ EARLY_JOBS_VERSION: Final = 8
 """Records which jobs are older than version 7, and whether an update's pace was written."""
 ENDING_PLANS_VERSION: Final = 8
 """An evaluation's last plan may complete the evaluation."""
+CLOSED_GAPS_VERSION: Final = 8
+"""A system job's deployment does not wait for work that has ended on a closed node."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

@@ -15,7 +15,7 @@ from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change, Pinned, Table
 from nodestate.model.allocation import Allocation
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import JobKey
+from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import Node, NodeKey
 from nodestate.planning.guard import UNGUARDED, Guard
 
@@ -52,6 +52,8 @@ class JobView(State):
         open_ids = state.open_evaluations_by_job.group(key)
         self.evaluations = {id_: state.evaluations[id_] for id_ in open_ids}
         self._headcounts = {key: state.headcount(key)}
+        is_system = job is not None and job.type is JobType.SYSTEM
+        self._completed = state.completed_allocations_of(key) if is_system else []
         # Not through `state`: a restore gives it other tables, and leaves these as they are.
         self._by_node = state.allocations_by_node
         self._usage = state.usage_by_node
@@ -94,6 +96,11 @@ class JobView(State):
     @override
     def headcount(self, key: JobKey) -> Headcount:
         return self._headcounts[key]
+
+    @override
+    def completed_allocations_of(self, key: JobKey) -> list[Allocation]:
+        """Return them for a system job; no plan of another job asks."""
+        return self._completed
 
     @override
     def usage_of(self, key: NodeKey) -> Usage:

@@ -111,6 +111,14 @@ def test_a_node_that_leaves_is_not_waited_for(how, number):
     assert outcome(cluster.rest()) == ("successful", 3, [1, 1, 1])
 
 
+@pytest.mark.parametrize("number", [0, 1], ids=["healthy", "unjudged"])
+def test_work_that_ended_on_a_closed_node_is_not_waited_for(number):
+    cluster = updating()
+    cluster.judge(*cluster.unjudged()).lead().set_eligibility(number, "ineligible")
+    cluster.report(*cluster.on(number), client_status="complete")
+    assert outcome(cluster.rest()) == ("successful", 3, [1, 1, 1])
+
+
 def test_a_version_that_lost_all_its_nodes_is_stable_only_once_it_has_run():
     cluster = updating().purge(1, 2, 3).drain(0).rest()
     assert (cluster.deployment.status, cluster.job.stable) == ("cancelled", False)
