@@ -1104,6 +1104,11 @@ class Engine(SyncObjBase):
         """Return when this leader committed its first unapplied entry; else infinity."""
         return self._own_commits[0].at_s if self._own_commits else math.inf
 
+    def slowest_index(self) -> int:
+        """Return the last entry that all followers have which answer and take entries."""
+        since_s = self._clock.monotonic_s() - self._timeouts.election_s_min
+        return self._followers.slowest_index(since_s)
+
     def follower(self, peer_id: str) -> tuple[int, float] | None:
         """Return what a follower has durably and how long ago it answered, on the leader."""
         progress = self._followers.get(peer_id)

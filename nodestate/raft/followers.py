@@ -277,6 +277,15 @@ class Followers:
         """Return the number that the next message will have."""
         return self._last_sequence + 1
 
+    def slowest_index(self, since_s: float) -> int:
+        """Return the lowest `match_index` of those that were heard since, and take entries."""
+        indexes = (
+            one.match_index
+            for one in self._progress.values()
+            if one.heard_at_s >= since_s and not (one.is_probing or one.is_installing)
+        )
+        return min(indexes, default=self._journal.last_index())
+
     def has_any_beyond(self, index: int) -> bool:
         """Say whether any follower has an entry after this one durably."""
         for progress in self._progress.values():  # noqa: SIM110  `any` costs more

@@ -80,6 +80,7 @@ class Compactor:
         *,
         capture: Callable[[], Capture | None],
         oldest_in_use: Callable[[], int | None],
+        slowest_index: Callable[[], int],
         store: SnapshotStore,
         journal: Journal,
         save_events: Callable[[SnapshotMeta], Awaitable[None]],
@@ -92,11 +93,13 @@ class Compactor:
 
         `oldest_in_use` returns the index of the oldest snapshot that is being sent to a
         follower: the entries after it stay, since the follower will need them next.
+        `slowest_index` returns the last entry that all answering followers have.
         `save_events` writes down the events that the dropped entries caused.
         """
         self._limits = limits
         self._capture = capture
         self._oldest_in_use = oldest_in_use
+        self._slowest_index = slowest_index
         self._store = store
         self._journal = journal
         self._save_events = save_events
@@ -235,7 +238,7 @@ class Compactor:
         """Drop the entries and older snapshots that nobody needs any more."""
         count = self._limits.tail_entries
         keep_from = self._journal.first_within(
-            range(index - count + 1, index + 1),
+            range(min(index - count, self._slowest_index()) + 1, index + 1),
             max(TAIL_BYTES_MIN, count * TAIL_BYTES_PER_ENTRY),
         )
         await self._drop(keep_from)
@@ -379,6 +382,7 @@ class Snapshotting:
             ),
             capture=self._capture,
             oldest_in_use=self._sender.oldest_in_use,
+            slowest_index=self._slowest_index,
             store=store,
             journal=journal,
             save_events=save_events,
@@ -512,6 +516,9 @@ class Snapshotting:
 
     def _term(self) -> int:
         return self._owner.engine.term()
+
+    def _slowest_index(self) -> int:
+        return self._owner.engine.slowest_index()
 
     def _is_needed(self, index: int) -> bool:
         return index > self._owner.engine.commit_index()

@@ -369,6 +369,7 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
         Limits(entries_max=1000, bytes_max=1 << 30, tail_entries=tail),
         capture=lambda: Capture(meta(LAST_INDEX, 3), new_state()),
         oldest_in_use=lambda: None,
+        slowest_index=lambda: LAST_INDEX,
         store=SnapshotStore(disk, FakeClock()),
         journal=journal,
         save_events=save_no_events,
@@ -418,7 +419,14 @@ async def test_a_proposal_that_could_not_be_sent_is_not_waited_for(cluster, foll
     assert follower.clock.monotonic_s() < 10.0
 
 
+async def until_all_that_answer_have_the_log(leader):
+    engine = leader.replica.engine
+    await until(lambda: engine.slowest_index() == engine.applied_index())
+
+
 async def write_until_the_log_is_shortened(cluster, server):
+    await register(server, "other")
+    await until_all_that_answer_have_the_log(server)
     for number in range(60):
         await register(server, f"other{number}")
     await until(lambda: server.replica._journal.base_index() > 10)
@@ -432,6 +440,7 @@ async def fall_behind_and_install(cluster, leader, follower):
     cluster.network.cut(leader.server_id, follower.server_id)
     for _ in range(5):
         await register(leader)
+    await until_all_that_answer_have_the_log(leader)
     saved = await leader.replica.snapshots.save(deadline_s=3.0)
     await leader.replica.snapshots._compactor.wait_for_current()
     cluster.network.break_connections(leader.server_id, follower.server_id)
@@ -461,6 +470,22 @@ async def test_an_install_frees_the_segments_that_it_supersedes(
     assert len(filled) > 1
     assert filled.isdisjoint(present_segments(cluster.disks[name].names()))
     assert not cluster.judge.violations
+
+
+@with_cluster(snapshot_tail_entries=2)
+async def test_a_follower_that_was_just_heard_is_not_left_behind(
+    cluster, leader, follower
+):
+    await register(follower)
+    cluster.network.cut(leader.server_id, follower.server_id)
+    for number in range(5):
+        await register(leader, f"other{number}")
+    saved = await leader.replica.snapshots.save(deadline_s=3.0)
+    await leader.replica.snapshots._compactor.wait_for_current()
+    cluster.network.break_connections(leader.server_id, follower.server_id)
+    cluster.network.heal()
+    await until(lambda: follower.replica.applied_index() >= saved.index)
+    assert cluster.judge.counts["snapshots installed"] == 0
 
 
 @with_cluster(snapshot_tail_entries=2)

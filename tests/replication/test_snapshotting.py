@@ -11,6 +11,7 @@ from nodestate.replication.snapshotting import (
     BACKOFF_S_MIN,
     KEPT,
     KEPT_IN_USE,
+    TAIL_BYTES_MIN,
     Capture,
     Compactor,
     Limits,
@@ -32,6 +33,7 @@ class Server(Interruptible):
         self.index = 0
         self.is_ready = True
         self.oldest_in_use = None
+        self.slowest_index = 1 << 60
         self.keep = 0
         self.state_bytes = 0
         self.entry_bytes = 1
@@ -47,6 +49,7 @@ class Server(Interruptible):
             LIMITS,
             capture=self._capture,
             oldest_in_use=lambda: self.oldest_in_use,
+            slowest_index=lambda: self.slowest_index,
             store=self,
             journal=self,
             save_events=self.save_events,
@@ -302,6 +305,15 @@ async def test_entries_that_a_follower_will_ask_for_are_kept(server):
     server.oldest_in_use = 29
     await server.apply_and_settle(10)
     assert "compact 27" in server.steps
+
+
+async def test_entries_stay_for_a_follower_that_keeps_answering(server):
+    server.slowest_index = 2
+    await server.apply_and_settle(10)
+    assert "compact 3" in server.steps
+
+    await server.apply_and_settle(10, entry_bytes=TAIL_BYTES_MIN // 8)
+    assert "compact 3" not in server.steps[-2:]
 
 
 async def test_snapshots_that_are_on_their_way_are_kept_longer(server):
