@@ -46,15 +46,16 @@ from nodestate.local.processes import take_free_ports
 from nodestate.logs import LogFeed
 from nodestate.model.job import GroupSummary, JobStatus
 from nodestate.secret import new_cluster_key
+from scripts.job_reference import job_page
+from scripts.pages import NOTE, row, table
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 READING: Final = ("index", "wait", "stale", "consistent")
 """What reads of replicated data take."""
 EVERYWHERE: Final = ("id", "pretty", "region", "X-Request-Id", "Idempotency-Key")
 
-_NOTE: Final = "<!-- Written by scripts/reference.py: change that, or the code. -->"
 _API: Final = f"""\
-{_NOTE}
+{NOTE}
 
 # API reference
 
@@ -69,12 +70,12 @@ how to repeat a write, and what errors mean.
 - "Needs" is the permission that is required with ACLs on: see [Access control](access.md).
 """
 _COMMANDS: Final = f"""\
-{_NOTE}
+{NOTE}
 
 The rest of this page is what `-help` says of each command.
 """
 _METHODS: Final = f"""\
-{_NOTE}
+{NOTE}
 
 ## All methods
 
@@ -83,7 +84,7 @@ returns the `T` itself. Every read of replicated data also takes a `query`, whic
 index to wait for, or `stale`. Writes also take an `idempotency_key`.
 """
 _METRICS: Final = f"""\
-{_NOTE}
+{NOTE}
 
 # Metrics
 
@@ -150,12 +151,14 @@ def api_page() -> str:
     for path, operations in paths.items():
         for method, operation in operations.items():
             if method not in {"head", "post"}:
-                row = _request_row(f"{method.upper()} {path}", operation)
+                line = _request_row(f"{method.upper()} {path}", operation)
                 tag = operation["tags"][0]
                 # Singular and plural share a section: `node` and `nodes`.
                 singular = tag.removesuffix("s").replace("policie", "policy")
-                by_tag.setdefault(singular if singular in tags else tag, []).append(row)
-    head = _table("Request", "What it does", "Parameters", "Body", "Answer", "Needs")
+                by_tag.setdefault(singular if singular in tags else tag, []).append(
+                    line
+                )
+    head = table("Request", "What it does", "Parameters", "Body", "Answer", "Needs")
     parts = [_API]
     for tag, rows in sorted(by_tag.items()):
         title = _TITLES.get(tag, tag.capitalize().replace("_", " "))
@@ -165,21 +168,12 @@ def api_page() -> str:
     return "\n".join(parts)
 
 
-def _table(*titles: str) -> str:
-    return f"{_row(*titles)}\n{_row(*('---' for _ in titles))}"
-
-
-def _row(*cells: str) -> str:
-    escaped = [cell.replace("|", r"\|") for cell in cells]
-    return f"| {' | '.join(escaped)} |"
-
-
 def _request_row(request: str, operation: Mapping[str, Any]) -> str:
     names = [_name_of(parameter) for parameter in operation["parameters"]]
     own = [f"`{name}`" for name in names if name not in {*READING, *EVERYWHERE}]
     if set(READING) <= set(names):
         own.insert(0, "*reading*")
-    return _row(
+    return row(
         f"`{request}`",
         operation["summary"],
         ", ".join(own),
@@ -234,11 +228,11 @@ def _parameters(document: Mapping[str, Any]) -> str:
         for parameter in operation["parameters"]
     ]
     rows = dict.fromkeys(
-        _row(f"`{one['name']}`", one["in"], _kind(one["schema"]), one["description"])
+        row(f"`{one['name']}`", one["in"], _kind(one["schema"]), one["description"])
         for one in sorted(used, key=lambda one: one["name"].lower())
     )
     return "\n".join(
-        ["## Parameters\n", _table("Name", "In", "Type", "What for"), *rows, ""]
+        ["## Parameters\n", table("Name", "In", "Type", "What for"), *rows, ""]
     )
 
 
@@ -274,12 +268,12 @@ def commands_page() -> str:
     for noun, described in sorted(by_noun.items()):
         parts += [f"## {noun}\n", *described]
     parts += ["## Aliases\n", "| Alias | Stands for |\n| --- | --- |"]
-    parts += [_row(f"`{alias}`", f"`{meant}`") for alias, meant in ALIASES.items()]
+    parts += [row(f"`{alias}`", f"`{meant}`") for alias, meant in ALIASES.items()]
     parts += [
         "\n## Nomad's commands that are missing\n",
         "Each of these answers with its reason, and exits with 2.\n",
         "| Command | Why, or what to use |\n| --- | --- |",
-        *(_row(f"`{name}`", reason) for name, reason in ABSENT.items()),
+        *(row(f"`{name}`", reason) for name, reason in ABSENT.items()),
         "",
     ]
     return _handwritten("cli.md") + "\n".join(parts)
@@ -287,7 +281,7 @@ def commands_page() -> str:
 
 def _handwritten(name: str) -> str:
     """Return the part of a page that stands before the generated one."""
-    return (DOCS / "reference" / name).read_text(encoding="utf-8").partition(_NOTE)[0]
+    return (DOCS / "reference" / name).read_text(encoding="utf-8").partition(NOTE)[0]
 
 
 def _command(command: Command, common: set[str]) -> str:
@@ -306,11 +300,11 @@ def _command(command: Command, common: set[str]) -> str:
 
 def _flag_table(flags: Flags, *, leave_out: set[str]) -> str:
     rows = [
-        _row(f"`{f'-{name} {flag.metavar}'.rstrip()}`", flag.help)
+        row(f"`{f'-{name} {flag.metavar}'.rstrip()}`", flag.help)
         for name, flag in flags.declared.items()
         if name not in leave_out
     ]
-    return "\n".join(["", _table("Flag", "What for"), *rows, ""]) if rows else ""
+    return "\n".join(["", table("Flag", "What for"), *rows, ""]) if rows else ""
 
 
 def python_page() -> str:
@@ -326,8 +320,8 @@ def python_page() -> str:
         if name.startswith("_") or not methods:
             continue
         rows = [_method_row(f"{name}.{word}", method) for word, method in methods]
-        table = _table("Method", "Returns", "What it does")
-        lines += [f"### client.{name}\n", f"{described}\n", table, *rows, ""]
+        head = table("Method", "Returns", "What it does")
+        lines += [f"### client.{name}\n", f"{described}\n", head, *rows, ""]
     return _handwritten("python-api.md") + "\n".join(lines)
 
 
@@ -351,7 +345,7 @@ def _method_row(name: str, method: Callable[..., Any]) -> str:
         takes.append(f"{each.name}={each.default!r}" if is_left_out else each.name)
     returned = re.sub(r"\b\w+\.(?=\w)", "", _type_name(hints["return"]))
     said = (inspect.getdoc(method) or "").split("\n\n")[0].replace("\n", " ")
-    return _row(f"`{name}({', '.join(takes)})`", f"`{returned}`", said)
+    return row(f"`{name}({', '.join(takes)})`", f"`{returned}`", said)
 
 
 def _type_name(hint: Any) -> str:
@@ -375,36 +369,36 @@ def metrics_page() -> str:
     by_title: dict[str, list[str]] = {title: [] for title in _METRIC_TITLES.values()}
     for one in sorted(asyncio.run(_declared_metrics())):
         label = f"`{one.label}`" if one.label else ""
-        row = _row(f"`{one.name}`", one.kind, label, one.description)
-        by_title[_METRIC_TITLES[one.name.split("_")[1]]].append(row)
-    head = _table("Name", "Type", "Label", "What it measures")
+        line = row(f"`{one.name}`", one.kind, label, one.description)
+        by_title[_METRIC_TITLES[one.name.split("_")[1]]].append(line)
+    head = table("Name", "Type", "Label", "What it measures")
     parts = [_METRICS]
     for title, rows in by_title.items():
         parts.append("\n".join([f"## {title}\n", head, *rows, ""]))
-    head = _table("Name", "Type", "Labels", "What it measures", "Needs")
+    head = table("Name", "Type", "Labels", "What it measures", "Needs")
     labels = "`condition`, `status`"
-    row = _row(
+    conditions = row(
         f"`{CONDITIONS_GAUGE}`", "gauge", labels, CONDITIONS_DESCRIPTION, "`node:read`"
     )
     rows = [
-        _row(f"`{name}`", "gauge", "`status`", description, "")
+        row(f"`{name}`", "gauge", "`status`", description, "")
         for name, description in NODE_GAUGES.items()
     ]
     heading = "## Nodes and their conditions\n\nOnly the leader serves these gauges.\n"
-    parts.append("\n".join([heading, head, *rows, row, ""]))
+    parts.append("\n".join([heading, head, *rows, conditions, ""]))
     labels = "`job`, `namespace`, `task_group`"
     rows = [
-        _row(f"`{name}`", "gauge", labels, description, "`list-jobs`")
+        row(f"`{name}`", "gauge", labels, description, "`list-jobs`")
         for name, description in MISSING_GAUGES.items()
     ]
     parts.append("\n".join([_MISSING_GAUGES, head, *rows, ""]))
     rows = [
-        _row(f"`{name}`", "gauge", "`rule`", description, "`node:read`")
+        row(f"`{name}`", "gauge", "`rule`", description, "`node:read`")
         for name, description in RULE_GAUGES.items()
     ]
     parts.append("\n".join([_RULE_GAUGES, head, *rows, ""]))
     rows = [
-        _row(f"`{name}`", "gauge", "`namespace`, `service`", description, "`read-job`")
+        row(f"`{name}`", "gauge", "`namespace`, `service`", description, "`read-job`")
         for name, description in SERVICE_GAUGES.items()
     ]
     parts.append("\n".join([_SERVICE_GAUGES, head, *rows, ""]))
@@ -470,7 +464,7 @@ def _nomads_gauge_rows() -> Iterator[str]:
     ):
         for member in members:
             dotted = f"{PREFIX}{family}.{member}"
-            yield _row(
+            yield row(
                 f"`{dotted.replace('.', '_')}`",
                 "gauge",
                 ", ".join(f"`{label}`" for label in labels),
@@ -482,12 +476,12 @@ def _nomads_gauge_rows() -> Iterator[str]:
 def settings_page() -> str:
     """Return the page of settings: its handwritten part, and a row for each setting."""
     headings = ("Setting", "Environment", "Default", "Unit", "Takes", "What for")
-    lines = [_NOTE, "", _row(*headings), _row(*["---"] * len(headings))]
+    lines = [NOTE, "", row(*headings), row(*["---"] * len(headings))]
     for setting in SETTINGS:
         default = getattr(ServerConfig(), setting)
         words = setting.split("_")
         lines.append(
-            _row(
+            row(
                 f"`{setting}`",
                 f"`{environment_name(setting)}`",
                 f"`{default}`" if default or default == 0 else "none",
@@ -502,6 +496,7 @@ def settings_page() -> str:
 PAGES: Final = {
     "reference/api.md": api_page,
     "reference/cli.md": commands_page,
+    "reference/job-fields.md": job_page,
     "reference/metrics.md": metrics_page,
     "reference/python-api.md": python_page,
     "reference/settings.md": settings_page,

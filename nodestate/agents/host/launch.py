@@ -50,7 +50,9 @@ class LaunchError(NodestateError):
     """A task cannot be started, and trying again would not help."""
 
 
-class _Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class RawExecConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The `config` of a `raw_exec` task."""
+
     command: str
     args: list[str | int | float] | None = None
     work_dir: str | None = None
@@ -133,10 +135,10 @@ def _spellings(name: str, *, is_container: bool) -> Iterator[str]:
 
 def _config(
     task: Task, environment: Mapping[str, str], of_node: Mapping[str, str]
-) -> _Config:
+) -> RawExecConfig:
     filled = filled_config(task.config or {}, environment, of_node)
     try:
-        return msgspec.convert(filled, _Config)
+        return msgspec.convert(filled, RawExecConfig)
     except msgspec.ValidationError as error:
         raise LaunchError(f"config takes command, args and work_dir: {error}") from None
 
