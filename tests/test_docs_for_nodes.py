@@ -1,0 +1,65 @@
+"""The page of the Nodes API: its requests give its answers, and its table is the API's."""
+
+import json
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from nodestate.api.openapi import describe
+from nodestate.api.routes import ROUTES
+from nodestate.model.node import NodeStatus
+from nodestate.testing import running_cluster
+from tests.cluster.running import STEADY
+from tests.local.running import DONE_S
+from tests.test_documentation import commands_of, text_of
+
+PAGE = "docs/integrate/nodes-api.md"
+
+
+def test_the_table_has_each_requests_permission_and_whether_it_blocks():
+    rows = re.findall(r"(?m)^\| \[`(\w+) (\S+)`\S+ \| (.+) \| (\w+) \|", text_of(PAGE))
+    paths = describe(ROUTES)["paths"]
+
+    assert len(rows) == 9
+    for method, path, need, blocks in rows:
+        operation = paths[path][method.lower()]
+        assert need == operation["x-nodestate-need"]
+        assert (blocks == "yes") == ("parameters/wait" in str(operation["parameters"]))
+
+
+def test_the_diagram_has_every_status():
+    (diagram,) = re.findall(r"(?s)```mermaid(.*?)```", text_of(PAGE))
+
+    assert set(NodeStatus) <= set(diagram.split())
+
+
+def assert_shows(shown, answer):
+    """Indexes and TTLs differ between runs: only whether they are zero counts."""
+    if isinstance(shown, dict):
+        for key, value in shown.items():
+            assert_shows(value, answer[key])
+    elif isinstance(shown, list):
+        for pair in zip(shown, answer, strict=True):
+            assert_shows(*pair)
+    elif type(shown) is int:
+        assert (type(answer), bool(answer)) == (int, bool(shown))
+    else:
+        assert answer == shown
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl on PATH")
+def test_each_request_gets_the_answer_that_is_shown():
+    shown = re.findall(r"(?m)^([\[{].*)\n```", text_of(PAGE))
+    script = "\necho\n".join(["set -e", *(one for one, _ in commands_of(PAGE))])
+
+    with running_cluster(1, settings=STEADY) as cluster:
+        script = script.replace("127.0.0.1:4646", cluster.processes[0].files.http)
+        printed = subprocess.check_output(["bash", "-c", script], timeout=DONE_S)
+        assert cluster.client.nodes.list() == []
+
+    answers = [json.loads(line) for line in printed.splitlines() if line]
+    assert len(shown) == 10
+    assert_shows(list(map(json.loads, shown)), answers)
