@@ -94,59 +94,66 @@ class Reader:
 
 
 def test_the_commands_of_the_readme(programs, tmp_path):
+    """`nodestate up` stands for `scripts/run`, whose ports are fixed; `local` for `scripts/lab`."""
     reader = Reader("README.md", programs, tmp_path)
-    reader.take("pipx install .")
     found = reader.run("python -c 'import nodestate; print(nodestate.__file__)'")
     assert found.stdout.startswith(str(programs.parent))
 
-    with reader.up() as up, SyncClient(up.addresses) as client:
+    def play(*beginnings, before=(), after=()):
+        script = "\n".join([*before, *map(reader.take, beginnings), *after])
+        for number, address in enumerate(up.addresses.split(","), 4):
+            script = script.replace(f"127.0.0.1:{number}646", address)
+        script = script.replace("scripts/lab", "nodestate local")
+        on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
+        return reader.run(script.replace("-raw-exec", on_loopback)).stdout
+
+    with (
+        running_up(
+            reader.folder, program=["nodestate"], environment=reader.environment
+        ) as up,
+        SyncClient(up.addresses) as client,
+    ):
         # The README uses the first server alone, which is also the default.
-        first = up.addresses.split(",")[0]
-        reader.environment["NODESTATE_ADDR"] = first
+        reader.environment["NODESTATE_ADDR"] = up.addresses.split(",")[0]
         page = re.search(r"the page: (\S+)", up.output())[1]
         assert "<title>" in reader.run(f"curl --compressed {page}").stdout
 
-        # One shell, for their variables. A reader sees the answer before the last line.
-        *lines, last = map(reader.take, ("api=", "curl", "index=", *["curl"] * 3))
-        choosing, script = lines[0], "\n".join(["set -e", *lines, "wait $!", last])
-        ran = reader.run(script.replace("http://127.0.0.1:4646", first))
-        assert ran.returncode == 0, ran.stdout
-        assert '"Name": "local"' in ran.stdout
-        assert '"SchedulingEligibility": "ineligible"' in ran.stdout
+        names = [reader.take("one="), reader.take("id=")]
+        woken = play("index=", "curl", "curl", before=names, after=["wait $!"])
+        assert '"Name": "web1"' in woken
+        told = play("curl", "curl", before=names)
+        assert '"Actor": "anonymous"' in told
+        assert '"Reason": "new disks"' in told
+        left = play("scripts/lab kill", "for api", before=names)
+        assert left.count('"Name": "web1"') == 2
+        assert "started" in play("scripts/lab heal")
+        until(lambda: reader.run("nodestate local status").returncode == 0)
 
+        reader.take("export PATH=")
         reader.play("cat > patch.sh")
         (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
         report = reader.play("nodestate test", code=1)
         assert finding in report
         assert "of 2 writes; the command exited with an error in 1 run\n" in report
 
-        reader.play("nodestate job init")
-        reader.play("nodestate job run")
-        address = re.search(
-            r"127\.0\.0\.1:\d+", reader.run("nodestate service info web").stdout
-        )[0]
-        # The job's own comment promises this.
-        reader.run("nodestate var put nomad/jobs/web greeting=Welcome")
-        until(lambda: reader.run(f"curl -s {address}").stdout == "Welcome")
-        reader.run("nodestate var purge nomad/jobs/web")
-        until(lambda: reader.run(f"curl -s {address}").stdout == "Hello")
-        reader.play("nodestate job scale")
-
-        beginnings = ("nodestate node agent", "until", "visit", "nodestate node drain")
-        *lines, last = map(
-            reader.take, (*beginnings, "while", "nodestate node", "kill")
+        # The job's own comment promises that the page follows a variable.
+        welcome = (
+            "nodestate var put nomad/jobs/web greeting=Welcome",
+            "until curl -s $(web 2) | grep Welcome; do sleep 0.1; done",
         )
-        script = "\n".join(
-            ["set -e", f"trap '{last}; wait $two' EXIT", *lines, "wait $!"]
+        *_, ending = reader.left
+        drained = play(
+            *("for n in", "nodestate job init", "nodestate job scale", "web()"),
+            *("nodestate node drain", "while"),
+            before=["set -e", f"trap '{ending}; wait' EXIT"],
+            after=["wait $!", *welcome],
         )
-        on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
-        ran = reader.run(script.replace("-raw-exec", on_loopback))
-        assert ran.returncode == 0, ran.stdout
-        assert "Hello" in ran.stdout
-        assert "Warning" not in ran.stdout
-        assert "two" in {one.node_name for one in client.jobs.allocations("web")}
-        assert len(reader.run(f"{choosing}; echo $node").stdout.split()) == 1
-    assert reader.left == []
+        assert "Hello" in drained
+        assert "Welcome" in drained
+        assert not re.search("Warning|curl:", drained), drained
+        moved = [one for one in client.jobs.allocations("web") if one.next_allocation]
+        assert len(moved) == 1
+    assert reader.left == [ending]
 
 
 WITH_A_FIXTURE = """
