@@ -57,6 +57,7 @@ nav:
       - jobs/variables.md
   - Operate:
       - operate/production.md
+      - operate/small-clusters.md
       - operate/add-nodes.md
       - operate/maintenance.md
       - operate/node-health.md
@@ -70,6 +71,7 @@ nav:
       - operate/troubleshooting.md
       - operate/migrate-from-nomad.md
   - Integrate:
+      - integrate/nodes-api.md
       - integrate/tools.md
       - integrate/python.md
       - integrate/controller.md
@@ -79,6 +81,7 @@ nav:
   - Reference:
       - reference/cli.md
       - reference/settings.md
+      - Blocks and fields of a job: reference/job-fields.md
       - reference/job-files.md
       - reference/scheduling.md
       - reference/drains.md

@@ -52,7 +52,6 @@ NOT_RUN = {
     "curl -N": "a stream has no end: tests/api/test_events.py",
     "nomad ": "needs Nomad: tests/cluster/test_nomad.py",
     "systemctl ": "needs systemd, and root",
-    "python3 -m venv /opt/": "needs root",
     "/opt/": "needs root, and a package index",
 }
 """What a command begins with that is not run here, and why, or what runs it."""
@@ -70,10 +69,12 @@ PLAYED_ELSEWHERE = (
     "docs/jobs/docker.md",
     "docs/jobs/services.md",
     "docs/start/break-a-cluster.md",
+    "docs/integrate/nodes-api.md",
 )
 """tests/test_readme.py plays the first two, and tests/machines/test_production.py the third.
 
-tests/rpc/test_guides.py plays those of `jobs/`, and tests/local/test_guide.py the last.
+tests/rpc/test_guides.py plays those of `jobs/`, tests/local/test_guide.py the next, and
+tests/test_docs_for_nodes.py the last.
 """
 
 _BLOCK = re.compile(

@@ -340,7 +340,8 @@ def starts(reader, job):
 
 def reboot_without_a_spare_node(reader):
     node, _ = reader.each("node")
-    reader.unplayed["Reboot a node"] *= 2
+    rebooting, starting_first = reader.unplayed["Reboot a node"]
+    reader.unplayed["Reboot a node"] = [rebooting, starting_first, rebooting]
     reader.type("nodestate node eligibility -disable node2")
     reader.type(COUNTING_JOB % ("ledger", "service", "true"))
     reader.type(COUNTING_JOB % ("report", "batch", "false"))
@@ -358,6 +359,8 @@ def reboot_without_a_spare_node(reader):
 def reboot_beside_a_spare_node(reader):
     node, spare = reader.each("node")
     reader.type("nodestate node eligibility -enable node2")
+    reader.play("Reboot a node")
+    assert "start_first = true" in node.run("cat /etc/nodestate/node.toml")
     node.run("nodestate node install -drain-on-shutdown 3s -reboot-wait 30m")
 
     reboot(reader, node)
@@ -482,6 +485,26 @@ def read_warnings(reader):
         assert 0 < len(machine.run(f"{lines} -p warning")) < len(machine.run(lines))
 
 
+def make_the_servers_nodes(reader):
+    reader.put_in("Three machines", "1 2 3", "2 3 4")
+
+    reader.play("Three machines")
+
+    assert [one["Status"] for one in reader.get("nodes")] == ["ready"] * 5
+    reader.wait_for_health()
+    for server in reader.each("server"):
+        server.run("nodestate node uninstall -delete-data")
+
+
+def use_one_machine(reader):
+    (machine,) = reader.network.boot(alone="10.0.0.21")
+
+    assert "ready" in reader.play("One machine")
+
+    (job,) = blocks_by_heading()["Run a job that reads a secret"]
+    assert machine.run(f". prod/admin.env\n{job}").rstrip().endswith("hunter2")
+
+
 def uninstall(reader):
     reader.play("Uninstall a node")
     reader.play("Uninstall a server")
@@ -501,5 +524,6 @@ CHAPTERS = (
     *(start_servers, add_nodes, add_and_uninstall_a_node, run_jobs, use_self),
     *(restart_and_upgrade, reboot_without_a_spare_node, reboot_beside_a_spare_node),
     *(change_settings, replace_certificates, keep_an_audit_log, replace_a_server),
-    *(back_up_and_restore, recover, read_warnings, uninstall),
+    *(back_up_and_restore, recover, read_warnings, make_the_servers_nodes, uninstall),
+    use_one_machine,
 )

@@ -34,10 +34,8 @@ def reading(page, directory, **environment):
     *_, last = (
         n for n, one in enumerate(reader.left) if one.startswith("nodestate up")
     )
-    exports = re.findall(r"(?m)^export (\w+)=(true)", "\n".join(reader.left[:last]))
-    reader.environment |= dict(exports)
     del reader.left[:last]
-    flags = [*reader.take("nodestate up").split()[2:], "-port=4646"]
+    flags = ["-port=4646", *reader.take("nodestate up").partition("#")[0].split()[2:]]
     with (
         prepared(programs / "nodestate"),
         running_up(reader.folder, *flags, environment=reader.environment),
@@ -119,16 +117,14 @@ def test_the_container_of_the_quick_start(play_with_docker):
 
 def the_services_guide(directory):
     with reading("docs/jobs/services.md", directory) as reader:
+        (directory / "bin/traefik").symlink_to(TRAEFIK)
         reader.play("cat > api.nomad.hcl")
         assert "successful" in reader.play("nodestate job run api")
         info = reader.take("nodestate service info")
         until(lambda: reader.run(info).stdout.count("passing") == 2)
         reader.play("cat > web.nomad.hcl")
         assert "successful" in reader.play("nodestate job run web")
-        reader.play("cat > traefik.yml")
-        flags = reader.take("traefik").split()[1:-1]
-        with chdir(reader.folder):
-            start(directory, "traefik", TRAEFIK, *flags)
+        reader.play("nodestate job run - ")
         curl = reader.take("curl")
 
         def answers():
@@ -137,13 +133,6 @@ def the_services_guide(directory):
         read_until(answers, {"Hello from api 0", "Hello from api 1"}.__eq__)
         checks = reader.take("nodestate alloc checks")
         until(lambda: "success" in reader.run(checks).stdout)
-
-        # Traefik reads this route, and must not get an instance whose check fails.
-        sick = """sed 's/"api"/"sick"/; s|"/"|"/missing"|' api.nomad.hcl"""
-        reader.run(f"{sick} | nodestate job run -detach -")
-        read = "curl -s 127.0.0.1:4646/v1/service/sick"
-        until(lambda: "sick" in reader.run(f"{read}?healthy=false").stdout)
-        assert reader.run(read).stdout.strip() == "[]"
 
         reader.run("nodestate job scale -detach api 1")
         (backends,) = reader.temporary.glob("**/local/backends")

@@ -115,8 +115,8 @@ def start_agent(site, name, *flags, **more):
 
 def start_traefik(directory, name, consul):
     """Start Traefik with the manual's settings; return the URLs of its routes and its API."""
-    manual = (ROOT / "docs/reference/names.md").read_text()
-    (text,) = re.findall(r"```yaml\n(# traefik.yml.*?)```", manual, re.DOTALL)
+    manual = (ROOT / "docs/jobs/services.md").read_text()
+    (text,) = re.findall(r"( +providers:\n.*?) +END\n", manual, re.DOTALL)
     web, api = free_address(), free_address()
     settings = yaml.safe_load(text.replace("127.0.0.1:8500", consul)) | {
         "global": {"checkNewVersion": False},
