@@ -62,14 +62,18 @@ empty, zero or not set. A duration is written as `"1h30m"`, and a map as a block
 _VARIABLES: Final = f"""\
 ## Variables of a task
 
-A task has these in its environment. `${{NAME}}` stands for them in `config`, `env`, `meta`, services
-and artifacts, and `{{{{ env "NAME" }}}}` in a template's text. `{LABEL}` is the label of a port. In a
-name, each character but a letter, a digit or a dot becomes `_`.
+A task has these in its environment. `${{NAME}}` stands for them in `config`, `env`, `meta`, services,
+checks and artifacts, and in the paths of templates and secrets. In a template's text, write
+`{{{{ env "NAME" }}}}`. `{LABEL}` is the label of a port. In a name, each character but a letter, a
+digit or a dot becomes `_`.
 
-A process also gets the agent's {", ".join(f"`{name}`" for name in INHERITED)}. Other variables
-come from [`env`](#task), a [template](#template) or [`identity`](#identity).
+A process also gets the agent's {", ".join(f"`{name}`" for name in INHERITED)}.
+If it runs as another user, `HOME` and `USER` are that user's. Other variables come from
+[`env`](#task), a [template](#template) or [`identity`](#identity).
 """
-_OF_NODE: Final = "These are not in the environment, but `${…}` can name them:\n"
+_OF_NODE: Final = (
+    "These are not in the environment, but `${…}` and templates can name them:\n"
+)
 _OTHER_RECORDS: Final = {
     "Migrate": MigrateStrategy,
     "Reschedule": ReschedulePolicy,
@@ -99,6 +103,8 @@ class Block(NamedTuple):
     schema: Schema
     names: tuple[str, ...]
     keys: tuple[str, ...]
+    is_later: bool = False
+    """Whether Nomad 1.6.3 lacks the whole block."""
 
     def owner_of(self, key: str) -> type[msgspec.Struct]:
         """Return the record that has a key: the parser hands some blocks down."""
@@ -112,7 +118,8 @@ class Block(NamedTuple):
             return "ignored"
         if field.key in kinds.needed.split():
             return "missing"
-        return WORKS if field.key in self.schema.blank else "later"
+        is_later = self.is_later or field.key not in self.schema.blank
+        return "later" if is_later else WORKS
 
     def inner(self) -> dict[str, "Block"]:
         found = {}
@@ -122,7 +129,8 @@ class Block(NamedTuple):
                 records = {one.name: one.record for one in keys if one.record}
                 kind = {**_OTHER_RECORDS, **records, **blocks.RECORDS}[field.key]
                 path = (*self.names, name), (*self.keys, field.key)
-                found[name] = Block(kind, field.schema, *path)
+                is_later = self.support(field) == "later"
+                found[name] = Block(kind, field.schema, *path, is_later)
         return found
 
     def walk(self) -> Iterator["Block"]:
@@ -188,13 +196,15 @@ def _section(
         support, default, meaning = block.support(field), "", ""
         if word in inner:
             title = titles[inner[word].kind]
-            meaning = f"See [`{title}`](#{title})."
+            meaning = texts.pop(word, f"See [`{title}`](#{title}).")
         elif support in (WORKS, "later"):
             is_short = word in file_blocks.SHORT_OPERATORS
             meaning = "Short for that `operator` and a `value`." if is_short else ""
             meaning = meaning or texts.pop(word)
             is_said = "Required" in meaning or "y default" in meaning
             default = "" if is_said else _defaults(block, field, jobs)
+        else:
+            meaning = texts.pop(word, "")
         kind = _FORMS.get(field.form) or _TYPES.get(field.read, "number")
         cells = row(f"`{word}`", kind, default, support, meaning)
         rows.append((support not in (WORKS, "later"), word in inner, cells))
