@@ -118,7 +118,7 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         page = re.search(r"the page: (\S+)", up.output())[1]
         assert "<title>" in reader.run(f"curl --compressed {page}").stdout
 
-        names = [reader.take("one="), reader.take("id=")]
+        names = [reader.take("one="), play(after=[reader.take("id="), "echo id=$id"])]
         woken = play("index=", "curl", "curl", before=names, after=["wait $!"])
         assert '"Name": "web1"' in woken
         told = play("curl", "curl", before=names)
@@ -143,7 +143,8 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         )
         *_, ending = reader.left
         drained = play(
-            *("for n in", "nodestate job init", "nodestate job scale", "web()"),
+            *["nodestate node agent"] * 2,
+            *("nodestate job init", "nodestate job scale", "web()"),
             *("nodestate node drain", "while"),
             before=["set -e", f"trap '{ending}; wait' EXIT"],
             after=["wait $!", *welcome],
