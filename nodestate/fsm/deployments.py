@@ -78,6 +78,7 @@ from nodestate.model.evaluation import (
     EVAL_CANCELED,
     EVAL_PENDING,
     DeploymentPlan,
+    Plan,
     Stop,
     Trigger,
 )
@@ -771,14 +772,16 @@ def _phase(deployment: Deployment) -> tuple[str, dict[str, bool]]:
     return deployment.status, {name: group.promoted for name, group in groups.items()}
 
 
-def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> list[str]:
+def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
     """Return the destructive updates that would now take too many of a group down.
 
     A drain's mark, a failure or a lost node may have come between the plan and its entry.
     """
-    job = state.jobs[rollout.deployment.job_key]
+    if plan.rollout is None:
+        return []
+    job = state.jobs[plan.rollout.deployment.job_key]
     if job.type.is_daemon:
-        return _over_system_budget(state, job, rollout.deployment, stops)
+        return _over_system_budget(state, plan, plan.rollout.deployment, stops)
     updated: defaultdict[str, list[Allocation]] = defaultdict(list)
     for stop in stops:
         allocation = state.allocations[stop.id]
@@ -808,9 +811,18 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
 
 
 def _over_system_budget(
-    state: State, job: Job, deployment: Deployment, stops: list[Stop]
+    state: State, plan: Plan, deployment: Deployment, stops: list[Stop]
 ) -> list[str]:
-    members = system_members(state, deployment, {stop.id for stop in stops})
+    job, leaving_ids = state.jobs[deployment.job_key], {stop.id for stop in stops}
+    if state.version >= CLOSED_GAPS_VERSION:
+        # Only the planner knows that a node is full or ruled out. If work that it saw
+        # completed and did not replace counted here, every further step would be dropped.
+        renewed_ids = {one.previous_allocation for one in plan.placements}
+        for one in state.completed_allocations_of(job.key):
+            is_seen = state.record_index(ALLOCATIONS, one) <= plan.snapshot_index
+            if is_seen and one.id not in renewed_ids:
+                leaving_ids.add(one.id)
+    members = system_members(state, deployment, leaving_ids)
     replaced = [state.allocations[stop.id] for stop in stops if stop.only_with]
     ids: list[str] = []
     for group in job.task_groups:

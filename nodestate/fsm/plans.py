@@ -96,8 +96,7 @@ def decide_apply_plan(
         check.drop_everything()
         result = PlanResult(dropped=tuple(sorted(check.dropped)), refresh_index=index)
         return Decision([], Accepted(plan=result))
-    if plan.rollout is not None:
-        check.dropped |= dict.fromkeys(over_budget(state, plan.rollout, check.stops))
+    check.dropped |= dict.fromkeys(over_budget(state, plan, check.stops))
     check.settle()
     # After a handover or a cancel, the plan might stop what is left of the pair.
     paired = (state.allocations.get(x.beside) for x in plan.placements if x.beside)

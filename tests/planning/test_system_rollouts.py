@@ -10,6 +10,7 @@ from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.command import FailDeployment, PauseDeployment
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
 from nodestate.model.node import NodeStatus
+from nodestate.model.versions import CLOSED_GAPS_VERSION
 from nodestate.planning import plan, roster
 from nodestate.planning.scheduling import Scheduling
 from tests import sweeps
@@ -112,11 +113,60 @@ def test_a_node_that_leaves_is_not_waited_for(how, number):
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["healthy", "unjudged"])
-def test_work_that_ended_on_a_closed_node_is_not_waited_for(number):
-    cluster = updating()
-    cluster.judge(*cluster.unjudged()).lead().set_eligibility(number, "ineligible")
-    cluster.report(*cluster.on(number), client_status="complete")
+@pytest.mark.parametrize("how", ["closed", "moved", "full", "ruled out"])
+def test_work_that_ended_where_nothing_replaces_it_is_not_waited_for(how, number):
+    cluster = running(system("old"), node_count=4)
+    cluster.register(only_on(system("new"), "node")).lead()
+    ended = cluster.judge(*cluster.unjudged()).lead().on(number)
+    if how == "closed":
+        cluster.set_eligibility(number, "ineligible")
+    else:
+        fields = {"moved": {"datacenter": "x"}, "full": {"cpu": 10}}
+        cluster.add(roomy(number, **fields.get(how, {"name": "other-9"})))
+    cluster.report(*ended, client_status="complete")
     assert outcome(cluster.rest()) == ("successful", 3, [1, 1, 1])
+    assert "failed" not in {one.status for one in cluster.evaluations()}
+
+
+def test_a_closed_node_that_is_opened_in_time_is_waited_for_again():
+    cluster = updating().set_eligibility(0, "ineligible")
+    cluster.report(*cluster.on(0), client_status="complete").lead()
+    assert outcome(cluster) == ("running", 3, [1, 0, 0])
+    cluster.set_eligibility(0, "eligible")
+    assert outcome(cluster.rest()) == ("successful", 4, [1, 1, 1, 1])
+
+
+def test_unhealthy_work_that_ended_on_a_closed_node_is_no_success():
+    cluster = updating(max_parallel=4).set_eligibility(0, "ineligible")
+    cluster.judge(*cluster.on(0), is_healthy=False).judge(*cluster.unjudged())
+    cluster.report(*cluster.on(0), client_status="complete").settle()
+    assert outcome(cluster) == ("running", 4, [1, 1, 1])
+    assert cluster.rest().deployment.status == "failed"
+
+
+def test_a_step_past_a_full_node_is_not_dropped_for_other_news():
+    cluster = updating().add(roomy(0, 10))
+    cluster.report(*cluster.on(0), client_status="complete")
+    evaluation, *_ = cluster.pending()
+    stale = cluster.plan(Scheduling(evaluation), evaluation)
+    cluster.report(*cluster.on(3), client_status="pending").apply(stale)
+    assert versions(cluster) == [1, 0, 0]
+
+
+@pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [(CLOSED_GAPS_VERSION - 1, [0, 0]), (CLOSED_GAPS_VERSION, [1, 0])],
+)
+def test_ended_work_keeps_its_turn_in_older_states(version, expected, is_closed):
+    cluster = Rolling(new_state(version=version)).add(*map(roomy, range(3)))
+    cluster.register(system("old")).rest().register(system("new")).lead()
+    if is_closed:
+        cluster.set_eligibility(0, "ineligible")
+    else:
+        cluster.add(roomy(0, 10))
+    cluster.report(*cluster.unjudged(), client_status="complete").lead()
+    assert versions(cluster) == expected
 
 
 def test_a_version_that_lost_all_its_nodes_is_stable_only_once_it_has_run():
@@ -196,14 +246,26 @@ def test_the_upgrade_changes_no_stored_job():
     assert versions(cluster.register(system("new")).lead()) == [1, 1, 2]
 
 
-def test_a_stale_plan_takes_no_second_node_down():
+@pytest.mark.parametrize("status", ["pending", "complete"])
+def test_a_stale_plan_takes_no_second_node_down(status):
     cluster = updating()
     (first,) = cluster.unjudged()
     cluster.judge(first).watch()
     (evaluation,) = cluster.pending()
     stale = cluster.plan(Scheduling(evaluation), evaluation)
-    cluster.report(first, client_status="pending").apply(stale)
-    assert versions(cluster) == [1, 0, 0, 0]
+    cluster.report(first, client_status=status).apply(stale)
+    assert versions(cluster).count(0) == 3
+
+
+def test_work_that_a_stale_plan_starts_again_keeps_its_turn():
+    cluster = updating(max_parallel=2)
+    ended, other = cluster.unjudged()
+    cluster.judge(other).report(ended, client_status="complete")
+    evaluation, *_ = cluster.pending()
+    stale = cluster.plan(Scheduling(evaluation), evaluation)
+    assert len(stale.plan.placements) == 2
+    cluster.report(other, client_status="pending").apply(stale)
+    assert versions(cluster) == [1, 1, 0, 0]
 
 
 def test_a_step_does_not_look_at_the_nodes_that_wait(monkeypatch):
