@@ -293,6 +293,8 @@ def system_members(
     if state.version >= CLOSED_GAPS_VERSION:
         ended = state.completed_allocations_of(deployment.job_key)
         leaving_ids = leaving_ids | {x.id for x in ended if _is_abandoned(state, x)}
+        # Or the deployment could succeed before the watcher has seen the verdict.
+        leaving_ids -= {x.id for x in ended if is_broken(x)}
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):
         is_gone = host_of(state.node(one.node_key)) is Host.GONE
@@ -305,9 +307,9 @@ def system_members(
 
 
 def _is_abandoned(state: State, ended: Allocation) -> bool:
-    """Say whether it ended without a fault, on a node that takes no replacement."""
+    """Say whether it ended on a node that takes no replacement."""
     node, job = state.node(ended.node_key), state.job(ended.job_key)
-    if node is None or job is None or is_broken(ended):
+    if node is None or job is None:
         return False
     return node.scheduling_eligibility != ELIGIBLE or not job.is_for(node)
 

@@ -136,8 +136,13 @@ def test_a_closed_node_that_is_opened_in_time_is_waited_for_again():
     assert outcome(cluster.rest()) == ("successful", 4, [1, 1, 1, 1])
 
 
-def test_unhealthy_work_that_ended_on_a_closed_node_is_no_success():
-    cluster = updating(max_parallel=4).set_eligibility(0, "ineligible")
+@pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
+def test_unhealthy_work_that_ended_and_is_not_replaced_is_no_success(is_closed):
+    cluster = updating(max_parallel=4)
+    if is_closed:
+        cluster.set_eligibility(0, "ineligible")
+    else:
+        cluster.add(roomy(0, 10))
     cluster.judge(*cluster.on(0), is_healthy=False).judge(*cluster.unjudged())
     cluster.report(*cluster.on(0), client_status="complete").settle()
     assert outcome(cluster) == ("running", 4, [1, 1, 1])
