@@ -201,6 +201,7 @@ def _section(
             is_short = word in file_blocks.SHORT_OPERATORS
             meaning = "Short for that `operator` and a `value`." if is_short else ""
             meaning = meaning or texts.pop(word)
+            # The sample's value would mislead where the meaning says what applies.
             is_said = "Required" in meaning or "y default" in meaning
             default = "" if is_said else _defaults(block, field, jobs)
         else:

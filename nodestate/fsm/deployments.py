@@ -293,7 +293,7 @@ def system_members(
     if state.version >= CLOSED_GAPS_VERSION:
         ended = state.completed_allocations_of(deployment.job_key)
         leaving_ids = leaving_ids | {x.id for x in ended if _is_abandoned(state, x)}
-        # Or the deployment could succeed before the watcher has seen the verdict.
+        # Unhealthy work stays, or the deployment could succeed before the watcher fails it.
         leaving_ids -= {x.id for x in ended if is_broken(x)}
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):

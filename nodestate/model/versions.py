@@ -145,7 +145,7 @@ EARLY_JOBS_VERSION: Final = 8
 ENDING_PLANS_VERSION: Final = 8
 """An evaluation's last plan may complete the evaluation."""
 CLOSED_GAPS_VERSION: Final = 8
-"""A system job's deployment does not wait for work that has ended on a closed node."""
+"""A system job's deployment does not wait for completed work that nothing can replace."""
 LATEST_VERSION: Final = 8
 """The newest version of the state that this code knows."""
 

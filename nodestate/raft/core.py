@@ -1105,7 +1105,7 @@ class Engine(SyncObjBase):
         return self._own_commits[0].at_s if self._own_commits else math.inf
 
     def slowest_index(self) -> int:
-        """Return the last entry that all followers have which answer and take entries."""
+        """Return how far the slowest live follower's log goes; ours if there is none."""
         since_s = self._clock.monotonic_s() - self._timeouts.election_s_min
         return self._followers.slowest_index(since_s)
 

@@ -278,7 +278,10 @@ class Followers:
         return self._last_sequence + 1
 
     def slowest_index(self, since_s: float) -> int:
-        """Return the lowest `match_index` of those that were heard since, and take entries."""
+        """Return the lowest `match_index` of the followers that were heard since `since_s`.
+
+        A follower that is probed, or gets a snapshot, does not count.
+        """
         indexes = (
             one.match_index
             for one in self._progress.values()

@@ -85,6 +85,20 @@ def test_another_incarnation_begins_anew_and_the_others_go_on():
     assert sent.followers.get("C") is not None
 
 
+def test_only_a_follower_that_answers_and_takes_entries_holds_the_log():
+    sent = Sent(journal_of(9))
+    sent.followers.set_members({"B": "b"}, 5.0)
+    progress = progress_of(sent, "B")
+    assert sent.followers.slowest_index(0.0) == 9  # a probe has matched nothing yet
+
+    progress.is_probing, progress.match_index = False, 4
+    assert sent.followers.slowest_index(5.0) == 4
+    assert sent.followers.slowest_index(5.1) == 9
+
+    progress.is_installing = True
+    assert sent.followers.slowest_index(0.0) == 9
+
+
 def test_a_round_of_reads_goes_to_everyone_and_carries_nothing():
     sent = Sent(journal_of(4))
     sent.followers.set_members({"B": "b"}, 0.0)

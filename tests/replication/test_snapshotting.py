@@ -312,8 +312,8 @@ async def test_entries_stay_for_a_follower_that_keeps_answering(server):
     await server.apply_and_settle(10)
     assert "compact 3" in server.steps
 
-    await server.apply_and_settle(10, entry_bytes=TAIL_BYTES_MIN // 8)
-    assert "compact 3" not in server.steps[-2:]
+    await server.apply_and_settle(1, entry_bytes=TAIL_BYTES_MIN // 6)
+    assert server.steps[-3:] == ["write 11", "compact 6", "prune"]
 
 
 async def test_snapshots_that_are_on_their_way_are_kept_longer(server):
