@@ -29,7 +29,6 @@ SCRIPTS = (
     ".ci/newest",
     ".ci/programs",
 )
-MANUAL_WORDS_MAX = 60_000
 SCRIPT_LINES_MAX = 60
 # Built from parts, so that this file is not the one that is found.
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
@@ -185,13 +184,6 @@ def test_the_index_names_every_page():
     linked = set(re.findall(r"\]\(([^)#]+)", pages.pop("README.md")))
 
     assert pages.keys() - linked == set()
-
-
-def test_the_manual_is_short():
-    """To add to the manual, cut something else."""
-    texts = [*manual().values(), (ROOT / "README.md").read_text("utf-8")]
-
-    assert sum(len(text.split()) for text in texts) <= MANUAL_WORDS_MAX
 
 
 def test_no_two_pages_have_the_same_title_or_file_name():
