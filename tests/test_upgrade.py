@@ -47,6 +47,7 @@ RELEASES = (
     Release("e2988a8", "0.2.0", 5),
     Release("b7e7e3b", "0.3.0", 6),
     Release("7e56301", "0.4.0", 7),
+    Release("a66e279", "0.5.0", 8),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {

@@ -10,8 +10,8 @@ Until the state has that version, the field has its default in the log and in th
 is left out of snapshots and digests. The default must mean what older entries meant.
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
-0.3.0 has 6, 0.4.0 has 7, and 0.5.0 has 8. `/v1/agent/self` shows the cluster's version as
-`state_version`, and the newest that the server knows as `state_version_max`.
+0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, and 0.6.0 has 9. `/v1/agent/self` shows the cluster's
+version as `state_version`, and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -146,7 +146,7 @@ ENDING_PLANS_VERSION: Final = 8
 """An evaluation's last plan may complete the evaluation."""
 CLOSED_GAPS_VERSION: Final = 8
 """A system job's deployment does not wait for completed work that nothing can replace."""
-LATEST_VERSION: Final = 8
+LATEST_VERSION: Final = 9
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
