@@ -112,9 +112,9 @@ class Collector:
         applied = defaultdict(list)
         apply = machine.apply
 
-        def noting(state, index, command, request=None):
+        def noting(state, index, command, request=None, decided=None):
             applied[state].append((index, command, request or NO_REQUEST))
-            return apply(state, index, command, request)
+            return apply(state, index, command, request, decided)
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(machine, "apply", noting)
