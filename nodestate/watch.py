@@ -4,16 +4,23 @@ A key is a short tuple: a whole table, one record of it, the records under an id
 or the allocations of one node. `replica` calls `wake` with the keys that an entry touched,
 after the entry is applied; a blocking read registers first, then reads, then waits, so
 that no wake-up falls between.
+
+Waking runs no code of the readers, so a reader adds nothing to the cost of an entry but its
+place in a queue. Of that queue, each turn of the event loop wakes only a part.
 """
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 from nodestate.clock import Clock
 
 WatchKey = tuple[str, ...]
+
+WOKEN_PER_TURN_MAX: Final = 64
+"""A woken reader may send its answer at once; so many of them take about one slice of work."""
 
 
 def table_key(table: str) -> WatchKey:
@@ -27,17 +34,13 @@ def record_key(table: str, key: str) -> WatchKey:
 
 
 class Waiter:
-    """One reader's registration, as a context manager.
+    """One reader's registration, as a context manager."""
 
-    With `is_due`, a touched key wakes the reader only if that function says so.
-    """
-
-    __slots__ = ("_future", "_is_woken", "_keys", "_watch", "is_due")
+    __slots__ = ("_future", "_is_woken", "_keys", "_watch")
 
     def __init__(self, watch: "Watch", keys: tuple[WatchKey, ...]) -> None:
         self._watch = watch
         self._keys = keys
-        self.is_due: Callable[[], bool] | None = None
         self._is_woken = False
         self._future: asyncio.Future[None] | None = None
 
@@ -56,15 +59,6 @@ class Waiter:
     def rearm(self) -> None:
         """Forget earlier wake-ups; call this before reading again."""
         self._is_woken = False
-
-    def touch(self) -> None:
-        """Wake the reader for one of its keys, unless the change is nothing to it."""
-        try:
-            if self._is_woken or (self.is_due is not None and not self.is_due()):
-                return
-        except Exception:  # noqa: BLE001, S110  the reader meets the error again, and reports it
-            pass  # raised from here, it would stop the server
-        self.wake()
 
     def wake(self) -> None:
         """Mark as woken, and let a waiting reader go on."""
@@ -98,6 +92,9 @@ class Watch:
         self._waiters: dict[WatchKey, dict[Waiter, None]] = {}
         self._prefixes: dict[WatchKey, dict[Waiter, None]] = {}
         self._waiter_count = 0
+        self._due: OrderedDict[Waiter, None] = OrderedDict()
+        """The waiters that are yet to be woken, the longest due first."""
+        self._is_next_turn_booked = False
         self.on_wake_all: list[Callable[[], None]] = []
 
     def waiter(self, *keys: WatchKey) -> Waiter:
@@ -118,6 +115,7 @@ class Watch:
     def discard(self, waiter: Waiter, keys: tuple[WatchKey, ...]) -> None:
         """Take a waiter out, and leave no empty entry behind."""
         self._waiter_count -= 1
+        self._due.pop(waiter, None)
         for key in keys:
             by_key = self._prefixes if is_prefix_key(key) else self._waiters
             by_key[key].pop(waiter, None)
@@ -130,23 +128,36 @@ class Watch:
             if not key:
                 self.wake_all()
                 return
-            for waiter in self._waiters.get(key, ()):
-                waiter.touch()
+            if key in self._waiters:
+                self._due.update(self._waiters[key])
             if self._prefixes and len(key) == 2:
-                self._wake_prefixes(key[0], key[1])
+                self._queue_prefixes(key[0], key[1])
+        if self._due and not self._is_next_turn_booked:
+            self._wake_some()
 
     def wake_all(self) -> None:
         """Wake everyone: the state was replaced as a whole."""
         for callback in self.on_wake_all:
             callback()
         for waiters in (*self._waiters.values(), *self._prefixes.values()):
-            for waiter in waiters:
-                waiter.wake()
+            self._due.update(waiters)
+        if not self._is_next_turn_booked:
+            self._wake_some()
 
-    def _wake_prefixes(self, table: str, record: str) -> None:
+    def _queue_prefixes(self, table: str, record: str) -> None:
         for length in range(len(record) + 1):
-            for waiter in self._prefixes.get((table, "^", record[:length]), ()):
-                waiter.touch()
+            key = prefix_key(table, record[:length])
+            if key in self._prefixes:
+                self._due.update(self._prefixes[key])
+
+    def _wake_some(self) -> None:
+        """Wake this turn's part of the due waiters, and leave the rest to the next turn."""
+        for _ in range(min(len(self._due), WOKEN_PER_TURN_MAX)):
+            waiter, _ = self._due.popitem(last=False)
+            waiter.wake()
+        self._is_next_turn_booked = bool(self._due)
+        if self._is_next_turn_booked:
+            asyncio.get_running_loop().call_soon(self._wake_some)
 
 
 def prefix_key(table: str, prefix: str) -> WatchKey:

@@ -6,7 +6,14 @@ from contextlib import ExitStack
 import pytest
 
 from nodestate.clock import SystemClock
-from nodestate.watch import Watch, is_prefix_key, prefix_key, record_key, table_key
+from nodestate.watch import (
+    WOKEN_PER_TURN_MAX,
+    Watch,
+    is_prefix_key,
+    prefix_key,
+    record_key,
+    table_key,
+)
 from tests.fakes import settle
 
 
@@ -115,19 +122,6 @@ async def test_the_timeout_of_an_earlier_wait_ends_no_later_one(caplog):
     assert not caplog.records
 
 
-async def test_a_readers_check_decides_and_is_not_asked_once_it_is_woken():
-    watch, key, verdicts = Watch(), table_key("nodes"), [False, True, "not asked"]
-    with watch.waiter(key) as waiter:
-        waiter.is_due = lambda: verdicts.pop(0)
-
-        watch.wake([key])
-        assert not await wait_briefly(waiter)
-        watch.wake([key, key])
-        assert await wait_briefly(waiter)
-
-    assert verdicts == ["not asked"]
-
-
 async def test_waking_all_reaches_every_kind_of_key():
     watch = Watch()
     keys = [table_key("t"), record_key("t", "a"), prefix_key("t", "b")]
@@ -186,12 +180,39 @@ async def test_the_key_of_everything_wakes_everyone():
         assert [await wait_briefly(waiter) for waiter in waiters] == [True] * 3
 
 
-async def test_an_error_of_a_readers_check_wakes_the_reader_and_stops_no_other():
-    watch, key = Watch(), table_key("nodes")
-    with watch.waiter(key) as failing, watch.waiter(key) as other:
-        failing.is_due = lambda: 1 / 0
+@pytest.mark.parametrize("touched", [table_key("t"), record_key("t", "a"), ()])
+async def test_a_turn_wakes_only_a_part_of_a_crowd(touched):
+    watch = Watch()
+    with ExitStack() as stack:
+        crowd = [
+            stack.enter_context(watch.waiter(table_key("t"), prefix_key("t", "a")))
+            for _ in range(2 * WOKEN_PER_TURN_MAX + 1)
+        ]
+
+        watch.wake([touched])
+        watch.wake([record_key("other", "a")])
+        woken_counts = []
+        for _ in range(3):
+            woken_counts.append(sum(one._is_woken for one in crowd))
+            await asyncio.sleep(0)
+
+        assert woken_counts == [WOKEN_PER_TURN_MAX, 2 * WOKEN_PER_TURN_MAX, len(crowd)]
+
+        crowd[0].rearm()
+        watch.wake([touched])
+        assert crowd[0]._is_woken
+
+
+async def test_the_last_of_a_crowd_is_woken_though_writes_never_end():
+    watch, key = Watch(), table_key("t")
+    with ExitStack() as stack:
+        crowd = [
+            stack.enter_context(watch.waiter(key))
+            for _ in range(2 * WOKEN_PER_TURN_MAX)
+        ]
 
         watch.wake([key])
+        watch.wake([key])
+        await asyncio.sleep(0)
 
-        assert await wait_briefly(failing)
-        assert await wait_briefly(other)
+        assert crowd[-1]._is_woken

@@ -1,5 +1,6 @@
 """Flaws of `since`, of filtered blocking reads, and of the memory of changes behind both."""
 
+import dataclasses
 from typing import Any
 
 from msgspec.structs import replace
@@ -88,7 +89,7 @@ def never_adds_to_a_kept_filter(real: Any, self: Any, *more: Any) -> None:
 async def wakes_only_for_who_comes_or_goes(real: Any, self: Any, *more: Any) -> None:
     """A change of a node that stays in the filter ends no wait."""
     blind = replace(self.selection, look=lambda _: None)
-    await real(ListChanges(self.view, self.logs, blind, self.index), *more)
+    await real(dataclasses.replace(self, selection=blind), *more)
 
 
 @flaw(ONLY_NEWS, FOLLOWERS)
@@ -96,4 +97,4 @@ async def wakes_only_for_who_comes_or_goes(real: Any, self: Any, *more: Any) -> 
 async def wakes_for_every_node(real: Any, self: Any, *more: Any) -> None:
     """A change of a node outside the filter ends the wait."""
     unfiltered = replace(self.selection, is_wanted=None)
-    await real(ListChanges(self.view, self.logs, unfiltered, self.index), *more)
+    await real(dataclasses.replace(self, selection=unfiltered), *more)

@@ -22,7 +22,7 @@ from nodestate.api import request as api_request
 from nodestate.api.connections import Connection
 from nodestate.api.event_lines import EventLines
 from nodestate.api.kept_filters import KeptFilters
-from nodestate.api.list_changes import ListChanges
+from nodestate.api.list_changes import ListChanges, Sifted
 from nodestate.api.lists import (
     AllocationCache,
     Lists,
@@ -39,6 +39,7 @@ from nodestate.api.shapes import (
     prettify,
     prettify_part,
 )
+from nodestate.api.sharing import SharedWork
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.change_logs import ChangeLogs
@@ -65,7 +66,7 @@ from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.text import NO_TIME, excerpt, parse_bool
-from nodestate.query.filters import Filter, compile_filter
+from nodestate.query.filters import Filter, compile_filter, records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
@@ -144,6 +145,7 @@ class Services(Backend):
         self.change_logs = ChangeLogs(self.view, self.event_buffer)
         self.lists = Lists(self.clock)
         self.filters = KeptFilters(self.change_logs, self.clock)
+        self.verdicts: SharedWork[Sifted] = SharedWork()
 
     def observe_removals(self) -> None:
         """Have the caches told of removed records; an installed snapshot is a new state."""
@@ -601,6 +603,7 @@ def select_page(
         per_page=parse_per_page(query.get("per_page", "")),
         is_reverse=api_request.read_flag(query, "reverse"),
         is_wanted=is_wanted,
+        step_rows=records_per_step(query.get("filter", "")),
     )
 
 
@@ -640,13 +643,16 @@ async def read_list(
     services, state = call.services, call.services.view.state
     lists, sees = services.lists[view], sees or view.sees
     if options.index:
-        watched, *also_watched = lists.watched(state(), selection)
+        keys = lists.watched(state(), selection)
         if (selection.filter or selection.look) and options.index >= FIRST_INDEX:
             seen = replace(selection, sees=sees(call, selection.namespace))
-            changes = ListChanges(view, services.change_logs, seen, options.index)
-            await changes.wait(call, options, watched, *also_watched)
+            changes = ListChanges(call, view, services.change_logs, seen, options.index)
+            await changes.wait(options, keys, services.verdicts)
         else:
-            await wait_until_past(call, options, watched, view.index, *also_watched)
+            await wait_until_past(call, options, keys[0], view.index, *keys[1:])
+    if selection.filter and sees(call, ALL_NAMESPACES) is not None:
+        # A kept filter would also run on the rows that this caller may not see.
+        selection = replace(selection, filter="")
     if (is_seen := sees(call, selection.namespace)) is not None:
         selection = replace(selection, sees=is_seen)
     if encode is None and selection.is_whole() and not call.is_pretty():

@@ -21,7 +21,7 @@ from nodestate.calls.options import ReadOptions
 from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
-from nodestate.model.text import excerpt
+from nodestate.model.text import excerpt, parse_duration_ns
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 FIRST: Final = "0"
@@ -71,18 +71,20 @@ async def read_since(
     asked = [services.admin.cluster_id, *map(query.get, _SHAPING)]
     digest = blake2b(ascii(asked).encode(), digest_size=8).hexdigest()
     index = await _index_of_cursor(call, view, digest)
-    changes = ListChanges(view, services.change_logs, selection, index)
-    if options.index or query.get("wait"):
+    changes = ListChanges(call, view, services.change_logs, selection, index)
+    # Beside `index`, `wait=0s` means the default wait, as in Nomad. Alone, it means no wait.
+    if options.index or parse_duration_ns(query.get("wait") or "0") > 0:
         blocking = replace(options, index=call.index_of(index))
         watched = services.lists[view].watched(services.view.state(), selection)
-        await changes.wait(call, blocking, *watched)
+        await changes.wait(blocking, watched, services.verdicts)
     entry = encode or services.lists[view].entry
 
     def cursor_at(index: int) -> bytes:
         return cursor_line(f"{index}.{digest}")
 
     async def make() -> tuple[bytes, Body]:
-        index, shown = await changes.sift(services.clock)
+        sifted = await changes.sift()
+        index, shown = sifted.index, sifted.shown
         if shown is None:
             return b"", Body(b"")
         listed = [new for _, new in shown if new is not None]

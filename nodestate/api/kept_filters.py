@@ -1,16 +1,16 @@
 """The keys that pass a filter, kept between reads and brought up to date from the changes.
 
-They depend on the filter alone, so all readers share them: what a caller may see is decided
-afterwards.
+They depend on the filter alone, so readers share them. Keeping a filter runs it on every record
+of the table. That is only for a caller who may see every record: to any other, the time that
+the filter takes would tell what is in the hidden ones.
 """
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
-from nodestate.api.lists import SLICE_NODES, Selection
+from nodestate.api.lists import Selection
 from nodestate.api.view import View
 from nodestate.calls.change_logs import ChangeLogs
 from nodestate.clock import Clock, Pace
@@ -40,10 +40,11 @@ class Matches:
     def is_complete(self) -> bool:
         return self._scanned_to is None and not self._changed
 
-    def step(
-        self, view: View[Any], logs: ChangeLogs, is_wanted: Callable[[Any], bool]
-    ) -> None:
+    def step(self, view: View[Any], logs: ChangeLogs, selection: Selection) -> None:
         """Test some records: those of the first pass, and then those that were written."""
+        is_wanted = selection.is_wanted
+        assert is_wanted is not None
+        step_rows = selection.step_rows
         state, table = logs.state(), view.table
         changed = logs.since(table.name, self.index)
         if changed is None:
@@ -55,11 +56,11 @@ class Matches:
             assert table.order is not None, "its keys are sorted"
             ordered = getattr(state, table.order.name)
             start = bisect_right(ordered, self._scanned_to)
-            some = ordered[start : start + SLICE_NODES]
+            some = ordered[start : start + step_rows]
             self.keys += [key for key in some if is_wanted(rows[key])]
-            self._scanned_to = some[-1] if len(some) == SLICE_NODES else None
+            self._scanned_to = some[-1] if len(some) == step_rows else None
             return
-        for key in [*islice(self._changed, SLICE_NODES)]:
+        for key in [*islice(self._changed, step_rows)]:
             at = bisect_left(self.keys, key)
             was_listed = self.keys[at : at + 1] == [key]
             is_listed = key in records and is_wanted(rows[key])
@@ -88,13 +89,13 @@ class KeptFilters:
         found = self._kept.setdefault(name, Matches())
         self._kept.move_to_end(name)
         row_count = view.table.count(self._logs.state())
-        step_count = 2 * row_count // SLICE_NODES + SPARE_STEPS_MAX
+        step_count = 2 * row_count // selection.step_rows + SPARE_STEPS_MAX
         if is_put_off:
             step_count = 0
         pace = Pace(self._clock)
         try:
             for _ in range(step_count):
-                found.step(view, self._logs, selection.is_wanted)
+                found.step(view, self._logs, selection)
                 if found.is_complete:
                     break
                 await pace.pause_if_due()

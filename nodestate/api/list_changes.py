@@ -1,40 +1,46 @@
-"""What the changes of a table mean to one reader of its list, and the wait for any that count."""
+"""What the changes of a table mean to one reader of its list, and the wait for any that count.
 
-from contextlib import nullcontext
+A filter may take many milliseconds for one record, and thousands of readers may wait. So no
+reader is judged while an entry is applied. Readers are judged afterwards, one after the other,
+and readers with the same question and index only once.
+"""
+
+from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
-
-from msgspec.structs import replace
+from typing import Any
 
 from nodestate.api.lists import SLICE_NODES, Selection
-from nodestate.api.replies import Body
+from nodestate.api.sharing import SharedWork
 from nodestate.api.view import View
+from nodestate.calls.caller import Caller
 from nodestate.calls.change_logs import Changed, ChangeLogs
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.waiting import wait_until_past
-from nodestate.clock import Clock, in_slices, take_turn
-from nodestate.fsm.state import State
-from nodestate.planning.steps import mapped
+from nodestate.calls.waiting import wait_until
+from nodestate.clock import Pace, take_turn
 from nodestate.watch import WatchKey
 
-if TYPE_CHECKING:
-    from nodestate.api.call import HttpCall
 
-CHECKED_AT_ONCE_MAX: Final = 8
-"""Writes that are checked for each waiting reader as they are applied; more, in slices."""
+@dataclass(frozen=True, slots=True)
+class Sifted:
+    """What has changed for a reader, up to the list's `index`."""
+
+    index: int
+    shown: list[tuple[Any, Any]] | None
+    """The old and new version of each row that differs; `None` if the changes are forgotten."""
 
 
 @dataclass(slots=True)
 class ListChanges:
     """The news for a reader who has the list as of `index`, which rises while there is none."""
 
+    call: Caller
     view: View[Any]
     logs: ChangeLogs
     selection: Selection
     index: int
 
-    def rows(self, count_max: int | None = None) -> Changed | None:
-        """Return the rows written since; `None` if they are unknown, or too many."""
+    def _rows(self, count_max: int | None = None) -> Changed | None:
+        """Return the rows written after `index`; `None` if they are unknown, or too many."""
         if self.view.changed_rows is not None:
             return self.view.changed_rows(self.logs, self.index, count_max)
         return self.logs.since(self.view.table.name, self.index, count_max)
@@ -52,48 +58,68 @@ class ListChanges:
             return old, new
         return None if selection.look(old) == selection.look(new) else (old, new)
 
-    async def sift(self, clock: Clock) -> tuple[int, list[tuple[Any, Any]] | None]:
-        """Return the list's index, and both versions of each row that changes it, if known."""
-        is_long = self.rows(SLICE_NODES) is None
-        async with self.logs.sifting if is_long else nullcontext():
+    async def sift(self, *, stops_at_first: bool = False) -> Sifted:
+        """Return the rows that differ for the reader, once it is the reader's turn.
+
+        Raises `ConnectionResetError` if the client has disconnected by then.
+        """
+        clock = self.call.services.clock
+        is_long = self._rows(SLICE_NODES) is None
+        async with self.logs.long_sifting if is_long else self.logs.short_sifting:
             await take_turn(clock)
-            rows, index = self.rows(), self.view.index(self.logs.state())
+            if self.call.is_gone():
+                raise ConnectionResetError("the client has gone")
+            index = self.view.index(self.logs.state())
+            rows = self._rows()
             if rows is None:
-                return index, None
-            keys = sorted(rows, reverse=self.selection.is_reverse)
-            work = mapped(lambda key: self._shown(key, *rows[key]), keys)
-            return index, [*filter(None, await in_slices(work, clock))]
+                return Sifted(index, None)
+            shown = []
+            pace = Pace(clock)
+            for key in sorted(rows, reverse=self.selection.is_reverse):
+                versions = self._shown(key, *rows[key])
+                if versions is not None:
+                    shown.append(versions)
+                    if stops_at_first:
+                        break
+                await pace.pause_if_due()
+            return Sifted(index, shown)
 
     async def wait(
-        self, call: "HttpCall", options: ReadOptions, key: WatchKey, *more: WatchKey
+        self, options: ReadOptions, keys: list[WatchKey], verdicts: SharedWork[Sifted]
     ) -> None:
-        """`wait_until_past`, but of the list's changes only those count that the reader sees."""
-        clock, is_unsure = call.services.clock, False
-        end_s = clock.monotonic_s() + options.wait_s
+        """Return when the reader's list or rights have changed, or the wait is over."""
+        more_tables = self.view.also_reads(self.logs.state())
+        self.logs.remember(self.view.table.name, *more_tables)
 
-        def index_of_news(state: State) -> int:
-            nonlocal is_unsure
-            rows = self.rows(CHECKED_AT_ONCE_MAX)
-            is_unsure = rows is None
-            if rows is None or any(self._shown(one, *rows[one]) for one in rows):
-                return options.index + 1
-            self.index = max(self.index, self.view.index(state))
-            return 0
+        async def has_news() -> bool:
+            has_new_rights = self.call.index_of(0) > options.index
+            return has_new_rights or await self._has_changed(verdicts)
 
-        async def make() -> tuple[bytes, Body]:
-            """Return the index up to which there is no news, or nothing."""
-            index, shown = await self.sift(clock)
-            return b"", Body(b"%d" % index if shown == [] else b"")
+        await wait_until(self.call, options, keys, has_news)
 
-        while options.wait_s > 0:
-            await wait_until_past(
-                call, options, key, index_of_news, *more, is_selective=True
+    async def _has_changed(self, verdicts: SharedWork[Sifted]) -> bool:
+        """Judge the changes so far; if none counts, raise `index` past them."""
+        list_index = self.view.index(self.logs.state())
+        # A shared verdict may be older than the list, so one round may not be enough.
+        while self.index < list_index:
+            verdict = await verdicts.result(
+                self._question(), lambda: self.sift(stops_at_first=True)
             )
-            if not is_unsure:
-                return
-            asked = "no news", call.asked()  # equal readers share the work
-            quiet = await call.services.lists.shared.at(lambda: self.index, asked, make)
-            if not quiet.plain:
-                return
-            self.index = max(self.index, int(quiet.plain))
-            options = replace(options, wait_s=end_s - clock.monotonic_s())
+            if verdict.shown is None or verdict.shown:
+                return True
+            self.index = verdict.index
+        return False
+
+    def _question(self) -> Hashable:
+        """Return a key that is equal for readers to whom the same changes are news."""
+        selection = self.selection
+        sees_all = selection.sees is None
+        return (
+            self.view,
+            self.index,
+            selection.namespace,
+            selection.prefix,
+            selection.filter,
+            self.call.query.get("fields", ""),
+            None if sees_all else self.call.identity().permissions,
+        )

@@ -7,7 +7,7 @@ is valid for one index of its table. A record that is removed leaves the caches.
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -22,6 +22,7 @@ from nodestate.api.shapes import (
     join_list,
     with_task_ports,
 )
+from nodestate.api.sharing import SharedLists
 from nodestate.api.view import IsSeen, Rows, View
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace, in_slices
@@ -53,10 +54,10 @@ JOB_BYTES_MAX: Final = 16 << 20
 _LAST_CHARACTER: Final = chr(0x10FFFF)
 
 
-def slices(length: int) -> Iterator[slice]:
+def slices(length: int, size: int = SLICE_NODES) -> Iterator[slice]:
     """Yield the parts of a long piece of work, between which others may have a turn."""
-    for start in range(0, length, SLICE_NODES):
-        yield slice(start, start + SLICE_NODES)
+    for start in range(0, length, size):
+        yield slice(start, start + size)
 
 
 T = TypeVar("T")
@@ -94,6 +95,7 @@ class Selection(msgspec.Struct, frozen=True):
 
     `filter` is the text of `is_wanted`, if that depends on the record alone and the keys that
     pass are to be kept. `look` gives what the list shows of a row, if a write may leave that equal.
+    `step_rows` is how many rows `is_wanted` may be tried on without a pause.
     """
 
     namespace: str = ALL_NAMESPACES
@@ -106,6 +108,7 @@ class Selection(msgspec.Struct, frozen=True):
     sees: IsSeen | None = None
     filter: str = ""
     look: Callable[[Any], object] | None = None
+    step_rows: int = SLICE_NODES
 
     def is_whole(self) -> bool:
         """Say whether this is all of the namespace, in the usual order."""
@@ -185,7 +188,7 @@ def _steps(table: SortedRows, selection: Selection) -> Steps[Page[Any]]:
     if has_all and per_page:
         positions = positions[: per_page + 1]
     found: list[Any] = []
-    for piece in slices(len(positions)):
+    for piece in slices(len(positions), selection.step_rows):
         places = _at(keys, positions[piece])
         ids: Iterable[Any] = map(itemgetter(1), places) if is_by_creation else places
         if is_prefix_of_all:
@@ -250,7 +253,7 @@ class TableLists(Generic[R]):
         self._entry_bytes = 0
         self._copy = _NO_ROWS
         self._kept: dict[str, EncodedList] = {}
-        self._under_way: dict[str, asyncio.Future[None]] = {}
+        self._making: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def _rows(self, state: State) -> SortedRows:
         """Return the rows as they are now, without copying them if the table is sorted."""
@@ -294,30 +297,27 @@ class TableLists(Generic[R]):
     async def whole(self, state: State, namespace: str = ALL_NAMESPACES) -> EncodedList:
         """Return all of a namespace as it is now or newer; one is made at a time."""
         wanted_index = self._view.index(state)
-        while (kept := self._kept.get(namespace)) is None or kept.index < wanted_index:
-            under_way = self._under_way.get(namespace)
-            if under_way is not None:
-                await asyncio.shield(under_way)
-                continue
-            done = asyncio.get_running_loop().create_future()
-            self._under_way[namespace] = done
-            try:
-                await self._make(state, namespace)
-            finally:
-                # Also if it failed: then one of those who wait makes it.
-                del self._under_way[namespace]
-                done.set_result(None)
-        return kept
+        kept = self._kept.get(namespace)
+        if kept is not None and kept.index >= wanted_index:
+            return kept
+        # The lock lets the waiting requests go on one in a turn of the event loop.
+        async with self._making.setdefault(namespace, asyncio.Lock()):
+            kept = self._kept.get(namespace)
+            if kept is None or kept.index < wanted_index:
+                kept = await self._make(state, namespace)
+            return kept
 
-    async def _make(self, state: State, namespace: str) -> None:
+    async def _make(self, state: State, namespace: str) -> EncodedList:
         copy = self.copy(state)
         selection = Selection(namespace, is_by_creation=copy.creations is not None)
         page = await in_slices(_steps(copy, selection), self._clock)
         body = await joined(await self.entries(page.records))
+        made = EncodedList(copy.index, body)
         self._kept.pop(namespace, None)
-        self._kept[namespace] = EncodedList(copy.index, body)
+        self._kept[namespace] = made
         if len(self._kept) > LISTS_MAX:
             del self._kept[next(iter(self._kept))]
+        return made
 
     async def page(
         self, state: State, selection: Selection, passed: list[str] | None = None
@@ -330,7 +330,7 @@ class TableLists(Generic[R]):
         table = self._rows(state)
         if passed is not None:
             table = replace(table, keys=passed)
-            selection = replace(selection, is_wanted=None)
+            selection = replace(selection, is_wanted=None, step_rows=SLICE_NODES)
         try:
             next(_steps(table, selection))
         except StopIteration as end:
@@ -396,53 +396,6 @@ class TableLists(Generic[R]):
             for id_ in self._entries.keys() - present:
                 self._forget(id_)
         return self._copy
-
-
-class SharedList(Body):
-    """A list that was made for some parameters, and the header lines that belong to it."""
-
-    __slots__ = ("__weakref__", "headers")
-
-    def __init__(self, headers: bytes, plain: bytes) -> None:
-        super().__init__(plain)
-        self.headers = headers
-
-
-class SharedLists:
-    """Shares a filtered or paged list among identical requests, while it is being sent."""
-
-    def __init__(self) -> None:
-        self._known: WeakValueDictionary[Hashable, SharedList] = WeakValueDictionary()
-        self._under_way: dict[Hashable, asyncio.Future[SharedList | None]] = {}
-
-    async def at(
-        self,
-        index: Callable[[], int],
-        asked: Hashable,
-        make: Callable[[], Awaitable[tuple[bytes, Body]]],
-    ) -> SharedList:
-        """Return the list that was asked for, of now or newer.
-
-        `make` returns header lines and body. It has to take all that it needs of the state
-        before it first waits: until then `index` is that of the state.
-        """
-        while (under_way := self._under_way.get(key := (asked, index()))) is not None:
-            made = await asyncio.shield(under_way)
-            # If it failed, one of those who wait makes it.
-            if made is not None:
-                return made
-        known = self._known.get(key)
-        if known is not None:
-            return known
-        made, done = None, asyncio.get_running_loop().create_future()
-        self._under_way[key] = done
-        try:
-            headers, body = await make()
-            made = self._known[key] = SharedList(headers, body.plain)
-        finally:
-            del self._under_way[key]
-            done.set_result(made)
-        return made
 
 
 class Lists:

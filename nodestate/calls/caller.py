@@ -354,14 +354,12 @@ class Caller(ABC):
             self._rights = permit_of(past, self._identity.token.accessor_id)
         self._need = None
 
-    def have_rights_changed(self) -> bool:
-        """Say whether the token, or any policy or role, has changed since the last check."""
-        accessor_id = self._identity.token.accessor_id
-        state = self.services.view.state()
-        return self._need is not None and permit_of(state, accessor_id) != self._rights
-
     def permit_if_changed(self) -> None:
-        if self.have_rights_changed():
+        """Check again if the token, or any policy or role, has changed since the last check."""
+        if self._need is None:
+            return
+        accessor_id = self._identity.token.accessor_id
+        if permit_of(self.services.view.state(), accessor_id) != self._rights:
             self.permit_again()
 
     def rights_keys(self) -> tuple[WatchKey, ...]:

@@ -41,12 +41,19 @@ class ChangeLogs:
         self.state = view.state
         self._events = events
         self._logs: dict[str, _TableLog] = {}
-        self.sifting = asyncio.Lock()
+        self.long_sifting = asyncio.Lock()
         """Held while a reader works through many changes: each has its own copy of them."""
+        self.short_sifting = asyncio.Lock()
+        """Held while a reader works through a few changes. Without it, a thousand readers
+        would queue for their turns at once, and each slice of the scheduler behind them."""
 
     def follow(self) -> None:
         """Begin anew after a restore or an installed snapshot, which tell no observer."""
-        for table in {NODES, *self._logs}:
+        self.remember(NODES, *self._logs)
+
+    def remember(self, *tables: str) -> None:
+        """Remember the writes to these tables from now on, if that has not begun yet."""
+        for table in tables:
             self._log_of(table)
 
     def since(

@@ -3,7 +3,7 @@
 The order of a wait is register, read, wait; any other loses a wake-up.
 """
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from nodestate.calls.caller import Backend, Caller, client_of
@@ -114,9 +114,7 @@ async def wait_for_news(
             checked_index = state.table_index(interest.table)
         return call.index_of(index) + offset
 
-    await wait_until_past(
-        call, options, interest.key, index_of_news, is_selective=concern is not None
-    )
+    await wait_until_past(call, options, interest.key, index_of_news)
 
 
 async def wait_until_past(
@@ -125,24 +123,32 @@ async def wait_until_past(
     key: WatchKey,
     current_index: Callable[[State], int],
     *more_keys: WatchKey,
-    is_selective: bool = False,
 ) -> None:
-    """Return when the result's index is past the one asked for, or the wait is over.
+    """`wait_until` the result's index is past the one asked for."""
 
-    `current_index` is called again whenever one of the keys is touched: with `is_selective`
-    before the request is woken, which suits a cheap function that mostly finds nothing. After
-    a wait, which may take minutes, freshness and permission are checked again. Raises
-    `ConnectionResetError` when the client has disconnected.
+    async def is_past() -> bool:
+        index = current_index(call.services.view.state())
+        return call.index_of(index) > options.index
+
+    await wait_until(call, options, (key, *more_keys), is_past)
+
+
+async def wait_until(
+    call: Caller,
+    options: ReadOptions,
+    keys: Sequence[WatchKey],
+    has_news: Callable[[], Awaitable[bool]],
+) -> None:
+    """Return when the read has news, or the wait is over.
+
+    `has_news` is asked again after one of the keys was touched. After a wait, which may take
+    minutes, freshness and permission are checked again. Raises `ConnectionResetError` when the
+    client has disconnected.
     """
-    services = call.services
-
-    def is_past() -> bool:
-        return call.index_of(current_index(services.view.state())) > options.index
-
-    if is_past():
+    if await has_news():
         return
-    keys = (key, *more_keys)
-    await _wait_for_change(call, options, keys, is_past, is_selective=is_selective)
+    await _wait_for_change(call, options, keys, has_news)
+    services = call.services
     if options.is_consistent:
         # The blocking wait does not count against the request's deadline.
         deadline_s = services.config.propose_timeout_s
@@ -157,10 +163,8 @@ async def wait_until_past(
 async def _wait_for_change(
     call: Caller,
     options: ReadOptions,
-    keys: tuple[WatchKey, ...],
-    is_past: Callable[[], bool],
-    *,
-    is_selective: bool,
+    keys: Sequence[WatchKey],
+    has_news: Callable[[], Awaitable[bool]],
 ) -> None:
     services = call.services
     limit = services.config.watchers_max
@@ -171,8 +175,6 @@ async def _wait_for_change(
     is_over = False
     watched = dict.fromkeys((*keys, *call.rights_keys()))
     with services.watch.waiter(*watched) as waiter:
-        if is_selective:
-            waiter.is_due = lambda: call.have_rights_changed() or is_past()
 
         def end_wait() -> None:
             nonlocal is_over
@@ -188,7 +190,7 @@ async def _wait_for_change(
             while True:
                 waiter.rearm()
                 call.permit_if_changed()
-                if is_over or services.is_stopping or is_past():
+                if is_over or services.is_stopping or await has_news():
                     return
                 if call.is_gone():
                     raise ConnectionResetError("the client has gone")

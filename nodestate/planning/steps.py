@@ -20,12 +20,16 @@ RUN_RECORDS: Final = 1024
 """The records that one step sorts."""
 
 
-def filtered(is_kept: Callable[[T], object], items: Sequence[T]) -> Steps[list[T]]:
+def filtered(
+    is_kept: Callable[[T], object], items: Sequence[T], step_records: int = 0
+) -> Steps[list[T]]:
+    """Give `step_records` for a test that is too slow for the usual size of a step."""
+    size = step_records or STEP_RECORDS
     found: list[T] = []
-    for start in range(0, len(items), STEP_RECORDS):
+    for start in range(0, len(items), size):
         if start:
             yield
-        found += filter(is_kept, items[start : start + STEP_RECORDS])
+        found += filter(is_kept, items[start : start + size])
     return found
 
 

@@ -225,6 +225,11 @@ PATTERN_BYTES_MAX: Final = 1 << 20
 FILTERS_KEPT_MAX: Final = 256
 VALUES_KEPT_MAX: Final = 256
 """Cached results per regular expression."""
+STEP_RECORDS_MAX: Final = 128
+STEP_CHARACTERS_MAX: Final = 16_384
+"""A filter's characters times the records of one step: a few milliseconds at most."""
+USUAL_COLLECTION_ITEMS: Final = 32
+"""What `any` and `all` are taken to iterate over, such as the attributes of a node."""
 
 
 _COMPARED: Final = frozenset(
@@ -249,6 +254,20 @@ class Filter:
 
     def matches(self, record: Any) -> bool:
         return self._predicate(record)
+
+
+def records_per_step(text: str) -> int:
+    """Return how many records a filter may be tried on before other work gets a turn.
+
+    The longest filter inside `any` takes 10 ms for one node, and a short one a microsecond.
+    The text's length bounds the number of tests, and only `any` and `all` have braces.
+    """
+    cost = len(text)
+    if "{" in text:
+        cost *= USUAL_COLLECTION_ITEMS
+    if cost * STEP_RECORDS_MAX <= STEP_CHARACTERS_MAX:
+        return STEP_RECORDS_MAX
+    return max(STEP_CHARACTERS_MAX // cost, 1)
 
 
 @lru_cache(maxsize=FILTERS_KEPT_MAX)

@@ -3,7 +3,8 @@
 from urllib.parse import urlencode
 
 from nodestate.fsm.snapshot import StateLoader, encode_pieces
-from tests.build import id_of
+from nodestate.model.command import RegisterNodes, Registration
+from tests.build import id_of, key, node
 
 RACK_1 = 'Meta.rack == "r1"'
 
@@ -15,6 +16,17 @@ def nodes_path(**parameters):
 async def put_node(api, number, rack="r1", **fields):
     meta = {"rack": rack}
     return (await api.register(id_of(number), Meta=meta, **fields)).index
+
+
+def register(api, numbers, rack_of=lambda number: f"r{number % 200}"):
+    """Register nodes in one entry, and return its index."""
+    some = tuple(
+        Registration(key(one), node(one, meta={"rack": rack_of(one)}), b"secret")
+        for one in numbers
+    )
+    return api.replica.apply(
+        RegisterNodes(at_ns=1, seed=bytes(16), registrations=some)
+    ).index
 
 
 async def set_closed(api, number, *, is_closed=True):

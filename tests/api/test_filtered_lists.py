@@ -6,29 +6,23 @@ from urllib.parse import urlencode
 import pytest
 
 from nodestate.api import kept_filters, lists, views
-from nodestate.api.list_changes import CHECKED_AT_ONCE_MAX
 from nodestate.calls import change_logs
-from nodestate.model.command import RegisterNodes, Registration
 from nodestate.query.filters import Filter
-from tests.api.following import RACK_1, nodes_path, purge, put_node, set_closed
+from tests.api.following import (
+    RACK_1,
+    nodes_path,
+    purge,
+    put_node,
+    register,
+    set_closed,
+)
 from tests.api.guarding import IN_TEAM, KINDS
 from tests.api.restoring import restore, snapshot_of
 from tests.api.working import placed, report, run_job, still_waits
-from tests.build import id_of, key, node
+from tests.build import id_of, key
 from tests.fsm.acls import put_policies
 
 FLEET = 600
-
-
-def register(api, numbers, rack_of=lambda number: f"r{number % 200}"):
-    """Register nodes in one entry, and return its index."""
-    some = tuple(
-        Registration(key(one), node(one, meta={"rack": rack_of(one)}), b"secret")
-        for one in numbers
-    )
-    return api.replica.apply(
-        RegisterNodes(at_ns=1, seed=bytes(16), registrations=some)
-    ).index
 
 
 @pytest.fixture
@@ -239,8 +233,9 @@ async def test_a_restore_wakes_a_filtered_watcher(api):
     assert (await api.read_during(path, lambda: restore(api, saved))).json == []
 
 
-async def test_a_large_entry_is_checked_outside_the_applying_of_the_log(api, tested):
-    index, many = await put_node(api, 1), range(2, CHECKED_AT_ONCE_MAX + 3)
+@pytest.mark.parametrize("many", [range(2, 3), range(2, 20)])
+async def test_an_entry_is_checked_outside_the_applying_of_the_log(api, tested, many):
+    index = await put_node(api, 1)
 
     async def writes():
         register(api, many, lambda _: "r2")
@@ -310,3 +305,33 @@ async def test_a_kept_filter_shows_each_token_only_its_namespaces(guarded):
     answer = await api.read_during(path, writes, {"X-Nomad-Token": secret})
 
     assert set(answer.each("Namespace")) == {"default"}
+
+
+@pytest.mark.parametrize("namespace", ["team", "*"])
+@pytest.mark.parametrize("part", [{}, {"per_page": 5}, {"fields": "Name"}])
+async def test_a_filter_never_runs_on_an_allocation_that_its_caller_may_not_see(
+    guarded, tested, namespace, part
+):
+    """The time that a filter takes would tell the caller what it has matched."""
+    asked = {"namespace": namespace, "filter": 'JobID matches "^hid"', **part}
+    secret, api = guarded.may(team=IN_TEAM), guarded.api
+    await guarded.get(allocations_path(**asked), secret)
+    first = await guarded.get(allocations_path(**asked), secret)
+    waiting = allocations_path(index=first.index, wait="1s", **asked)
+    reading = asyncio.create_task(guarded.get(waiting, secret))
+    await api.until_waiting()
+
+    await guarded.run_job("hidden")
+    await api.pass_time(reading, 2)
+
+    assert (await reading).json == []
+    assert {one.namespace for one in tested} == {"team"}
+
+
+async def test_a_filter_of_allocations_is_kept_for_who_sees_them_all(guarded, tested):
+    path = allocations_path(namespace="*", filter='DesiredStatus == "run"')
+    first = await guarded.get(path, KINDS["management"])
+    tested.clear()
+
+    assert (await guarded.get(path, KINDS["management"])).json == first.json
+    assert tested == []

@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
-from nodestate.api import kept_filters, list_changes
 from nodestate.calls import change_logs
+from nodestate.query import filters
 from tests.api.following import (
     RACK_1,
     Cache,
@@ -95,8 +95,7 @@ async def scanned(api, question):
 )
 async def servers(request, make_api, monkeypatch):
     monkeypatch.setattr(change_logs, "WRITES_MAX", 12)
-    monkeypatch.setattr(list_changes, "CHECKED_AT_ONCE_MAX", 2)
-    monkeypatch.setattr(kept_filters, "SLICE_NODES", 2)
+    monkeypatch.setattr(filters, "STEP_RECORDS_MAX", 2)
     apis = [await make_api(history_enabled=False) for _ in range(3)]
     return Servers(apis, random.Random(request.param))
 

@@ -19,13 +19,13 @@ from nodestate.api.lists import (
     Lists,
     RecordCache,
     Selection,
-    SharedLists,
     TableLists,
     encode_parts,
     slices,
 )
 from nodestate.api.replies import Body
 from nodestate.api.shapes import encode_job_of_allocation
+from nodestate.api.sharing import SharedLists
 from nodestate.calls.caller import Caller
 from nodestate.fsm.state import EVALUATIONS, State
 from nodestate.model.acl import MANAGEMENT, RoleLink
@@ -65,11 +65,10 @@ async def test_parts_are_in_order_whatever_the_slices():
 async def test_a_shared_list_shows_callers_only_what_they_may_see(
     make_api, monkeypatch, path, key
 ):
-    # As if somebody were still being sent each list that was ever made.
-    monkeypatch.setattr(lists, "WeakValueDictionary", dict)
-    # And as if the rights of all had changed at the same entry.
+    # As if the rights of all had changed at the same entry.
     monkeypatch.setattr(Caller, "index_of", lambda _, index: index)
     guarded = await guard(await make_api(acl_enabled=True))
+    never_forgotten_lists(guarded.api)
     in_team = guarded.may(team=IN_TEAM)
 
     async def seen(caller):
@@ -85,10 +84,15 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     assert await seen(KINDS["read"]) == {"team-web"}
 
 
-async def test_management_tokens_share_a_list_of_nodes(guarded, monkeypatch):
+def never_forgotten_lists(api):
+    """Keep each shared list as if it were still being sent; return them by key."""
     made = {}
-    monkeypatch.setattr(lists, "WeakValueDictionary", lambda: made)
-    guarded.api.services.renew_caches()
+    api.services.lists.shared._known = made
+    return made
+
+
+async def test_management_tokens_share_a_list_of_nodes(guarded):
+    made = never_forgotten_lists(guarded.api)
     guarded.apply(
         put_tokens(*(new_token(n, type=MANAGEMENT, policies=None) for n in (8, 9)))
     )
@@ -99,9 +103,9 @@ async def test_management_tokens_share_a_list_of_nodes(guarded, monkeypatch):
     assert len(made) == 1
 
 
-async def test_a_shared_list_is_of_one_path_and_one_index(make_api, monkeypatch):
-    monkeypatch.setattr(lists, "WeakValueDictionary", dict)
+async def test_a_shared_list_is_of_one_path_and_one_index(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
+    never_forgotten_lists(guarded.api)
     secret = guarded.may(all=READS_ALL)  # its index is the highest
 
     async def names(path):
@@ -171,9 +175,9 @@ async def test_each_parameter_alone_selects_among_all_namespaces(api, query, exp
 async def test_tokens_with_equal_permissions_share_no_list_of_roles(
     make_api, monkeypatch
 ):
-    monkeypatch.setattr(lists, "WeakValueDictionary", dict)
     monkeypatch.setattr(Caller, "index_of", lambda _, index: index)
     guarded = await guard(await make_api(acl_enabled=True))
+    never_forgotten_lists(guarded.api)
     guarded.apply(put_policies(team=IN_TEAM))
     team = role(11, "team")
     guarded.apply(put_roles(team))
@@ -188,10 +192,8 @@ async def test_tokens_with_equal_permissions_share_no_list_of_roles(
 
 
 async def test_only_requests_for_the_same_list_share_it(api, monkeypatch):
-    made = {}
-    monkeypatch.setattr(lists, "WeakValueDictionary", lambda: made)
+    made = never_forgotten_lists(api)
     monkeypatch.setattr(Caller, "index_of", lambda *_: 9)
-    api.services.renew_caches()
     await run_job(api)
     paths = [
         "/v1/nodes?per_page=1",

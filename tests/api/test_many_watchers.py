@@ -1,13 +1,19 @@
-"""Many readers of lists and one entry with many changes: they share the work, or take turns."""
+"""Many readers of lists: equal readers share their work, and the others take turns."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 
+from nodestate import watch
+from nodestate.api.call import HttpCall
+from nodestate.api.fields import NodeFields
 from nodestate.api.list_changes import ListChanges
 from nodestate.api.lists import SLICE_NODES
-from tests.api.following import RACK_1, Cache, nodes_path, put_node
-from tests.api.test_filtered_lists import register
+from nodestate.api.replies import Reply
+from nodestate.query.filters import Filter
+from tests.api.following import RACK_1, Cache, nodes_path, put_node, register
+from tests.fakes import settle
 
 READERS = 6
 MANY = range(2, 2 + 3 * SLICE_NODES)
@@ -38,11 +44,11 @@ async def test_equal_watchers_share_one_look_at_a_large_entry(api, sifted):
     readings = await waiting_for(api, [path] * READERS)
 
     register(api, MANY, lambda _: "r2")
-    await api.until(lambda: sifted and api.services.waiting_count == READERS)
-
-    assert len(sifted) == len(MANY)
+    await api.until(lambda: len(sifted) >= len(MANY))
     await put_node(api, MANY.stop)
+
     assert [len(one.json) for one in await readings] == [2] * READERS
+    assert len(sifted) == len(MANY) + 1
 
 
 async def test_equal_followers_share_the_work_of_a_large_entry(api, sifted):
@@ -61,15 +67,14 @@ async def test_other_watchers_hold_a_large_entrys_rows_one_at_a_time(api, sifted
     paths = [nodes_path(filter=f'Meta.rack == "r{n}"', index=index) for n in (1, 2)]
     readings = await waiting_for(api, paths)
 
-    register(api, MANY, lambda _: "r2")
-    await api.until(lambda: sifted and api.services.waiting_count == 1)
+    register(api, MANY, lambda _: "r3")
     await api.until(lambda: len(sifted) == 2 * len(MANY))
 
     assert len({*sifted[: len(MANY)]}) == 1
-    index = await put_node(api, MANY.stop)
+    index = register(api, [500, 501], lambda number: f"r{number - 499}")
     first, second = await readings
     assert (first.index, len(first.json)) == (index, 2)
-    assert len(second.json) == len(MANY)
+    assert len(second.json) == 1
 
 
 async def test_a_few_changes_do_not_queue_behind_many(api):
@@ -77,7 +82,7 @@ async def test_a_few_changes_do_not_queue_behind_many(api):
     await cache.update(api)
     register(api, range(SLICE_NODES))
 
-    async with api.services.change_logs.sifting:
+    async with api.services.change_logs.long_sifting:
         reading = asyncio.create_task(cache.update(api))
         await api.until(reading.done)
 
@@ -92,3 +97,159 @@ async def test_a_watcher_of_usage_checks_a_large_entry_later_too(api, sifted):
 
     assert sifted == []
     assert len((await readings)[0].json) == 1 + len(MANY)
+
+
+# No turn of the event loop grows with the readers
+
+CROWD = 24
+WOKEN_PER_TURN = 4
+TERMS = " or ".join(f'v == "{n}"' for n in range(130))
+COSTLY = f"any Meta as k, v {{ {TERMS} }}"
+
+
+class Turns:
+    """Counts the calls of methods in each turn of the event loop."""
+
+    def __init__(self, monkeypatch):
+        self._monkeypatch = monkeypatch
+        self._turn = 0
+        self._next_turn = asyncio.get_running_loop().call_soon(self._count_turn)
+
+    def _count_turn(self):
+        self._turn += 1
+        self._next_turn = asyncio.get_running_loop().call_soon(self._count_turn)
+
+    def calls_of(self, owner, name):
+        """Return a counter by turn, which each call of the method raises from now on."""
+        counts, real = Counter(), getattr(owner, name)
+
+        def counting(*arguments, **named):
+            counts[self._turn] += 1
+            return real(*arguments, **named)
+
+        self._monkeypatch.setattr(owner, name, counting)
+        return counts
+
+    def stop(self):
+        self._next_turn.cancel()
+
+
+@pytest.fixture
+async def turns(monkeypatch):
+    monkeypatch.setattr(watch, "WOKEN_PER_TURN_MAX", WOKEN_PER_TURN)
+    counted = Turns(monkeypatch)
+    yield counted
+    counted.stop()
+
+
+async def until_judged(api, turns, write):
+    """Write, and return once the waiting readers have been idle for many turns."""
+    looks = turns.calls_of(ListChanges, "_shown")
+    write()
+    seen_count = -1
+    while seen_count < looks.total():
+        seen_count = looks.total()
+        for _ in range(4 * CROWD):
+            await asyncio.sleep(0)
+
+
+async def test_equal_readers_are_judged_once_for_a_small_entry(api, turns):
+    path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
+    tests = turns.calls_of(Filter, "matches")
+    readings = await waiting_for(api, [path] * CROWD)
+
+    await until_judged(api, turns, lambda: register(api, [2], lambda _: "r2"))
+
+    assert tests.total() == 1
+    await put_node(api, 3)
+    assert [len(one.json) for one in await readings] == [2] * CROWD
+
+
+async def test_followers_with_other_cursors_are_equal_once_they_are_level(api, turns):
+    paths = []
+    for number in range(READERS):
+        await put_node(api, number, rack="r2")
+        cache = Cache(filter=RACK_1)
+        await cache.update(api)
+        paths.append(cache.path(wait="9s"))
+    tests = turns.calls_of(Filter, "matches")
+    readings = await waiting_for(api, paths)
+    tests.clear()
+
+    await until_judged(api, turns, lambda: register(api, [50], lambda _: "r2"))
+
+    assert tests.total() == 1
+    await put_node(api, 51)
+    assert [len(one.json) for one in await readings] == [1] * READERS
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "parameter"),
+    [
+        (Filter, "matches", lambda n: {"filter": f'Name != "{n}"'}),
+        (NodeFields, "encode", lambda n: {"fields": f"Meta.rack,Meta.{n}"}),
+    ],
+)
+async def test_unlike_readers_are_judged_one_in_a_turn(
+    api, turns, owner, name, parameter
+):
+    calls = turns.calls_of(owner, name)
+    index = register(api, [1], lambda _: "r1")
+    paths = [nodes_path(index=index, **parameter(n)) for n in range(CROWD)]
+    readings = await waiting_for(api, paths)
+
+    register(api, [1], lambda _: "r2")
+    await readings
+
+    # One reader compares the old and the new node, while another makes its answer.
+    assert max(calls.values()) <= 4
+
+
+@pytest.mark.parametrize(
+    "asked", [{}, {"filter": RACK_1}, {"fields": "*"}, {"fields": "Name,Allocated"}]
+)
+async def test_only_a_few_readers_are_woken_or_answered_in_a_turn(
+    api, turns, monkeypatch, asked
+):
+    monkeypatch.setattr("nodestate.clock.SLICE_S_MAX", 0.0)
+    path = nodes_path(index=register(api, MANY, lambda _: "r1"), **asked)
+    readings = await waiting_for(api, [path] * CROWD)
+    woken = turns.calls_of(HttpCall, "permit_if_changed")
+    answered = turns.calls_of(Reply, "__init__")
+
+    register(api, [1], lambda _: "r1")
+    await readings
+
+    assert max(woken.values()) <= WOKEN_PER_TURN
+    assert answered.total() == CROWD
+    assert max(answered.values()) <= WOKEN_PER_TURN + 1
+
+
+@pytest.mark.parametrize("more", [{}, {"per_page": 5}, {"index": 2}])
+async def test_a_costly_filter_tests_one_node_in_a_step(api, turns, monkeypatch, more):
+    monkeypatch.setattr("nodestate.clock.SLICE_S_MAX", 0.0)
+    register(api, [0])
+    register(api, [0], lambda _: "other")
+    register(api, range(1, 20), lambda number: "1" if number == 19 else "other")
+    tests = turns.calls_of(Filter, "matches")
+
+    answer = await api.get(nodes_path(filter=COSTLY, **more))
+
+    assert len(answer.json) == 1
+    assert max(tests.values()) <= 2
+
+
+async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
+    path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
+    queue = api.services.change_logs.short_sifting
+    readings = await waiting_for(api, [path])
+
+    async with queue:
+        register(api, [2])
+        await api.until(lambda: bool(queue._waiters))
+        readings.cancel()
+        await asyncio.gather(readings, return_exceptions=True)
+        await settle()
+    await api.until_waiting(0)
+
+    assert sifted == []

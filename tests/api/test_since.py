@@ -141,7 +141,9 @@ async def test_what_allocations_take_is_a_change_of_their_node(api):
 # Waiting
 
 
-@pytest.mark.parametrize("blocking", [{"wait": "9s"}, {"index": 1}, {"index": 999}])
+@pytest.mark.parametrize(
+    "blocking", [{"wait": "9s"}, {"index": 1}, {"index": 999, "wait": "0s"}]
+)
 async def test_a_cursor_waits_until_its_answer_is_not_empty(api, blocking):
     cache = await filled(api, filter=RACK_1)
 
@@ -153,6 +155,17 @@ async def test_a_cursor_waits_until_its_answer_is_not_empty(api, blocking):
     answer = await api.read_during(cache.path(**blocking), write)
 
     assert (is_partial(answer), answer.each("ID")) == (True, [id_of(2)])
+
+
+@pytest.mark.parametrize("wait", ["0", "0s", "0ms", "-1s"])
+async def test_a_cursor_with_no_time_to_wait_is_answered_at_once(api, wait):
+    cache = await filled(api)
+
+    reading = asyncio.create_task(api.get(cache.path(wait=wait)))
+    await api.until(lambda: reading.done() or api.services.waiting_count)
+
+    assert reading.done()
+    assert (is_partial(reading.result()), reading.result().json) == (True, [])
 
 
 async def test_a_wait_in_vain_moves_the_cursor_on(api):
@@ -356,7 +369,7 @@ async def test_a_later_change_of_policies_neither_hides_nor_feigns_news(guarded)
 
 
 async def test_a_reader_whose_right_ends_while_it_queues_is_refused(guarded):
-    queue = guarded.api.services.change_logs.sifting
+    queue = guarded.api.services.change_logs.long_sifting
     async with queue:
         reading = asyncio.create_task(guarded.get(Cache().path(), READER))
         await guarded.api.until(lambda: bool(queue._waiters))

@@ -78,6 +78,7 @@ from nodestate.model.service import ServiceInstance
 from nodestate.model.text import parse_bool
 from nodestate.model.versions import SERVICES_VERSION
 from nodestate.planning.steps import filtered
+from nodestate.query.filters import records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
     NAMES_MAX,
@@ -172,7 +173,8 @@ async def read_service(call: HttpCall) -> Reply:
             state, namespace, name, first_id, count, shown=shown
         )
         if wanted is not None:
-            found = await in_slices(filtered(wanted.matches, found), backend.clock)
+            work = filtered(wanted.matches, found, records_per_step(query["filter"]))
+            found = await in_slices(work, backend.clock)
         if 0 < per_page < len(found):
             headers += next_page_line(f"{namespace}.{found[per_page].id}")
             del found[per_page:]

@@ -1,0 +1,79 @@
+"""Work that equal requests do only once, and the lists that they share."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Generic, TypeVar
+from weakref import WeakValueDictionary
+
+from nodestate.api.replies import Body
+
+T = TypeVar("T")
+
+
+class _Share(Generic[T]):
+    """One piece of work; it is remembered while any request is doing it, or waits for it."""
+
+    __slots__ = ("__weakref__", "lock", "result")
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.result: T | None = None
+
+
+class SharedWork(Generic[T]):
+    """Gives concurrent requests with the same key the result of the first one's work."""
+
+    def __init__(self) -> None:
+        self._shares: WeakValueDictionary[Hashable, _Share[T]] = WeakValueDictionary()
+
+    async def result(self, key: Hashable, work: Callable[[], Awaitable[T]]) -> T:
+        """Return the shared result. If the work fails, the next request does it anew."""
+        share = self._shares.setdefault(key, _Share())
+        # A lock lets one request go on in each turn of the event loop. A shared future would
+        # resume all of them in one turn, and each would send its answer in that turn.
+        async with share.lock:
+            if share.result is None:
+                share.result = await work()
+            return share.result
+
+
+class SharedList(Body):
+    """A list that was made for some parameters, and the header lines that belong to it."""
+
+    __slots__ = ("__weakref__", "headers")
+
+    def __init__(self, headers: bytes, plain: bytes) -> None:
+        super().__init__(plain)
+        self.headers = headers
+
+
+class SharedLists:
+    """Shares a filtered or paged list among identical requests, while it is being sent."""
+
+    def __init__(self) -> None:
+        self._making: SharedWork[SharedList] = SharedWork()
+        self._known: WeakValueDictionary[Hashable, SharedList] = WeakValueDictionary()
+
+    async def at(
+        self,
+        index: Callable[[], int],
+        asked: Hashable,
+        make: Callable[[], Awaitable[tuple[bytes, Body]]],
+    ) -> SharedList:
+        """Return the list that was asked for, of now or newer.
+
+        `make` returns header lines and body. It has to take all that it needs of the state
+        before it first waits: until then `index` is that of the state.
+        """
+        key = asked, index()
+        known = self._known.get(key)
+        if known is not None:
+            return known
+
+        async def make_known() -> SharedList:
+            headers, body = await make()
+            made = SharedList(headers, body.plain)
+            self._known[key] = made
+            return made
+
+        return await self._making.result(key, make_known)
