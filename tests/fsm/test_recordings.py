@@ -28,6 +28,7 @@ PINNED = {
     "e2988a8-v5": (5, 55),
     "b7e7e3b-v6": (6, 78),
     "7e56301-v7": (7, 78),
+    "a66e279-v8": (8, 81),
 }
 # The records of ed888dc have fewer fields than any later release writes, so its states
 # are compared after loading.
