@@ -206,8 +206,7 @@ def decide_version(
 
 def with_released_pace(state: State, job: Job) -> Job:
     """Return a system job that 0.3.0 stored as it was paced then, by the job's stagger."""
-    is_early = 0 < job.job_modify_index < state.later_fields_index
-    is_early &= state.version >= EARLY_JOBS_VERSION
+    is_early = state.version >= EARLY_JOBS_VERSION and state.is_early_version(job)
     if is_early and job.type.is_daemon and job.update.stagger == DEFAULT_UPDATE.stagger:
         return with_explicit_pace(job, {group.name for group in job.task_groups})
     return job

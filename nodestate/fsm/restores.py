@@ -28,14 +28,17 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
+from nodestate.model.job import job_text
 from nodestate.model.outcome import RefusalCode, Refused, invalid
-from nodestate.model.settings import StateVersion
+from nodestate.model.settings import EarlyJob, StateVersion
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
+    LATER_FIELDS_VERSION,
     LATEST_VERSION,
     LOCKS_VERSION,
     PERMITS_VERSION,
     RECONNECTS_VERSION,
+    RESTORED_EARLY_JOBS_VERSION,
     TRUE_COUNTS_VERSION,
 )
 
@@ -196,6 +199,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
             expired_keys_index=expired_keys_index(state) or UNSET,
             restore_index=index if version >= RECONNECTS_VERSION else UNSET,
         )
+    if state.version >= RESTORED_EARLY_JOBS_VERSION:
+        _note_early_jobs(restored, restore.loader.saved_version)
     if restored.version >= TRUE_COUNTS_VERSION:
         # The cap may have made a purged parent's children as old as its successor.
         for event in decide_children_recounted(restored, index):
@@ -208,6 +213,40 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     unknown = {table.name for table in state.tables if table.since > version}
     state.indexes.update({name: index for name in state.indexes if name not in unknown})
     state.restore = None
+
+
+def _note_early_jobs(restored: State, saved: StateVersion) -> None:
+    """Note the jobs that 0.3.0 stored, as the snapshot's own indexes tell them.
+
+    The restore has capped `later_fields_index`, but no job's indexes, which are keys. In a
+    cluster with a shorter log, every restored job would thus look newer than version 7.
+    """
+    are_all_early = 0 < saved.number < LATER_FIELDS_VERSION
+
+    def is_early(index: int) -> bool:
+        return are_all_early or index < saved.early_before_index
+
+    noted = saved.early_jobs or {}
+    kept: dict[str, EarlyJob] = {}
+    for key, job in restored.jobs.items():
+        name = job_text(key)
+        if job.parent_key in restored.jobs:
+            continue  # a child is as old as its parent, and there may be very many
+        if name in noted and noted[name].create_index == job.create_index:
+            kept[name] = noted[name]
+        elif is_early(job.create_index):
+            early_numbers = [
+                one.version
+                for one in restored.versions_of(key)
+                if one.create_index == job.create_index
+                and is_early(one.job_modify_index)
+            ]
+            count = 1 + max(early_numbers, default=-1)
+            kept[name] = EarlyJob(create_index=job.create_index, version_count=count)
+    restored.settings[StateVersion.kind] = replace(
+        restored.settings[StateVersion.kind],
+        early_jobs=dict(sorted(kept.items())) or UNSET,
+    )
 
 
 def _keep_bootstrap(state: State, restored: State, index: int) -> None:

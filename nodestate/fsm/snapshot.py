@@ -20,6 +20,7 @@ from nodestate.fsm.tables import Item, Table
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.job import Job
 from nodestate.model.node import Node
+from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import (
     LATEST_VERSION,
     LAYOUT_VERSION_MIN,
@@ -171,6 +172,8 @@ class StateLoader:
         self._last_key: Any = None
         self._nodes = NodeUnpacker()
         self.byte_count = 0
+        self.saved_version = StateVersion()
+        """The snapshot's record of its state version, with its indexes not capped."""
 
     def feed(self, piece: bytes, *, index_max: int | None = None) -> None:
         """Load the next piece; `SnapshotError` if it is invalid or out of order.
@@ -237,6 +240,8 @@ class StateLoader:
             items = _items_decoder(table).decode(piece.records)
         if table.is_sorted:
             self._check_order(table, items)
+        if table is State.settings:
+            self.saved_version = dict(items).get(VERSION, self.saved_version)
         if index_max is not None:
             items = [(key, _capped(record, index_max)) for key, record in items]
         table.load(self._state, items)

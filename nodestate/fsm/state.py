@@ -63,6 +63,7 @@ from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import (
     VERSION,
     AutopilotSettings,
+    EarlyJob,
     SchedulerSettings,
     Setting,
     StateVersion,
@@ -570,15 +571,33 @@ class State(Tables):
     def later_fields_index(self) -> int:
         """Return an index after which 0.3.0's rules stored no job; 0 before version 7."""
         setting = self.settings.get(VERSION)
-        if type(setting) is StateVersion and setting.number == LATER_FIELDS_VERSION:
-            return setting.modify_index  # set by the raise to 7, or by a later entry
-        return setting.later_fields_index if type(setting) is StateVersion else 0
+        return setting.early_before_index if type(setting) is StateVersion else 0
 
     def is_early(self, job: Job) -> bool:
         """Say whether a job, or its parent, may have been stored by 0.3.0's rules."""
+        if 0 < self.version < LATER_FIELDS_VERSION:
+            return True
         first = self.jobs.get(job.parent_key or job.key, job)
-        is_before = first.create_index < self.later_fields_index
-        return is_before or 0 < self.version < LATER_FIELDS_VERSION
+        if first.create_index < self.later_fields_index:
+            return True
+        return self._restored_as_early(first) is not None
+
+    def is_early_version(self, job: Job) -> bool:
+        """Say whether 0.3.0's rules stored this version; one that is not stored yet is new."""
+        if not job.job_modify_index:
+            return False
+        if job.job_modify_index < self.later_fields_index:
+            return True
+        noted = self._restored_as_early(job)
+        return noted is not None and job.version < noted.version_count
+
+    def _restored_as_early(self, job: Job) -> EarlyJob | None:
+        setting = self.settings.get(VERSION)
+        if type(setting) is not StateVersion or not setting.early_jobs:
+            return None
+        noted = setting.early_jobs.get(job_text(job.key))
+        # The job may have been purged since, and another one may have its id.
+        return noted if noted and noted.create_index == job.create_index else None
 
     @property
     def agent_index_offset(self) -> int:

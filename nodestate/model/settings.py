@@ -5,7 +5,7 @@ from typing import Annotated, ClassVar, Final
 from msgspec import UNSET, UnsetType
 
 from nodestate.model.node import Record
-from nodestate.model.versions import Since
+from nodestate.model.versions import LATER_FIELDS_VERSION, Since
 
 FIRST_INDEX: Final = 1
 """The index at which the cluster was formed, and that of unchanged settings."""
@@ -16,6 +16,13 @@ SPREAD: Final = "spread"
 VERSION: Final = "version"
 AUTOPILOT: Final = "autopilot"
 SCHEDULER: Final = "scheduler"
+
+
+class EarlyJob(Record, frozen=True, kw_only=True):
+    """A job that is older than state version 7, and how many of its versions are."""
+
+    create_index: int = 0
+    version_count: int = 0
 
 
 class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
@@ -39,6 +46,16 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     """The entry that finished the last restore: see `fsm.disconnects.is_unconfirmed`."""
     later_fields_index: Annotated[int, Since(8)] = 0
     """The entry that raised `number` to 7 or past it, or else a later one."""
+    early_jobs: Annotated[dict[str, EarlyJob] | UnsetType, Since(9)] = UNSET
+    """Set by a restore, by `job_text`: the jobs' indexes are then of another log, and can no
+    longer be compared with `later_fields_index`."""
+
+    @property
+    def early_before_index(self) -> int:
+        """Return an index after which 0.3.0's rules stored no job; 0 before version 7."""
+        if self.number == LATER_FIELDS_VERSION:
+            return self.modify_index  # set by the raise to 7, or by a later entry
+        return self.later_fields_index
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):

@@ -122,7 +122,7 @@ REQUEST_OPTIONS_VERSION: Final = 7
 """Adds a namespace's network modes, `PreserveResources`, and the priority of a dispatch."""
 NO_GAP_VERSION: Final = 8
 """The registry withholds a copy until it is healthy, and a promotion changes tags at once. A
-drain that is sent again without `StartFirst` stops first."""
+drain that no longer asks to start first stops its outgoing allocations."""
 WAITS_VERSION: Final = 8
 """A new allocation waits for the end of the earlier ones of its instance."""
 CUT_SHORT_VERSION: Final = 8
@@ -146,6 +146,13 @@ ENDING_PLANS_VERSION: Final = 8
 """An evaluation's last plan may complete the evaluation."""
 CLOSED_GAPS_VERSION: Final = 8
 """A system job's deployment does not wait for completed work that nothing can replace."""
+KEPT_START_FIRST_VERSION: Final = 9
+"""A drain that is sent again without `StartFirst` keeps that setting."""
+OWN_VERDICTS_VERSION: Final = 9
+"""The servers' verdict `unreachable` replaces another source's condition of that name, and no
+report changes the verdict while the node is unreachable."""
+RESTORED_EARLY_JOBS_VERSION: Final = 9
+"""A restore notes which jobs are older than version 7."""
 LATEST_VERSION: Final = 9
 """The newest version of the state that this code knows."""
 

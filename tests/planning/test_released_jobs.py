@@ -4,10 +4,14 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.jobspec.submission import read_submission
-from nodestate.model.command import RaiseVersion
+from nodestate.model.command import DeregisterJob, RaiseVersion
 from nodestate.model.node import HostVolume
+from nodestate.model.versions import LATEST_VERSION, RESTORED_EARLY_JOBS_VERSION
 from tests.build import new_state
+from tests.fsm.entries import SEED
 from tests.fsm.pooling import dispatch
+from tests.fsm.saving import load, pieces_of, restoring
+from tests.fsm.versions import around
 from tests.planning.rolling import Rolling
 from tests.planning.test_agents_that_fit import (
     CONNECT,
@@ -140,3 +144,76 @@ def test_only_version_8_notes_which_jobs_are_older_than_version_7(version, is_no
     assert (
         cluster.state.settings["version"].later_fields_index == cluster.index * is_noted
     )
+
+
+# A restore into a cluster with a shorter log
+
+LONG_LOG = 5000
+
+
+def with_a_long_log(version):
+    """Return a cluster at a version, with the job `job` of 0.3.0 and a newer job `late`."""
+    cluster = Rolling(new_state(version=6))
+    cluster.index = LONG_LOG
+    cluster.add(*nodes(NOMAD, able("templates")))
+    cluster.register(job()).rest()
+    cluster.register(job({"ID": "daemon", "Type": "system"})).rest()
+    if version > 6:
+        cluster.accept(RaiseVersion(at_ns=0, version=version))
+        cluster.register(job({"ID": "late"})).rest()
+    return cluster
+
+
+def restored_from(saved, version=LATEST_VERSION):
+    cluster = Rolling(new_state(version=version))
+    for command in restoring(saved.state):
+        cluster.accept(command)
+    cluster.accept(RaiseVersion(at_ns=0, version=version))
+    return cluster
+
+
+def early_ids(state):
+    return {one.id for one in state.jobs.values() if state.is_early(one)}
+
+
+@pytest.mark.parametrize("version", [6, 7, 8, LATEST_VERSION])
+def test_a_restore_into_a_new_cluster_remembers_the_jobs_of_0_3_0(version):
+    cluster = restored_from(with_a_long_log(version))
+    cluster.register(job({"ID": "new"})).rest()
+
+    assert early_ids(cluster.state) == {"job", "daemon"}
+    assert early_ids(load(pieces_of(cluster.state))) == {"job", "daemon"}
+    assert early_ids(restored_from(cluster).state) == {"job", "daemon"}
+
+    cluster.register(job(of_task=ONCE, Count=2)).rest()
+    assert not cluster.evaluations("blocked")
+
+
+def test_a_restored_job_of_0_3_0_that_is_purged_and_run_again_is_a_new_job():
+    cluster = restored_from(with_a_long_log(8))
+
+    cluster.accept(DeregisterJob(at_ns=0, seed=SEED, key=job().key, is_purge=True))
+    cluster.register(job()).rest()
+
+    assert early_ids(cluster.state) == {"daemon"}
+
+
+@pytest.mark.parametrize("version", [6, 7, 8])
+def test_a_restore_remembers_which_versions_of_a_job_0_3_0_stored(version):
+    cluster = restored_from(with_a_long_log(version))
+    changed = job({"ID": "daemon", "Type": "system"}, {"Env": {"A": "b"}})
+    cluster.register(changed).rest()
+
+    for state in (cluster.state, restored_from(cluster).state):
+        versions = state.versions_of(changed.key)
+        assert {one.version: state.is_early_version(one) for one in versions} == {
+            0: True,
+            1: False,
+        }
+
+
+@around(RESTORED_EARLY_JOBS_VERSION)
+def test_only_version_9_notes_the_jobs_of_0_3_0_in_a_restore(version, is_new):
+    cluster = restored_from(with_a_long_log(8), version)
+
+    assert bool(early_ids(cluster.state)) == is_new
