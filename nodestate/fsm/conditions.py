@@ -34,6 +34,7 @@ from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import (
     LIVENESS_VERSION,
+    OWN_VERDICTS_VERSION,
     PROTECTED_CONDITIONS_VERSION,
     without_newer_fields,
 )
@@ -70,7 +71,9 @@ def decide_set_conditions(
         known = conditions.pop(report.name, None)
         if known and spares_protected and _is_protected(known):
             return PROTECTED
-        if known and command.spares_other_sources and known.source != report.source:
+        if (known and is_overruled(state, node, report.name)) or (
+            known and command.spares_other_sources and known.source != report.source
+        ):
             conditions[report.name] = known
         elif report.alerts is not None:
             if alerted := _alerted(known, report, command.at_ns):
@@ -87,6 +90,16 @@ def decide_set_conditions(
             return TOO_MANY
         del conditions[min(resolved)[1]]
     return decide_written(command.key, node, conditions, command.at_ns, index)
+
+
+def is_overruled(state: State, node: Node, name: str) -> bool:
+    """Say whether a report of this name is dropped, because it would end a suspicion.
+
+    A tool that pings the machine may still reach it while its agent is frozen.
+    """
+    if state.version < OWN_VERDICTS_VERSION:
+        return False
+    return name == UNREACHABLE and node.is_unreachable
 
 
 def _is_protected(one: Condition) -> bool:

@@ -20,10 +20,20 @@ from nodestate.fsm.nodes import (
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import EndDoubt, SuspectNodes
+from nodestate.model.conditions import SERVERS_SOURCE, UNREACHABLE
 from nodestate.model.event import EvaluationCreated, Event, NodeConditionsUpdated
 from nodestate.model.job import JobKey
-from nodestate.model.node import NodeKey
+from nodestate.model.node import Node, NodeKey
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import OWN_VERDICTS_VERSION
+
+
+def takes_verdict(state: State, node: Node) -> bool:
+    """Say whether the servers may write `unreachable`; older ones yield to another source."""
+    if state.version >= OWN_VERDICTS_VERSION:
+        return True
+    known = node.condition(UNREACHABLE)
+    return known is None or known.source == SERVERS_SOURCE
 
 
 @decides(SuspectNodes)
@@ -37,6 +47,8 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     for key, is_unreachable in wanted.items():
         node = state.node(key)
         if node is None or node.is_silent or node.is_unreachable == is_unreachable:
+            continue
+        if not takes_verdict(state, node):
             continue
         conditions = node.conditions_with(is_unreachable, command.at_ns) or {}
         if is_unreachable:

@@ -10,6 +10,7 @@ from typing import Final
 
 from typing_extensions import override
 
+from nodestate.fsm.liveness import takes_verdict
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.model.command import SERVER, SuspectNodes
@@ -123,8 +124,7 @@ class Suspicion(LeaderService):
             if (node := state.node(key)) is not None
             and not (node.is_silent or self._guard.skips(of_node(key)))
             and node.is_unreachable != (key in self.silent_s)
-            # Else another source has taken the name.
-            and node.conditions_with(True, 0) is not node.conditions
+            and takes_verdict(state, node)
         ]
 
     async def _write(self, keys: Sequence[NodeKey]) -> bool:

@@ -13,6 +13,11 @@ DUPLICATE_AGENT: Final = "duplicate-agent"
 NOT_HEARD: Final = "no server hears the node's agent"
 NODE_UNREACHABLE: Final = "node is unreachable"
 """Why no work is placed on such a node."""
+RESERVED_NAME: Final = (
+    f'the servers replace the condition "{UNREACHABLE}" with their own verdict:'
+    " choose another name"
+)
+OVERRULED: Final = f"the write has no effect while {NOT_HEARD}"
 CHECKS_ATTRIBUTE: Final = "nodestate.checks"
 """The names of an agent's checks, with commas between them."""
 NAME_CHARACTERS_MAX: Final = 64

@@ -431,10 +431,7 @@ class Node(Record, frozen=True, kw_only=True):
     def conditions_with(
         self, is_unreachable: bool, at_ns: int
     ) -> dict[str, Condition] | msgspec.UnsetType:
-        """Return its conditions after the servers' verdict, unless another source has the name."""
-        known = self.condition(UNREACHABLE)
-        if known is not None and known.source != SERVERS_SOURCE:
-            return self.conditions
+        """Return its conditions with the servers' verdict as the one named `unreachable`."""
         verdict = Condition(
             name=UNREACHABLE,
             healthy=not is_unreachable,

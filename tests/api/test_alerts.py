@@ -6,7 +6,12 @@ import pytest
 
 from nodestate.api.endpoints.alerts import SKIPPED_SHOWN_MAX, WRITES_AT_ONCE_MAX
 from nodestate.errors import NoLeaderError
-from nodestate.model.command import ConditionReport, PurgeNodes, SetConditions
+from nodestate.model.command import (
+    ConditionReport,
+    PurgeNodes,
+    SetConditions,
+    SuspectNodes,
+)
 from nodestate.model.conditions import ALERTS_MAX
 from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.outcome import NOT_YET
@@ -426,3 +431,16 @@ async def test_an_alert_from_before_the_upgrade_gets_its_group_at_a_repeat(api):
     await notify_group(api, firing(instance="web2"))
 
     assert await told(api) == ENDED
+
+
+async def test_an_alert_named_unreachable_is_warned_of_and_ends_no_suspicion(api):
+    sent = notification(firing(alertname="unreachable"))
+    stored = await api.ask("POST", PATH, sent)
+    assert "the servers replace" in stored.headers["x-nodestate-warning"]
+    assert stored.json["ChangedCount"] == 1
+
+    api.replica.apply(SuspectNodes(at_ns=1, keys=(KEY,), heard=(), seed=bytes(16)))
+    skipped = await api.ask("POST", PATH, sent)
+
+    assert (skipped.json["ChangedCount"], skipped.json["SkippedCount"]) == (0, 1)
+    assert api.replica.state().nodes[KEY].is_unreachable

@@ -12,7 +12,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.api.endpoints.metrics.gauges import NAMES_MAX
 from nodestate.client import Client
 from nodestate.errors import NoLeaderError
-from nodestate.model.command import ConditionReport, SetConditions
+from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import CONDITIONS_MAX
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
@@ -388,3 +388,61 @@ async def test_the_names_in_the_gauge_need_node_read(guarded):
 
     assert series(await guarded.get(METRICS, READER))["disk", "unhealthy"] == 1
     assert series(await guarded.get(METRICS, "")) == {}
+
+
+# The servers' own name and source
+
+UNREACHABLE = f"{NODE_PATH}/condition/unreachable"
+WARNING = "x-nodestate-warning"
+
+
+def suspect(api):
+    api.replica.apply(SuspectNodes(at_ns=1, keys=(KEY,), heard=(), seed=bytes(16)))
+
+
+@pytest.mark.parametrize("caller", [SECRET, WRITER])
+@pytest.mark.parametrize("name", ["unreachable", "flapping", "disk"])
+@pytest.mark.parametrize("source", ["nodestate-servers", " Nodestate-Servers"])
+async def test_nobody_signs_as_the_servers(guarded, caller, name, source):
+    body = {"Healthy": False, "Source": source}
+
+    answer = await guarded.put(f"{NODE_PATH}/condition/{name}", caller, body)
+
+    node = guarded.api.replica.state().nodes[KEY]
+    assert answer.status == 200
+    assert "only the servers" in answer.headers[WARNING]
+    assert (node.condition(name).source, node.condition(name).healthy) == ("", False)
+    assert not node.is_unreachable
+
+
+async def test_a_report_named_unreachable_is_stored_with_a_warning(api):
+    answer = await api.put(UNREACHABLE, {"Healthy": True, "Source": "ping"})
+
+    assert "the servers replace" in answer.headers[WARNING]
+    assert (await conditions(api))["unreachable"]["Source"] == "ping"
+    assert WARNING not in (await api.ask("DELETE", UNREACHABLE)).headers
+
+
+@pytest.mark.parametrize(
+    ("method", "body"), [("PUT", {"Healthy": True}), ("DELETE", None)]
+)
+@pytest.mark.parametrize("headers", [None, {"Idempotency-Key": "k"}])
+async def test_a_write_to_a_suspicion_says_that_it_had_no_effect(
+    api, method, body, headers
+):
+    suspect(api)
+    before = await conditions(api)
+
+    answer = await api.ask(method, UNREACHABLE, body, headers)
+
+    assert answer.status == 200
+    assert "has no effect" in answer.headers[WARNING]
+    assert await conditions(api) == before
+
+
+async def test_a_first_registration_brings_no_verdict_along(api):
+    verdict = {"Status": "unhealthy", "Source": "nodestate-servers"}
+
+    await api.register(OTHER_ID, Conditions={"unreachable": verdict})
+
+    assert "Conditions" not in await api.read(OTHER_ID)

@@ -19,7 +19,11 @@ from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.node import CONDITIONS_MAX, NodeStatus
 from nodestate.model.node_rule import NodeRule
 from nodestate.model.outcome import Refused
-from nodestate.model.versions import LATEST_VERSION, LIVENESS_VERSION
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    LIVENESS_VERSION,
+    OWN_VERDICTS_VERSION,
+)
 from tests.build import SECOND_NS, set_version
 from tests.fsm.entries import (
     N1,
@@ -97,7 +101,6 @@ def test_a_suspected_node_keeps_its_status_and_is_reached_again_when_heard():
         ([], suspect(N1, heard=(N1,))),
         ([miss(N1)], suspect(N1)),
         ([suspect(N1), miss(N1)], suspect(heard=(N1,))),
-        ([report(UNREACHABLE, source="ping")], suspect(N1)),
         ([report(UNREACHABLE, source="ping")], suspect(heard=(N1,))),
         ([], end_doubt(N1, N3)),
     ],
@@ -108,6 +111,50 @@ def test_what_is_repeated_late_or_anothers_changes_nothing(before, command):
         log.accept(one)
 
     assert log.accept(command).index == 0
+
+
+FOREIGN_REPORTS = [
+    ConditionReport(UNREACHABLE, healthy=True, source="ping"),
+    ConditionReport(UNREACHABLE, healthy=False, source="ping", ttl=SECOND_NS),
+    ConditionReport(UNREACHABLE, alerts={"a": "no ping"}, source="alertmanager"),
+]
+
+
+@around(OWN_VERDICTS_VERSION)
+@pytest.mark.parametrize("foreign", FOREIGN_REPORTS)
+def test_the_verdict_replaces_another_sources_condition(foreign, version, is_new):
+    log = two_nodes(version)
+    log.accept(SetConditions(at_ns=START_NS, key=N1, reports=(foreign,)))
+
+    log.accept(suspect(N1, N2))
+
+    assert log.node().is_unreachable == is_new
+    if is_new:
+        assert log.node().conditions == log.node(N2).conditions
+
+
+@around(OWN_VERDICTS_VERSION)
+@pytest.mark.parametrize("foreign", [*FOREIGN_REPORTS, ConditionReport(UNREACHABLE)])
+def test_no_report_ends_a_suspicion(foreign, version, is_new):
+    log = two_nodes(version)
+    log.accept(suspect(N1))
+    other = ConditionReport("disk", healthy=False)
+
+    log.accept(SetConditions(at_ns=START_NS, key=N1, reports=(foreign, other)))
+
+    assert log.node().is_unreachable == is_new
+    assert log.node().condition("disk") is not None
+
+
+def test_a_node_that_is_heard_again_takes_another_sources_report():
+    log = two_nodes()
+    log.accept(suspect(N1))
+    log.accept(suspect(heard=(N1,)))
+
+    log.accept(report(UNREACHABLE, source="ping"))
+
+    assert log.node().condition(UNREACHABLE).source == "ping"
+    assert not log.node().is_unreachable
 
 
 def test_a_node_that_flaps_keeps_its_other_events():

@@ -7,8 +7,10 @@ from nodestate.leader.suspicion import MOVE_S, NODES_PER_COMMAND_MAX
 from nodestate.leader.timers import TICK_S
 from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import NodeStatus
+from nodestate.model.versions import OWN_VERDICTS_VERSION
 from tests.build import key
 from tests.fakes import FakeReplica
+from tests.fsm.versions import around
 from tests.leader.living import living
 from tests.leader.worlds import World
 
@@ -290,14 +292,21 @@ async def test_suspicions_reach_the_log_in_batches_at_a_bounded_rate():
         assert second.at_ns - first.at_ns == TICK_S * SECOND_NS
 
 
-async def test_a_condition_of_that_name_from_another_source_is_left_alone(fleet):
-    report = ConditionReport("unreachable", True, "", "probe")
-    fleet.world.replica.apply(SetConditions(at_ns=1, key=key(1), reports=(report,)))
-    fleet.freeze(1)
+@around(OWN_VERDICTS_VERSION)
+async def test_another_sources_condition_prevents_no_suspicion(version, is_new):
+    world = World(replica=FakeReplica(version=version))
+    async with living(world) as fleet:
+        await fleet.join(1, 2, 3)
+        await fleet.run(1)
+        report = ConditionReport("unreachable", True, "", "probe")
+        world.replica.apply(SetConditions(at_ns=1, key=key(1), reports=(report,)))
+        fleet.freeze(1)
 
-    await fleet.run(SIGNS_S + 1)
+        await fleet.run(SIGNS_S + 1)
 
-    assert fleet.world.proposer.commands == []
+        assert world.replica.state().nodes[key(1)].is_unreachable == is_new
+        # Until the upgrade's end, the leader does not repeat a command without effect.
+        assert len(world.proposed(SuspectNodes)) == (1 if is_new else 0)
 
 
 async def test_nobody_is_suspected_until_all_servers_are_upgraded():

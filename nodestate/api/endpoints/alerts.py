@@ -20,11 +20,18 @@ from nodestate.calls.permissions import NODE_WRITE
 from nodestate.calls.problems import OUTCOME_UNKNOWN, ProblemError
 from nodestate.clock import Pace
 from nodestate.errors import NodestateError, OutcomeUnknownError, RequestError
-from nodestate.fsm.conditions import TOO_MANY, decide_set_conditions
+from nodestate.fsm.conditions import TOO_MANY, decide_set_conditions, is_overruled
 from nodestate.fsm.nodes import UNKNOWN_NODE
 from nodestate.fsm.state import State
 from nodestate.model.command import ConditionReport, SetConditions
-from nodestate.model.conditions import ALERTS_MAX, as_condition_name, is_condition_name
+from nodestate.model.conditions import (
+    ALERTS_MAX,
+    OVERRULED,
+    RESERVED_NAME,
+    UNREACHABLE,
+    as_condition_name,
+    is_condition_name,
+)
 from nodestate.model.decoding import misfit_text
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import typed_digits
@@ -142,6 +149,9 @@ class _Notification:
         services = self._call.services
         state = services.view.state()
         node = state.node(key)
+        if node is not None and is_overruled(state, node, name):
+            self._skip(name, self._named_as[key], OVERRULED)
+            return 0
         known = node and node.condition(name)
         alerts = _bounded(self.alerts[key, name], (known and known.alerts) or ())
         report = ConditionReport(
@@ -207,6 +217,8 @@ async def take_alerts(call: HttpCall) -> Reply:
         for key in sorted(services.view.state().unhealthy_keys):
             notification.end_missing(key)
             await pace.pause_if_due()
+    if any(name == UNREACHABLE for _, name in notification.alerts):
+        call.warn(RESERVED_NAME)
     indexes = await _write_all(call, notification)
     skipped = notification.skipped
     if skipped or sent.truncated_alerts > 0:

@@ -14,15 +14,19 @@ from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_READ_OR_OWN_AGENT, NODE_WRITE_OR_OWN_AGENT
 from nodestate.calls.problems import refused
 from nodestate.errors import RequestError
-from nodestate.fsm.conditions import decide_set_conditions
+from nodestate.fsm.conditions import decide_set_conditions, is_overruled
 from nodestate.fsm.state import NODES
 from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.conditions import (
     MESSAGE_CHARACTERS_MAX,
     NAME_RULE,
+    OVERRULED,
+    RESERVED_NAME,
+    SERVERS_SOURCE,
     SOURCE_CHARACTERS_MAX,
     TTL_NS_MAX,
     TTL_NS_MIN,
+    UNREACHABLE,
     is_condition_name,
 )
 from nodestate.model.decoding import misfit_text
@@ -31,6 +35,10 @@ from nodestate.model.outcome import NODE_NOT_FOUND, Accepted, Refused
 from nodestate.model.text import excerpt, format_duration
 from nodestate.watch import record_key
 from nodestate.wire.nodes import ConditionSent, NodeUpdated
+
+RESERVED_SOURCE: Final = (
+    f'field "Source" is left empty: only the servers may be "{SERVERS_SOURCE}"'
+)
 
 
 async def read_conditions(call: HttpCall) -> Reply:
@@ -53,9 +61,14 @@ async def set_condition(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/condition/:name`."""
     sent = await call.decoded(ConditionSent)
     _check(sent)
-    report = ConditionReport(
-        _name(call), sent.healthy, sent.message, sent.source, sent.ttl
-    )
+    name = _name(call)
+    if name == UNREACHABLE:
+        call.warn(RESERVED_NAME)
+    source = sent.source
+    if source.strip().casefold() == SERVERS_SOURCE:
+        call.warn(RESERVED_SOURCE)
+        source = ""
+    report = ConditionReport(name, sent.healthy, sent.message, source, sent.ttl)
     return await _write(call, report)
 
 
@@ -103,6 +116,10 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
     # Only the log can remember an idempotency key.
     is_logged = call.idempotency() is not None or await _is_change(call, command)
     accepted = await call.propose(command) if is_logged else Accepted()
+    state = services.view.state()
+    node = state.node(command.key)
+    if node is not None and is_overruled(state, node, report.name):
+        call.warn(OVERRULED)
     return call.json(describe_update(accepted), headers=index_line(accepted.index))
 
 
