@@ -194,7 +194,8 @@ class Nodes(Part):
             options["ignore_system_jobs"] = (
                 "true" if spec.ignore_system_jobs else "false"
             )
-            options["start_first"] = "true" if spec.start_first else "false"
+            if not spec.keeps_start_first:
+                options["start_first"] = "true" if spec.start_first else "false"
         return self._read(node_id, ("drain",), DrainShown, query, options)
 
     async def preview(

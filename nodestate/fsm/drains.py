@@ -16,11 +16,12 @@ from nodestate.fsm.nodes import (
 from nodestate.fsm.rules import decides
 from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
-from nodestate.model.command import AGENT_PREFIX, CompleteDrains, SetDrain
+from nodestate.model.command import AGENT_PREFIX, CompleteDrains, SetDrain, SetHold
 from nodestate.model.event import Event, NodeDrainUpdated
 from nodestate.model.holds import (
     AGENT,
     ELIGIBILITY,
+    hold_of,
     joint_drain,
     refuse_held,
     with_hold,
@@ -75,10 +76,10 @@ def decide_set_drain(
     if command.strategy is None:
         return _decide_stop(state, node, command, index, details)
     strategy = strategy_from(node, command.strategy, command.at_ns)
+    if inherits_start_first(node, command):
+        strategy = replace(strategy, start_first=True)
     if node.holds:
-        # An agent that drains its node as it shuts down, say for a reboot under a hold,
-        # does not keep the node closed after that hold.
-        owner = AGENT if command.accessor_id.startswith(AGENT_PREFIX) else ELIGIBILITY
+        owner = _owner_of(command)
         node = with_hold(node, replace(new_hold(state, command, owner), drain=strategy))
         strategy = joint_drain(node.holds or ()) or strategy
     updated = started(node, strategy, command, index, details)
@@ -89,6 +90,32 @@ def decide_set_drain(
             state, command.key, updated, cause, node_modify_index=index
         )
     return [NodeDrainUpdated(command.key, updated, previous=availability(node)), *moves]
+
+
+def _owner_of(command: SetDrain) -> str:
+    """Return the built-in owner under which a held node keeps this drain.
+
+    An agent that drains its node as it shuts down, say for a reboot under a hold, must not
+    keep the node closed after that hold.
+    """
+    return AGENT if command.accessor_id.startswith(AGENT_PREFIX) else ELIGIBILITY
+
+
+def inherits_start_first(node: Node, command: SetDrain | SetHold) -> bool:
+    """Say whether the command's drain starts first only because the one it replaces does.
+
+    A command replaces only its own owner's drain. The wish of another owner ends with that
+    owner's hold, so it must not be copied.
+    """
+    if not command.keeps_start_first:
+        return False
+    if isinstance(command, SetDrain) and not node.holds:
+        replaced = node.drain_strategy
+    else:
+        owner = command.owner if isinstance(command, SetHold) else _owner_of(command)
+        hold = hold_of(node, owner)
+        replaced = None if hold is None else hold.drain
+    return replaced is not None and replaced.start_first is True
 
 
 def started(

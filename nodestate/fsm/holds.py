@@ -119,6 +119,8 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
     asked, running = command.drain, None if known is None else known.drain
     if asked is None:
         return None
+    if drains.inherits_start_first(node, command):
+        asked = replace(asked, start_first=True)
     if running is not None and running.deadline == asked.deadline:
         return replace(
             running,

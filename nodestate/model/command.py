@@ -244,6 +244,8 @@ class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     reason: str = ""
     cas_index: Annotated[int | None, Since(5)] = None
     """Refuse unless this is the node's `modify_index`; so in all commands for a node."""
+    keeps_start_first: Annotated[bool, Since(9, is_optional=True)] = False
+    """The request did not say `StartFirst`, so the drain that it replaces decides."""
 
 
 class CompletedDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -277,7 +279,7 @@ class SetEligibility(_Command, frozen=True, kw_only=True, tag="node.eligibility"
 class SetHold(_Command, frozen=True, kw_only=True, tag="node.hold"):
     """Keep a node closed for an owner, until `until_ns` unless that is 0.
 
-    `drain` is as the `strategy` of `SetDrain`.
+    `drain` and `keeps_start_first` are as `strategy` and `keeps_start_first` of `SetDrain`.
     """
 
     since: ClassVar[int] = HOLDS_VERSION
@@ -293,6 +295,7 @@ class SetHold(_Command, frozen=True, kw_only=True, tag="node.hold"):
     wait_ns: Annotated[int | msgspec.UnsetType, Since(8, is_optional=True)] = (
         msgspec.UNSET
     )
+    keeps_start_first: Annotated[bool, Since(9, is_optional=True)] = False
 
 
 class ReleaseHold(_Command, frozen=True, kw_only=True, tag="node.release_hold"):

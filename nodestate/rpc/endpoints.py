@@ -8,7 +8,6 @@ from itertools import starmap
 from operator import attrgetter
 from typing import Any, Final
 
-from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.acl.agent_rules import rules_for_agent
@@ -98,6 +97,7 @@ from nodestate.rpc.connection import TOO_MANY_STREAMS
 from nodestate.rpc.pages import Paging, page_of
 from nodestate.watch import WatchKey, record_key, table_key
 from nodestate.wire.nodes import (
+    DrainSpec,
     EventsSent,
     HeartbeatSent,
     NodeSent,
@@ -302,14 +302,17 @@ async def update_drain(call: RpcCall) -> Message:
     else:
         await call.authenticate()
         accessor_id = AGENT_PREFIX + call.id_text
-    command = SetDrain(
-        key=call.node_key(),
-        strategy=wanted
-        and DrainStrategy(
+    spec = None
+    if wanted is not None:
+        spec = DrainSpec(
             deadline=wanted.deadline,
             ignore_system_jobs=wanted.ignore_system_jobs,
-            start_first=wanted.start_first or UNSET,
-        ),
+            start_first=wanted.start_first,
+        )
+    command = SetDrain(
+        key=call.node_key(),
+        strategy=None if spec is None else spec.strategy(),
+        keeps_start_first=spec is not None and spec.keeps_start_first,
         mark_eligible=is_user and sent.mark_eligible,
         accessor_id=accessor_id,
         asked_by=call.asked_by() if is_user else accessor_id,

@@ -173,11 +173,19 @@ class PoolShown(Record, frozen=True, kw_only=True):
 
 
 class DrainSpec(Handwritten, frozen=True, kw_only=True):
-    """How to drain; `Deadline` is in ns: 0 for no deadline, negative to force at once."""
+    """How to drain; `Deadline` is in ns: 0 for no deadline, negative to force at once.
+
+    Without `StartFirst`, a drain that is changed keeps its setting, unless it is forced.
+    """
 
     deadline: int = 0
     ignore_system_jobs: bool = False
-    start_first: bool = False
+    start_first: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def keeps_start_first(self) -> bool:
+        """Say whether the drain under way, if there is one, decides who starts first."""
+        return self.start_first is msgspec.UNSET and self.deadline >= 0
 
     def strategy(self) -> DrainStrategy:
         return DrainStrategy(
@@ -198,7 +206,7 @@ class DrainSpec(Handwritten, frozen=True, kw_only=True):
             *,
             deadline: int | _Timedelta = 0,
             ignore_system_jobs: bool = False,
-            start_first: bool = False,
+            start_first: bool | msgspec.UnsetType = msgspec.UNSET,
         ) -> None: ...
 
 

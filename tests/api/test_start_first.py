@@ -5,13 +5,16 @@ import pytest
 from nodestate.model.outcome import NOT_YET
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.start_first import META_KEY
+from nodestate.model.versions import KEPT_START_FIRST_VERSION, without_newer_fields
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
 from tests.api.test_node_rules import act, put_rule, tell
 from tests.api.working import add_node, schedule, submit
 from tests.build import job_body
+from tests.fsm.versions import around
 
 DRAIN = f"{NODE_PATH}/drain"
 FIRST = {"StartFirst": True}
+WARNING = "x-nodestate-warning"
 YES = {META_KEY: "true"}
 WAYS = [("drain", "DrainSpec"), ("hold/oncall", "Drain")]
 
@@ -153,3 +156,85 @@ async def test_a_job_asks_without_a_restart(api, fields, name):
     assert name in shown.text
     assert set(api.replica.state().allocations) == ids
     assert (await api.get("/v1/job/web")).json["Version"] == 1
+
+
+# A drain that is sent again
+
+HOUR_NS = 3600 * 10**9
+
+
+async def starts_first(api):
+    return (await api.read())["DrainStrategy"].get("StartFirst", False)
+
+
+@pytest.mark.parametrize(("path", "key"), WAYS)
+@pytest.mark.parametrize("is_held_by_another", [False, True])
+@pytest.mark.parametrize(
+    ("again", "is_kept"),
+    [
+        ({"Deadline": 2 * HOUR_NS}, True),
+        ({"Deadline": HOUR_NS, "IgnoreSystemJobs": True}, True),
+        ({"StartFirst": None}, True),
+        ({"Deadline": HOUR_NS, "StartFirst": False}, False),
+        ({"Deadline": -1}, False),
+    ],
+)
+async def test_a_drain_that_is_sent_again_without_the_key_keeps_it_with_a_warning(
+    api, path, key, is_held_by_another, again, is_kept
+):
+    await api.register()
+    await api.put(f"{NODE_PATH}/{path}", {key: FIRST | {"Deadline": HOUR_NS}})
+    if is_held_by_another:
+        await api.put(f"{NODE_PATH}/hold/other", {})
+
+    answer = await api.put(f"{NODE_PATH}/{path}", {key: again})
+
+    assert await starts_first(api) is is_kept
+    assert ("StartFirst stays on" in answer.headers.get(WARNING, "")) is is_kept
+
+
+@pytest.mark.parametrize(("path", "key"), WAYS)
+async def test_a_drain_does_not_inherit_the_key_of_another_owners_hold(api, path, key):
+    await api.register()
+    await api.put(f"{NODE_PATH}/hold/asker", {"Drain": FIRST})
+
+    answer = await api.put(f"{NODE_PATH}/{path}", {key: {"Deadline": HOUR_NS}})
+    assert WARNING not in answer.headers
+    assert await starts_first(api)
+
+    await api.ask("DELETE", f"{NODE_PATH}/hold/asker")
+    assert not await starts_first(api)
+
+
+@pytest.mark.parametrize(("path", "key"), WAYS)
+async def test_a_new_drain_does_not_inherit_the_key_of_an_ended_one(api, path, key):
+    await api.register()
+    await api.put(f"{NODE_PATH}/{path}", {key: FIRST})
+    await api.put(DRAIN, {"DrainSpec": None})
+
+    answer = await api.put(f"{NODE_PATH}/{path}", {key: {}})
+
+    assert WARNING not in answer.headers
+    assert not await starts_first(api)
+
+
+@pytest.mark.parametrize(("path", "key"), WAYS)
+@around(KEPT_START_FIRST_VERSION)
+async def test_the_key_is_kept_once_all_servers_know_that(
+    api, monkeypatch, path, key, version, is_new
+):
+    await api.register()
+    api.replica.state().settings[VERSION] = StateVersion(number=version)
+    await api.put(f"{NODE_PATH}/{path}", {key: FIRST})
+    propose = api.services.proposer.propose
+
+    def propose_as_logged(command, **options):
+        return propose(without_newer_fields(command, version), **options)
+
+    monkeypatch.setattr(api.services.proposer, "propose", propose_as_logged)
+
+    answer = await api.put(f"{NODE_PATH}/{path}", {key: {"Deadline": HOUR_NS}})
+
+    assert answer.status == 200
+    assert await starts_first(api) is is_new
+    assert (WARNING in answer.headers) is is_new

@@ -40,7 +40,7 @@ async def test_flags_become_the_strategy(served, run, words, spec):
     assert ran.out == f'Node "{NODE_ID}" drain strategy set\n'
     assert (ran.code, ran.err) == (0, "")
     assert served.bodies(DRAIN) == [
-        {"DrainSpec": spec | {"StartFirst": False}, "MarkEligible": True, "Meta": {}}
+        {"DrainSpec": spec, "MarkEligible": True, "Meta": {}}
     ]
 
 
@@ -395,7 +395,11 @@ async def test_a_drain_is_shown_before_anything_is_done(planned, run):
         ),
         (
             ["-force"],
-            {"deadline": "-1000000000ns", "ignore_system_jobs": "false"},
+            {
+                "deadline": "-1000000000ns",
+                "ignore_system_jobs": "false",
+                "start_first": "false",
+            },
             "everything is stopped at once",
         ),
     ],
@@ -404,7 +408,7 @@ async def test_it_is_the_drain_that_is_asked_for(planned, run, words, query, tex
     ran = await run("node drain -plan", *words, NODE_ID)
 
     assert ran.out.startswith(f'Drain of node "{NODE_ID}": {text}\n')
-    assert planned.queries(DRAIN) == [query | {"start_first": "false", "room": "true"}]
+    assert planned.queries(DRAIN) == [query | {"room": "true"}]
 
 
 async def test_a_prefix_is_not_asked_about(planned, run):

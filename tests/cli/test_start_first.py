@@ -27,6 +27,39 @@ async def test_node_status_shows_the_order(lines):
     assert "; starting replacements first" in ran.out
 
 
+@pytest.mark.parametrize(
+    "command", ["node drain -enable -detach -yes", "node hold add -owner me -drain"]
+)
+@pytest.mark.parametrize(
+    ("flags", "is_kept"), [("-deadline 2h", True), ("-start-first=false", False)]
+)
+async def test_a_changed_drain_keeps_its_order_unless_told(command, flags, is_kept):
+    async with running_api() as api:
+        await api.register()
+        await run_at(api, f"{command} -start-first {API_NODE_ID}")
+
+        changed = await run_at(api, f"{command} {flags} {API_NODE_ID}")
+
+        assert ("StartFirst" in (await api.read())["DrainStrategy"]) is is_kept
+    assert ("StartFirst stays on" in changed.err) is is_kept
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_kept"),
+    [("-deadline 2h", True), ("-start-first=false", False), ("-force", False)],
+)
+async def test_the_plan_of_a_changed_drain_has_the_order_that_it_would_have(
+    flags, is_kept
+):
+    async with running_api() as api:
+        await api.register()
+        await run_at(api, f"{DRAIN} {API_NODE_ID}")
+
+        planned = await run_at(api, f"node drain -plan {flags} {API_NODE_ID}")
+
+    assert ("replacements start first" in planned.out) is is_kept
+
+
 def test_the_copy_of_a_hidden_job_is_named_by_its_node():
     copy = MissingShown(lacks="start", node_id=NODE_ID, node_name="web2")
     view = DrainShown(groups=(GroupShown(moving=("",), outgoing=(copy,)),))

@@ -57,7 +57,6 @@ async def test_a_query_says_how_to_answer(scripted, client, query, sent):
                 "DrainSpec": {
                     "Deadline": 5,
                     "IgnoreSystemJobs": False,
-                    "StartFirst": False,
                 },
                 "MarkEligible": False,
                 "Meta": {"message": "m"},

@@ -4,7 +4,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.model.command import ReleaseHold, SetHold
+from nodestate.model.command import ReleaseHold, SetDrain, SetHold
 from nodestate.model.job import Constraint, Spread
 from nodestate.model.node import DrainStrategy
 from tests.build import new_state
@@ -30,7 +30,7 @@ def hold(cluster, drain, owner="me"):
         (True, UNSET, 8, True),
     ],
 )
-def test_a_drain_sent_again_without_start_first_stops_first(
+def test_a_drain_that_no_longer_asks_to_start_first_stops_first(
     wish, again, version, waits, others
 ):
     cluster = Moving(web(wish=wish), others, version).begin()
@@ -50,10 +50,18 @@ def test_a_job_that_no_longer_asks_to_start_first_stops_first(is_asked, waits):
     assert (cluster.old.is_outgoing, cluster.old.is_terminal) == (waits, not waits)
 
 
-def test_a_hold_sent_again_without_start_first_stops_first():
+def test_a_hold_that_no_longer_asks_to_start_first_stops_first():
     cluster = hold(Moving(others=0), FIRST)
 
     assert hold(cluster, PLAIN).old.is_terminal
+
+
+def test_a_drain_that_keeps_its_order_keeps_the_old_allocation():
+    cluster = Moving(others=0).begin()
+
+    cluster.do(SetDrain, key=cluster.key(0), strategy=PLAIN, keeps_start_first=True)
+
+    assert cluster.lead().old.is_outgoing
 
 
 def test_starting_first_ends_with_the_last_hold_that_asks_for_it():

@@ -314,6 +314,18 @@ async def test_a_drain_over_rpc_starts_first(served, is_asked):
     assert ("StartFirst" in (await served.api.read())["DrainStrategy"]) is is_asked
 
 
+@pytest.mark.parametrize(("deadline", "is_kept"), [(5, True), (-1, False)])
+async def test_a_drain_that_is_changed_over_rpc_keeps_starting_first(
+    served, deadline, is_kept
+):
+    agent = await served.join()
+    await agent.call("Node.UpdateDrain", DrainStrategy={"StartFirst": True})
+
+    await agent.call("Node.UpdateDrain", DrainStrategy={"Deadline": deadline})
+
+    assert ("StartFirst" in (await served.api.read())["DrainStrategy"]) is is_kept
+
+
 async def test_an_agent_that_drains_itself_and_restarts_keeps_the_nodes_holds(served):
     agent = await served.join(Status="ready")
     await served.api.put(f"/v1/node/{NODE_ID}/hold/oncall")

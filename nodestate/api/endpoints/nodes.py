@@ -49,6 +49,7 @@ from nodestate.calls.permissions import (
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.drains import inherits_start_first
 from nodestate.fsm.state import NODES, State
 from nodestate.model.command import (
     AGENT_PREFIX,
@@ -85,6 +86,10 @@ from nodestate.wire.nodes import (
 INVALID_FIELDS: Final = f"Failed to parse node list fields: {request.NO_BOOL}"
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
+START_FIRST_KEPT: Final = (
+    "StartFirst stays on, as in the drain under way:"
+    " to stop the old allocations now, send false (-start-first=false)"
+)
 GIVEN_UP_PER_COMMAND_MAX: Final = 512
 ALL_FIELDS: Final = "*"
 
@@ -273,6 +278,7 @@ async def drain_node(call: HttpCall) -> Reply:
     command = SetDrain(
         key=key,
         strategy=strategy_of(call, spec),
+        keeps_start_first=spec is not None and spec.keeps_start_first,
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
         meta=sent.meta,
@@ -351,7 +357,16 @@ async def write_node(
         accepted = await call.propose(command)
     except ProblemError as error:
         return _conflict(call, error)
+    if isinstance(command, SetDrain | SetHold):
+        _warn_of_kept_order(call, command)
     return call.json(describe_update(accepted), headers=index_line(accepted.index))
+
+
+def _warn_of_kept_order(call: HttpCall, command: SetDrain | SetHold) -> None:
+    """Warn if the drain that was just written starts first without having asked for it."""
+    node = call.services.view.state().node(command.key)
+    if node is not None and inherits_start_first(node, command):
+        call.warn(START_FIRST_KEPT)
 
 
 def _conflict(call: HttpCall, error: ProblemError) -> Reply:

@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
-from nodestate.cli.flags import Flag, duration, key_values, switch
+from nodestate.cli.flags import Flag, boolean, duration, key_values, switch
 from nodestate.cli.node.node_choice import (
     CHOICE_FLAGS,
     NodeChoice,
@@ -97,7 +97,7 @@ def _spec_text(spec: DrainSpec, view: DrainShown) -> str:
     else:
         at = point_in_time(view.deadline.ns)
         text = f"deadline after {format_duration(spec.deadline)}, at {at}"
-    text += "; replacements start first" if spec.start_first else ""
+    text += "; replacements start first" if view.start_first else ""
     return text + ("; system jobs are left alone" if spec.ignore_system_jobs else "")
 
 
@@ -369,7 +369,7 @@ _TOGGLING: Final = "Error toggling drain mode"
         switch("no-deadline", "wait for ever"),
         switch("force", "stop everything at once"),
         switch("ignore-system", "leave allocations of system jobs alone"),
-        switch("start-first", "stop a service only when its new copy is healthy"),
+        boolean("start-first", "stop a service only when its new copy is healthy"),
         switch("keep-ineligible", "with -disable: leave the node ineligible"),
         switch("detach", "do not wait for the end of the drain"),
         switch("yes", "do not ask whether the right nodes were found"),
@@ -386,7 +386,7 @@ async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
     spec = DrainSpec(
         deadline=_deadline_ns(session),
         ignore_system_jobs=args.ignore_system,
-        start_first=args.start_first,
+        start_first=start_first_of(session),
     )
     choice = await choose_nodes(
         session, client, nodes, _PLANNING if args.plan else _TOGGLING
@@ -478,6 +478,12 @@ def _check_flags(session: Session, nodes: Sequence[str]) -> None:
         raise session.refuse("-force and -no-deadline are mutually exclusive")
     if args.force and args.start_first:
         raise session.refuse("-force stops everything at once: it cannot -start-first")
+
+
+def start_first_of(session: Session) -> bool | UnsetType:
+    """Return `-start-first`; without the flag, a drain under way keeps its setting."""
+    is_asked: bool | None = session.args.start_first
+    return UNSET if is_asked is None else is_asked
 
 
 def _deadline_ns(session: Session) -> int:

@@ -5,7 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flag, duration, switch
+from nodestate.cli.flags import Flag, boolean, duration, switch
+from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import (
     CHOICE_FLAGS,
     NODES_OR_FILTER,
@@ -87,7 +88,7 @@ def _owner(session: Session) -> str:
         switch("drain", "also move the node's work away"),
         duration("deadline", "with -drain: stop what is left by then"),
         switch("ignore-system", "with -drain: leave system jobs alone"),
-        switch("start-first", "with -drain: start replacements first"),
+        boolean("start-first", "with -drain: start replacements first"),
     ],
 )
 async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
@@ -100,7 +101,7 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
         drain = DrainSpec(
             deadline=deadline_ns,
             ignore_system_jobs=args.ignore_system,
-            start_first=args.start_first,
+            start_first=start_first_of(session),
         )
     elif args.deadline or args.ignore_system:
         raise session.refuse("-deadline and -ignore-system need -drain")

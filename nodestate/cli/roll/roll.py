@@ -17,8 +17,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.cli.flags import Flag, duration, repeated, switch, under
+from nodestate.cli.flags import Flag, boolean, duration, repeated, switch, under
 from nodestate.cli.lookup import confirm, find_node
+from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
 from nodestate.cli.node.previews import PREVIEW_WAIT_S, gaps, lacks
 from nodestate.cli.roll.roll_program import (
@@ -84,7 +85,7 @@ _DOING: Final = "Error preparing the roll"
             "the drain",
             duration("deadline", "stop the work that is left by then"),
             switch("ignore-system", "leave allocations of system jobs alone"),
-            switch("start-first", "stop a service only when its new copy is healthy"),
+            boolean("start-first", "stop a service only when its new copy is healthy"),
             switch("ignore-room", "drain also if the work would find no room"),
             switch("ignore-health", "do not wait until the work is healthy elsewhere"),
         ),
@@ -191,7 +192,7 @@ def _options(session: Session, nodes: Sequence[str]) -> Options:
         drain=DrainSpec(
             deadline=duration_flag(session, "deadline"),
             ignore_system_jobs=args.ignore_system,
-            start_first=args.start_first,
+            start_first=start_first_of(session),
         ),
         down_max=args.max_down,
         skipped=frozenset(),

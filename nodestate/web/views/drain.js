@@ -109,7 +109,8 @@ export function useDrainSpec() {
     />
   `;
   const spec = { Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs };
-  return [{ ...spec, StartFirst: startsFirst }, fields];
+  // Without the key, a drain that is under way keeps starting first. `false` would stop its work.
+  return [startsFirst ? { ...spec, StartFirst: true } : spec, fields];
 }
 
 /** Returns how many allocations a drain would leave waiting, and its preview. */
