@@ -32,6 +32,11 @@ def test_a_container_is_told_from_the_machine_by_its_bridge(interfaces):
     assert list(found) == ["lo", "lo", "lo", "docker0"]
 
 
+def test_a_bridges_address_with_a_label_is_of_that_bridge(interfaces):
+    interfaces["br-0123456789ab:1"] = "172.18.0.1/16"
+    assert Askers(FakeClock()).interface_of("172.18.0.2") == "br-0123456789ab"
+
+
 async def test_a_bridge_counts_only_while_it_exists(interfaces):
     clock = FakeClock()
     judge = Askers(clock)

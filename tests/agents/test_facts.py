@@ -14,6 +14,8 @@ from nodestate.errors import ConfigError
 from nodestate.model.node import HostNetwork
 
 MIB = 1 << 20
+LABELS = ("eth0:1", "eth0vip", "vip")
+"""Linux lists addresses under these names, but no link."""
 
 
 @pytest.fixture
@@ -26,10 +28,13 @@ def links(monkeypatch):
             for name, each in found.items()
         }
 
+    def stats():
+        return {name: up for name in found if name not in LABELS}
+
     found = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.5", "10.1.0.5"]}
     up = SimpleNamespace(isup=True, speed=0)
     monkeypatch.setattr(psutil, "net_if_addrs", addresses)
-    monkeypatch.setattr(psutil, "net_if_stats", lambda: dict.fromkeys(found, up))
+    monkeypatch.setattr(psutil, "net_if_stats", stats)
     monkeypatch.setattr(
         "nodestate.agents.host.facts._default_route", lambda: "eth0" * ("eth0" in found)
     )
@@ -98,6 +103,46 @@ def test_an_idle_bridge_is_used_only_when_it_is_named(links, tmp_path, monkeypat
     assert aliases(facts) == {"default": "127.0.0.1"}
     with pytest.raises(ConfigError, match="is not up"):
         aliases(Facts(HostSpec(interface="docker0"), tmp_path))
+
+
+@pytest.mark.parametrize("label", LABELS)
+def test_an_address_with_a_label_is_found_by_label_and_by_cidr(links, tmp_path, label):
+    links[label] = ["10.2.0.5"]
+    named = (
+        HostNetwork(name="label", interface=label),
+        HostNetwork(name="cidr", cidr="10.2.0.0/16"),
+    )
+    offered = aliases(Facts(HostSpec(host_networks=named), tmp_path))
+    assert offered == {"default": "10.0.0.5", "label": "10.2.0.5", "cidr": "10.2.0.5"}
+
+    facts = Facts(HostSpec(interface=label), tmp_path)
+    assert aliases(facts) == aliases(facts) == {"default": "10.2.0.5"}
+
+
+def test_an_address_with_a_label_is_its_interfaces_last_choice(links, tmp_path):
+    links["eth0:1"] = ["10.2.0.5"]
+    links["eth0"] = links.pop("eth0")  # listed after the label
+    named = (
+        HostNetwork(name="link", interface="eth0"),
+        HostNetwork(name="cidr", cidr="10.0.0.0/8"),
+    )
+    facts = Facts(HostSpec(host_networks=named), tmp_path)
+    assert aliases(facts) == dict.fromkeys(("default", "link", "cidr"), "10.0.0.5")
+
+    links["eth0"] = []
+    assert aliases(facts) == dict.fromkeys(("default", "link", "cidr"), "10.2.0.5")
+
+
+def test_an_address_with_a_label_is_not_offered_while_its_link_is_down(
+    links, tmp_path, monkeypatch
+):
+    links["eth0:1"] = ["10.2.0.5"]
+    down = SimpleNamespace(isup=False, flags="broadcast", speed=0)
+    stats = psutil.net_if_stats() | {"eth0": down}
+    monkeypatch.setattr(psutil, "net_if_stats", lambda: stats)
+    spec = HostSpec(host_networks=(HostNetwork(name="vip", interface="eth0:1"),))
+
+    assert aliases(Facts(spec, tmp_path)) == {"default": "127.0.0.1"}
 
 
 class Disk:

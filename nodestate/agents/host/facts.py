@@ -7,7 +7,7 @@ import pwd
 import re
 import signal
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -131,6 +131,15 @@ class _Interface(NamedTuple):
     name: str
     address: ipaddress.IPv4Address | ipaddress.IPv6Address
     mbits: int
+    label: str
+    """The name under which the address is listed: `name`, or one such as `eth0:1`."""
+
+    @property
+    def has_own_label(self) -> bool:
+        return self.label != self.name
+
+    def is_named(self, name: str) -> bool:
+        return name in (self.name, self.label)
 
 
 class Facts:
@@ -306,7 +315,7 @@ def _user() -> str:
 
 def _node_networks(interfaces: Mapping[str, _Interface]) -> list[dict[str, Any]]:
     networks: dict[str, dict[str, Any]] = {}
-    for alias, (name, address, mbits) in interfaces.items():
+    for alias, (name, address, mbits, _) in interfaces.items():
         new = {"Mode": "host", "Device": name, "Speed": mbits, "Addresses": []}
         networks.setdefault(name, new)["Addresses"].append(
             {"Family": f"ipv{address.version}", "Alias": alias, "Address": str(address)}
@@ -320,16 +329,23 @@ def _interfaces(
     """Return the interface of each host network that has an address."""
     links = psutil.net_if_stats()
     # A bridge such as docker0 has no carrier until its first container runs.
-    up = {name for name, x in links.items() if x.isup or "up" in x.flags.split(",")}
-    usable = [
-        _Interface(name, address, links[name].speed or ASSUMED_MBITS)
-        for name, addresses in psutil.net_if_addrs().items()
-        if name in up and name != LINK
-        for one in addresses
-        if one.family in (socket.AF_INET, socket.AF_INET6)
-        and not (address := ipaddress.ip_address(one.address)).is_link_local
-    ]
-    live = [one for one in usable if links[one.name].isup or one.name == spec.interface]
+    down = {
+        name for name, x in links.items() if not (x.isup or "up" in x.flags.split(","))
+    }
+    with_carrier = {name for name, x in links.items() if x.isup}
+    usable: list[_Interface] = []
+    for label, addresses in psutil.net_if_addrs().items():
+        name = _link_of(label, links)
+        if name in down or name == LINK:
+            continue
+        mbits = links[name].speed if name in links else 0
+        usable += [
+            _Interface(name, address, mbits or ASSUMED_MBITS, label)
+            for one in addresses
+            if one.family in (socket.AF_INET, socket.AF_INET6)
+            and not (address := ipaddress.ip_address(one.address)).is_link_local
+        ]
+    live = [x for x in usable if x.name in with_carrier or x.is_named(spec.interface)]
     default = _default_interface(spec.interface, live, last.get(DEFAULT_NETWORK))
     found = {DEFAULT_NETWORK: default}
     for network in spec.host_networks:
@@ -337,13 +353,21 @@ def _interfaces(
         fitting = [
             one
             for one in (*live, *usable)
-            if one.name == network.interface or one.address in block
+            if one.is_named(network.interface) or one.address in block
         ]
         if fitting:
-            found[network.name] = min(fitting, key=lambda one: one.address.version)
+            # An address with a label comes last: it often moves between machines.
+            found[network.name] = min(
+                fitting, key=lambda one: (one.has_own_label, one.address.version)
+            )
         elif not last or network.name in last:
             log.warning("host network has no address", name=network.name)
     return found
+
+
+def _link_of(label: str, links: Collection[str]) -> str:
+    """Return the link whose name begins an address's label, or else the label itself."""
+    return max((one for one in links if label.startswith(one)), key=len, default=label)
 
 
 def _default_interface(
@@ -353,13 +377,13 @@ def _default_interface(
     routed = _default_route()
     # While a link is down, the node must not move to loopback or to Docker's bridge.
     has_route = any(one.name == routed for one in usable)
-    if last and not (has_route or last.address.is_loopback):
+    if last and not (wanted or has_route or last.address.is_loopback):
         wanted = last.name
-    fitting = [one for one in usable if wanted in ("", one.name)]
+    fitting = [one for one in usable if not wanted or one.is_named(wanted)]
     if last and not fitting:
         return last
     if not fitting:
-        names = ", ".join(sorted({one.name for one in usable})) or "none"
+        names = ", ".join(sorted({one.label for one in usable})) or "none"
         raise ConfigError(
             f'network interface "{wanted}" is not up with an address; these are: {names}'
         )
@@ -368,6 +392,7 @@ def _default_interface(
         key=lambda one: (
             one.name != routed,
             one.address.is_loopback,
+            one.has_own_label,
             one.address.version,
         ),
     )

@@ -20,7 +20,7 @@ NETWORK_FLAGS: Final = (
 )
 
 _DEFAULT_PORTS: Final = {"dns": 53, "consul-api": 8500}
-_INTERFACE: Final = re.compile(r"(?![0-9.]+\Z)[^\s/:,]+(:\w+)?")
+_INTERFACE: Final = re.compile(r"(?![0-9.]+\Z)[^\s/:,]+(:[\w.-]+)?")
 """Matches no address, which would pass for an interface that is not up yet."""
 
 

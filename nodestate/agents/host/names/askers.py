@@ -59,5 +59,6 @@ class Askers:
                 self._interfaces = read_interfaces()
         if ip.is_loopback or any(ip == own.ip for _, own in self._interfaces):
             return "lo"
-        near = (name for name, own in self._interfaces if ip in own.network)
+        labels = (label for label, own in self._interfaces if ip in own.network)
+        near = (one.partition(":")[0] for one in labels)  # `docker0:1` is on `docker0`
         return next(filter(CONTAINER_BRIDGE.fullmatch, near), "")
