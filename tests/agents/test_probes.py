@@ -266,7 +266,7 @@ async def test_a_redirect_keeps_what_gos_client_keeps(code, method, then):
 
 
 @pytest.mark.parametrize(("code", "size"), [(200, 14), (500, OUTPUT_BYTES_MAX)])
-async def test_an_endless_body_is_not_read(code, size):
+async def test_an_endless_body_is_not_waited_for(code, size):
     async with serving(b"HTTP/1.1 %d X\r\n\r\n" % code, then=b"x" * 99) as (probe, _):
         found = await run_probe(probe)
 
@@ -311,3 +311,66 @@ async def test_a_request_that_cannot_be_written_fails(fields):
     async with serving(OK) as (probe, requests):
         assert (await run_probe(probe._replace(**fields))).status == "failure"
     assert not requests
+
+
+@asynccontextmanager
+async def answering_late(head):
+    """Yield a probe, and a queue with the server's ends of connections that got `head`."""
+    connections = asyncio.Queue()
+
+    async def serve(reader, writer):
+        request = await reader.readuntil(b"\r\n\r\n")
+        if request.startswith(b"GET /moved"):
+            writer.write(OK)
+            return
+        writer.write(head)
+        connections.put_nowait((reader, writer))
+        await asyncio.Event().wait()
+
+    async with raw_server(serve) as address, asyncio.timeout(10):
+        yield Probe(*split_address(address), 30, "http"), connections
+
+
+async def hangs_up_at_once(reader):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(reader.read(), 0.02)
+    return reader.at_eof()
+
+
+@pytest.mark.parametrize(
+    ("head", "rest"),
+    [
+        (b"200 X\r\nContent-Length: 2\r\n\r\n", b"up"),
+        (b"200 X\r\n" + CHUNKED + b"2\r\nup\r\n", b"1\r\n!\r\n0\r\n\r\n"),
+        (b"200 X\r\n" + CHUNKED + b"0\r\n", b"Trailer: 1\r\n\r\n"),
+        (b"302 X\r\nLocation: /moved\r\nContent-Length: 2\r\n\r\n", b"go"),
+        (b"503 X\r\nContent-Length: 4002\r\n\r\n" + b"x" * 4000, b"no"),
+        (b"503 X\r\n" + CHUNKED + b"fa2\r\n" + b"x" * 4000, b"no\r\n0\r\n\r\n"),
+    ],
+    ids=["sized", "chunked", "trailer", "redirect", "failure", "chunked failure"],
+)
+async def test_a_check_hangs_up_after_the_body_but_gives_its_verdict_before(head, rest):
+    async with answering_late(b"HTTP/1.1 " + head) as (probe, connections):
+        assert (await run_probe(probe)).status_code in (200, 503)
+        reader, writer = await connections.get()
+        assert not await hangs_up_at_once(reader)
+
+        writer.write(rest)
+        assert await reader.read() == b""
+
+
+@pytest.mark.parametrize("limit", ["timeout_s", "interval_s"])
+async def test_a_body_that_never_comes_is_given_up_before_the_next_run(limit):
+    async with answering_late(b"HTTP/1.1 200 X\r\n\r\n") as (probe, connections):
+        assert (await run_probe(probe._replace(**{limit: 0.3}))).status == "success"
+        reader, _ = await connections.get()
+        assert await reader.read() == b""
+
+
+async def test_an_endless_body_is_given_up_at_the_limit_of_bytes(monkeypatch):
+    monkeypatch.setattr(probes, "DROPPED_BYTES_MAX", 10)
+    async with answering_late(b"HTTP/1.1 200 X\r\n\r\n") as (probe, connections):
+        assert (await run_probe(probe)).status == "success"
+        reader, writer = await connections.get()
+        writer.write(b"x" * 10)
+        assert await reader.read() == b""

@@ -319,7 +319,7 @@ class Checks:
             status = PASSING if code == 0 else WARNING if code == 1 else CRITICAL
             finding = Finding("", output)
         else:
-            finding = await run_probe(check.probe)
+            finding = await run_probe(check.probe._replace(interval_s=check.interval_s))
             status = PASSING if finding.status == SUCCESS else CRITICAL
             code = finding.status_code
             is_2xx = HTTPStatus.OK <= code < HTTPStatus.MULTIPLE_CHOICES

@@ -6,6 +6,7 @@ It speaks HTTP itself, as Go's client does: aiohttp refuses many answers that Co
 """
 
 import asyncio
+import math
 import os
 import re
 import socket
@@ -13,7 +14,7 @@ import ssl
 import zlib
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from string import punctuation
@@ -34,6 +35,10 @@ HEADER_BYTES_MAX: Final = 1 << 20
 LINES_MAX: Final = 10_000
 """Both count the lines of one answer, with its interim answers and sizes of chunks."""
 VALUE_BYTES_MAX: Final = 16 << 10
+DROPPED_BYTES_MAX: Final = 4 << 20
+"""How much of a body is read and dropped, so that the task can finish its answer."""
+IDLE_S_MIN: Final = 0.25
+"""The time without a connection before the next run: a task may serve one at a time."""
 REDIRECTS_MAX: Final = 10
 LOOKUPS_AT_ONCE_MAX: Final = 2
 NEXT_ADDRESS_S: Final = 0.3
@@ -45,6 +50,8 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 # A lookup cannot be cancelled. On the loop's own threads, a name server that hangs would
 # hold up the heartbeats.
 _LOOKUPS: Final = ThreadPoolExecutor(LOOKUPS_AT_ONCE_MAX, "check-lookup")
+_DROPPING: Final[set[asyncio.Task[None]]] = set()
+"""The reads that outlast their probes, each until a deadline. The loop holds tasks weakly."""
 
 
 class Probe(NamedTuple):
@@ -60,6 +67,8 @@ class Probe(NamedTuple):
     body: str = ""
     tls_server_name: str = ""
     is_verified: bool = True
+    interval_s: float = math.inf
+    """The pause before the next run."""
 
 
 class Script(NamedTuple):
@@ -81,19 +90,20 @@ async def run_probe(probe: Probe) -> Finding:
     """Return within the probe's timeout; whatever goes wrong is a failure."""
     address = host_and_port(probe.host, probe.port)
     origin, path = f"{probe.scheme}://{address}", probe.path.removeprefix("/")
+    end_s = asyncio.get_running_loop().time() + probe.timeout_s
     try:
-        with ExitStack() as opened:
-            async with asyncio.timeout(probe.timeout_s) as limit:
-                if not probe.scheme:
-                    opened.enter_context(await _connect(probe.host, probe.port))
-                    return Finding(SUCCESS, "nomad: tcp ok")
-                answer = await _follow(probe, urljoin(origin, f"/./{path}"), opened)
+        async with asyncio.timeout_at(end_s):
+            if not probe.scheme:
+                (await _connect(probe.host, probe.port)).close()
+                return Finding(SUCCESS, "nomad: tcp ok")
+            answer = await _follow(probe, urljoin(origin, f"/./{path}"), end_s)
+        try:
             if answer.code == HTTPStatus.OK:
                 return Finding(SUCCESS, "nomad: http ok", answer.code)
             status = SUCCESS if answer.code < HTTPStatus.BAD_REQUEST else FAILURE
-            is_empty = probe.method == "HEAD" or answer.code in (101, 204, 304)
-            output = "" if is_empty else await answer.read_output(limit.when())
-            return Finding(status, output, answer.code)
+            return Finding(status, await answer.read_output(), answer.code)
+        finally:
+            answer.close_after_body()
     except TimeoutError:
         dial = f"dial tcp {address}: i/o timeout"
         text = "context deadline exceeded" if probe.scheme else dial
@@ -125,11 +135,10 @@ async def _connect(host: str, port: int) -> socket.socket:
         raise ConnectionError(f"{dial}: connect: {reason}") from error
 
 
-async def _follow(probe: Probe, url: str, opened: ExitStack) -> "_Answer":
+async def _follow(probe: Probe, url: str, end_s: float) -> "_Answer":
     """Return the first answer that is no redirect. Each request has a new connection."""
     headers = CIMultiDict(probe.headers)
     for _ in range(REDIRECTS_MAX):
-        opened.close()
         scheme, host, port = origin = _origin(url)
         request, tls, name = _request(probe, url, headers.copy()), None, None
         if scheme == "https":
@@ -140,15 +149,17 @@ async def _follow(probe: Probe, url: str, opened: ExitStack) -> "_Answer":
         reader, writer = await asyncio.open_connection(
             sock=connected, ssl=tls, server_hostname=name, limit=HEADER_BYTES_MAX
         )
-        opened.callback(writer.close)  # held, as a collected writer hangs up
-        # Closing TLS in order would read on, and wait for the task.
-        opened.callback(writer.transport.abort)
-        writer.write(request)
-        answer = _Answer(reader)
-        await answer.read_head()
+        answer = _Answer(probe, reader, writer, end_s)
+        try:
+            writer.write(request)
+            await answer.read_head()
+        except BaseException:
+            answer.close()
+            raise
         location = quote(answer.headers.get(b"location", b""), safe=punctuation)
         if answer.code not in (301, 302, 303, 307, 308) or not location:
             return answer
+        answer.close_after_body()
         if answer.code < HTTPStatus.TEMPORARY_REDIRECT and probe.method != "HEAD":
             probe = probe._replace(method="GET", body="")
         if urlsplit(location).scheme:
@@ -197,12 +208,25 @@ def _request(probe: Probe, url: str, headers: CIMultiDict[str]) -> bytes:
 
 
 class _Answer:
-    """An answer that is being read."""
+    """An answer that is being read, at most until `end_s` on the loop's clock."""
 
-    def __init__(self, reader: asyncio.StreamReader) -> None:
+    def __init__(
+        self,
+        probe: Probe,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        end_s: float,
+    ) -> None:
         self.code = 0
         self.headers: dict[bytes, bytes] = {}
+        self._probe = probe
         self._reader = reader
+        self._writer = writer
+        self._end_s = end_s
+        self._unread_bytes: float = 0
+        """Of the body, or of its current chunk; infinite if the body ends with the connection."""
+        self._is_chunked = False
+        self._has_more_chunks = False
         self._line_count = self._byte_count = 0
 
     async def read_head(self) -> None:
@@ -225,26 +249,67 @@ class _Answer:
         is_sized = re.fullmatch(rb"\+?\d*", b",".join(sizes))
         if not (is_sized or b"transfer-encoding" in self.headers):
             raise ConnectionError("malformed HTTP response: bad Content-Length")
+        if self._probe.method == "HEAD" or self.code in (101, 204, 304):
+            return
+        if self.headers.get(b"transfer-encoding", b"").lower() == b"chunked":
+            self._is_chunked = True
+            self._has_more_chunks = True
+        elif size := self.headers.get(b"content-length"):
+            with suppress(ValueError):
+                self._unread_bytes = int(size)
+        else:
+            self._unread_bytes = math.inf
 
-    async def read_output(self, end_s: float | None) -> str:
+    async def read_output(self) -> str:
         """Return what comes of the body in time: the status alone decides a check."""
-        body, reader, headers = b"", self._reader, self.headers
-        with suppress(OSError, ValueError, EOFError):
-            async with asyncio.timeout_at(end_s):
-                if headers.get(b"transfer-encoding", b"").lower() == b"chunked":
-                    while size := int((await self._read_line()).split(b";")[0], 16):
-                        body += await reader.readexactly(min(size, OUTPUT_BYTES_MAX))
-                        if len(body) >= OUTPUT_BYTES_MAX:
-                            break
-                        await self._read_line()
-                else:
-                    size = int(headers.get(b"content-length") or OUTPUT_BYTES_MAX)
-                    size = max(0, min(size, OUTPUT_BYTES_MAX))
-                    while piece := await reader.read(size - len(body)):
-                        body += piece
+        body = b""
+        with suppress(OSError, ValueError):
+            async with asyncio.timeout_at(self._end_s):
+                while piece := await self._read_body(OUTPUT_BYTES_MAX - len(body)):
+                    body += piece
         with suppress(zlib.error):  # most bodies are not gzip
             body = zlib.decompressobj(wbits=31).decompress(body, OUTPUT_BYTES_MAX)
         return body[:OUTPUT_BYTES_MAX].decode(errors="replace")
+
+    def close_after_body(self) -> None:
+        """Drop the rest of the body in the background, so that the verdict need not wait.
+
+        A task that is hung up on while it still writes may log an error for each check.
+        """
+        if self._unread_bytes <= 0 and not self._is_chunked:
+            self.close()
+            return
+        dropping = asyncio.create_task(self._drop_body())
+        _DROPPING.add(dropping)
+        dropping.add_done_callback(_DROPPING.discard)
+        dropping.add_done_callback(lambda _: self.close())
+
+    def close(self) -> None:
+        # Closing TLS in order would read on, and wait for the task.
+        self._writer.transport.abort()
+        self._writer.close()
+
+    async def _drop_body(self) -> None:
+        next_run_s = asyncio.get_running_loop().time() + self._probe.interval_s
+        allowed_bytes = DROPPED_BYTES_MAX
+        with suppress(OSError, ValueError):
+            async with asyncio.timeout_at(min(self._end_s, next_run_s - IDLE_S_MIN)):
+                while piece := await self._read_body(allowed_bytes):
+                    allowed_bytes -= len(piece)
+                if self._is_chunked and not self._has_more_chunks:
+                    while (await self._read_line()).strip():
+                        pass  # trailers, up to the empty line that ends the answer
+
+    async def _read_body(self, bytes_max: int) -> bytes:
+        """Return the next piece of the body; nothing at its end, or if `bytes_max` is 0."""
+        if bytes_max and self._unread_bytes <= 0 and self._has_more_chunks:
+            # An empty line ends the chunk before.
+            line = (await self._read_line()).strip() or await self._read_line()
+            self._unread_bytes = int(line.split(b";")[0], 16)
+            self._has_more_chunks = self._unread_bytes > 0
+        piece = await self._reader.read(int(max(min(self._unread_bytes, bytes_max), 0)))
+        self._unread_bytes -= len(piece)
+        return piece
 
     async def _read_line(self) -> bytes:
         try:
