@@ -70,3 +70,57 @@ async def test_servers_soon_hear_of_a_driver_but_first_of_its_lost_work(
     assert not is_told()
     await node.at(told_s)
     assert is_told()
+
+
+async def serving_until_the_driver_hangs(node):
+    """Run a task with a service, in a group with another; neither has a check."""
+    own = task(Services=[{"Name": "own", "Provider": "nomad"}])
+    node.add("service", own, Services=[{"Name": "shared", "Provider": "nomad"}])
+    await node.at(10)
+    assert node.listed() == ["own", "shared"]
+    node.machine.driver.hang.set(is_on=True)
+
+
+@pytest.mark.parametrize("is_told_by_second_agent", [False, True])
+@virtual
+async def test_the_last_boots_instances_leave_while_the_driver_is_silent(
+    node, is_told_by_second_agent
+):
+    await serving_until_the_driver_hangs(node)
+    node.machine.reboot(has_power_loss=True)
+    if is_told_by_second_agent:
+        node.cut_off()
+        node.start()
+        await node.at(25)
+        node.reconnect()
+    node.start()
+    await asyncio.sleep(4)
+    assert node.listed() == []
+
+    await node.at(60)
+    assert node.listed() == []
+    node.machine.driver.hang.set(is_on=False)
+    await node.at(70)
+    assert node.listed() == ["own", "shared"]
+    assert len(node.machine.alive()) == 1
+
+
+@pytest.mark.parametrize("has_rebooted_before", [False, True])
+@virtual
+async def test_this_boots_instances_stay_while_the_driver_is_silent(
+    node, has_rebooted_before
+):
+    if has_rebooted_before:
+        await serving_until_the_driver_hangs(node)
+        node.machine.reboot()
+        node.machine.driver.hang.set(is_on=False)
+        node.start()
+        await node.at(20)
+        node.machine.driver.hang.set(is_on=True)
+    else:
+        await serving_until_the_driver_hangs(node)
+    node.start()
+
+    for second in range(21, 60):
+        await node.at(second)
+        assert node.listed() == ["own", "shared"]

@@ -86,6 +86,8 @@ class HostAllocation(Work):
             owners = {GROUP: group.services} | {x.name: x.services for x in group.tasks}
             self.registration.owners = {name for name in owners if owners[name]}
             self.registration.has_served = bool(self.registration.owners)
+            if self.record.is_from_earlier_boot:
+                self._serve({})  # `run` has to wait until the drivers are open
         self._has_nothing_to_tell = self.is_over and self.record.is_over
         """It had ended before this agent heard of it: the servers' version stands."""
         self._derive_report()
@@ -302,11 +304,12 @@ class HostAllocation(Work):
             self._serve(variables)
 
     def _serve(self, variables: Mapping[str, Mapping[str, str]]) -> None:
-        if self.record.is_sought:
-            return
+        is_sought = self.record.is_sought
+        if is_sought and not self.record.is_from_earlier_boot:
+            return  # the tasks may well run, though their driver is silent
         serving = NOT_SERVING
         # The checks have stopped, and an instance without checks would count as passing.
-        owners = () if is_ending(self.record) else to_list(self.record)
+        owners = () if is_sought or is_ending(self.record) else to_list(self.record)
         if owners or (self.registration.has_served and not self.record.stop):
             index = self.assignment.alloc_modify_index
             serving = Serving(index, owners, variables, self.checks.statuses)

@@ -129,9 +129,11 @@ class RecordFile:
         record = inputs.received(replace(assignment, task_states=states), pool, now)
         for name in sorted(runs.keys() & record.tasks.keys()):
             record = _with_old_runs(record, name, runs[name], now)
-        return replace(
-            record, is_trusted=bool(kept and kept.boot_id == self._machine.boot_id)
-        )
+        if kept is None:
+            return record
+        if kept.boot_id == self._machine.boot_id:
+            return replace(record, is_trusted=True)
+        return replace(record, is_from_earlier_boot=True)
 
     async def save(self, record: AllocationRecord, now: Now) -> None:
         """Return once the record is synced; raises `OSError`."""

@@ -190,6 +190,7 @@ def rebooted(record: AllocationRecord, saved: Now, now: Now) -> AllocationRecord
             for name, task in record.tasks.items()
         },
         is_trusted=False,
+        is_from_earlier_boot=True,
         ttl_end_s=None,
         dropped_s=None if record.dropped_s is None else now_s,
         stop=None,

@@ -125,6 +125,8 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
     """Only with `stop_on_client_after`, which counts from here under every agent."""
     is_interrupted: bool = False
     """The agent is ending without keeping its tasks, which stay `pending`."""
+    is_from_earlier_boot: bool = False
+    """No task has started since the machine has, so none runs, whatever a driver will say."""
     is_restarting: bool = False
     stop: Stop | None = None
     health: DeploymentStatus | None = None

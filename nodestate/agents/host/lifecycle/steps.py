@@ -81,6 +81,8 @@ class NextSteps(NamedTuple):
 def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> NextSteps:
     if record.is_sought:
         return NextSteps(record, [], math.inf, is_finished=False)
+    if record.is_from_earlier_boot:  # from here on, tasks may start
+        record = replace(record, is_from_earlier_boot=False)
     turn = _Turn(record, around, now)
     turn.follow_limit()
     turn.follow_disconnect()
