@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from nodestate.agents.host.service import HostAgent
 from nodestate.errors import ResponseError
@@ -98,17 +99,12 @@ async def test_a_hold_that_no_server_took_is_placed_before_the_node_goes_down(no
     assert node.cluster.wait_ns == 600 * SECOND
 
 
-@pytest.mark.parametrize("is_by_command", [False, True])
 @pytest.mark.parametrize(("kind", "stop_s"), [("system", 12), ("sysbatch", 10)])
 @virtual
-async def test_system_jobs_stop_last(node, monkeypatch, is_by_command, kind, stop_s):
+async def test_system_jobs_stop_last(node, kind, stop_s):
     node.add(kind, task("", "shipper"), id_=OTHER_ID)
-    await working(node, goes_down=not is_by_command)
+    await working(node)
     await node.running
-    if is_by_command:
-        monkeypatch.setattr(HostAgent, "run", lambda agent, _: agent.stop_tasks())
-        node.start()
-        await node.running
 
     assert (node.times("stop"), node.times("stop", "shipper")) == ([10], [stop_s])
 
@@ -240,3 +236,69 @@ async def test_stop_tasks_needs_no_server_and_fails_no_task(node, monkeypatch):
     node.reconnect()
     await asyncio.sleep(30)
     assert len(node.machine.alive()) == 2
+
+
+@pytest.mark.parametrize("kind", ["system", "sysbatch", "service", "batch"])
+@virtual
+async def test_stop_tasks_interrupts_all_jobs_at_once_and_starts_nothing(
+    node, monkeypatch, kind
+):
+    tasks = (task("", "shipper"), task("", "sweeper", "poststop"))
+    node.add(kind, *tasks, id_=OTHER_ID)
+    await working(node, goes_down=False)
+    await node.running
+    with monkeypatch.context() as patch:
+        patch.setattr(HostAgent, "run", lambda agent, _: agent.stop_tasks())
+        patch.setattr(node.machine.driver, "fingerprint", lambda: None)
+        node.start()
+        assert await node.running
+    node.start()
+    await node.at(60)
+
+    assert node.status(OTHER_ID) == "running"
+    assert node.times("stop", "shipper") == [10]
+    assert not node.times("start", "sweeper")
+
+
+STICKY = {"EphemeralDisk": {"Sticky": True}}
+
+
+async def last_log_line(node):
+    with capture_logs() as logs:
+        node.told_to_stop.set()
+        await node.running
+    return logs[-1]
+
+
+@virtual
+async def test_the_last_log_line_names_the_work_that_waits_for_the_node(node):
+    node.start(keeps_tasks=False)
+    node.add("service", task(), fields={"Name": "db.main[0]"}, **STICKY)
+    node.add("service", task(), id_=OTHER_ID)
+    await node.at(10)
+    line = await last_log_line(node)
+
+    assert line["allocations"] == "db.main[0] (a sticky disk)"
+    assert line["wait"] == "10m0s"
+    assert line["to_move_now"] == f"nodestate node drain -enable -yes {node.id}"
+
+
+@pytest.mark.parametrize(
+    "why", ["stateless", "system", "stopped", "kept", "no wait", "no hold", "leaving"]
+)
+@virtual
+async def test_the_log_names_no_waiting_work_if_none_waits(node, why):
+    spec = replace(node.machine.spec, reboot_wait_s=0 if why == "no wait" else 600)
+    node.start(keeps_tasks=why == "kept", spec=spec)
+    disk = {} if why == "stateless" else STICKY
+    node.add("system" if why == "system" else "service", task(), **disk)
+    await node.at(5)
+    if why == "stopped":
+        node.stop()
+    if why == "no hold":
+        node.cluster.shutdown_answer = ResponseError(404, "old")
+    if why == "leaving":
+        node.agent.is_leaving.set()
+    await node.at(10)
+
+    assert "to_move_now" not in await last_log_line(node)

@@ -181,6 +181,8 @@ class HostAgent:
         await self._tell_end(keeps_tasks=keeps_tasks)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._save_refused(), SAVE_S_MAX)
+        if not (self._agent.is_removed or self._agent.is_suspected_twin):
+            self._hold.log_waiting(one.record for one in self.allocations.values())
 
     async def _interrupt_all(self) -> None:
         """Begin to stop all work; last the system jobs, which may serve the rest."""
@@ -237,8 +239,11 @@ class HostAgent:
                 self._is_open[name].set()
             self._resume()
             works = [self.allocations[id_] for id_ in self._running]
+            # All at once, system jobs too. This command enables no driver and has no server,
+            # so an allocation that went on for a moment would fail.
+            for work in works:
+                work.interrupt()
             watching = [group.create_task(one.watch()) for one in drivers.values()]
-            await self._interrupt_all()
             await self._until_ended([*self._running.values()])
             await asyncio.gather(*map(self._strays.look, drivers.values()))
             self._strays.stop(group)

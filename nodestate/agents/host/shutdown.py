@@ -6,16 +6,22 @@ The hold prevents neither a purge nor garbage collection. Agents of 0.3.0 do not
 """
 
 import asyncio
+from collections.abc import Iterable
 from typing import Final
 
 import structlog
 
 from nodestate.agents.host.facts import HostSpec
+from nodestate.agents.host.lifecycle.record import AllocationRecord
+from nodestate.agents.host.lifecycle.steps import is_ending
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
+from nodestate.model.job import JobType
+from nodestate.model.start_first import why_stateful
+from nodestate.model.text import format_duration
 
 ANSWER_S_MAX: Final = 10.0
 """Longest wait for the servers: enough for an election."""
@@ -36,15 +42,18 @@ class ShutdownHold:
         self._spec = spec
         self._clock = clock
         self._is_wanted = False
+        self._is_placed = False
 
     async def place(self) -> bool:
         """Close the node, unless that is done; say whether waiting would move more work."""
         self._is_wanted = True
         try:
-            return await self._ask(is_back=False)
+            should_wait = await self._ask(is_back=False)
         except (NodestateError, TimeoutError) as error:
             log.warning("shutdown not announced", error=repr(error))
             return False
+        self._is_placed = True
+        return should_wait
 
     async def drain(self) -> None:
         """Return at the deadline, or as soon as waiting would move no more work."""
@@ -55,6 +64,18 @@ class ShutdownHold:
                     await self._clock.sleep(ASK_EVERY_S)
         except TimeoutError:
             log.warning("drain not finished", reason="out of time")
+
+    def log_waiting(self, records: Iterable[AllocationRecord]) -> None:
+        """Name the work with state that stays down until the node is back, if there is any."""
+        wait_ns = round(self._spec.reboot_wait_s * 1e9)
+        waiting = sorted(filter(None, map(_describe_if_waiting, records)))
+        if self._is_placed and wait_ns and waiting:
+            log.warning(
+                "work with state stays down, and waits for this node to return",
+                allocations=", ".join(waiting),
+                wait=format_duration(wait_ns),
+                to_move_now=f"nodestate node drain -enable -yes {self._node.node_id}",
+            )
 
     async def keep_released(self) -> None:
         await self.is_seen.wait()
@@ -79,3 +100,14 @@ class ShutdownHold:
                     wait_ns=None if is_back else round(spec.reboot_wait_s * 1e9),
                 ),
             )
+
+
+def _describe_if_waiting(record: AllocationRecord) -> str:
+    """Return an allocation's name and its kind of state, if the state keeps it from moving."""
+    job, group = record.assignment.job, record.assignment.group
+    if job is None or group is None or record.is_over or is_ending(record):
+        return ""
+    if job.type in (JobType.SYSTEM, JobType.SYSBATCH):
+        return ""  # it would not move anyway
+    state = why_stateful(group)
+    return f"{record.assignment.name} ({state})" if state else ""
