@@ -1,7 +1,14 @@
 """An agent's calls to one server, and their HTTP implementation."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from http import HTTPStatus
@@ -17,6 +24,7 @@ from nodestate.client.transport import IS_FOR_ANY_CLUSTER, Reply
 from nodestate.errors import OtherClusterError, ResponseError, is_temporary
 from nodestate.model.fields import without_empties
 from nodestate.model.node import Condition, NodeStatus
+from nodestate.model.outcome import NODE_NOT_FOUND
 from nodestate.model.service import ServiceInstance
 from nodestate.ports import AgentSocket
 from nodestate.wire.nodes import NodeWritten
@@ -75,6 +83,8 @@ class HttpLink:
     ) -> None:
         """Take the join secret, or a function that is asked at each registration."""
         self.address = client.addresses[0]
+        self.may_leave: Callable[[], Awaitable[bool]] = _never
+        """Says whether the node may join another cluster here, which does not know the node."""
         self._client = client
         self._agents = client.agents
         self._nodes = client.nodes
@@ -97,10 +107,17 @@ class HttpLink:
         try:
             return await self._agents.register(body, join_secret=secret)
         except OtherClusterError as other:
+            if not (secret or self._is_new_address):
+                # Without ACLs any cluster takes a registration, but not a heartbeat.
+                try:
+                    with _asking_any_cluster(other):
+                        await self._agents.heartbeat(
+                            node.node_id, node.secret_id, status
+                        )
+                except OtherClusterError:
+                    if not await self.may_leave():
+                        raise
             with _asking_any_cluster(other):
-                if not (secret or self._is_new_address):
-                    # Without ACLs any cluster takes a registration, but not a heartbeat.
-                    await self._agents.heartbeat(node.node_id, node.secret_id, status)
                 return await self._agents.register(body, join_secret=secret)
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
@@ -115,8 +132,16 @@ class HttpLink:
         try:
             return await beat()
         except OtherClusterError as other:
-            with _asking_any_cluster(other):
-                return await beat()
+            try:
+                with _asking_any_cluster(other):
+                    return await beat()
+            except OtherClusterError:
+                if not await self.may_leave():
+                    raise
+            # The agent then registers anew, as after a purge.
+            gone = ResponseError(HTTPStatus.NOT_FOUND, f"{other}: {NODE_NOT_FOUND}")
+            gone.address = other.address
+            raise gone from None
 
     async def pull(
         self, node: Identity, index: int, cursor: str, known: Mapping[str, Assignment]
@@ -256,6 +281,10 @@ class HttpLink:
         except _UNDECODABLE as error:
             raise ResponseError(HTTPStatus.OK, f"unexpected body: {error}") from error
         return Listing(read.index, assignments, read.cursor, read.is_partial)
+
+
+async def _never() -> bool:
+    return False
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Keeps the machine in order: stops what no record claims, and removes finished allocations."""
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 import structlog
@@ -35,6 +35,11 @@ class Strays:
     @property
     def are_known(self) -> bool:
         return None not in self._found.values()
+
+    @property
+    def are_none(self) -> bool:
+        """Say whether every driver has answered, and has no run."""
+        return self.are_known and not any(self._found.values())
 
     def include(self, id_: str) -> bool:
         return any(id_ in ids for ids in self._found.values() if ids)
@@ -92,8 +97,12 @@ class Collector:
         self._one_removal = asyncio.Lock()
         self._removed_id = ""
 
-    async def collect(self) -> None:
-        """Remove what the servers have forgotten, and all but the latest of the rest."""
+    async def collect(self, left_behind_ids: Collection[str]) -> None:
+        """Remove what the servers have forgotten, and all but the latest of the rest.
+
+        Allocations of a cluster that the node has left do not count as forgotten. A restore
+        may bring them back, and with them the need for their results and sticky disks.
+        """
         works, machine = self._agent.machines, self._machine
         found = {
             *machine.folders.ids(),
@@ -103,7 +112,11 @@ class Collector:
         finished = self._finished(found)
         # A removed node is sent no list, and reports these ends if it joins again.
         is_ready = self._agent.is_ready
-        known = [id_ for id_ in finished if id_ in works or not is_ready]
+        known = [
+            id_
+            for id_ in finished
+            if id_ in works or id_ in left_behind_ids or not is_ready
+        ]
         kept = set(known[-FINISHED_KEPT_MAX:])
         for id_ in finished:
             if id_ not in kept:

@@ -9,9 +9,10 @@ import msgspec
 import structlog
 
 from nodestate.agents.host.machine import Machine
+from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.config.settings import is_loopback
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, OtherClusterError
 from nodestate.wire.nodes import ClusterListed, NodeWritten
 
 FILE: Final = "servers.json"
@@ -29,6 +30,8 @@ class _Kept(msgspec.Struct, frozen=True):
     cluster: ClusterListed
     joined_id: str = ""
     boot_id: str = ""
+    server_count: int = 0
+    left_behind_ids: frozenset[str] = frozenset()
 
 
 class KnownServers:
@@ -46,6 +49,10 @@ class KnownServers:
         self.given = sorted(one.address for one in given)
         self.may_be_copied = False
         """Whether the list is of another boot, whose shutdown the servers do not know of."""
+        self.left_behind_ids = frozenset[str]()
+        """The finished allocations of a cluster that the node has left."""
+        self._server_count = 0
+        """How many servers the node's cluster has; also those that the agent may not learn."""
         self._connect = connect
         self._learns = learns
         self._machine = machine
@@ -62,6 +69,8 @@ class KnownServers:
                 self._machine.store.read(FILE) or b"", type=_Kept
             )
             self._joined_id = kept.joined_id
+            self._server_count = kept.server_count or len(kept.cluster.addresses)
+            self.left_behind_ids = kept.left_behind_ids
             self.may_be_copied = kept.boot_id not in {"", self._machine.boot_id}
             is_own = kept.node_id == self._machine.node_id
             if is_own:
@@ -81,10 +90,27 @@ class KnownServers:
             or _ports(self.given) & _ports(cluster.addresses)
         ):
             self._cluster = cluster
+        elif cluster:  # what was learnt is of an earlier cluster
+            self._cluster = ClusterListed()
+        self._server_count = len(cluster.addresses) if cluster else 0
         self._joined_id = cluster.id if cluster else ""
         self.may_be_copied &= not written.has_shutdown_hold
         self._stay()
         self._heard.set()
+
+    async def are_all_replaced(self, node: Identity) -> bool:
+        """Say whether another cluster answers in place of each server of the node's own.
+
+        A server that is silent, or whose address is unknown, may still be the node's.
+        """
+        # A single server is the given one, whatever address it has announced.
+        links = self.links if self._server_count > 1 else self.links[: len(self.given)]
+        if len(links) < self._server_count:
+            return False
+        answers = await asyncio.gather(
+            *(link.probe(node) for link in links), return_exceptions=True
+        )
+        return all(isinstance(one, OtherClusterError) for one in answers)
 
     def _stay(self, *, is_new_address: bool = False) -> None:
         for link in self.links[: len(self.given)]:
@@ -96,8 +122,15 @@ class KnownServers:
         while True:
             await self._heard.wait()
             self._heard.clear()
-            node_id, boot_id = self._machine.node_id, self._machine.boot_id
-            kept = _Kept(node_id, self.given, self._cluster, self._joined_id, boot_id)
+            kept = _Kept(
+                node_id=self._machine.node_id,
+                given=self.given,
+                cluster=self._cluster,
+                joined_id=self._joined_id,
+                boot_id=self._machine.boot_id,
+                server_count=self._server_count,
+                left_behind_ids=self.left_behind_ids,
+            )
             try:
                 if kept != self._kept:
                     await self._link(kept.cluster)
@@ -110,6 +143,7 @@ class KnownServers:
 
     async def _link(self, cluster: ClusterListed) -> None:
         if self._connect is None or not (self._learns and cluster.id):
+            del self.links[len(self.given) :]
             return
         # The node's secret must never go from HTTPS to HTTP.
         is_secure = any(one.startswith("https:") for one in self.given)

@@ -94,6 +94,7 @@ class HostAgent:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._left: dict[str, Recorder] = {}
         self._is_ending = False
+        self._is_changing_cluster = False
         self._has_resumed = asyncio.Event()
         self._may_work = asyncio.Event()
         self._is_open = {name: asyncio.Event() for name in machine.drivers}
@@ -102,8 +103,11 @@ class HostAgent:
         self._last_error = "waiting for a server"
         self._known = KnownServers(links, connect, machine, learns=learns_servers)
         self.links = links = self._known.links
+        for link in links:
+            link.may_leave = self._may_leave_cluster
         self._metadata = Metadata(machine.spec.meta, machine.store)
         servers = Servers(links, clock=clock, ids=ids, on_error=self._note_failure)
+        self._servers = servers
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
@@ -335,7 +339,25 @@ class HostAgent:
         self._last_error = f"{error}: {_OTHER_CLUSTER}" if is_other else str(error)
         log.warning("request failed", server=error.address, error=self._last_error)
 
+    async def _may_leave_cluster(self) -> bool:
+        """Say whether the node has no work to lose, and no server of its cluster is left."""
+        if self._running or self._is_ending or not self._strays.are_none:
+            return False
+        if not await self._known.are_all_replaced(self._agent.identity):
+            return False
+        ids = set(self.allocations)
+        with suppress(OSError):
+            ids.update(self._machine.folders.ids())
+        self._known.left_behind_ids = frozenset(ids)
+        if (
+            not self._is_changing_cluster
+        ):  # only once: the new cluster may refuse the node
+            self._is_changing_cluster = True
+            self._servers.end_backoffs()
+        return True
+
     def _hear(self, written: NodeWritten) -> None:
+        self._is_changing_cluster = False
         self._known.hear(written)
         if written.has_shutdown_hold:
             self._hold.is_seen.set()
@@ -482,6 +504,11 @@ class HostAgent:
 
     async def _stop_strays(self, driver: Driver, group: asyncio.TaskGroup) -> None:
         """Silence stops nothing: the servers may want a task whose record is lost."""
+        # Only a node that is known to have no run may join another cluster.
+        while not (self._strays.are_known or self._agent.has_answer.is_set()):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._agent.has_answer.wait(), CLEAN_EVERY_S)
+            await self._strays.look(driver)
         await self._agent.has_answer.wait()
         while not self._is_ending:
             self._strays.stop(group)
@@ -500,7 +527,7 @@ class HostAgent:
         while True:
             try:
                 await self._collector.make_room()
-                await self._collector.collect()
+                await self._collector.collect(self._known.left_behind_ids)
             except OSError as error:
                 log.warning("data directory not read", error=str(error))
             await self._clock.sleep(CLEAN_EVERY_S)
