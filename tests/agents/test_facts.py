@@ -14,7 +14,7 @@ from nodestate.errors import ConfigError
 from nodestate.model.node import HostNetwork
 
 MIB = 1 << 20
-LABELS = ("eth0:1", "eth0vip", "vip")
+LABELS = ("eth0:1", "eth0vip", "vip", "lo:1")
 """Linux lists addresses under these names, but no link."""
 
 
@@ -131,6 +131,13 @@ def test_an_address_with_a_label_is_its_interfaces_last_choice(links, tmp_path):
 
     links["eth0"] = []
     assert aliases(facts) == dict.fromkeys(("default", "link", "cidr"), "10.2.0.5")
+
+
+def test_an_address_with_a_label_does_not_displace_loopbacks_own(links, tmp_path):
+    links["lo:1"] = ["10.2.0.5"]
+    assert aliases(Facts(HostSpec(interface="lo"), tmp_path)) == {
+        "default": "127.0.0.1"
+    }
 
 
 def test_an_address_with_a_label_is_not_offered_while_its_link_is_down(

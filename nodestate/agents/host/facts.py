@@ -391,8 +391,8 @@ def _default_interface(
         fitting,
         key=lambda one: (
             one.name != routed,
-            one.address.is_loopback,
             one.has_own_label,
+            one.address.is_loopback,
             one.address.version,
         ),
     )
