@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Unpack, get_args, get_origin
 
@@ -29,6 +30,37 @@ CLIENTS: Final = {"client": Client, "sync_client": SyncClient}
 """`client.nodes` stands for the class of that part of a client."""
 GIVEN: Final = {"test_cluster": Cluster, "test_agents": Agents}
 """The classes of what tests are given by a fixture, and do not import."""
+
+NOT_OFFERED: Final = {
+    # `nodestate test` calls these from other modules. Tests have `slow_drain` and `rewind`.
+    "test_cluster.delay_stops",
+    "test_cluster.free_locks",
+    # The agent calls this. Programs have `Client(cluster_id=…)`.
+    "nodestate.client.Client.stay_with",
+    "sync_client.asynchronous.stay_with",
+}
+"""Methods without an underscore that the manual does not offer, and that are not recorded."""
+WORDS_NOT_OFFERED: Final = {
+    # The cluster's `reboot` reads the secrets.
+    "test_agents": {".secrets"},
+    # `nodestate test` and the fixtures pass these; they may change with its faults.
+    "nodestate.testing.running_cluster": {"hides_addresses="},
+    "nodestate.agents.fates.Behaviour": {
+        *(".delays_drain", "delays_drain="),
+        *(".rejoins", "rejoins="),
+    },
+    # The client's methods return these objects, and no program builds them.
+    "nodestate.client.Reading": {"4=watching", "watching="},
+    "nodestate.client.FollowedNodes": {
+        *("1=calls", "2=chosen", "3=wait_s"),
+        *("calls=", "chosen=", "wait_s="),
+    },
+    "nodestate.client.SyncFollowedNodes": {
+        *("1=loop", "2=followed", "loop=", "followed="),
+        *(".asynchronous", ".loop"),
+    },
+}
+"""Likewise the arguments and attributes of names that are recorded."""
 
 Names = dict[str, set[str]]
 """The words that belong to each name; the first word of a name is its kind."""
@@ -136,15 +168,22 @@ def _arguments(function: Any) -> set[str]:
 
 
 def _attributes(kind: type) -> set[str]:
-    """Return what our classes declare, and what their `__init__` assigns."""
+    """Return what our classes declare, and what their `__init__` assigns to `self`."""
     names: set[str] = set()
     for one in kind.__mro__:
         if one.__module__.startswith("nodestate."):
             names |= {*vars(one), *getattr(one, "__members__", ())}
             if inspect.isfunction(init := vars(one).get("__init__")):
-                steps = dis.get_instructions(init)
-                names |= {step.argval for step in steps if step.opname == "STORE_ATTR"}
+                names.update(_assigned_to_self(init))
     return {name for name in names if not name.startswith("_")}
+
+
+def _assigned_to_self(function: Any) -> Iterator[str]:
+    for before, step in pairwise(dis.get_instructions(function)):
+        # From Python 3.13 on, one instruction may load both the value and its owner.
+        loaded = before.argval if isinstance(before.argval, tuple) else (before.argval,)
+        if step.opname == "STORE_ATTR" and loaded[-1] == "self":
+            yield step.argval
 
 
 def _python_names() -> Iterator[str]:
@@ -176,9 +215,10 @@ def python() -> Names:
         for member in _attributes(owner) if inspect.isclass(owner) else ():
             if inspect.isroutine(getattr(owner, member, None)):
                 method = f"{name}.{member}"
-                found[f"python {method}"] = python_words(method) or set()
+                if method not in NOT_OFFERED:
+                    found[f"python {method}"] = python_words(method) or set()
                 words.remove(f".{member}")
-        found[f"python {name}"] = words
+        found[f"python {name}"] = words - WORDS_NOT_OFFERED.get(name, set())
     return found
 
 

@@ -45,3 +45,30 @@ def test_the_next_release_would_be_listed_with_methods_and_arguments():
     assert "prefix=" in found["python client.nodes.list"]
     assert ".status" in found["python nodestate.errors.ResponseError"]
     assert "python sync_client.nodes.read" in found
+
+
+def test_inner_workings_would_not_be_listed():
+    found = released.python()
+
+    assert "python test_cluster.slow_drain" in found
+    assert "python test_cluster.delay_stops" not in found
+    assert ".is_testbed" not in found["python test_cluster"]
+    assert found["python nodestate.client.SyncFollowedNodes"] == {".age_s", ".index"}
+
+
+def test_an_attribute_that_a_constructor_sets_on_another_object_is_not_listed():
+    words = released.python_words("nodestate.agents.fleet.AgentFleet")
+
+    assert {".agents", ".spec"} <= words
+    assert words.isdisjoint({".beating", ".companions", ".may_rejoin"})
+
+
+def test_what_is_left_out_exists_and_was_never_listed():
+    listed = released.released()
+
+    for name in released.NOT_OFFERED:
+        assert released.python_words(name) is not None
+        assert f"python {name}" not in listed
+    for name, words in released.WORDS_NOT_OFFERED.items():
+        assert words <= released.python_words(name)
+        assert words.isdisjoint(listed[f"python {name}"])
