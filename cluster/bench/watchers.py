@@ -27,6 +27,7 @@ from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.steps import Run
 from cluster.workload.fleet import node_id, secret_id
+from nodestate.agents.identities import FIRST_ADDRESS
 from nodestate.errors import RpcError
 from nodestate.model.service import id_prefix
 from nodestate.model.text import NANOSECONDS
@@ -164,7 +165,7 @@ class _Work:
         task = self._tasks[(service * INSTANCES + slot + version) % len(self._tasks)]
         name = f"service-{service}"
         return task, {
-            "Address": "10.0.0.1",
+            "Address": str(FIRST_ADDRESS),
             "AllocID": task.allocation_id,
             "Datacenter": "dc1",
             "ID": f"{id_prefix(task.allocation_id)}{name}-{slot}-v{version}",

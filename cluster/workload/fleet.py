@@ -5,6 +5,8 @@ import uuid
 from collections.abc import Sequence
 from typing import Any, Final
 
+from nodestate.agents.identities import FIRST_ADDRESS, NODES_MAX
+
 UPDATED_AT: Final = "2026-01-15T08:30:12.482913Z"
 
 _DRIVERS: Final = {
@@ -12,7 +14,7 @@ _DRIVERS: Final = {
         "driver.docker": "true",
         "driver.docker.version": "20.10.24",
         "driver.docker.runtimes": "runc",
-        "driver.docker.bridge_ip": "172.17.0.1",
+        "driver.docker.bridge_ip": "198.19.255.1",
     },
     "exec": {"driver.exec": "true"},
     "raw_exec": None,
@@ -34,7 +36,7 @@ def _uuid(text: str) -> str:
 
 def make_node(number: int) -> dict[str, Any]:
     """Return a registration: about 2 KB when read in full, 0.9 KB in the list."""
-    address = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+    address = str(FIRST_ADDRESS + number % NODES_MAX)
     return {
         "ID": node_id(number),
         "SecretID": secret_id(number),

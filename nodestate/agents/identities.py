@@ -15,8 +15,10 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.text import format_rfc3339
 
 NODES_MAX: Final = 50_000
-FIRST_ADDRESS: Final = IPv4Address("10.0.0.0")
-RESERVED_ADDRESS: Final = IPv4Address("198.18.0.1")  # RFC 2544 reserves 198.18.0.0/15
+FIRST_ADDRESS: Final = IPv4Address("198.18.0.1")
+"""RFC 2544 reserves 198.18.0.0/15 for tests, so `ssh` to a node finds no real machine."""
+RESERVED_ADDRESS: Final = FIRST_ADDRESS
+"""Another name that programs may import."""
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
 NOMAD_VERSION: Final = "1.6.3"

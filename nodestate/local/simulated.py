@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from nodestate.agents.fleet import SETTLED_S_MAX, AgentFleet, connections_needed
-from nodestate.agents.identities import RESERVED_ADDRESS, FleetSpec
+from nodestate.agents.identities import FleetSpec
 from nodestate.client import ONCE, Client, Query, Retries
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import NodestateError
@@ -68,7 +68,7 @@ async def running_fleet(
 @asynccontextmanager
 async def simulated_nodes(cluster: LocalCluster, count: int) -> AsyncIterator[Welcome]:
     """`up -nodes`: idle nodes in the default pool."""
-    spec = FleetSpec(node_count=count, seed="up", first_address=RESERVED_ADDRESS)
+    spec = FleetSpec(node_count=count, seed="up")
     async with running_fleet(cluster, spec) as (fleet, _):
         name = fleet.agents[0].identity.name
         yield Welcome(

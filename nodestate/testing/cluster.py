@@ -16,12 +16,7 @@ from nodestate.agents.adoption import adopted_fleet
 from nodestate.agents.devices import parse_device
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import connections_needed
-from nodestate.agents.identities import (
-    FIRST_ADDRESS,
-    RESERVED_ADDRESS,
-    FleetSpec,
-    identities,
-)
+from nodestate.agents.identities import FIRST_ADDRESS, FleetSpec, identities
 from nodestate.client import SyncClient, sync
 from nodestate.client.times import in_seconds
 from nodestate.clock import SystemClock
@@ -43,10 +38,18 @@ SPEED: Final = 10.0
 FILES_SPARE: Final = 1024
 
 
+class _Fleet(NamedTuple):
+    """Nodes that were added together, and have addresses in a row."""
+
+    name: str
+    node_count: int
+
+
 class _Checkpoint(NamedTuple):
     snapshot: Path
     nodes: list[Node]
     secrets: dict[str, str]
+    fleets: list[_Fleet]
 
 
 class Cluster(HttpFaults):
@@ -87,8 +90,9 @@ class Cluster(HttpFaults):
         """The first checkpoint, and the latest."""
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
-        self.is_testbed = False
-        """If set, new nodes have no real machine's address, and purged nodes stay away."""
+        self._fleets: list[_Fleet] = []
+        """In the order of their addresses."""
+        self._purged_nodes_stay_away = False
         self._stop_delay_s = 0.0
         self._first_stops_ns: dict[str, int] = {}
 
@@ -205,7 +209,8 @@ class Cluster(HttpFaults):
         with path.open("wb") as file:
             self.client.operator.save_snapshot(file.write)
         nodes = self.client.run(nodes_now(self.client.asynchronous))
-        self._checkpoints[1:] = [_Checkpoint(path, nodes, dict(self._secrets))]
+        latest = _Checkpoint(path, nodes, dict(self._secrets), list(self._fleets))
+        self._checkpoints[1:] = [latest]
 
     def rewind(self, *, to_first: bool = False) -> None:
         """End faults, stop agents, start killed servers, and restore the checkpoint.
@@ -217,7 +222,7 @@ class Cluster(HttpFaults):
             raise RuntimeError("there is nothing to rewind to: call checkpoint() first")
         if to_first:
             del self._checkpoints[1:]
-        snapshot, nodes, secrets = self._checkpoints[-1]
+        snapshot, nodes, secrets, fleets = self._checkpoints[-1]
         are_running = all(process.is_running for process in self.processes)
         if self.servers.faults or self.request_faults or not are_running:
             self.heal()
@@ -230,6 +235,7 @@ class Cluster(HttpFaults):
         self._loop.run(self.servers.catch_up())
         self.servers.turn_client()
         self._secrets = dict(secrets)
+        self._fleets = list(fleets)
         self._adopt()
 
     def free_locks(self) -> None:
@@ -257,7 +263,8 @@ class Cluster(HttpFaults):
         """
         expect_fields(fields)
         seed = f"added {len(self._secrets)}{self._salt}"
-        spec = FleetSpec(node_count=1, seed=seed, first_address=self._next_address())
+        address = self._reserve_addresses(_Fleet(str(fields.get("ID", seed)), 1))
+        spec = FleetSpec(node_count=1, seed=seed, first_address=address)
         (identity,) = identities(spec)
         node = identity.registration("ready", SystemClock().now_ns())
         # The attribute would promise an agent that reports its allocations' health.
@@ -293,11 +300,12 @@ class Cluster(HttpFaults):
 
             cluster.run_agents(2, devices=["nvidia/gpu/A100,count=4,memory=80GiB"])
         """
+        seed = f"agents {len(self._agents)}{self._salt}"
         spec = FleetSpec(
             node_count=count,
-            seed=f"agents {len(self._agents)}{self._salt}",
+            seed=seed,
             name_prefix=name_prefix,
-            first_address=self._next_address(),
+            first_address=self._reserve_addresses(_Fleet(seed, count)),
             devices=tuple(map(parse_device, devices)),
         )
         return self._start_agents(spec, speed)
@@ -382,18 +390,24 @@ class Cluster(HttpFaults):
         if self._adoption_secret is not None:
             addresses = ",".join(self.servers.healthy_urls())
             secret = self._adoption_secret.reveal()
-            self._start_agents(self.client.run(adopted_fleet(addresses, secret)), SPEED)
+            spec = self.client.run(adopted_fleet(addresses, secret))
+            # The snapshot may be of simulated nodes, which have the first addresses.
+            self._reserve_addresses(_Fleet("adopted", spec.node_count))
+            self._start_agents(spec, SPEED)
 
-    def _next_address(self) -> IPv4Address:
-        count = len(self._secrets) + sum(len(one.node_ids) for one in self._agents)
-        return RESERVED_ADDRESS + count if self.is_testbed else FIRST_ADDRESS
+    def _reserve_addresses(self, fleet: _Fleet) -> IPv4Address:
+        """Return a fleet's first address; the same one if it starts again after a rewind."""
+        if fleet not in self._fleets:
+            self._fleets.append(fleet)
+        earlier = self._fleets[: self._fleets.index(fleet)]
+        return FIRST_ADDRESS + sum(one.node_count for one in earlier)
 
     def _start_agents(self, spec: FleetSpec, speed: float) -> Agents:
         allow_open_files(connections_needed(spec) + FILES_SPARE)
         behaviour = Behaviour(
             speed=speed,
             delays_drain=self._delays_drain,
-            rejoins=lambda: not self.is_testbed,
+            rejoins=lambda: not self._purged_nodes_stay_away,
         )
         agents = Agents(self.client, spec, behaviour, self.token)
         agents.start()

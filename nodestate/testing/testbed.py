@@ -53,7 +53,7 @@ class Testbed:
         self, cluster: Cluster, node_count: int, environment: Mapping[str, str]
     ) -> None:
         self.cluster = cluster
-        cluster.is_testbed = True
+        cluster._purged_nodes_stay_away = True  # noqa: SLF001  not offered to tests
         self.states = StateReader(self._read, has_acls=bool(cluster.token))
         self.stubs = Stubs(cluster, self._read)
         self._node_count = node_count

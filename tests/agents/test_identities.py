@@ -1,14 +1,20 @@
+import re
 import uuid
+from ipaddress import ip_address, ip_network
 
 import msgspec
+import pytest
 from msgspec.structs import replace
 
-from nodestate.agents.identities import FleetSpec, identities
+from cluster.workload.fleet import make_node
+from nodestate.agents.identities import NODES_MAX, FleetSpec, identities
 from nodestate.calls.agents import registration_of
+from nodestate.local.demo import demo_nodes
 from nodestate.model.encoding import encode_json, from_json_value
 from nodestate.wire.nodes import NodeSent
 
 SPEC = FleetSpec(node_count=5, seed="7")
+RESERVED = ip_network("198.18.0.0/15")
 
 
 def test_the_same_seed_is_the_same_nodes():
@@ -73,3 +79,23 @@ def test_a_server_accepts_the_registration():
     assert node.status == "ready"
     assert node.node_resources.cpu.cpu_shares == 4000
     assert node.drivers["exec"].healthy
+
+
+@pytest.mark.parametrize(
+    "make_nodes",
+    [
+        lambda: [one.node for one in identities(SPEC)],
+        lambda: [one.node for one in demo_nodes()],
+        lambda: [make_node(number) for number in (0, 1, NODES_MAX, 10**7)],
+    ],
+    ids=["simulator", "demo", "lab"],
+)
+def test_a_made_up_node_has_only_reserved_addresses(make_nodes):
+    found = re.findall(r"\b\d+\.\d+\.\d+\.\d+\b", str(make_nodes()))
+
+    assert found
+    assert {one for one in found if ip_address(one) not in RESERVED} == set()
+
+
+def test_the_largest_fleet_stays_in_the_reserved_range():
+    assert SPEC.first_address + NODES_MAX in RESERVED

@@ -110,10 +110,30 @@ def test_closed_nodes_are_counted_from_the_end_of_the_reset(testbed, monkeypatch
     assert (testbed.maintenance().closed, lengths) == (2, [2, 2])
 
 
-def test_the_nodes_of_fixtures_keep_their_released_addresses():
+def test_each_node_of_a_fixture_has_its_own_reserved_address():
+    with simulated_cluster(1) as cluster:
+        for _ in range(2):
+            cluster.run_agents(2)
+            cluster.add_node()
+
+        found = set(addresses(cluster).values())
+
+    assert found == {f"198.18.0.{number}" for number in range(1, 7)}
+
+
+def test_after_a_rewind_nodes_keep_their_addresses_and_new_nodes_get_others():
     with simulated_cluster(1) as cluster:
         cluster.run_agents(2)
-        assert set(addresses(cluster).values()) == {"10.0.0.0", "10.0.0.1"}
+        cluster.add_node()
+        before = addresses(cluster)
+        cluster.checkpoint()
+        cluster.add_node()
+        cluster.rewind()
+
+        added = cluster.add_node()
+        cluster.run_agents(2)
+
+        assert addresses(cluster) == before | {added.id: "198.18.0.4"}
 
 
 @pytest.mark.parametrize("is_testbed", [True, False])
@@ -121,7 +141,8 @@ def test_the_nodes_of_fixtures_keep_their_released_addresses():
 def test_a_purged_node_stays_away_only_in_a_testbed(tmp_path, is_testbed, is_adopted):
     snapshot = save_fleet(tmp_path / "our.snap") if is_adopted else None
     with simulated_cluster(1, snapshot=snapshot, settings=SHORT_TTL) as cluster:
-        nodes, cluster.is_testbed = cluster.client.nodes, is_testbed
+        nodes = cluster.client.nodes
+        cluster._purged_nodes_stay_away = is_testbed
         if not is_adopted:
             cluster.run_agents()
         node_id = nodes.list(filter='Status == "ready"')[0].id
