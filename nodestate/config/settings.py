@@ -310,7 +310,8 @@ class ServerConfig(
     backup_public_keys: Annotated[
         tuple[Word, ...],
         _other(
-            "backups have the root keys, sealed for each of these",
+            "backups have the root keys, sealed for each of these; if unset, for those in the "
+            "file backup.pub beside the settings",
             "a list of age's public keys, age1…",
         ),
     ] = ()

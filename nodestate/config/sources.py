@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.config.backup_keys import read_key_file
 from nodestate.config.settings import (
     ENVIRONMENT_PREFIX,
     EVERYWHERE,
@@ -160,9 +161,6 @@ def _check_backups(config: ServerConfig) -> None:
     for key in config.backup_public_keys:
         if not is_public_key(key):
             rule = "is no public key of age: 'age-keygen -y FILE' prints one"
-            raise _UnfitError("backup_public_keys", rule, found=key)
-        if not config.backup_dir:
-            rule = "is of no use without backup_dir"
             raise _UnfitError("backup_public_keys", rule, found=key)
     if not config.backup_dir:
         return
@@ -365,6 +363,12 @@ def load_config(
         for setting, source in sources.items():
             if source == file_name and is_path(setting):
                 values[setting] = str(path.absolute().parent / values[setting])
+    if (
+        path is not None
+        and values.get("backup_dir")
+        and "backup_public_keys" not in values
+    ):
+        values["backup_public_keys"] = read_key_file(path).keys
     own_name = values.get("name", ServerConfig().name)
     for entry in values.get("servers", ()):
         if entry.name == own_name:

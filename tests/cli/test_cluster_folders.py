@@ -26,6 +26,8 @@ from tests.cli.conftest import run_command
 from tests.waiting import read_until
 
 THREE = "-server a=10.0.0.1 -server b=B.example.org:5000 -server c=[fd00::3]"
+LOCAL = "127.0.0.1"
+CHECK = "agent -check -config prod/a/server.toml"
 
 
 @pytest.fixture(autouse=True)
@@ -122,15 +124,103 @@ def test_a_key_for_backups_that_is_there_is_left_alone_with_a_warning(name):
 
 def test_a_folder_without_a_key_for_backups_gets_none_later():
     good("cluster init -out prod -server a=h")
-    settings = Path("prod/a/server.toml")
-    settings.write_text(settings.read_text().replace("backup_public", "# "))
-    for path in Path("prod").glob("backup.*"):
+    for path in Path("prod").rglob("backup.*"):
         path.unlink()
 
     good("cluster add-server -dir prod -server b=i")
 
     assert config_of("prod/b").backup_public_keys == ()
-    assert list(Path("prod").glob("backup.*")) == []
+    assert list(Path("prod").rglob("backup.*")) == []
+
+
+def new_public_key():
+    return str(pyrage.x25519.Identity.generate().to_public())
+
+
+def edit_settings(old, new):
+    path = Path("prod/a/server.toml")
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
+def set_backup_keys(*keys):
+    mark = "# Put further settings"
+    edit_settings(mark, f"backup_public_keys = {list(keys)}\n{mark}")
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_the_setting_for_backup_keys_can_be_added_and_replaces_the_file(count):
+    good(f"cluster init -out prod -server a={LOCAL}")
+    keys = tuple(new_public_key() for _ in range(count))
+
+    set_backup_keys(*keys)
+
+    assert config_of("prod/a").backup_public_keys == keys
+
+
+def test_backups_can_be_turned_off_and_a_later_server_still_gets_the_key():
+    good(f"cluster init -out prod -server a={LOCAL}")
+
+    edit_settings('backup_dir = "backups"\n', "")
+
+    good(CHECK)
+    good(f"cluster add-server -dir prod -server b={LOCAL}:5000")
+    public = Path("prod/backup.pub").read_text().strip()
+    assert config_of("prod/b").backup_public_keys == (public,)
+
+
+def test_the_setting_for_backup_keys_without_backups_is_only_warned_of():
+    good(f"cluster init -out prod -server a={LOCAL}")
+    set_backup_keys(new_public_key())
+    edit_settings('backup_dir = "backups"\n', "")
+
+    ran = run(CHECK)
+
+    assert (ran.code, "no use without backup_dir" in ran.err) == (0, True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_the_file_of_backup_keys_may_have_been_through_an_editor(encoding):
+    good(f"cluster init -out prod -server a={LOCAL}")
+    keys = (new_public_key(), new_public_key())
+    text = f"{keys[0]} \r\n\r\n# Zoë's key\r\n{keys[1]}"
+
+    Path("prod/a/backup.pub").write_bytes(text.encode(encoding))
+
+    good(CHECK)
+    assert config_of("prod/a").backup_public_keys == keys
+
+
+@pytest.mark.parametrize("text", ["", "age1cut", "AGE-SECRET-KEY-1ABC", None])
+def test_a_damaged_or_missing_file_of_backup_keys_is_warned_of(text):
+    good(f"cluster init -out prod -server a={LOCAL}")
+    path = Path("prod/a/backup.pub")
+    path.unlink()
+    if text is not None:
+        path.write_text(text)
+
+    ran = run(CHECK)
+
+    assert ran.code == 0
+    assert "cannot restore variables" in ran.err
+    assert str(path) in ran.err
+    assert "KEY-1" not in ran.err
+
+
+def test_a_damaged_line_costs_no_other_backup_key_and_is_warned_of(monkeypatch):
+    monkeypatch.setattr("nodestate.cli.cluster.agent._run_server", lambda _: 0)
+    good(f"cluster init -out prod -server a={LOCAL}")
+    key = new_public_key()
+    Path("prod/a/backup.pub").write_text(f"age1cut\n{key}\n")
+
+    for words in (
+        CHECK,
+        "agent -config prod/a/server.toml",
+        f"cluster add-server -dir prod -server b={LOCAL}:5000",
+    ):
+        ran = run(words)
+        assert (ran.code, "backup.pub: line 1 is no public key" in ran.err) == (0, True)
+    assert config_of("prod/b").backup_public_keys == (key,)
 
 
 def test_relative_paths_of_other_files_start_at_the_current_directory():

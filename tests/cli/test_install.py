@@ -158,6 +158,20 @@ def test_a_servers_keys_and_data_get_places_of_their_own():
     assert found["peer_tls_key"] == str(server.CONFIG.parent / "server-key.pem")
 
 
+def test_an_installed_server_gets_the_keys_for_backups_from_its_folder():
+    Path("prod/a/backup.pub").write_text(f"{Path('prod/backup.pub').read_text()}# ours")
+
+    found = tomllib.loads(written(server.CONFIG, "server install prod/a"))
+
+    assert found["backup_public_keys"] == Path("prod/backup.pub").read_text().split()
+
+
+def test_a_server_that_would_be_installed_without_keys_for_backups_is_warned_of():
+    Path("prod/a/backup.pub").unlink()
+
+    assert "cannot restore variables" in dry_run("server install prod/a").err
+
+
 def test_imported_data_never_replaces_other_data():
     fill("prod/a/data")
     assert "prod/a/data there" in dry_run("server install prod/a").out

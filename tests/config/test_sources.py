@@ -37,7 +37,6 @@ NEEDED_BESIDE = {
     "http_tls_client_ca": ["http_tls_cert", "http_tls_key"],
     "http_tls_verify_client": ["http_tls_client_ca", "http_tls_cert", "http_tls_key"],
     "audit_enforced": ["audit_file"],
-    "backup_public_keys": ["backup_dir"],
     "rpc_advertise": ["rpc"],
     "rpc_tls_cert": ["rpc", "rpc_tls_key", "rpc_tls_ca"],
     "rpc_tls_key": ["rpc", "rpc_tls_cert", "rpc_tls_ca"],

@@ -14,6 +14,7 @@ from nodestate import __version__, systemd
 from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
+from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import (
     SECRET_SETTINGS,
@@ -97,7 +98,11 @@ def _agent(session: Session) -> int:
         if not args.dev:
             path = Path(args.config) if args.config else None
             config = load_config(path, session.environment, overrides)
-            return _check(session, config) if args.check else _run_server(config)
+            if args.check:
+                return _check(session, config, path)
+            for warning in warnings_about_backup_keys(config, path):
+                session.console.error(f"Warning: {warning}")
+            return _run_server(config)
         with tempfile.TemporaryDirectory(prefix="nodestate-dev-") as directory:
             port = DEV_PORT_DEFAULT if args.port is None else args.port
             environment, greet = session.environment, None
@@ -113,7 +118,7 @@ def _agent(session: Session) -> int:
         raise CommandError(f"Error in configuration: {error}") from error
 
 
-def _check(session: Session, config: ServerConfig) -> int:
+def _check(session: Session, config: ServerConfig, path: Path | None = None) -> int:
     """Validate keys and certificates too, without writing or connecting."""
     from nodestate.tls import contexts  # noqa: PLC0415  large, and only needed here
 
@@ -126,6 +131,7 @@ def _check(session: Session, config: ServerConfig) -> int:
         warnings.append(warning)
     if advice := advice_if_open(config):
         warnings.append(f"{OPEN_TO_ALL}: {advice}")
+    warnings += warnings_about_backup_keys(config, path)
     if config.backup_dir:
         parent = Path(config.backup_dir).resolve().parent
         # The server makes the parents of its data directory, but not those of this one.

@@ -34,6 +34,11 @@ from nodestate.cli.cluster.tls import (
 )
 from nodestate.cli.flags import Flag, key_values, repeated, switch
 from nodestate.cli.session import CommandError, Session, command
+from nodestate.config.backup_keys import (
+    BACKUP_PUBLIC_KEY,
+    key_file_content,
+    read_key_file,
+)
 from nodestate.config.settings import (
     NAME_RULE,
     PEER_DOMAIN,
@@ -58,7 +63,6 @@ SERVER_KEY: Final = "server-key.pem"
 AGENT_CERTIFICATE: Final = "client.pem"
 AGENT_KEY: Final = "client-key.pem"
 BACKUP_KEY: Final = "backup.key"
-BACKUP_PUBLIC_KEY: Final = "backup.pub"
 SERVER_HOME: Final = "/var/lib/nodestate"
 """Where the systemd unit expects a server's folder."""
 AGENT_HOME: Final = "/etc/nomad.d"
@@ -210,11 +214,11 @@ def _init(session: Session) -> None:
     public_keys, about_key = tuple(args.backup_public_key), ""
     is_taken = any(os.path.lexists(folder / x) for x in (BACKUP_KEY, BACKUP_PUBLIC_KEY))
     if is_taken and not public_keys:
-        about_key = f"Warning: they open no variable until each {SETTINGS_FILE} has your key in backup_public_keys.\n"
+        about_key = f"Warning: they open no variable until each server's folder has your key in {BACKUP_PUBLIC_KEY}.\n"
     elif not public_keys:
         public_key, files[BACKUP_KEY] = new_key_pair()
-        files[BACKUP_PUBLIC_KEY] = f"{public_key}\n".encode()
         public_keys = (public_key,)
+        files[BACKUP_PUBLIC_KEY] = key_file_content(public_keys)
         about_key = f"Keep a copy of {folder / BACKUP_KEY}: nothing else opens the variables in them.\n"
     cluster = ServerConfig(
         region=args.region,
@@ -256,7 +260,6 @@ def _add_server(session: Session) -> None:
     others = list(before.values())
     known = [(one.name, [one.http, one.peer, dialled_rpc(one)]) for one in others]
     _check_apart([*known, (server.name, server.addresses)])
-    keys = dict.fromkeys(key for one in others for key in one.backup_public_keys)
     cluster = ServerConfig(
         name=server.name,
         rpc=server.addresses[2],
@@ -264,7 +267,7 @@ def _add_server(session: Session) -> None:
         servers=(*map(members.entry_of, others), server.entry),
         join=True,
         services_healthy_only=any(one.services_healthy_only for one in others),
-        backup_public_keys=tuple(keys),
+        backup_public_keys=_backup_keys_of(session, before),
     )
     with members.replacing(members.updated_files(before, [*others, cluster])):
         _write_all(folder, _server_files(session, authority, server, cluster))
@@ -299,7 +302,7 @@ def _remove_server(session: Session) -> None:
     with members.replacing(members.updated_files(before, after)):
         for own in gone:
             try:
-                for file in (*_SERVER_FILES, "nodestate.service"):
+                for file in (*_SERVER_FILES, "nodestate.service", BACKUP_PUBLIC_KEY):
                     (own / file).unlink(missing_ok=True)
             except OSError as error:
                 raise CommandError(f"{error.filename}: {error.strerror}") from error
@@ -513,6 +516,8 @@ def _server_files(
         SERVER_KEY: pair.key_pem,
         "nodestate.service": _UNIT.encode(),
     }
+    if cluster.backup_public_keys:
+        files[BACKUP_PUBLIC_KEY] = key_file_content(cluster.backup_public_keys)
     return {f"{server.name}/{name}": content for name, content in files.items()}
 
 
@@ -531,8 +536,6 @@ def _settings_file(server: _Server, cluster: ServerConfig, data_dir: str) -> byt
     if cluster.services_healthy_only:
         own["services_healthy_only"] = True
     own["backup_dir"] = OWN_BACKUP_DIR
-    if cluster.backup_public_keys:
-        own["backup_public_keys"] = cluster.backup_public_keys
     parts = [members.as_toml(own)]
     for port, ca in (("peer", "ca"), ("http", "client_ca"), ("rpc", "ca")):
         tls = {"cert": SERVER_CERTIFICATE, "key": SERVER_KEY, ca: CA_CERTIFICATE}
@@ -597,6 +600,17 @@ def _open_cluster(session: Session) -> tuple[Path, Authority]:
             " of nodestate's repository",
         )
     return folder, authority
+
+
+def _backup_keys_of(session: Session, servers: members.Servers) -> tuple[str, ...]:
+    """Return the public keys of all servers, also of those whose backups are turned off."""
+    keys: list[str] = []
+    for path, server in servers.items():
+        found = read_key_file(path)
+        if found.damage:
+            session.console.error(f"Warning: {found.damage}")
+        keys += server.backup_public_keys or found.keys
+    return tuple(dict.fromkeys(keys))
 
 
 def _write_all(folder: Path, files: _Files) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from nodestate.cli.install import service
 from nodestate.cli.install.service import InstalledFile, call, has_files
 from nodestate.cli.session import CommandError, Session, command
+from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import SETTINGS, ServerConfig, environment_name, is_path
 from nodestate.config.sources import load_config
@@ -64,6 +65,10 @@ def _install(session: Session, folder: str | None = None) -> None:
     given = {name: text for name, text in shell.items() if text}
     config = load_config(source, {}, given)
     settings = {"data_dir": config.data_dir} | tomllib.loads(read_text(source)) | given
+    if config.backup_public_keys:
+        # They may be from the folder's `backup.pub`. As a setting, they also reach an earlier
+        # release that is put back, which reads no such file.
+        settings["backup_public_keys"] = config.backup_public_keys
     files = _relocate(source.parent, settings) | service.tunnel_order(UNIT)
     data = Path(settings["data_dir"])
     if is_rerun:
@@ -82,7 +87,9 @@ def _install(session: Session, folder: str | None = None) -> None:
     files[UNIT] = service.unit_file(
         data, role="server", after="", words=f"agent -config {CONFIG}", lines=lines
     )
-    for warning in warnings_about_loopback(config):
+    warnings = warnings_about_loopback(config)
+    warnings += warnings_about_backup_keys(config, source)
+    for warning in warnings:
         session.console.error(f"Warning: {warning}")
     if session.args.dry_run:
         move = f", move {brought} there" if brought else ""

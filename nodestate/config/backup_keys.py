@@ -1,0 +1,73 @@
+"""The file `backup.pub` beside a server's settings, which stands in for `backup_public_keys`.
+
+`cluster init` writes the file and not the setting, because TOML refuses a setting that a
+script adds a second time. A damaged file gets a warning and stops no server: a file of that
+name may have been put there for another purpose.
+"""
+
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from nodestate.config.settings import ServerConfig
+from nodestate.sealing import is_public_key
+from nodestate.texts import FILE_BYTES_MAX, ascii_of
+
+BACKUP_PUBLIC_KEY: Final = "backup.pub"
+
+
+class KeyFile(NamedTuple):
+    """The usable keys of a file; a missing file has none, and no damage."""
+
+    keys: tuple[str, ...]
+    damage: str = ""
+    """Says what is wrong, without quoting the file: a private key may have been pasted in."""
+
+
+def read_key_file(settings: Path) -> KeyFile:
+    """Read the file beside `settings`: a key on each line, and comments after `#`."""
+    path = settings.with_name(BACKUP_PUBLIC_KEY)
+    try:
+        with path.open("rb") as file:
+            text = ascii_of(file.read(FILE_BYTES_MAX)).decode("ascii", "replace")
+    except FileNotFoundError:
+        return KeyFile(())
+    except OSError as error:
+        return KeyFile((), f"{path}: cannot be read: {error.strerror}")
+    keys = []
+    damage = ""
+    for number, line in enumerate(text.splitlines(), 1):
+        key = line.partition("#")[0].strip()
+        if is_public_key(key):
+            keys.append(key)
+        elif key and not damage:
+            damage = f"{path}: line {number} is no public key of age, and is left out"
+    return KeyFile(tuple(keys), damage)
+
+
+def key_file_content(keys: tuple[str, ...]) -> bytes:
+    return "".join(f"{key}\n" for key in keys).encode()
+
+
+def warnings_about_backup_keys(
+    config: ServerConfig, settings: Path | None
+) -> list[str]:
+    """Say if backups lack a key, or if keys are given in vain; `settings` is the TOML file."""
+    if not config.backup_dir:
+        unused = (
+            "backup_public_keys is of no use without backup_dir: no backups are saved"
+        )
+        return [unused] if config.backup_public_keys else []
+    if settings is None:
+        return []
+    warnings = []
+    found = read_key_file(settings)
+    if found.damage and found.keys == config.backup_public_keys:
+        warnings.append(found.damage)
+    if not config.backup_public_keys:
+        # A script that copies a server's files by name may have left the file behind.
+        path = settings.with_name(BACKUP_PUBLIC_KEY)
+        warnings.append(
+            "the backups cannot restore variables: give a public key of age in "
+            f"backup_public_keys, or in {path} without that setting"
+        )
+    return warnings
