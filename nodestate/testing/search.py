@@ -68,8 +68,15 @@ class Search:
     def expected(self) -> Expectation:
         return self._expected["alone"]
 
-    def learn(self, on_long_run: Callable[[], None] = lambda: None) -> None:
-        """Run the command twice without faults, or raise `CannotJudgeError`."""
+    def learn(
+        self,
+        on_long_run: Callable[[], None] = lambda: None,
+        on_no_write: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Run the command twice without faults, or raise `CannotJudgeError`.
+
+        `on_no_write` is called between the two runs, if the first has only read.
+        """
         self._testbed.reset()
         self._before = self._testbed.states.at_rest()
         self._player.on_long_run, files = on_long_run, _files()
@@ -79,6 +86,8 @@ class Search:
             raise CannotJudgeError(
                 "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR"
             )
+        if not first.seen.write_count:
+            on_no_write()
         runs = first, self._learn("alone")
         self.write_count = max(one.seen.write_count for one in runs)
         if self._tool.daemon:

@@ -149,6 +149,28 @@ def test_a_command_needs_no_write_unless_only_writes_are_to_fail(search, flags, 
     assert (ran.code, "it makes no write" in ran.out) == (code, True), ran
 
 
+@pytest.mark.parametrize("flags", ["", "-json", "-stub ssh", "-check true"])
+@pytest.mark.parametrize(
+    ("program", "is_warned"), [("reads", True), ("misreads", False)]
+)
+def test_a_command_without_a_write_may_talk_to_another_cluster(
+    search, tmp_path, flags, program, is_warned
+):
+    ran = search(f"{flags} -junit report.xml -- {program}")
+
+    for text in (ran.err, ran.out, (tmp_path / "report.xml").read_text()):
+        assert ("may be talking to another cluster" in text) is is_warned
+
+
+def test_the_lack_of_a_write_is_told_before_the_command_runs_again():
+    bed = Bed(PROGRAMS["reads"])
+    run_counts = []
+
+    bed.search.learn(on_no_write=lambda: run_counts.append(bed.run_count))
+
+    assert run_counts == [1]
+
+
 @pytest.mark.parametrize("program", ["closes_two", "misreads", "ignores"])
 def test_a_replay_line_gives_a_finding_even_of_a_warning(search, program):
     found = search(f"-- {program}")

@@ -40,6 +40,11 @@ _OF_TOOL: Final = ("stub", "again", "meanwhile", "daemon")
 _OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit", *_OF_TOOL)
 _TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
 _NO_END: Final = "The command still runs. If it is not meant to end, add -daemon"
+_NO_WRITE: Final = (
+    "Warning: the command sent no write to NOMAD_ADDR or NODESTATE_ADDR. If it is meant to "
+    "write, it may be talking to another cluster than the test's: look for an address in its "
+    "code or configuration."
+)
 _DEFAULT_ADDRESSES: Final = "127.0.0.1:4646,localhost:4646"
 _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
 _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -110,7 +115,12 @@ def _test(session: Session) -> int:
             return EXIT_OK
         searching = search.Search(bed, tool, is_strict=is_strict)
         console.progress("Running the command twice without faults")
-        searching.learn(lambda: console.error(_NO_END))
+        searching.learn(
+            on_long_run=lambda: console.error(_NO_END),
+            on_no_write=lambda: console.error(
+                f"{_NO_WRITE} It is now run again; Ctrl-C stops that."
+            ),
+        )
         planned = [trials.Trial(*only)] if only else searching.trials(faults)
         results = list(_play(session, searching, planned[: args.runs or RUNS_DEFAULT]))
     return _report(session, searching, results, len(planned) - len(results))
@@ -232,7 +242,8 @@ def _report(
     session: Session, search: "Search", results: Sequence["Result"], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
-    _write_junit(session, results)
+    notes = [] if search.write_count else [_NO_WRITE]
+    _write_junit(session, results, notes)
     if session.args.json:
         report = {
             "Findings": verdicts["finding"],
@@ -243,6 +254,8 @@ def _report(
             "NotCompared": [*search.gaps()],
             "Runs": [_as_json(session, one) for one in results],
         }
+        if notes:
+            report["Notes"] = notes
         session.console.output(as_json(encode_json(report)))
     else:
         warnings = verdicts["warning"]
@@ -253,7 +266,8 @@ def _report(
             f"{'; ' + counted(warnings, 'warning') if warnings else ''}"
             f"{f'; -runs left {untried} untried' if untried else ''}"
         )
-        session.console.output("\n".join([*_lines(session, search, results), summary]))
+        lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
+        session.console.output("\n".join([*lines, summary]))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
@@ -321,7 +335,9 @@ def _as_json(session: Session, result: "Result") -> dict[str, object]:
     }
 
 
-def _write_junit(session: Session, results: Sequence["Result"]) -> None:
+def _write_junit(
+    session: Session, results: Sequence["Result"], notes: Sequence[str] = ()
+) -> None:
     """Without results, write an error: the file stays so if the search cannot judge."""
     if session.args.junit is None:
         return
@@ -337,6 +353,8 @@ def _write_junit(session: Session, results: Sequence["Result"]) -> None:
     if not results:
         case = SubElement(suite, "testcase", classname=name, name="search")
         SubElement(case, "error", message="the search did not come to its end")
+    if notes:
+        SubElement(suite, "system-err").text = "\n".join(notes)
     for count in "failures", "errors", "skipped":
         cases = suite.findall(f"testcase/{count.removesuffix('s')}")
         suite.set(count, str(len(cases)))
