@@ -40,7 +40,6 @@ of a pause, even without the right to read the scheduler's settings."""
 
 _ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
 """Clients add these from their settings to every request."""
-_REPEATABLE: Final = frozenset({"address", "topic"})
 _TRUE_IF_BARE: Final = frozenset(
     {"consistent", "details", "force", "global", "ignore_system_jobs", "pretty"}
     | {"reverse", "stale", "start_first"}
@@ -52,7 +51,7 @@ _LINE: Final = f"{WARNING.name}: %b\r\n".encode("ascii")
 class ParameterCheck:
     """Finds the query parameters that have no effect on one route."""
 
-    __slots__ = ("_need_value", "_region", "_taken")
+    __slots__ = ("_need_value", "_region", "_repeatable", "_taken")
 
     def __init__(self, route: Route, region: str) -> None:
         self._region = region
@@ -63,6 +62,9 @@ class ParameterCheck:
         if not route.may_block:
             taken.discard("index")
         self._taken = frozenset(taken)
+        self._repeatable = frozenset(
+            one.name for one in operation.parameters if one.is_repeatable
+        )
         self._need_value = frozenset(
             one.name
             for one in operation.parameters
@@ -81,18 +83,17 @@ class ParameterCheck:
             elif parse_bool(value) is not False:
                 yield no_effect("parameter", name)
         if query_text.count("&") >= len(query):
-            yield from _dropped_pairs(query, query_text)
+            yield from self._dropped_pairs(query, query_text)
 
-
-def _dropped_pairs(query: Query, query_text: str) -> Iterator[str]:
-    """Yield a warning for each pair that `parse_query` left out."""
-    for pair in filter(None, query_text.split("&")):
-        parsed = parse_query(pair)
-        if not parsed:
-            yield UNREADABLE
-        for name, value in parsed.items():
-            if name not in _REPEATABLE and value != query[name]:
-                yield f"{no_effect('parameter', name)} when it is repeated"
+    def _dropped_pairs(self, query: Query, query_text: str) -> Iterator[str]:
+        """Yield a warning for each pair that `parse_query` left out."""
+        for pair in filter(None, query_text.split("&")):
+            parsed = parse_query(pair)
+            if not parsed:
+                yield UNREADABLE
+            for name, value in parsed.items():
+                if name not in self._repeatable and value != query[name]:
+                    yield f"{no_effect('parameter', name)} when it is repeated"
 
 
 def warn_of_pause(call: HttpCall) -> None:

@@ -59,6 +59,7 @@ class Parameter(msgspec.Struct, frozen=True):
     description: str
     schema: Schema = msgspec.field(default_factory=TEXT.copy)
     is_required: bool = False
+    is_repeatable: bool = False
 
 
 class Header(msgspec.Struct, frozen=True):

@@ -318,8 +318,8 @@ class Nodes(Part):
 
     async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
         """Stop waiting for the nodes with these whole ids, or for all that are in doubt."""
-        path, body = "/v1/nodes/give-up", {"NodeIDs": node_ids}
-        return await self._calls.question(path, body, GivenUp)
+        body = {} if node_ids is None else {"NodeIDs": node_ids}
+        return await self._calls.question("/v1/nodes/give-up", body, GivenUp)
 
     async def purge(
         self,

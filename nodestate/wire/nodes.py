@@ -262,7 +262,7 @@ class PurgeSent(Record, frozen=True, kw_only=True):
 
 
 class GiveUpSent(Handwritten, frozen=True, kw_only=True):
-    """The nodes to wait for no longer; without `NodeIDs`, all that are in doubt."""
+    """The nodes to wait for no longer; if the request names none, all that are in doubt."""
 
     decisive_key: ClassVar[str] = "NodeIDs"
 

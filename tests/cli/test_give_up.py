@@ -5,12 +5,14 @@ from functools import partial
 import pytest
 
 from nodestate.api.endpoints import nodes
+from nodestate.client import Client
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_id import node_key
-from tests.api.conftest import NODE_ID, OTHER_ID, running_api
+from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID, running_api
 from tests.cli.conftest import run_at
 
 PATH = "/v1/nodes/give-up"
+WARNING = "x-nodestate-warning"
 
 
 @pytest.fixture
@@ -86,3 +88,100 @@ async def test_many_nodes_take_several_entries(api, monkeypatch):
 
     indexes = [(await api.read(one))["ModifyIndex"] for one in answer.json["NodeIDs"]]
     assert indexes == [answer.index - 1, answer.index]
+
+
+@pytest.mark.parametrize(
+    ("query", "body", "left"),
+    [
+        (f"node_id={NODE_ID}", None, ["web2"]),
+        (f"node_id={NODE_ID.upper()}", None, ["web2"]),
+        (f"node_id={NODE_ID}", {}, ["web2"]),
+        (f"node_id={NODE_ID}", {"NodeIDs": None}, ["web2"]),
+        (f"node_id={NODE_ID}", {"NodeIDs": []}, ["web2"]),
+        (f"node_id={NODE_ID}&node_id={OTHER_ID}", None, []),
+        (f"node_id={NODE_ID},%20{OTHER_ID}", None, []),
+    ],
+)
+async def test_the_query_may_name_the_nodes(api, query, body, left):
+    answer = await api.put(f"{PATH}?{query}", body)
+
+    assert (answer.status, in_doubt(api)) == (200, left)
+    assert WARNING not in answer.headers
+
+
+@pytest.mark.parametrize(
+    ("query", "body"),
+    [
+        (f"node_id={NODE_ID},{UNKNOWN_ID}", None),
+        (f"node_id=web2&node_id={NODE_ID}", None),
+        (f"node_id={NODE_ID}&node={OTHER_ID}", None),
+        (f"node_id={OTHER_ID}", {"NodeIDs": [NODE_ID]}),
+    ],
+)
+async def test_a_node_that_is_passed_over_gets_a_warning(api, query, body):
+    answer = await api.put(f"{PATH}?{query}", body)
+
+    assert (answer.status, in_doubt(api)) == (200, ["web2"])
+    assert WARNING in answer.headers
+
+
+@pytest.mark.parametrize(
+    ("query", "body"),
+    [
+        ("node_id=", None),
+        ("node_id", None),
+        ("node_id=,", None),
+        ("node_id=web1", None),
+        ("node_id=100%", None),
+        ("node_id=%ff", None),
+        (f"node_id={NODE_ID[:8]}", None),
+        (f"node_id={UNKNOWN_ID}", None),
+        (f"node_id={NODE_ID};{OTHER_ID}", None),
+        *((f"{name}=", None) for name in ("node", "NodeID", "node_ids", "NodeIDs")),
+        *((f"{name}=web1", None) for name in ("id", "ids[]", "name", "node-name")),
+        *((f"{name}=a", None) for name in ("filter", "prefix", "pool", "datacenter")),
+        (f"except={NODE_ID}", None),
+        (NODE_ID, None),
+        ("", {"NodeIDs": None, "NodeID": "web1"}),
+        ("", {"NodeIDs": [NODE_ID], "nodeids": None}),
+    ],
+)
+async def test_a_failed_attempt_to_name_nodes_gives_up_none(api, query, body):
+    answer = await api.put(f"{PATH}?{query}", body)
+
+    assert (answer.status, answer.json["NodeIDs"]) == (200, [])
+    assert in_doubt(api) == ["web1", "web2"]
+    assert WARNING in answer.headers
+
+
+@pytest.mark.parametrize(
+    "query", ["", "pretty&namespace=default", f"idempotency_token={UNKNOWN_ID}"]
+)
+@pytest.mark.parametrize("body", [None, {}, {"Namespace": "default"}])
+async def test_a_request_that_names_no_node_gives_up_all(api, query, body):
+    assert (await api.put(f"{PATH}?{query}", body)).status == 200
+    assert in_doubt(api) == []
+
+
+async def test_a_null_list_means_all_as_released_clients_send_it_and_is_warned_of(api):
+    answer = await api.put(PATH, {"NodeIDs": None})
+
+    assert in_doubt(api) == []
+    assert "null" in answer.headers[WARNING]
+
+
+async def test_the_client_gives_up_all_only_without_a_list(api):
+    warnings = []
+    async with Client(f"127.0.0.1:{api.port}", on_warning=warnings.append) as client:
+        assert (await client.nodes.give_up([])).node_ids == ()
+        assert len((await client.nodes.give_up()).node_ids) == 2
+
+    assert warnings == []
+
+
+async def test_an_empty_argument_gives_up_nothing(api, run):
+    await run("node give-up web2")
+    await api.put(f"/v1/node/{OTHER_ID}/purge")
+
+    assert (await run("node give-up ''")).code == 1
+    assert in_doubt(api) == ["web1"]

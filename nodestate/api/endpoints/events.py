@@ -309,6 +309,7 @@ ROUTES: Final = (
                 Parameter(
                     "topic",
                     "`Node`, `Node:*` or `Node:` and a key; may be repeated. All if left out.",
+                    is_repeatable=True,
                 ),
                 Parameter(
                     "index",

@@ -1,9 +1,10 @@
 """Nodes as operators see them."""
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote
 
 from msgspec.structs import replace
 
@@ -13,6 +14,7 @@ from nodestate.api.call import (
     begin_read,
     filter_of,
     index_line,
+    no_effect,
     read,
     read_headers,
     read_list,
@@ -92,6 +94,18 @@ START_FIRST_KEPT: Final = (
 )
 GIVEN_UP_PER_COMMAND_MAX: Final = 512
 ALL_FIELDS: Final = "*"
+NOT_A_NODE: Final = 'a value of parameter "node_id" is not the whole id of a known node'
+NONE_GIVEN_UP: Final = (
+    'no node is given up: name nodes by their whole ids, in "NodeIDs" or "node_id"'
+)
+NULL_IS_ALL: Final = '"NodeIDs": null gives up all nodes in doubt; [] gives up none'
+
+_SELECTOR: Final = re.compile(
+    r"node|host|machine|filter|prefix|pool|class|datacenter|^(id|uuid|name|dc)s?\b",
+    re.IGNORECASE,
+)
+"""Matches the name of a parameter or a key by which a caller may mean to choose nodes."""
+_WHOLE_ID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 # Reading one
 
@@ -210,12 +224,22 @@ async def evaluate_node(call: HttpCall) -> Reply:
 async def give_up_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes/give-up`; a repeat finds nothing to do, so no key is kept."""
     services, body = call.services, await call.body()
-    named = call.parsed(body, GiveUpSent).node_ids if body else None
+    listed = call.parsed(body, GiveUpSent).node_ids if body else None
     await call.prepare_write()
     await make_fresh(call)
     state = services.view.state()
-    keys = state.doubted_keys.keys() if named is None else set(map(node_key, named))
-    if not keys <= state.nodes.keys():
+    keys: Collection[NodeKey]
+    if listed:
+        keys = set(map(node_key, listed))
+        if "node_id" in call.query:
+            call.warn(f"{no_effect('parameter', 'node_id')} beside NodeIDs")
+    elif "node_id" in call.query:
+        keys = _keys_in_query(call, state)
+    elif listed is None:
+        keys = _keys_without_list(call, state, body)
+    else:
+        keys = ()
+    if any(key not in state.nodes for key in keys):
         return text_reply(404, NODE_NOT_FOUND)
     nodes = {key: state.nodes[key] for key in sorted(keys)}
     ids = {key: x.id for key, x in nodes.items() if x.doubted_until and x.is_silent}
@@ -226,6 +250,46 @@ async def give_up_nodes(call: HttpCall) -> Reply:
         index = max(index, (await call.propose_without_key(command)).index)
     answer = GivenUp(node_ids=tuple(ids.values()), index=index)
     return call.json(answer, headers=index_line(index))
+
+
+def _query_text(call: HttpCall) -> str:
+    return call.request.raw_path.partition("?")[2]
+
+
+def _keys_in_query(call: HttpCall, state: State) -> set[NodeKey]:
+    """Return the nodes in `node_id`. Releases took any value, so a wrong one is not refused."""
+    keys = set()
+    values = request.values_of(_query_text(call), "node_id")
+    for part in ",".join(values).split(","):
+        text = part.strip()
+        if _WHOLE_ID.fullmatch(text) and node_key(text) in state.nodes:
+            keys.add(node_key(text))
+        else:
+            call.warn(NOT_A_NODE)
+    return keys
+
+
+def _keys_without_list(call: HttpCall, state: State, body: bytes) -> list[NodeKey]:
+    """Return all nodes in doubt, or none if the request tries to choose some in another way.
+
+    Work is replaced that may still run, so `?node=…` must not be taken for "all". Nor is it
+    taken for that node: under an unknown name such as `except`, an id may mean the opposite.
+    """
+    sent = (request.parse_body(body) if body else None) or {}
+    other_keys = [key for key in sent if key.lower() != "nodeids"]
+    query_text = _query_text(call)
+    # Unlike `call.query`, this keeps the pairs that have `;` or a stray `%`.
+    parameters = dict(parse_qsl(query_text, keep_blank_values=True))
+    has_selector = any(map(_SELECTOR.search, [*parameters, *other_keys]))
+    ids = _WHOLE_ID.findall(f"{query_text} {body.decode(errors='replace')}")
+    if has_selector or any(node_key(one) in state.nodes for one in ids):
+        call.warn(NONE_GIVEN_UP)
+        return []
+    if len(other_keys) < len(sent):
+        # Go sends null for a list to which nothing was added. But the Python client and the
+        # command line of 0.5.0 send it for "all".
+        call.warn(NULL_IS_ALL)
+    return list(state.doubted_keys)
 
 
 async def purge_node(call: HttpCall) -> Reply:
@@ -455,7 +519,15 @@ ROUTES: Final = (
         give_up_nodes,
         NODE_WRITE,
         write_of(
-            "Stop waiting for nodes", GivenUp, body=GiveUpSent, is_body_required=False
+            "Stop waiting for nodes",
+            GivenUp,
+            Parameter(
+                "node_id",
+                "Only these nodes, in place of `NodeIDs`: whole ids, separated by commas.",
+                is_repeatable=True,
+            ),
+            body=GiveUpSent,
+            is_body_required=False,
         ),
     ),
     Route(

@@ -676,7 +676,10 @@ ROUTES: Final = (
             parameters=(
                 *WRITING,
                 Parameter(
-                    "address", "A peer address; may be repeated.", is_required=True
+                    "address",
+                    "A peer address; may be repeated.",
+                    is_required=True,
+                    is_repeatable=True,
                 ),
             ),
             answer=Joined,
