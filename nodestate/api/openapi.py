@@ -10,6 +10,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate import __version__
+from nodestate.api.fields import ALLOCATED
 from nodestate.api.route import (
     BOOLEAN,
     FILE,
@@ -32,12 +33,18 @@ from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
-from nodestate.wire.nodes import REASON_CHARACTERS_MAX, DrainSpec, FullNode, NodeStub
-from nodestate.wire.work import TaskStateShown
+from nodestate.wire.nodes import (
+    REASON_CHARACTERS_MAX,
+    Amounts,
+    DrainSpec,
+    FullNode,
+    NodeStub,
+)
+from nodestate.wire.work import AllocationStub, FullAllocation, TaskStateShown
 
 # JSON Schemas. A record has one for each direction. Responses have every field except
-# opt-in ones, and may gain fields in a later release. Requests may omit any field or set it
-# to `null`, and unknown fields are ignored.
+# opt-in ones, and may gain fields in a later release; `_allow_partial_entries` has the
+# exceptions. Requests may omit any field or set it to `null`, and unknown fields are ignored.
 
 REFERENCE: Final = "#/components/schemas/"
 RECEIVED: Final = "Sent"
@@ -242,6 +249,7 @@ def describe(routes: Iterable[Route]) -> dict[str, Any]:
         for method in route.methods:
             methods[method.lower()] = writer.operation(route, method)
     _complete(sent, received)
+    _allow_partial_entries(sent)
     schemas = {**sent.components, **received.components}
     _avoid_name_clashes(schemas)
     return {
@@ -274,6 +282,42 @@ def _complete(sent: JsonSchemas, received: JsonSchemas) -> None:
     if "FullAllocation" in sent.components:
         properties = sent.components["FullAllocation"]["properties"]
         properties["Job"] = nullable(sent.of(Job))
+
+
+def _allow_partial_entries(sent: JsonSchemas) -> None:
+    """Widen the entries of the lists that take `fields` or `since`.
+
+    A generated client has one type for all answers of a route, and refuses an entry that
+    lacks a required key. A union of a whole and a partial record would change that type, and
+    so break every program that reads the list.
+    """
+
+    def widen(cls: type[msgspec.Struct], more: Schema, *may_be_null: str) -> None:
+        sent.of(cls)
+        schema = sent.components[sent.name_of(cls)]
+        schema["required"] = ["ID"]
+        properties = schema["properties"]
+        for key, part in more.items():
+            properties.setdefault(key, dict(part))
+        for key in may_be_null:  # `fields` sends null where other answers omit the key
+            properties[key] = nullable(properties[key])
+
+    sent.of(FullNode)
+    of_node = sent.components[sent.name_of(FullNode)]["properties"]
+    removed = {
+        "Removed": {**BOOLEAN, "description": "With `since`: it has left the list."}
+    }
+    allocated = {ALLOCATED: sent.of(Amounts)}
+    capacity = {"Capacity": sent.of(Amounts)}
+    widen(
+        NodeStub,
+        of_node | allocated | capacity | removed,
+        "Attributes",
+        "Conditions",
+        "Holds",
+    )
+    widen(AllocationStub, allocated, "WaitsFor")
+    widen(FullAllocation, removed)
 
 
 def _avoid_name_clashes(schemas: dict[str, Schema]) -> None:

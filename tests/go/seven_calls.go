@@ -28,6 +28,8 @@ func main() {
 	node := client.NodeAPI
 
 	show(client.NodesAPI.NodesList(ctx).Resources(true).Os(true).Execute())
+	show(client.NodesAPI.NodesList(ctx).Fields("Name,Holds,Capacity").Execute())
+	show(client.NodesAPI.NodesList(ctx).Fields("*").Execute())
 	show(node.NodeRead(ctx, id).Execute())
 	show(node.NodeAllocations(ctx, id).Execute())
 	show(node.NodeEvaluate(ctx, id).Execute())

@@ -103,7 +103,8 @@ def test_a_generated_go_client_compiles_and_calls_the_seven_endpoints(tmp_path):
         build(client, server.get("/v1/openapi.json").body)
         node_id = fill(server)
         path = f"/v1/node/{node_id}"
-        paths = ("/v1/nodes?resources=true&os=true", path, f"{path}/allocations")
+        queries = ("resources=true&os=true", "fields=Name,Holds,Capacity", "fields=*")
+        paths = (*(f"/v1/nodes?{one}" for one in queries), path, f"{path}/allocations")
         sent = [server.get(one).json for one in paths]
 
         printed = run(client, "./seven_calls", f"http://{server.address}", node_id)
