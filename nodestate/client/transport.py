@@ -879,7 +879,7 @@ class Transport:
                 warnings=tuple(
                     text
                     for name, text in reply.headers.items()
-                    if name == WARNING_HEADER
+                    if name.lower() == WARNING_HEADER.lower()
                 ),
                 cursor=reply.headers.get(CURSOR_HEADER, ""),
                 is_partial=PARTIAL_HEADER in reply.headers,

@@ -758,3 +758,21 @@ async def test_the_kernel_probes_a_connection_on_which_an_answer_is_awaited():
 
         assert option(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert idle_s + interval_s * count <= 20
+
+
+async def test_a_read_has_its_headers_when_a_proxy_writes_them_in_lower_case():
+    headers = {
+        "x-nodestate-warning": "careful",
+        "x-nodestate-cursor": "7.0",
+        "x-nomad-nexttoken": "next",
+    }
+    async with scripted_server() as server, Client(server.address) as client:
+        server.on("/v1/nodes", Answer([], headers=headers))
+
+        read = await client.nodes.list().answer()
+
+    assert (read.warnings, read.cursor, read.next_token) == (
+        ("careful",),
+        "7.0",
+        "next",
+    )
