@@ -21,12 +21,12 @@ from nodestate.wire.variables import VariableShown
 FORMATS: Final = ("hcl", "json")
 
 
-def read_value(session: Session, path: str) -> str:
+def read_value(session: Session, path: str, hint_if_empty: str) -> str:
     """Return a file or standard input unchanged, also its byte order mark and line ends."""
     content = session.read_bytes(path, FILE_BYTES_MAX + 1)
     name = "standard input" if path == STANDARD_INPUT else path
     if not content:  # mostly because the command before the pipe has failed
-        raise CommandError(f"{name}: is empty", hint="key= stores an empty value")
+        raise CommandError(f"{name}: is empty", hint=hint_if_empty)
     if len(content) > FILE_BYTES_MAX:
         raise CommandError(f"{name}: is larger than {FILE_BYTES_MAX} bytes")
     try:

@@ -63,8 +63,11 @@ def _refusal(error: CommandError) -> str:
     return ""
 
 
-def _items(session: Session, words: list[str]) -> dict[str, str]:
+def _items(
+    session: Session, words: list[str], *, empty_removes: bool
+) -> dict[str, str]:
     """Read `key=value`, `key=@file` and `key=-`; an error quotes no value."""
+    hint = "key= removes the key" if empty_removes else "key= stores an empty value"
     items = {}
     for number, word in enumerate(words, 1):
         key, is_pair, value = word.partition("=")
@@ -72,7 +75,7 @@ def _items(session: Session, words: list[str]) -> dict[str, str]:
             raise session.refuse(f"Item {number} is not of the form <key>=<value>")
         if value == STANDARD_INPUT or value.startswith("@"):
             try:
-                value = read_value(session, value.removeprefix("@"))
+                value = read_value(session, value.removeprefix("@"), hint)
             except CommandError as error:
                 text = f"Error reading the value of {key}: {error}"
                 raise CommandError(text, hint=error.hint) from None
@@ -98,11 +101,12 @@ def _to_put(session: Session, words: list[str]) -> VariableShown:
         )
     is_file = words[0] == STANDARD_INPUT or re.fullmatch("@[^=]*", words[0])
     if is_path and not is_file:
-        return VariableShown(path=path, items=_items(session, words))
+        items = _items(session, words, empty_removes=args.merge)
+        return VariableShown(path=path, items=items)
     read = read_variable(session, words.pop(0).removeprefix("@"), getattr(args, "in"))
     if not (path or read.path):
         raise session.refuse("The file names no path: give one before the file")
-    changes = _items(session, words)
+    changes = _items(session, words, empty_removes=True)
     items = {**(read.items or {}), **changes}
     path, namespace = path or read.path, args.namespace or read.namespace
     is_copy = (path.strip("/"), namespace) != (read.path.strip("/"), read.namespace)
