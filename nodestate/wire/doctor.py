@@ -17,10 +17,11 @@ CHECKS: Final = frozenset({
     "address", "agents-without-tls", "audit-log", "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
     "certificate-names", "clock", "dead-nodes", "digests", "disk", "duplicate-agent",
-    "history", "jobs-ignored", "jobs-short", "leader-service", "no-leader", "no-member",
-    "no-spare", "no-vote", "open-access", "releases", "root-keys", "rule-budget",
-    "rule-person", "rule-room", "rule-suspended", "scheduler-paused", "server-away",
-    "server-behind", "set-aside", "token", "unchecked", "unhealthy-nodes",
+    "history", "jobs-ignored", "jobs-short", "leader-service", "memory-limits",
+    "no-leader", "no-member", "no-spare", "no-vote", "open-access", "releases",
+    "root-keys", "rule-budget", "rule-person", "rule-room", "rule-suspended",
+    "scheduler-paused", "server-away", "server-behind", "set-aside", "token", "unchecked",
+    "unhealthy-nodes",
 })  # fmt: skip
 """The values of `Finding.check` in this release."""
 

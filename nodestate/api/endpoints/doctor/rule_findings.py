@@ -28,6 +28,8 @@ NAMED_MAX: Final = 3
 """Nodes, or conditions, that a finding names."""
 CLOSED_S_MAX: Final = 3600
 """How long a silent node is noted if it is closed, as after a drain or a shutdown."""
+NO_MEMORY_LIMIT: Final = "no memory limit"
+"""In the `HealthDescription` of a driver that is meant to limit memory, and cannot."""
 RULES_NEED_TOKEN: Final = Finding(
     check="token",
     severity=UNKNOWN,
@@ -108,6 +110,8 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
         title = f"Nodes that are {how}: {_named(names)}"
         command = "nodestate node status"
         notes.append(note(check="dead-nodes", title=title, command=command))
+    if allowed.allows_node_read:
+        notes += _without_memory_limits(state)
     missing, _ = yield from missing_gauges(state, allowed)
     if jobs := {one["job"] for one in missing.labels}:
         title = f"Jobs that run fewer allocations than they want: {_named([*jobs])}"
@@ -125,6 +129,27 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
         command = "nodestate job inspect -namespace '*' JOB | nodestate job validate -"
         notes.append(note(check="jobs-ignored", title=title, command=command))
     return notes
+
+
+def _without_memory_limits(state: State) -> Iterator[Finding]:
+    """Yield a note for each driver that some live nodes run without memory limits."""
+    by_driver = defaultdict[str, list[NodeKey]](list)
+    for key, node in state.nodes.items():
+        for name, driver in (node.drivers or {}).items():
+            if NO_MEMORY_LIMIT in driver.health_description and not node.is_silent:
+                by_driver[name].append(key)
+    # Agents choose the names of drivers, so there may be any number of them.
+    for name in nsmallest(NAMED_MAX, by_driver):
+        keys = by_driver[name]
+        first = min(state.nodes[key].id for key in keys)
+        yield Finding(
+            check="memory-limits",
+            severity=NOTE,
+            title=f"Nodes whose {name} tasks get no memory limit: {_nodes(state, keys)}",
+            advice="One task can take all of such a node's memory. Boot the machine with"
+            " cgroup v2 and its memory controller. To see what one node's drivers report:",
+            command=f"nodestate node status -verbose {first}",
+        )
 
 
 def _of_rule(state: State, plan: RulePlan) -> Iterator[Finding]:
