@@ -1,6 +1,9 @@
 """constraints.txt, and the ranges of pyproject.toml."""
 
+import re
+import sys
 import tomllib
+from importlib.metadata import packages_distributions
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,10 @@ def pins():
     return [Requirement(line) for line in lines if not line.startswith("#")]
 
 
+def applying(requirements, facts):
+    return [x for x in requirements if not x.marker or x.marker.evaluate(facts)]
+
+
 def test_each_pin_is_a_name_and_one_version():
     loose = [
         str(pin) for pin in pins() if [one.operator for one in pin.specifier] != ["=="]
@@ -29,7 +36,13 @@ def test_each_dependency_is_pinned_within_its_range():
     """If this fails, run scripts/pins."""
     extras = SETTINGS["project"]["optional-dependencies"].values()
     tools = [*SETTINGS["build-system"]["requires"], *(x for one in extras for x in one)]
-    versions = {pin.name: one.version for pin in pins() for one in pin.specifier}
+    # The cap on google-re2 for Macs does not hold for the pin of Python 3.15.
+    older = {"python_version": "3.13", "python_full_version": "3.13.0"}
+    versions = {
+        pin.name: one.version
+        for pin in applying(pins(), older)
+        for one in pin.specifier
+    }
 
     unpinned = [
         str(wanted)
@@ -61,3 +74,38 @@ def test_only_macs_are_held_to_older_versions(system, machine, release, capped):
     found = {x.name for x in DEPENDENCIES if x.marker and x.marker.evaluate(facts)}
 
     assert found == capped
+
+
+def test_each_imported_package_is_a_dependency():
+    """A package that only comes with another may be dropped by its next release."""
+    for_fixtures = SETTINGS["project"]["optional-dependencies"]["pytest"]
+    wanted = [*DEPENDENCIES, *map(Requirement, for_fixtures)]
+    declared = {canonicalize_name(one.name) for one in wanted}
+    statement = re.compile(
+        r"(?m)^ *(?:import (\w+)[\w.]*(?: as \w+)?(?:$|  #)|from (\w+)\S* import )"
+    )
+    imported = {
+        plain or origin
+        for file in (ROOT / "nodestate").rglob("*.py")
+        for plain, origin in statement.findall(file.read_text("utf-8"))
+    }
+    providers = packages_distributions()
+
+    undeclared = [
+        name
+        for name in imported - sys.stdlib_module_names - {"nodestate"}
+        if declared.isdisjoint(map(canonicalize_name, providers[name]))
+    ]
+
+    assert undeclared == []
+
+
+@pytest.mark.parametrize(
+    ("python", "version"), [("3.14", "1.1.20251105"), ("3.15", "1.1.20261208")]
+)
+def test_each_python_gets_one_pin_of_re2_that_has_wheels_for_it(python, version):
+    facts = {"python_version": python, "python_full_version": f"{python}.0"}
+
+    (pin,) = applying([one for one in pins() if one.name == "google-re2"], facts)
+
+    assert version in pin.specifier
