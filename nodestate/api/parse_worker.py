@@ -1,8 +1,8 @@
 """The process in which a server parses job files: `python -m nodestate.api.parse_worker`.
 
 It reads a `ParseSent` from each line of standard input, and answers with a line of JSON:
-the job, or the text of an error. It ends when its input does. The evaluator has its own
-limits; those here hold even for a cost that it does not count.
+the job and its warnings, or the text of an error. It ends when its input does. The evaluator
+has its own limits; those here hold even for a cost that it does not count.
 """
 
 import os
@@ -33,12 +33,14 @@ def parse(sent: ParseSent) -> object:
     inputs = Inputs(files=files, flags=sent.variable_flags or {})
     outside = {"uuidv4": Function(SystemIdSource().new_id)}
     try:
-        job, _ = read_job_file(Source("input.hcl", sent.job_hcl), inputs, outside)
+        job, _, warnings = read_job_file(
+            Source("input.hcl", sent.job_hcl), inputs, outside
+        )
     except HclError as error:
         return str(error)
     if sent.canonicalize:
         canonicalize(job)
-    return job
+    return job, warnings
 
 
 def main() -> None:

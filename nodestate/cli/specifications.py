@@ -51,8 +51,12 @@ def known_keys(
 ) -> dict[str, Any]:
     """Read keys as the API does: in any case, and `null` for "not set"; warn of others."""
 
-    def warn(_place: str, key: str, value: Any, _known: Keys) -> None:
-        if value and key != "Hash":  # which a record read from the API has
+    def warn(_place: str, key: str, value: Any, known: Keys) -> None:
+        if key.lower() in known:
+            session.console.error(
+                f"Warning: another spelling overrides the key {key!r}"
+            )
+        elif value and key != "Hash":  # which a record read from the API has
             session.console.error(f"Warning: unknown key {key!r} is ignored")
 
     fields: dict[str, Any] = respelled(sent, keys_of(kind), on_unused=warn)

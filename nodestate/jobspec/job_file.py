@@ -1,6 +1,6 @@
 """From a job file in HCL to the JSON that Nomad's command line makes of it."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -19,16 +19,24 @@ from nodestate.hcl.values import Budget, Value, as_json, as_map, as_string
 from nodestate.hcl.variables import DECLARATIONS, Inputs, declare
 from nodestate.jobspec import file_blocks
 from nodestate.jobspec.file_blocks import Field, Form, Schema, read_pairs
+from nodestate.jobspec.keys import WARNINGS_MAX
 from nodestate.jobspec.later_fields import SECRETS_MAX
+from nodestate.model.text import excerpt
 
 Json = dict[str, Any]
+Dropped = dict[tuple[Span, str], None]
+"""The place and the text of each warning: in order, and once for a `dynamic` block."""
 
 
 class JobFile(NamedTuple):
-    """A job's JSON, with every key, and the names of the variables that it declares."""
+    """A job's JSON, with every key, and the names of the variables that it declares.
+
+    `warnings` names the first parts of the file that the JSON lacks, as Nomad's does.
+    """
 
     job: Json
     variables: frozenset[str]
+    warnings: tuple[str, ...]
 
 
 def read_job_file(
@@ -48,12 +56,16 @@ def read_job_file(
         raise HclError(start, "Missing job block", "A job block is required.")
     if len(jobs) > 1:
         raise _duplicate(jobs[1], jobs[0].span)
-    job = _read_block(evaluator, Expanded(jobs[0], {}), file_blocks.JOB)
+    dropped: Dropped = {}
+    job = _read_block(evaluator, Expanded(jobs[0], {}), file_blocks.JOB, dropped)
     evaluator.budget.weigh(job)  # one `vault` block may have gone to many tasks
-    return JobFile(job, frozenset(evaluator.variables or ()))
+    warnings = tuple(f"{span}: {text}" for span, text in list(dropped)[:WARNINGS_MAX])
+    return JobFile(job, frozenset(evaluator.variables or ()), warnings)
 
 
-def _read_block(evaluator: Evaluator, expanded: Expanded, schema: Schema) -> Json:
+def _read_block(
+    evaluator: Evaluator, expanded: Expanded, schema: Schema, dropped: Dropped
+) -> Json:
     block, names = expanded
     check_labels(block, 1 if schema.label else 0)
     read = dict(schema.blank)
@@ -69,16 +81,22 @@ def _read_block(evaluator: Evaluator, expanded: Expanded, schema: Schema) -> Jso
         field, name = _field(schema, inner.block), inner.block.name
         if field.form is Form.BLOCKS:
             read[field.key] = read.get(field.key) or []
-            read[field.key].append(_read_block(evaluator, inner, field.schema))
+            read[field.key].append(_read_block(evaluator, inner, field.schema, dropped))
         elif field.form is Form.BLOCKS_BY_LABEL:
-            one = _read_block(evaluator, inner, field.schema)
+            one = _read_block(evaluator, inner, field.schema, dropped)
             read[field.key] = read[field.key] or {}
+            if inner.block.labels[0] in read[field.key]:
+                text = f"this {name} block replaces an earlier one with the same label"
+                dropped[inner.block.span, text] = None
             read[field.key][inner.block.labels[0]] = one
         else:
             if name in seen:
                 raise _duplicate(inner.block, seen[name])
-            read[field.key] = _read_single(evaluator, inner, field)
+            read[field.key] = _read_single(evaluator, inner, field, dropped)
             seen[name] = inner.block.span
+    if find_dropped := _FIND_DROPPED.get(id(schema)):
+        for text in find_dropped(read):
+            dropped[block.span, text] = None
     if finish := _FINISH.get(id(schema)):
         finish(read, block)
     return read
@@ -112,13 +130,15 @@ def _duplicate(block: Block, first: Span) -> HclError:
     return HclError(block.span, f"Duplicate {block.name} block", detail)
 
 
-def _read_single(evaluator: Evaluator, expanded: Expanded, field: Field) -> Json:
+def _read_single(
+    evaluator: Evaluator, expanded: Expanded, field: Field, dropped: Dropped
+) -> Json:
     if field.form is Form.BLOCK:
-        return _read_block(evaluator, expanded, field.schema)
+        return _read_block(evaluator, expanded, field.schema, dropped)
     block, names = expanded
     check_labels(block, 0)
     if field.form is Form.FREE:
-        read = _read_free(evaluator, block.body, names)
+        read = _read_free(evaluator, block.body, names, dropped)
         return {key: value for key, value in read.items() if value is not None}
     for inner in block.body.blocks:
         detail = f'A {block.name} block holds only "name = value".'
@@ -130,7 +150,9 @@ def _read_single(evaluator: Evaluator, expanded: Expanded, field: Field) -> Json
     }
 
 
-def _read_free(evaluator: Evaluator, body: Body, names: Names) -> Json:
+def _read_free(
+    evaluator: Evaluator, body: Body, names: Names, dropped: Dropped
+) -> Json:
     """Read a block without a schema as HCL 1 did, whose form the drivers expect.
 
     Blocks become a list of objects, and so does an object that is written out.
@@ -143,26 +165,79 @@ def _read_free(evaluator: Evaluator, body: Body, names: Names) -> Json:
     blocks: dict[str, list[Json]] = {}
     for block, inner in evaluator.blocks(body, names):
         evaluator.budget.weigh([block.name, *block.labels])
-        one = _read_free(evaluator, block.body, inner)
+        one = _read_free(evaluator, block.body, inner, dropped)
+        if read.get(block.name) is not None:
+            text = f"the argument {excerpt(block.name)} has no effect beside blocks of that name"
+            dropped[body.arguments[block.name].span, text] = None
         for label in reversed(block.labels):
             one = {label: [one]}
         blocks.setdefault(block.name, []).append(one)
     return read | blocks
 
 
+# What the `_finish_` functions drop. Nomad drops it too, and a file must give the same job in
+# every release, so it is only warned of.
+
+
+def _dropped_from_rule(rule: Json) -> Iterator[str]:
+    for name in ("is_set", "is_not_set"):
+        if rule.get(name) is not None:
+            yield f'{name} has no effect: write operator = "{name}"'
+    short_forms = _short_forms(rule)
+    if not short_forms:
+        return
+    *overridden, (last, meant) = short_forms.items()
+    for name, _ in overridden:
+        yield f"{name} has no effect beside {last}: give each a block of its own"
+    arguments = {"LTarget": "attribute", "Operand": "operator", "RTarget": "value"}
+    for key, value in meant.items():
+        if rule[key] not in {"", value}:
+            yield f"{arguments[key]} has no effect beside {last}"
+
+
+def _dropped_from_network(network: Json) -> Iterator[str]:
+    if network["ReservedPorts"] and network["DynamicPorts"]:
+        yield "reserved_ports has no effect beside a port block: write a port with static"
+
+
+def _dropped_from_group_vault(vault: Json) -> Iterator[str]:
+    for name, field in file_blocks.VAULT.fields.items():
+        if field.key not in file_blocks.VAULT.blank and vault.get(field.key):
+            yield f"{name} has no effect in a group's vault block: write it in the task's"
+
+
+_FIND_DROPPED: Final[dict[int, Callable[[Json], Iterator[str]]]] = {
+    id(file_blocks.CONSTRAINT): _dropped_from_rule,
+    id(file_blocks.AFFINITY): _dropped_from_rule,
+    id(file_blocks.NETWORK): _dropped_from_network,
+    id(file_blocks.GROUP_VAULT): _dropped_from_group_vault,
+}
+
+
 # Where the JSON is not simply the block's arguments.
 
 
-def _finish_rule(rule: Json, _: Block) -> None:
+def _short_forms(rule: Json) -> dict[str, Json]:
+    """Return the keys that each short form in a rule stands for; a later form wins."""
+    forms = {}
     for name in file_blocks.SHORT_OPERATORS:
-        if value := rule.pop(name):
-            rule.update(Operand=name, RTarget=value)
+        if value := rule[name]:
+            forms[name] = {"Operand": name, "RTarget": value}
+    if (is_distinct := rule.get("distinct_hosts")) is not None:
+        value = as_string(is_distinct)
+        forms["distinct_hosts"] = {"Operand": "distinct_hosts", "RTarget": value}
+    if value := rule.get("distinct_property"):
+        forms["distinct_property"] = {"Operand": "distinct_property", "LTarget": value}
+    return forms
+
+
+def _finish_rule(rule: Json, _: Block) -> None:
+    for meant in _short_forms(rule).values():
+        rule.update(meant)
+    for name in (*file_blocks.SHORT_OPERATORS, "distinct_hosts", "distinct_property"):
+        rule.pop(name, None)
     for name in ("is_set", "is_not_set"):
         rule.pop(name, None)  # Nomad accepts them, and takes no notice
-    if (is_distinct := rule.pop("distinct_hosts", None)) is not None:
-        rule.update(Operand="distinct_hosts", RTarget=as_string(is_distinct))
-    if attribute := rule.pop("distinct_property", None):
-        rule.update(Operand="distinct_property", LTarget=attribute)
     rule["Operand"] = rule["Operand"] or "="
 
 

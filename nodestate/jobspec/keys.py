@@ -116,6 +116,9 @@ def _read(sent: Mapping[str, Any]) -> tuple[Any, list[tuple[str, str, Keys]]]:
 
     def note(place: str, written: str, value: Any, known: Keys) -> None:
         key = known.get(written.lower())
+        if key and not key.is_ignored:  # another spelling of the key overrides this one
+            unused.append((place, written, known))
+            return
         # For the `Enabled` of logs, it is `false` that asks for something.
         has_default = key and key.name != "Enabled"
         if not (_is_default(value) if has_default else value in _EMPTY):

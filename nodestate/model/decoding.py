@@ -404,7 +404,10 @@ class Key(NamedTuple):
 Keys = Mapping[str, Key]
 """By lower-case name."""
 OnUnused = Callable[[str, str, Any, Keys], None]
-"""Is told the path of a block, an unknown or ignored key, its value, and the known keys."""
+"""Is told the path of a block, a key without effect, its value, and the known keys.
+
+The key is unknown, ignored, or overridden by a later spelling of it.
+"""
 
 
 @cache
@@ -470,9 +473,12 @@ def respelled(
             # A block of unused keys alone is empty; one with a known key that is `null` is not.
             if under not in key.unset or _has_used_key(value, key.inner or {}):
                 read[key.name] = under
-        elif value is not None and written > last[key.name]:
-            # Storing sorts the keys, which would make this spelling the last.
-            del kept[written]
+        elif value is not None:  # a later spelling of the key counts
+            if on_unused is not None and value != sent[last[key.name]]:
+                on_unused(place, written, value, keys)
+            if written > last[key.name]:
+                # Storing sorts the keys, which would make this spelling the last.
+                del kept[written]
     if is_kept:
         return kept
     # In the struct's order, so that the same one of several wrong values is reported.

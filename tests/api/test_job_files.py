@@ -223,3 +223,12 @@ async def test_the_client_parses(api):
 
     assert job == nomad["Answer"]
     assert task_of(filled)["Resources"]["CPU"] == 100
+
+
+async def test_a_part_that_the_parser_drops_is_warned_of(api):
+    text = task_with("config {\ngröße = 1\ngröße {}\n}")
+
+    answer = await api.put(PATH, {"JobHCL": text})
+
+    assert task_of(answer.json)["Config"] == {"größe": [{}]}
+    assert answer.headers["x-nodestate-warning"].startswith("input.hcl:4,")

@@ -371,3 +371,9 @@ async def test_the_history_has_the_changes_of_rules_and_of_their_budget(api):
         "disk",
         ["For"],
     )
+
+
+async def test_a_key_in_two_spellings_is_not_refused_as_unknown(api):
+    await put_rule(api, condition="memory")
+
+    assert api.replica.state().node_rules["disk"].condition == "memory"

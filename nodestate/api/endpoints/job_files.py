@@ -44,6 +44,13 @@ FAILED: Final = "Failed to parse job"
 Worker = subprocess.Popen[bytes]
 
 
+class Parsed(msgspec.Struct, frozen=True, array_like=True):
+    """A worker's answer: the job's JSON, and a warning for each dropped part of the file."""
+
+    job: msgspec.Raw
+    warnings: tuple[str, ...]
+
+
 @dataclass
 class _Line:
     """The files of one client; the holder of `turn` may have a worker."""
@@ -69,8 +76,8 @@ class Parser:
         self._idle: list[Worker] = []
         self._lines: dict[tuple[asyncio.AbstractEventLoop, str], _Line] = {}
 
-    async def parse(self, sent: ParseSent, client: str) -> bytes:
-        """Return the job's JSON; `RequestError` says what is wrong with the file.
+    async def parse(self, sent: ParseSent, client: str) -> Parsed:
+        """Return the job; `RequestError` says what is wrong with the file.
 
         Cancelling drops the file, and ends the worker that has it.
         """
@@ -97,7 +104,7 @@ class Parser:
             if not line.file_count:
                 del self._lines[loop, client]
 
-    def _ask(self, file: _File) -> bytes:
+    def _ask(self, file: _File) -> Parsed:
         """Wait without a deadline: the worker has one, and ends itself."""
         file.worker = worker = self._take_worker()
         assert worker.stdin is not None
@@ -118,7 +125,7 @@ class Parser:
         self._idle.append(worker)
         if answer.startswith(b'"'):
             raise RequestError(f"{FAILED}: {msgspec.json.decode(answer)}")
-        return answer[:-1]
+        return msgspec.json.decode(answer, type=Parsed)
 
     def _take_worker(self) -> Worker:
         with suppress(IndexError):  # none is idle
@@ -177,7 +184,10 @@ async def parse_job(call: HttpCall) -> Reply:
         finally:
             call.call_when_gone(None)
             parsing.cancel()
-    return call.encoded(parsing.result())
+    parsed = parsing.result()
+    for warning in parsed.warnings:
+        call.warn(warning)
+    return call.encoded(bytes(parsed.job))
 
 
 ROUTES: Final = (

@@ -41,7 +41,9 @@ def read_hcl_job(
     inputs = Inputs(environment, files, dict(args.var), args.hcl2_strict is not False)
     source = Source("stdin" if path == STANDARD_INPUT else path, text)
     outside = {**_FUNCTIONS, "uuidv4": Function(session.ids.new_id)}
-    job, declared = read_job_file(source, inputs, outside)
+    job, declared, warnings = read_job_file(source, inputs, outside)
+    for warning in warnings:
+        session.console.error(f"Warning: {warning}")
     # Unlike Nomad, send no value that the job has no variable for: it is another job's.
     given = {**environment, **inputs.flags}
     return job, SubmissionSent(

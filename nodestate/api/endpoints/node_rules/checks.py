@@ -115,6 +115,8 @@ async def _strictly(call: HttpCall, kind: type[T]) -> T:
     def refuse(place: str, key: str, _value: Any, known: Keys) -> None:
         if place == "body" and key.lower() in _OF_ANY_BODY:
             return
+        if key.lower() in known:
+            return  # another spelling of it overrides this one
         names = {lower: one.name for lower, one in known.items()}
         similar = difflib.get_close_matches(key.lower()[:KEY_CHARACTERS_MAX], names, 1)
         hint = f"did you mean {names[similar[0]]}?" if similar else ""
