@@ -98,6 +98,8 @@ async def node(tmp_path, engine):
         ("Engine", True, "Healthy"),
         ("Podman Engine", True, "Podman"),
         ("Engine", False, "no memory limit"),
+        ("Podman Engine", False, "Podman"),
+        ("Podman Engine", False, "no memory limit"),
     ],
 )
 async def test_a_lacking_daemon_is_warned_of_once_and_used(

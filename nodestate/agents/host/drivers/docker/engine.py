@@ -169,12 +169,13 @@ class Engine:
     async def lack(self, wait_s_max: float) -> str:
         """Say what the daemon does not do for its containers; "" if nothing is known."""
         ask = partial(self.call, "GET", wait_s_max=wait_s_max)
+        lacks = []
         with suppress(EngineError, AttributeError):  # the answer may be no object
             if "Podman" in str((await ask("/version")).get("Components")):
-                return "Podman is not supported: it loses output of tasks"
+                lacks.append("Podman is not supported: it loses output of tasks")
             if (await ask("/info")).get("MemoryLimit") is False:
-                return "containers get no memory limit: Docker lacks that cgroup"
-        return ""
+                lacks.append("containers get no memory limit: Docker lacks that cgroup")
+        return "; ".join(lacks)
 
     async def start_id(self) -> str:
         """Return a text that changes whenever the daemon starts; empty if there is none.
