@@ -24,6 +24,7 @@ from nodestate.api.server import HttpListener
 from nodestate.calls.checkups import Checkups
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
@@ -386,10 +387,15 @@ async def serve(
             await server.stop()
 
 
-def run(config: ServerConfig, greet: Callable[[str], None] | None = None) -> int:
+def run(
+    config: ServerConfig,
+    greet: Callable[[str], None] | None = None,
+    settings: Path | None = None,
+) -> int:
     """Run one server until SIGINT or SIGTERM, and return the process's exit code.
 
-    `greet` is called with the server's URL once it listens.
+    `greet` is called with the server's URL once it listens. `settings` is the file that
+    `config` was read from, if any.
     """
     if not __debug__:
         raise ConfigError("python -O: assertions guard the log and must be on")
@@ -400,6 +406,8 @@ def run(config: ServerConfig, greet: Callable[[str], None] | None = None) -> int
     _warn_if_open_to_all(config, logger)
     for warning in warnings_about_loopback(config):
         logger.warning("name resolves to loopback", advice=warning)
+    for warning in warnings_about_backup_keys(config, settings):
+        logger.warning("check the keys for backups", advice=warning)
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet))

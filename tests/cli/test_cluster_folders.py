@@ -1,6 +1,7 @@
 """`cluster`: what is written, what is refused, and that servers run from it."""
 
 import errno
+import json
 import os
 import shutil
 import stat
@@ -207,17 +208,12 @@ def test_a_damaged_or_missing_file_of_backup_keys_is_warned_of(text):
     assert "KEY-1" not in ran.err
 
 
-def test_a_damaged_line_costs_no_other_backup_key_and_is_warned_of(monkeypatch):
-    monkeypatch.setattr("nodestate.cli.cluster.agent._run_server", lambda _: 0)
+def test_a_damaged_line_costs_no_other_backup_key_and_is_warned_of():
     good(f"cluster init -out prod -server a={LOCAL}")
     key = new_public_key()
     Path("prod/a/backup.pub").write_text(f"age1cut\n{key}\n")
 
-    for words in (
-        CHECK,
-        "agent -config prod/a/server.toml",
-        f"cluster add-server -dir prod -server b={LOCAL}:5000",
-    ):
+    for words in (CHECK, f"cluster add-server -dir prod -server b={LOCAL}:5000"):
         ran = run(words)
         assert (ran.code, "backup.pub: line 1 is no public key" in ran.err) == (0, True)
     assert config_of("prod/b").backup_public_keys == (key,)
@@ -425,6 +421,30 @@ def free_ports():
         (port,) = take_free_ports(1)
         if _claim_port(port + 1) and _claim_port(port + 2):
             return port
+
+
+@pytest.mark.slow
+def test_a_server_warns_of_backups_without_a_key_in_its_log():
+    good(f"cluster init -out prod -server a={LOCAL}:{free_ports()}")
+    Path("prod/a/backup.pub").unlink()
+    words = [
+        sys.executable,
+        "-m",
+        "nodestate",
+        "agent",
+        "-config",
+        "prod/a/server.toml",
+    ]
+
+    with subprocess.Popen(words, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            line = next(x for x in server.stderr if "backup" in x)
+        finally:
+            server.kill()
+
+    logged = json.loads(line)
+    assert logged["level"] == "warning"
+    assert "cannot restore variables" in logged["advice"]
 
 
 @pytest.mark.slow

@@ -100,9 +100,7 @@ def _agent(session: Session) -> int:
             config = load_config(path, session.environment, overrides)
             if args.check:
                 return _check(session, config, path)
-            for warning in warnings_about_backup_keys(config, path):
-                session.console.error(f"Warning: {warning}")
-            return _run_server(config)
+            return _run_server(config, settings=path)
         with tempfile.TemporaryDirectory(prefix="nodestate-dev-") as directory:
             port = DEV_PORT_DEFAULT if args.port is None else args.port
             environment, greet = session.environment, None
@@ -159,7 +157,9 @@ def _greet(session: Session, url: str) -> None:
 
 
 def _run_server(
-    config: ServerConfig, greet: Callable[[str], None] | None = None
+    config: ServerConfig,
+    greet: Callable[[str], None] | None = None,
+    settings: Path | None = None,
 ) -> int:
     # Imported late: help, completion and usage errors do not need the server.
     with loading():
@@ -168,7 +168,7 @@ def _run_server(
 
     if path := os.environ.get(switches.SWITCHES_VARIABLE):
         switches.obey_switches(vars(server), Path(path))
-    return server.run(config, greet)
+    return server.run(config, greet, settings)
 
 
 @command("version", does="read", asks="nobody")
