@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from structlog.testing import capture_logs
 
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
@@ -112,6 +113,18 @@ async def test_an_agent_that_has_or_may_have_work_stays(node, work, is_restarted
 
     assert new.statuses == {}
     assert not node.times("stop")
+
+
+@pytest.mark.parametrize("join_secret", ["", "that the agent lacks"])
+@virtual
+async def test_an_agent_says_once_that_it_asks_to_join(node, join_secret):
+    site = Site(node)
+    await node.at(20)
+    site.start_cluster("new", site.addresses).join_secret = join_secret
+    with capture_logs() as logs:
+        await node.at(200)
+
+    assert len([one for one in logs if "asks to join" in one["event"]]) == 1
 
 
 @virtual

@@ -340,7 +340,10 @@ class HostAgent:
         log.warning("request failed", server=error.address, error=self._last_error)
 
     async def _may_leave_cluster(self) -> bool:
-        """Say whether the node has no work to lose, and no server of its cluster is left."""
+        """Say whether the node has no work to lose, and no server of its cluster is left.
+
+        If so, prepare for the other cluster: note which allocations' directories must stay.
+        """
         if self._running or self._is_ending or not self._strays.are_none:
             return False
         if not await self._known.are_all_replaced(self._agent.identity):
@@ -349,10 +352,13 @@ class HostAgent:
         with suppress(OSError):
             ids.update(self._machine.folders.ids())
         self._known.left_behind_ids = frozenset(ids)
-        if (
-            not self._is_changing_cluster
-        ):  # only once: the new cluster may refuse the node
+        # A cluster that refuses the node is asked again and again. Ending the back-offs each
+        # time would send those requests without a pause.
+        if not self._is_changing_cluster:
             self._is_changing_cluster = True
+            log.warning(
+                "node has no work, and asks to join the cluster that replaced its own"
+            )
             self._servers.end_backoffs()
         return True
 
