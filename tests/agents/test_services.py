@@ -33,7 +33,7 @@ def offering(*services, **fields):
         ({}, ("10.9.9.9", 2000)),
         ({"Address": "${node.unique.name}"}, ("simulated-00000", 2000)),
         ({"Address": "10.1.1.1", "PortLabel": "9999"}, ("10.1.1.1", 9999)),
-        ({"PortLabel": ""}, ("10.0.0.0", 0)),
+        ({"PortLabel": ""}, ("198.18.0.1", 0)),
     ],
 )
 def test_an_instance_has_the_address_of_its_port_or_its_own(fields, place):

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from nodestate.model.command import ApplyPlan, UpdateEvaluations
 from nodestate.model.job import JobType
-from nodestate.model.versions import ENDING_PLANS_VERSION
+from nodestate.model.versions import ENDING_PLANS_VERSION, LATEST_VERSION
 from nodestate.planning.scheduling import Scheduling
 from tests.build import new_state
 from tests.planning.clusters import Cluster, roomy
@@ -54,7 +54,7 @@ def test_one_entry_leaves_what_two_would(story, monkeypatch):
         story(cluster)
         if is_apart:
             name = "nodestate.planning.scheduling.ENDING_PLANS_VERSION"
-            monkeypatch.setattr(name, ENDING_PLANS_VERSION + 1)
+            monkeypatch.setattr(name, LATEST_VERSION + 1)
         cluster.entries.clear()
         cluster.evaluate(*cluster.pending())
         state = cluster.state
