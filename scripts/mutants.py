@@ -1,10 +1,11 @@
 """Plant small bugs in the product, one at a time, and show those that no test catches.
 
-mutmut makes the mutants. Its runner is not used: it skips decorated functions, and starts
-pytest anew with every test that calls the function, which here are often thousands. Instead
-the tests are collected once, and run once to see which statements each test reaches. Then
-each mutant gets a forked process, which swaps the function's code and runs only the tests
-that reach the statement. No file is changed, so a server in another process has no mutant.
+mutmut makes the mutants, of the kinds in `mutant_operators.py`. Its runner is not used: it skips
+decorated functions, and starts pytest anew with every test that calls the function, which here
+are often thousands. Instead the tests are collected once, and run once to see which statements
+each test reaches. Then each mutant gets a forked process, which swaps the function's code and runs
+only the tests that reach the statement. No file is changed, so a server in another process has no
+mutant.
 """
 
 import argparse
@@ -36,7 +37,8 @@ from typing import Any, Final, NamedTuple
 import libcst
 import pytest
 from hypothesis import Phase, settings
-from mutmut.mutation.file_mutation import create_mutations
+
+from scripts.mutant_operators import mutations_in
 
 SURVIVORS: Final = Path(".data/mutants.json")
 HANG_S: Final = 10
@@ -114,7 +116,7 @@ def mutants_of(path: str, lines: set[int] | None) -> Iterator[Callable[[], Mutan
         if decorators := getattr(statement, "decorator_list", None):
             for number in range(decorators[0].lineno, statement.lineno):
                 bare[number - 1] = "\n"
-    module, mutations, *_ = create_mutations(path, "".join(bare), lines)
+    module, mutations = mutations_in(path, "".join(bare), lines)
 
     def build(mutation: Any, function: ast.stmt, line: int) -> Mutant:
         changed = mutation.contained_by_top_level_function.deep_replace(
