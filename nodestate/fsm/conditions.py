@@ -69,7 +69,7 @@ def decide_set_conditions(
     # Routes ask here whether a report needs an entry, before the log drops newer fields.
     for report in without_newer_fields(command, state.version).reports:
         known = conditions.pop(report.name, None)
-        if known and spares_protected and _is_protected(known):
+        if known and spares_protected and _is_protected(state, known):
             return PROTECTED
         if (known and is_overruled(state, node, report.name)) or (
             known and command.spares_other_sources and known.source != report.source
@@ -102,8 +102,13 @@ def is_overruled(state: State, node: Node, name: str) -> bool:
     return name == UNREACHABLE and node.is_unreachable
 
 
-def _is_protected(one: Condition) -> bool:
+def _is_protected(state: State, one: Condition) -> bool:
     """Say whether an ACL token, Alertmanager or the servers made the last report."""
+    is_verdict = one.name == UNREACHABLE and one.source == SERVERS_SOURCE
+    if is_verdict and state.version >= OWN_VERDICTS_VERSION:
+        # The verdict may have replaced the node's own condition of that name, whose reports
+        # would then be refused for ever. `is_overruled` keeps them from ending a suspicion.
+        return False
     return (
         one.protected is True or one.alerts is not UNSET or one.source == SERVERS_SOURCE
     )

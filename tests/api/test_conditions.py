@@ -446,3 +446,21 @@ async def test_a_first_registration_brings_no_verdict_along(api):
     await api.register(OTHER_ID, Conditions={"unreachable": verdict})
 
     assert "Conditions" not in await api.read(OTHER_ID)
+
+
+async def test_a_node_that_reports_unreachable_is_not_refused_after_a_verdict(guarded):
+    api, report = guarded.api, {"Healthy": False, "Source": "ping"}
+    await guarded.put(UNREACHABLE, SECRET, report)
+    suspect(api)
+
+    while_suspected = await guarded.put(UNREACHABLE, SECRET, report)
+
+    assert while_suspected.status == 200
+    assert "has no effect" in while_suspected.headers[WARNING]
+    assert api.replica.state().nodes[KEY].is_unreachable
+
+    api.replica.apply(SuspectNodes(at_ns=2, keys=(), heard=(KEY,), seed=bytes(16)))
+    afterwards = await guarded.put(UNREACHABLE, SECRET, report)
+
+    assert afterwards.status == 200
+    assert api.replica.state().nodes[KEY].condition("unreachable").source == "ping"

@@ -29,6 +29,7 @@ from tests.fsm.entries import (
     N1,
     N2,
     N3,
+    SECRET,
     SEED,
     START_NS,
     Log,
@@ -144,6 +145,17 @@ def test_no_report_ends_a_suspicion(foreign, version, is_new):
 
     assert log.node().is_unreachable == is_new
     assert log.node().condition("disk") is not None
+
+
+@around(OWN_VERDICTS_VERSION)
+def test_a_nodes_own_report_is_not_refused_after_a_verdict(version, is_new):
+    log = two_nodes(version)
+    log.accept(suspect(N1))
+
+    applied = log.apply(replace(report(UNREACHABLE), secret_sha256=SECRET))
+
+    assert isinstance(applied.outcome, Refused) != is_new
+    assert log.node().is_unreachable
 
 
 def test_a_node_that_is_heard_again_takes_another_sources_report():
