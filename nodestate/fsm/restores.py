@@ -220,6 +220,9 @@ def _note_early_jobs(restored: State, saved: StateVersion) -> None:
 
     The restore has capped `later_fields_index`, but no job's indexes, which are keys. In a
     cluster with a shorter log, every restored job would thus look newer than version 7.
+
+    The state has the snapshot's version until the leader raises it again. Snapshots keep the
+    note meanwhile, because `layout_of` leaves out only newer fields that have their default.
     """
     are_all_early = 0 < saved.number < LATER_FIELDS_VERSION
 

@@ -217,3 +217,16 @@ def test_only_version_9_notes_the_jobs_of_0_3_0_in_a_restore(version, is_new):
     cluster = restored_from(with_a_long_log(8), version)
 
     assert bool(early_ids(cluster.state)) == is_new
+
+
+@pytest.mark.parametrize("version", [6, 7, 8])
+def test_a_snapshot_right_after_a_restore_has_the_jobs_of_0_3_0(version):
+    """Else a server that starts from this snapshot would differ from the others."""
+    cluster = Rolling(new_state())
+    for command in restoring(with_a_long_log(version).state):
+        cluster.accept(command)
+
+    loaded = load(pieces_of(cluster.state))
+
+    assert loaded.settings == cluster.state.settings
+    assert early_ids(loaded) == {"job", "daemon"}
