@@ -65,7 +65,8 @@ class ListChanges:
         """
         clock = self.call.services.clock
         is_long = self._rows(SLICE_NODES) is None
-        async with self.logs.long_sifting if is_long else self.logs.short_sifting:
+        step_rows = self.selection.step_rows
+        async with self.logs.queue_for(is_long=is_long, step_rows=step_rows):
             await take_turn(clock)
             if self.call.is_gone():
                 raise ConnectionResetError("the client has gone")

@@ -5,7 +5,7 @@ table from the first question on. Equal replicas give equal answers, or cannot t
 """
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -41,11 +41,19 @@ class ChangeLogs:
         self.state = view.state
         self._events = events
         self._logs: dict[str, _TableLog] = {}
-        self.long_sifting = asyncio.Lock()
-        """Held while a reader works through many changes: each has its own copy of them."""
-        self.short_sifting = asyncio.Lock()
-        """Held while a reader works through a few changes. Without it, a thousand readers
-        would queue for their turns at once, and each slice of the scheduler behind them."""
+        self._queues: defaultdict[tuple[bool, int], asyncio.Lock] = defaultdict(
+            asyncio.Lock
+        )
+
+    def queue_for(self, *, is_long: bool, step_rows: int) -> asyncio.Lock:
+        """Return the lock that a reader holds while it works through its changes.
+
+        Without one, a thousand readers would each have a copy of the changes, and each slice
+        of the scheduler would wait behind all of them. With only one, a cheap reader would
+        wait for seconds behind costly ones. So readers of about the same cost share a lock.
+        `is_long` says that there are many changes; `step_rows` is smaller for a costly filter.
+        """
+        return self._queues[is_long, step_rows.bit_length()]
 
     def follow(self) -> None:
         """Begin anew after a restore or an installed snapshot, which tell no observer."""

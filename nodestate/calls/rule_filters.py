@@ -11,7 +11,7 @@ from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.node_rule import NodeRule
 from nodestate.planning.node_rules import RulePlan, judge_rule
 from nodestate.planning.steps import Steps, filtered
-from nodestate.query.filters import compile_filter
+from nodestate.query.filters import compile_filter, records_per_step
 
 
 class RuleFilter:
@@ -59,7 +59,11 @@ def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
     nodes, wanted = state.nodes.copy(), RuleFilter(rule)
     if not rule.filter:
         return nodes.keys()
-    keys = yield from filtered(lambda key: wanted.matches(nodes[key]), list(nodes))
+    keys = yield from filtered(
+        lambda key: wanted.matches(nodes[key]),
+        list(nodes),
+        records_per_step(rule.filter),
+    )
     return set(keys)
 
 

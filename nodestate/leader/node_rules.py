@@ -30,6 +30,7 @@ from nodestate.planning.node_rules import (
 )
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.steps import Steps, filtered
+from nodestate.query.filters import records_per_step
 
 RULES: Final = State.node_rules.name
 STEPS_AT_ONCE_MAX: Final = 16
@@ -109,7 +110,9 @@ class _NodeMemory(StateObserver):
         if known is None or known.text != rule.filter:
             known = self._matches[rule.name] = _Matches(rule.filter, set(nodes))
         found = yield from filtered(
-            lambda key: key in nodes and wanted.matches(nodes[key]), list(known.changed)
+            lambda key: key in nodes and wanted.matches(nodes[key]),
+            list(known.changed),
+            records_per_step(rule.filter),
         )
         known.keys -= known.changed
         known.keys.update(found)

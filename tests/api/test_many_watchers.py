@@ -11,6 +11,8 @@ from nodestate.api.fields import NodeFields
 from nodestate.api.list_changes import ListChanges
 from nodestate.api.lists import SLICE_NODES
 from nodestate.api.replies import Reply
+from nodestate.calls.rule_filters import matching_keys
+from nodestate.model.node_rule import NodeRule
 from nodestate.query.filters import Filter
 from tests.api.following import RACK_1, Cache, nodes_path, put_node, register
 from tests.fakes import settle
@@ -82,7 +84,7 @@ async def test_a_few_changes_do_not_queue_behind_many(api):
     await cache.update(api)
     register(api, range(SLICE_NODES))
 
-    async with api.services.change_logs.long_sifting:
+    async with api.services.change_logs.queue_for(is_long=True, step_rows=SLICE_NODES):
         reading = asyncio.create_task(cache.update(api))
         await api.until(reading.done)
 
@@ -241,7 +243,7 @@ async def test_a_costly_filter_tests_one_node_in_a_step(api, turns, monkeypatch,
 
 async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
     path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
-    queue = api.services.change_logs.short_sifting
+    queue = api.services.change_logs.queue_for(is_long=False, step_rows=SLICE_NODES)
     readings = await waiting_for(api, [path])
 
     async with queue:
@@ -253,3 +255,32 @@ async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
     await api.until_waiting(0)
 
     assert sifted == []
+
+
+@pytest.mark.parametrize("changed", [[2], MANY])
+async def test_a_cheap_reader_does_not_queue_behind_costly_ones(api, sifted, changed):
+    index = await put_node(api, 1)
+    costly = [
+        nodes_path(filter=f'{COSTLY} and Name != "{n}"', index=index)
+        for n in range(READERS)
+    ]
+    costly_readings = await waiting_for(api, costly)
+    cheap = asyncio.create_task(api.get(nodes_path(filter=RACK_1, index=index)))
+    await api.until_waiting(READERS + 1)
+
+    register(api, changed, lambda _: "r1")
+    await api.until(lambda: api.services.waiting_count == READERS)
+
+    assert len({*sifted}) < READERS
+    await cheap
+    register(api, [MANY.stop], lambda _: "1")
+    await costly_readings
+
+
+async def test_a_rules_costly_filter_tests_one_node_in_a_step(api):
+    register(api, range(20))
+
+    steps = matching_keys(api.replica.state(), NodeRule(name="r", filter=COSTLY))
+
+    pause_count = len(list(steps))
+    assert pause_count == 19

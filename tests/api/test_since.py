@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nodestate.api.lists import SLICE_NODES
 from nodestate.calls import change_logs
 from nodestate.errors import NoLeaderError
 from nodestate.model.text import format_rfc3339
@@ -369,7 +370,9 @@ async def test_a_later_change_of_policies_neither_hides_nor_feigns_news(guarded)
 
 
 async def test_a_reader_whose_right_ends_while_it_queues_is_refused(guarded):
-    queue = guarded.api.services.change_logs.long_sifting
+    queue = guarded.api.services.change_logs.queue_for(
+        is_long=True, step_rows=SLICE_NODES
+    )
     async with queue:
         reading = asyncio.create_task(guarded.get(Cache().path(), READER))
         await guarded.api.until(lambda: bool(queue._waiters))
