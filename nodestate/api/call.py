@@ -4,6 +4,7 @@ A read waits until the replica is fresh enough, blocks until its index is past t
 for, and then checks the caller's permission again.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
@@ -146,6 +147,7 @@ class Services(Backend):
         self.lists = Lists(self.clock)
         self.filters = KeptFilters(self.change_logs, self.clock)
         self.verdicts: SharedWork[Sifted] = SharedWork()
+        self.long_filters = asyncio.Lock()
 
     def observe_removals(self) -> None:
         """Have the caches told of removed records; an installed snapshot is a new state."""
@@ -575,6 +577,17 @@ NAME_CHARACTERS_MAX: Final = 128
 BAD_FILTER: Final = (
     "failed to create result paginator: failed to read filter expression: "
 )
+
+
+async def wait_for_turn_to_parse(call: HttpCall) -> None:
+    """Let one request with a long filter go on in each turn of the event loop.
+
+    The longest filter takes 15 ms to parse, and hundreds may arrive together. The lock keeps
+    them out of the queue of `take_turn`, where the scheduler would wait behind all of them.
+    """
+    async with call.services.long_filters:
+        await take_turn(call.services.clock)
+    call.restart_clock()
 
 
 def filter_of(expression: str, record: type[msgspec.Struct]) -> Filter | None:

@@ -14,7 +14,13 @@ from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
-from nodestate.api.call import HttpCall, Services, permits_at_once, problem_reply
+from nodestate.api.call import (
+    HttpCall,
+    Services,
+    permits_at_once,
+    problem_reply,
+    wait_for_turn_to_parse,
+)
 from nodestate.api.connections import Connection, RequestRates, header_lines
 from nodestate.api.ignored import (
     EMPTY_BODY_BYTES_MAX,
@@ -40,6 +46,7 @@ from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.model.text import SHOWN_MAX
+from nodestate.query.filters import SHORT_FILTER_CHARACTERS_MAX
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
 
 # Protection against foreign web pages in a browser that can reach this server.
@@ -488,6 +495,8 @@ class Middleware:
         try:
             if self._guards.has_limits:
                 self._guards.admit(call, route)
+            if len(call.query.get("filter", "")) > SHORT_FILTER_CHARACTERS_MAX:
+                await wait_for_turn_to_parse(call)
             need = route.need
             if (
                 self._has_acls

@@ -225,6 +225,8 @@ PATTERN_BYTES_MAX: Final = 1 << 20
 FILTERS_KEPT_MAX: Final = 256
 VALUES_KEPT_MAX: Final = 256
 """Cached results per regular expression."""
+SHORT_FILTER_CHARACTERS_MAX: Final = 128
+"""Parsing a filter of this length takes about a millisecond."""
 STEP_RECORDS_MAX: Final = 128
 STEP_CHARACTERS_MAX: Final = 16_384
 """A filter's characters times the records of one step: a few milliseconds at most."""

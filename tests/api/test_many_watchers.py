@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from urllib.parse import urlencode
 
 import pytest
 
@@ -13,6 +14,7 @@ from nodestate.api.lists import SLICE_NODES
 from nodestate.api.replies import Reply
 from nodestate.calls.rule_filters import matching_keys
 from nodestate.model.node_rule import NodeRule
+from nodestate.query import expressions
 from nodestate.query.filters import Filter
 from tests.api.following import RACK_1, Cache, nodes_path, put_node, register
 from tests.fakes import settle
@@ -284,3 +286,17 @@ async def test_a_rules_costly_filter_tests_one_node_in_a_step(api):
 
     pause_count = len(list(steps))
     assert pause_count == 19
+
+
+@pytest.mark.parametrize("path", ["/v1/nodes", "/v1/allocations", "/v1/jobs"])
+async def test_long_filters_that_arrive_together_are_parsed_one_in_a_turn(
+    api, turns, path
+):
+    parses = turns.calls_of(expressions, "parse_expression")
+    terms = " or ".join(f'Name == "{path}{n}"' for n in range(12))
+    queries = [urlencode({"filter": f'{terms} or Name == "{n}"'}) for n in range(CROWD)]
+
+    answers = await asyncio.gather(*(api.get(f"{path}?{one}") for one in queries))
+
+    assert {one.status for one in answers} == {200}
+    assert max(parses.values()) <= 2  # a filter of allocations is compiled twice
