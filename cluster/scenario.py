@@ -28,7 +28,7 @@ from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.history import Part
 from cluster.stage import TARGETS, Engine, names_of
 from cluster.workload.operations import Operation, Workload
-from nodestate.calls.change_logs import WRITES_MAX
+from nodestate.calls.changes import WRITES_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.model.versions import LATEST_VERSION
 

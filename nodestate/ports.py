@@ -16,6 +16,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import Command
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import IdempotencyKey, Outcome
+from nodestate.observers import Observer
 
 T = TypeVar("T")
 
@@ -280,6 +281,9 @@ class StateView(Protocol):
 
     def state(self) -> State:
         """Return the state as of the last applied entry; treat it as read-only."""
+
+    def observe(self, observer: Observer) -> None:
+        """Have a cache follow the state for as long as the server runs; it is reset first."""
 
     def applied_index(self) -> int:
         """Return the index of the last applied entry."""

@@ -11,7 +11,7 @@ place in a queue. Of that queue, each turn of the event loop wakes only a part.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from types import TracebackType
 from typing import Final, Self
 
@@ -95,7 +95,6 @@ class Watch:
         self._due: OrderedDict[Waiter, None] = OrderedDict()
         """The waiters that are yet to be woken, the longest due first."""
         self._is_next_turn_booked = False
-        self.on_wake_all: list[Callable[[], None]] = []
 
     def waiter(self, *keys: WatchKey) -> Waiter:
         """Return a registration to enter; a key of three parts is (table, "^", prefix)."""
@@ -137,8 +136,6 @@ class Watch:
 
     def wake_all(self) -> None:
         """Wake everyone: the state was replaced as a whole."""
-        for callback in self.on_wake_all:
-            callback()
         for waiters in (*self._waiters.values(), *self._prefixes.values()):
             self._due.update(waiters)
         if not self._is_next_turn_booked:

@@ -9,14 +9,18 @@ import asyncio
 import heapq
 import io
 
+import structlog
+
 from nodestate import __version__
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine
 from nodestate.history.recorder import HISTORY_KEY
+from nodestate.model.command import FinishRestore
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.observers import Observers
 from nodestate.ports import (
     LeadershipStatus,
     LogEnds,
@@ -226,10 +230,19 @@ class FakeReplica:
         self.read_gate.set()
         self.linearizable_deadlines_s = []
         self._state = new_state(version=version)
+        self._observers = Observers(self._state, self.watch, structlog.get_logger())
         self._index = first_index - 1
 
     def state(self):
         return self._state
+
+    def observe(self, observer):
+        self._observers.add(observer)
+
+    def install(self, state):
+        """Put another state in place, as the install of a snapshot does."""
+        self._state = state
+        self._observers.reset(state)
 
     def applied_index(self):
         return self._index
@@ -262,6 +275,8 @@ class FakeReplica:
             self.event_buffer.add(self._index, applied.events, 100, attribution)
             if self.history is not None:
                 self.history.record(self._index, command, attribution)
+            if isinstance(command, FinishRestore):
+                self._observers.reset(self._state)
         self.watch.wake((*applied.keys, HISTORY_KEY))
         return applied.outcome
 

@@ -58,7 +58,7 @@ from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
 from cluster.bench.writes import check_history
 from cluster.workload.fleet import make_node, node_id
-from nodestate.calls.change_logs import FLEET_NODES, WRITES_MAX
+from nodestate.calls.changes import FLEET_NODES, WRITES_MAX
 from nodestate.local.ending import ClusterError
 
 SMALL_FLEET_MAX: Final = 10_000

@@ -11,11 +11,11 @@ from cluster.scenarios.generator import FOLLOWERS
 from nodestate.api import cursors
 from nodestate.api.kept_filters import Matches
 from nodestate.api.list_changes import ListChanges
-from nodestate.calls.change_logs import ChangeLogs
+from nodestate.calls.changes import ChangeLogs
 
 
 @flaw(CACHED, FOLLOWERS)
-@instead_of(ChangeLogs, "_note")
+@instead_of(ChangeLogs, "note")
 def forgets_purges(real: Any, self: Any, change: Any) -> None:
     """A purge is not remembered as a change."""
     if change.after is not None:
@@ -33,7 +33,7 @@ def hides_who_leaves_the_filter(
 
 
 @flaw(CACHED, FOLLOWERS, 200)
-@instead_of(ChangeLogs, "_note")
+@instead_of(ChangeLogs, "note")
 def trusts_a_cursor_that_is_too_old(real: Any, self: Any, change: Any) -> None:
     """A server drops its oldest changes, and answers as if it had them."""
     floors = {log: log.floor for log in self._logs.values()}
@@ -42,27 +42,31 @@ def trusts_a_cursor_that_is_too_old(real: Any, self: Any, change: Any) -> None:
         log.floor = floor
 
 
-def _keep_floor(real: Any, self: Any, table: str, *, is_kept: bool) -> Any:
-    before, log = self._logs.get(table), real(self, table)
-    if before is not None and is_kept:
-        log.floor = before.floor
-    return log
+def _reset_but_keep_floors(real: Any, self: Any, state: Any) -> None:
+    floors = {table: log.floor for table, log in self._logs.items()}
+    real(self, state)
+    for table, floor in floors.items():
+        self._logs[table].floor = floor
 
 
 @flaw(CACHED, FOLLOWERS, 200)
-@instead_of(ChangeLogs, "_log_of")
-def trusts_a_cursor_across_a_restore(real: Any, self: Any, table: str) -> Any:
+@instead_of(ChangeLogs, "reset")
+def trusts_a_cursor_across_a_restore(real: Any, self: Any, state: Any) -> None:
     """A restore counts as an entry that has changed no node."""
-    is_same_state = self._note in self.state().observers
-    return _keep_floor(real, self, table, is_kept=is_same_state)
+    if self._logs and state is self.state:
+        _reset_but_keep_floors(real, self, state)
+    else:
+        real(self, state)
 
 
 @flaw(CACHED, FOLLOWERS, 200)
-@instead_of(ChangeLogs, "_log_of")
-def trusts_a_cursor_across_a_snapshot(real: Any, self: Any, table: str) -> Any:
+@instead_of(ChangeLogs, "reset")
+def trusts_a_cursor_across_a_snapshot(real: Any, self: Any, state: Any) -> None:
     """The entries that a loaded snapshot skips count as ones that have changed no node."""
-    is_same_state = self._note in self.state().observers
-    return _keep_floor(real, self, table, is_kept=not is_same_state)
+    if self._logs and state is not self.state:
+        _reset_but_keep_floors(real, self, state)
+    else:
+        real(self, state)
 
 
 @flaw(CACHED, FOLLOWERS)

@@ -11,9 +11,8 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.workload.followers import WAITS_MS, Got
 from nodestate.api.endpoints.allocations import list_allocations
 from nodestate.api.endpoints.nodes import list_nodes
-from nodestate.calls import change_logs
-from nodestate.calls.change_logs import WRITES_MAX
-from nodestate.calls.changes import FIRST_INDEX
+from nodestate.calls import changes
+from nodestate.calls.changes import FIRST_INDEX, WRITES_MAX
 from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 
@@ -51,7 +50,7 @@ async def get_list(
         reply = await _HANDLERS[path](call)
         lines = (line.partition(": ") for line in reply.headers.decode().splitlines())
         headers = CIMultiDict([line[::2] for line in lines])
-        is_forgetful = change_logs.WRITES_MAX < WRITES_MAX
+        is_forgetful = changes.WRITES_MAX < WRITES_MAX
         floor = NEVER if is_forgetful else max(replica.snapshot_index, FIRST_INDEX)
         return Got(headers, reply.body.plain, overdue_index, floor)
 

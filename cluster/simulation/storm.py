@@ -54,7 +54,7 @@ from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.followers import following
 from cluster.workload.operations import AddMachine, RunTasks
 from nodestate.api.endpoints import agents as agent_routes
-from nodestate.calls import agents, change_logs
+from nodestate.calls import agents, changes
 from nodestate.errors import NodestateError
 from nodestate.fsm import machine
 from nodestate.fsm.snapshot import encode_pieces
@@ -113,7 +113,7 @@ def play(
     with (
         mock.patch.object(secrets, "token_bytes", keys.randbytes),
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
-        mock.patch.object(change_logs, "WRITES_MAX", scenario.environment.writes_max),
+        mock.patch.object(changes, "WRITES_MAX", scenario.environment.writes_max),
         mock.patch.object(agents, "ALLOCATIONS_PER_REPORT_MAX", REPORT_ALLOCATIONS_MAX),
         mock.patch.object(rpc_server, "CALL_BYTES_MAX", REPORT_PART_BYTES_MAX),
         mock.patch.object(pysyncobj, "LARGE_ENTRY_BYTES", LARGE_ENTRY_BYTES),

@@ -23,7 +23,7 @@ from nodestate.api import request as api_request
 from nodestate.api.connections import Connection
 from nodestate.api.event_lines import EventLines
 from nodestate.api.kept_filters import KeptFilters
-from nodestate.api.list_changes import ListChanges, Sifted
+from nodestate.api.list_changes import ListChanges, ReaderQueues
 from nodestate.api.lists import (
     AllocationCache,
     Lists,
@@ -43,7 +43,6 @@ from nodestate.api.shapes import (
 from nodestate.api.sharing import SharedWork
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
-from nodestate.calls.change_logs import ChangeLogs
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ALL_NAMESPACES, STALE_READ, Query, ReadOptions
 from nodestate.calls.permissions import Need
@@ -67,6 +66,7 @@ from nodestate.model.job import Job, JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.text import NO_TIME, excerpt, parse_bool
+from nodestate.observers import Observer
 from nodestate.query.filters import Filter, compile_filter, records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
@@ -95,16 +95,19 @@ class Permitted(msgspec.Struct, frozen=True, gc=False):
 
 
 class Services(Backend):
-    """What HTTP requests share beside the backend: caches, and counts of long requests."""
+    """What HTTP requests share beside the backend: caches, and counts of long requests.
+
+    It observes the replica on behalf of its caches of encoded records and lists.
+    """
 
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
         self.http_authority: Callable[[], str] = lambda: ""
         self.bare_read = api_request.bare_read(self.config)
-        self.renew_caches()
-        self.change_logs.follow()
-        self.watch.on_wake_all.append(self.change_logs.follow)
+        self.long_filters = asyncio.Lock()
+        self.reader_queues = ReaderQueues()
+        self.shared_work: SharedWork[Any] = SharedWork()
         self.event_lines = EventLines()
         self.streams_ended = self.metrics.counter(
             "nodestate_api_event_streams_ended_total",
@@ -139,23 +142,20 @@ class Services(Backend):
         finally:
             self.running[name] -= 1
 
-    def renew_caches(self) -> None:
+    @override
+    def _new_observers(self) -> list[Observer]:
+        return [*super()._new_observers(), self]
+
+    def reset(self, state: State) -> None:
+        del state  # each cache fills itself from the state that a request reads
         self.nodes: RecordCache[NodeKey] = RecordCache()
         self.jobs: RecordCache[JobKey] = RecordCache()
         self.allocations = AllocationCache()
-        self.change_logs = ChangeLogs(self.view, self.event_buffer)
         self.lists = Lists(self.clock)
         self.filters = KeptFilters(self.change_logs, self.clock)
-        self.verdicts: SharedWork[Sifted] = SharedWork()
-        self.long_filters = asyncio.Lock()
 
-    def observe_removals(self) -> None:
-        """Have the caches told of removed records; an installed snapshot is a new state."""
-        observers = self.view.state().observers
-        if self._note_change not in observers:
-            observers.append(self._note_change)
-
-    def _note_change(self, change: Change) -> None:
+    def note(self, change: Change) -> None:
+        """Drop a removed record from the caches. They find a changed one outdated by themselves."""
         if change.after is not None:
             return
         table, key, removed, _ = change
@@ -190,7 +190,6 @@ class HttpCall(Caller):
         if query is None:
             query = api_request.parse_query(query_text)
         Caller.__init__(self, services, id_text, query, started_at_s)
-        services.observe_removals()
         self.request = request
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self.content = b""
@@ -659,8 +658,10 @@ async def read_list(
         keys = lists.watched(state(), selection)
         if (selection.filter or selection.look) and options.index >= FIRST_INDEX:
             seen = replace(selection, sees=sees(call, selection.namespace))
-            changes = ListChanges(call, view, services.change_logs, seen, options.index)
-            await changes.wait(options, keys, services.verdicts)
+            queues = services.reader_queues
+            await ListChanges(call, view, queues, seen, options.index).wait(
+                options, keys
+            )
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
     if selection.filter and sees(call, ALL_NAMESPACES) is not None:

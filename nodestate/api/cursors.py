@@ -71,12 +71,12 @@ async def read_since(
     asked = [services.admin.cluster_id, *map(query.get, _SHAPING)]
     digest = blake2b(ascii(asked).encode(), digest_size=8).hexdigest()
     index = await _index_of_cursor(call, view, digest)
-    changes = ListChanges(call, view, services.change_logs, selection, index)
+    changes = ListChanges(call, view, services.reader_queues, selection, index)
     # Beside `index`, `wait=0s` means the default wait, as in Nomad. Alone, it means no wait.
     if options.index or parse_duration_ns(query.get("wait") or "0") > 0:
         blocking = replace(options, index=call.index_of(index))
         watched = services.lists[view].watched(services.view.state(), selection)
-        await changes.wait(blocking, watched, services.verdicts)
+        await changes.wait(blocking, watched)
     entry = encode or services.lists[view].entry
 
     def cursor_at(index: int) -> bytes:

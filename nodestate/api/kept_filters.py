@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from nodestate.api.lists import Selection
 from nodestate.api.view import View
-from nodestate.calls.change_logs import ChangeLogs
+from nodestate.calls.changes import ChangeLogs
 from nodestate.clock import Clock, Pace
 
 FILTER_BYTES_MAX: Final = 16 << 20
@@ -45,7 +45,7 @@ class Matches:
         is_wanted = selection.is_wanted
         assert is_wanted is not None
         step_rows = selection.step_rows
-        state, table = logs.state(), view.table
+        state, table = logs.state, view.table
         changed = logs.since(table.name, self.index)
         if changed is None:
             self.keys, self._scanned_to, self._changed = [], "", set()
@@ -88,7 +88,7 @@ class KeptFilters:
         is_put_off = name not in self._kept and (selection.per_page or selection.prefix)
         found = self._kept.setdefault(name, Matches())
         self._kept.move_to_end(name)
-        row_count = view.table.count(self._logs.state())
+        row_count = view.table.count(self._logs.state)
         step_count = 2 * row_count // selection.step_rows + SPARE_STEPS_MAX
         if is_put_off:
             step_count = 0
@@ -111,6 +111,6 @@ class KeptFilters:
         """Return the keys that pass a selection's filter now, `None` if they are not known."""
         table = view.table.name
         found = self._kept.get((table, selection.filter))
-        if found is None or found.index != self._logs.state().table_index(table):
+        if found is None or found.index != self._logs.state.table_index(table):
             return None
         return found.keys if found.is_complete else None

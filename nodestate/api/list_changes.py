@@ -5,6 +5,8 @@ reader is judged while an entry is applied. Readers are judged afterwards, one a
 and readers with the same question and index only once.
 """
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Any
@@ -13,7 +15,7 @@ from nodestate.api.lists import SLICE_NODES, Selection
 from nodestate.api.sharing import SharedWork
 from nodestate.api.view import View
 from nodestate.calls.caller import Caller
-from nodestate.calls.change_logs import Changed, ChangeLogs
+from nodestate.calls.changes import Changed
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.waiting import wait_until
 from nodestate.clock import Pace, take_turn
@@ -29,21 +31,40 @@ class Sifted:
     """The old and new version of each row that differs; `None` if the changes are forgotten."""
 
 
+class ReaderQueues:
+    """Where the readers of one server wait for their turn, and share their verdicts."""
+
+    def __init__(self) -> None:
+        self.verdicts: SharedWork[Sifted] = SharedWork()
+        self._locks: defaultdict[Hashable, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    def queue_for(self, *, is_long: bool, step_rows: int) -> asyncio.Lock:
+        """Return the lock that a reader holds while it works through its changes.
+
+        Without a lock, a thousand readers would each have a copy of the changes, and each slice
+        of the scheduler would wait behind all of them. With only one lock, a cheap reader would
+        wait for seconds behind costly ones. So readers of about the same cost share a lock.
+        `is_long` says that there are many changes; `step_rows` is smaller for a costly filter.
+        """
+        return self._locks[is_long, step_rows.bit_length()]
+
+
 @dataclass(slots=True)
 class ListChanges:
     """The news for a reader who has the list as of `index`, which rises while there is none."""
 
     call: Caller
     view: View[Any]
-    logs: ChangeLogs
+    queues: ReaderQueues
     selection: Selection
     index: int
 
     def _rows(self, count_max: int | None = None) -> Changed | None:
         """Return the rows written after `index`; `None` if they are unknown, or too many."""
+        logs = self.call.services.change_logs
         if self.view.changed_rows is not None:
-            return self.view.changed_rows(self.logs, self.index, count_max)
-        return self.logs.since(self.view.table.name, self.index, count_max)
+            return self.view.changed_rows(logs, self.index, count_max)
+        return logs.since(self.view.table.name, self.index, count_max)
 
     def _shown(self, key: str, old: Any, new: Any) -> tuple[Any, Any] | None:
         """Return a row's two versions as the list has them, `None` if they look the same."""
@@ -66,11 +87,11 @@ class ListChanges:
         clock = self.call.services.clock
         is_long = self._rows(SLICE_NODES) is None
         step_rows = self.selection.step_rows
-        async with self.logs.queue_for(is_long=is_long, step_rows=step_rows):
+        async with self.queues.queue_for(is_long=is_long, step_rows=step_rows):
             await take_turn(clock)
             if self.call.is_gone():
                 raise ConnectionResetError("the client has gone")
-            index = self.view.index(self.logs.state())
+            index = self.view.index(self.call.services.view.state())
             rows = self._rows()
             if rows is None:
                 return Sifted(index, None)
@@ -85,25 +106,24 @@ class ListChanges:
                 await pace.pause_if_due()
             return Sifted(index, shown)
 
-    async def wait(
-        self, options: ReadOptions, keys: list[WatchKey], verdicts: SharedWork[Sifted]
-    ) -> None:
+    async def wait(self, options: ReadOptions, keys: list[WatchKey]) -> None:
         """Return when the reader's list or rights have changed, or the wait is over."""
-        more_tables = self.view.also_reads(self.logs.state())
-        self.logs.remember(self.view.table.name, *more_tables)
+        logs = self.call.services.change_logs
+        more_tables = self.view.also_reads(logs.state)
+        logs.remember(self.view.table.name, *more_tables)
 
         async def has_news() -> bool:
             has_new_rights = self.call.index_of(0) > options.index
-            return has_new_rights or await self._has_changed(verdicts)
+            return has_new_rights or await self._has_changed()
 
         await wait_until(self.call, options, keys, has_news)
 
-    async def _has_changed(self, verdicts: SharedWork[Sifted]) -> bool:
+    async def _has_changed(self) -> bool:
         """Judge the changes so far; if none counts, raise `index` past them."""
-        list_index = self.view.index(self.logs.state())
+        list_index = self.view.index(self.call.services.view.state())
         # A shared verdict may be older than the list, so one round may not be enough.
         while self.index < list_index:
-            verdict = await verdicts.result(
+            verdict = await self.queues.verdicts.result(
                 self._question(), lambda: self.sift(stops_at_first=True)
             )
             if verdict.shown is None or verdict.shown:

@@ -6,7 +6,6 @@ from them: so the answer is what it was then. Who may see it is decided by today
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import asynccontextmanager
-from copy import copy
 from itertools import islice
 from typing import Any, Final, cast
 
@@ -207,9 +206,7 @@ async def _read_past(call: HttpCall, route: Route) -> Reply:
         if services.config.acl_enabled:
             await past.load(State.acl_tokens, {call.asked_by()})
         call.settle_permissions(past.state())
-        call.services = copy(services)
-        call.services.view = cast("StateView", past)
-        call.services.renew_caches()
+        call.services = services.in_the_past(cast("StateView", past))
         try:
             reply = await route.handler(call)
         finally:

@@ -8,7 +8,7 @@ from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import Capability
 from nodestate.api.shapes import encode
 from nodestate.calls.caller import Caller
-from nodestate.calls.change_logs import Changed, ChangeLogs
+from nodestate.calls.changes import Changed, ChangeLogs
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table

@@ -42,7 +42,7 @@ from nodestate.api.view import (
     seen_with,
 )
 from nodestate.calls.caller import Caller
-from nodestate.calls.change_logs import Changed, ChangeLogs
+from nodestate.calls.changes import Changed, ChangeLogs
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import sees_policies
 from nodestate.fsm.capacity import NO_USAGE, Usage
@@ -106,7 +106,7 @@ def _node_row(
 def _changed_node_rows(
     logs: ChangeLogs, index: int, count_max: int | None
 ) -> Changed | None:
-    state = logs.state()
+    state = logs.state
     nodes = logs.since(State.nodes.name, index, count_max)
     allocations = logs.since(State.allocations.name, index, count_max)
     if nodes is None or allocations is None:

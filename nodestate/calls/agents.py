@@ -722,7 +722,7 @@ async def allocations_of(
 
     def index(state: State) -> int:
         if has_feed(state):
-            return feeds.index(state, key)
+            return feeds.index(key)
         return state.node_allocations_index(key)
 
     if options.index:
@@ -730,7 +730,7 @@ async def allocations_of(
     state = caller.services.view.state()
     cursor, changed_ids = "", None
     if has_feed(state):
-        feed = feeds.of(state, key)
+        feed = feeds.of(key)
         cursor, changed_ids = feed.cursor, feed.take_since(since)
     if changed_ids is None:
         found, removed_ids = state.allocations_on(key), None

@@ -3,9 +3,10 @@
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self
 
 import msgspec
 from structlog.typing import FilteringBoundLogger
@@ -21,9 +22,8 @@ from nodestate.acl.permissions import (
 )
 from nodestate.acl.policies import Capability
 from nodestate.calls.audit import AuditLog
-from nodestate.calls.changes import RecentChanges
+from nodestate.calls.changes import ChangeLogs, Feeds, RecentChanges
 from nodestate.calls.checkups import Checkups
-from nodestate.calls.feeds import Feeds
 from nodestate.calls.keyring import Keyring
 from nodestate.calls.options import (
     Query,
@@ -82,6 +82,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
+from nodestate.observers import Observer
 from nodestate.ports import (
     AgentRouter,
     ClusterAdmin,
@@ -169,8 +170,8 @@ class Backend:
         self.resolver = Resolver()
         self.unasked = UNASKED if self.config.acl_enabled else WITHOUT_ACLS
         self.waiters = WaiterCounts(self.config)
-        self.recent_changes = RecentChanges(self.view.state, self.watch)
-        self.feeds = Feeds(self.ids)
+        for observer in self._new_observers():
+            self.view.observe(observer)
         self.waiting_count = 0
         self.metrics.gauge(
             "nodestate_api_waiters",
@@ -188,6 +189,21 @@ class Backend:
         self.writing_count = 0
         self.polling_count = 0
         self.is_stopping = False
+
+    def _new_observers(self) -> list[Observer]:
+        """Make and return everything that caches a part of the state."""
+        self.change_logs = ChangeLogs(self.event_buffer)
+        self.recent_changes = RecentChanges(self.watch)
+        self.feeds = Feeds(self.ids)
+        return [self.change_logs, self.recent_changes, self.feeds]
+
+    def in_the_past(self, view: StateView) -> Self:
+        """Return a copy that reads an earlier state, with empty caches of its own."""
+        past = copy(self)
+        past.view = view
+        for observer in past._new_observers():  # noqa: SLF001  of this class
+            observer.reset(view.state())
+        return past
 
     def stop(self) -> None:
         """Wake blocking reads and end agents' WebSockets, because the server is stopping."""

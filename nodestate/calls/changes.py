@@ -1,10 +1,11 @@
-"""The latest changes of services and variables, which tell a blocking query if it has news.
+"""What has changed lately, remembered for three kinds of question.
 
-Such a read has the index of its whole table, as in Nomad. While the table is busy, that index
-is past the one asked for whenever a client asks again, though its answer is the same.
+- `ChangeLogs`, by table: what a list with `since` or a filter has to look at.
+- `RecentChanges`, by watch key: whether a read of services or variables has news.
+- `Feeds`, by node: which allocations an agent has not read yet.
 
-Each server remembers these changes for itself, from its first such query on. For an older
-index it cannot tell, and the query is answered: too often is harmless, too seldom is not.
+Each is an `Observer` of the replica, so each server remembers for itself. Where a memory does not
+reach back far enough, the reader gets the whole answer. That is harmless; a missed change is not.
 """
 
 from bisect import bisect_left
@@ -12,13 +13,115 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from typing_extensions import override
+
 from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.clock import IdSource
+from nodestate.event_buffer import EventBuffer
 from nodestate.fsm.keys import instance_keys, service_names_key
-from nodestate.fsm.state import SERVICES, VARIABLES, State
+from nodestate.fsm.state import (
+    ALLOCATIONS,
+    NODES,
+    REMOVED_ALLOCATIONS,
+    SERVICES,
+    VARIABLES,
+    State,
+)
 from nodestate.fsm.tables import Change
+from nodestate.model.node import NodeKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import variable_text
+from nodestate.observers import Observer
 from nodestate.watch import Watch, WatchKey, is_prefix_key, record_key, table_key
+
+# By table
+
+WRITES_MAX: Final = 10_000
+LOG_BYTES_MAX: Final = 3 << 20
+"""A write is forgotten once so much log about its table has followed it. That bounds the
+replaced records: each came with a later entry, or was in the state before."""
+FLEET_NODES: Final = 100_000
+"""Both limits grow by as much again with so many nodes."""
+
+Changed = dict[Any, tuple[Any, Any]]
+"""By key, a record as it was and as it is now; `None` stands for no record."""
+
+
+class _TableLog:
+    """All writes to one table after the index `floor`, the oldest first."""
+
+    def __init__(self, floor: int) -> None:
+        self.floor = floor
+        self.writes: deque[tuple[int, Any, Any, int]] = deque()
+        """The entry's index, the key, the replaced record, and the table's log bytes so far."""
+
+
+class ChangeLogs(Observer):
+    """The latest writes to tables, so that a list costs only what has changed since an index.
+
+    The writes of nodes are always remembered, and those of another table from the first
+    question on. Equal replicas give equal answers, or cannot tell.
+    """
+
+    state: State
+
+    def __init__(self, events: EventBuffer) -> None:
+        self._events = events
+        self._logs: dict[str, _TableLog] = {}
+
+    @override
+    def reset(self, state: State) -> None:
+        tables = {NODES, *self._logs}
+        self.state = state
+        self._logs = {}
+        self.remember(*tables)
+
+    def remember(self, *tables: str) -> None:
+        """Remember the writes to these tables from now on, if that has not begun yet."""
+        for table in tables:
+            if table not in self._logs:
+                self._logs[table] = _TableLog(self.state.indexes[table])
+
+    def since(
+        self, table: str, index: int, count_max: int | None = None
+    ) -> Changed | None:
+        """Return the records written after an index.
+
+        Return `None` if those writes are forgotten, or if there are more than `count_max`.
+        """
+        self.remember(table)
+        log = self._logs[table]
+        if index < log.floor:
+            return None
+        records = getattr(self.state, table)
+        changed: Changed = {}
+        for count, (write_index, key, before, _) in enumerate(reversed(log.writes)):
+            if write_index <= index:
+                break
+            if count == count_max:
+                return None
+            changed[key] = before, records.get(key)
+        return changed
+
+    @override
+    def note(self, change: Change) -> None:
+        table, key, before, _ = change
+        if table == State.erasures.name:
+            # A filter could otherwise probe the old versions of the erased allocations.
+            self._logs.pop(ALLOCATIONS, None)
+        log = self._logs.get(table)
+        if log is None:
+            return
+        writes = log.writes
+        log_bytes = self._events.added_bytes[table]
+        writes.append((self.state.indexes[table], key, before, log_bytes))
+        scale = 1 + len(self.state.nodes) / FLEET_NODES
+        oldest_kept_bytes = log_bytes - LOG_BYTES_MAX * scale
+        while len(writes) > WRITES_MAX * scale or writes[0][-1] < oldest_kept_bytes:
+            log.floor = writes.popleft()[0]
+
+
+# By watch key
 
 CHANGES_MAX: Final = 16_384
 """Remembered for each table. A change counts for each of its keys, of which it has 2 to 12."""
@@ -60,23 +163,42 @@ class _TableChanges:
                 del self.by_key[oldest]
 
 
-class RecentChanges:
-    """Observes the state, and wakes the readers of `service_names_key`."""
+class RecentChanges(Observer):
+    """The latest changes of services and variables, which tell a blocking query if it has news.
 
-    def __init__(self, state: Callable[[], State], watch: Watch) -> None:
-        self._state = state
+    Such a read has the index of its whole table, as in Nomad. While the table is busy, that
+    index is past the one asked for whenever a client asks again, though the answer is the same.
+
+    The changes are remembered from the first such query on. This also wakes the readers of
+    `service_names_key`, which no entry touches by itself.
+    """
+
+    _state: State
+
+    def __init__(self, watch: Watch) -> None:
         self._watch = watch
-        self._services: object = None
         self._tables: dict[str, _TableChanges] = {}
 
-    def has_news(
-        self, state: State, interest: Interest, concern: Concern | None, index: int
-    ) -> bool:
-        """Say whether a change after `index` is of interest, or may have been."""
-        self._follow(state)
-        table, key = self._tables[interest.table], interest.key
+    @override
+    def reset(self, state: State) -> None:
+        self._state = state
+        if self._tables:
+            self._begin()
+
+    def _begin(self) -> None:
+        self._tables = {
+            name: _TableChanges(self._state.table_index(name))
+            for name in (SERVICES, VARIABLES)
+        }
+
+    def has_news(self, interest: Interest, concern: Concern | None, index: int) -> bool:
+        """Say whether a change after `index` is of interest; also if that is forgotten."""
+        if not self._tables:
+            self._begin()
+        table = self._tables[interest.table]
         if index < table.floor:
             return True
+        key = interest.key
         if is_prefix_key(key):
             key = table_key(interest.table)
         for change_index, changed in reversed(table.by_key.get(key, ())):
@@ -86,24 +208,12 @@ class RecentChanges:
                 return True
         return False
 
-    def _follow(self, state: State) -> None:
-        # A restore, and an installed snapshot, replace the tables and tell no observer. Both
-        # wake every reader, so whoever waits brings this up to date.
-        if state.services is self._services:
-            return
-        if self._note not in state.observers:
-            state.observers.append(self._note)
-        self._services = state.services
-        self._tables = {
-            name: _TableChanges(state.table_index(name))
-            for name in (SERVICES, VARIABLES)
-        }
-
-    def _note(self, change: Change) -> None:
+    @override
+    def note(self, change: Change) -> None:
         table = self._tables.get(change.table)
         if table is None:
             return
-        state = self._state()
+        state = self._state
         index = state.table_index(change.table)
         _, key, before, after = change
         if change.table == VARIABLES:
@@ -143,3 +253,103 @@ def _relisted_namespaces(
             if other == len(rows) or rows[other][:-1] != kind:
                 found.append(kind[0])
     return found
+
+
+# By node
+
+SPARE_CHANGES_MAX: Final = 100
+"""Unread changes beyond one for each allocation of the node; then the whole list is cheaper."""
+
+
+class Feed:
+    """The writes to one node's allocations, in order. A cursor is its name and their count."""
+
+    __slots__ = ("allocation_count", "forgotten_count", "ids", "index", "name")
+
+    def __init__(self, name: str, index: int, allocation_count: int) -> None:
+        self.name = name
+        self.index = index
+        self.allocation_count = allocation_count
+        self.ids: list[str] = []
+        self.forgotten_count = 0
+
+    @property
+    def cursor(self) -> str:
+        return f"{self.name}.{self.forgotten_count + len(self.ids)}"
+
+    def take_since(self, cursor: str) -> set[str] | None:
+        """Return the ids written after a cursor, `None` if that is not known.
+
+        Earlier writes are forgotten. Later ones stay, since the answer may get lost.
+        """
+        name, _, count = cursor.partition(".")
+        is_count = count.isdecimal() and len(cursor) <= len(self.cursor)
+        if name != self.name or not is_count:
+            return None
+        read_count = int(count) - self.forgotten_count
+        if not 0 <= read_count <= len(self.ids):
+            return None
+        del self.ids[:read_count]
+        self.forgotten_count += read_count
+        return set(self.ids)
+
+
+class Feeds(Observer):
+    """What has changed of a node's allocations since its agent last read them from this server.
+
+    A cursor is good only on the server that gave it, and only while that server has seen every
+    write since. So a partial answer never depends on how far another server, or an earlier
+    state, had come. Any other cursor gets the whole list.
+
+    `ChangeLogs` cannot do this job: one large plan would overrun the log of allocations, and
+    every agent would then read its whole list.
+    """
+
+    _state: State
+
+    def __init__(self, ids: IdSource) -> None:
+        self._ids = ids
+        self._feeds: dict[NodeKey, Feed] = {}
+
+    @override
+    def reset(self, state: State) -> None:
+        self._state = state
+        self._feeds.clear()
+
+    def of(self, key: NodeKey) -> Feed:
+        """Return the feed of a node that exists; do not keep it across an `await`."""
+        if key not in self._feeds:
+            self._feeds[key] = Feed(
+                self._ids.new_id(),
+                self._state.node_allocations_index(key),
+                self._state.allocations_by_node.count(key),
+            )
+        return self._feeds[key]
+
+    def index(self, key: NodeKey) -> int:
+        """Return `State.node_allocations_index(key)` without a pass over the allocations."""
+        feed = self.of(key)
+        if not feed.allocation_count:
+            return self._state.node_allocations_index(key)
+        return max(feed.index, self._state.indexes.get(REMOVED_ALLOCATIONS, 0))
+
+    @override
+    def note(self, change: Change) -> None:
+        table, key, before, after = change
+        if table == NODES and after is None:
+            self._feeds.pop(key, None)
+        if table != ALLOCATIONS:
+            return
+        node_key = (after or before).node_key
+        feed = self._feeds.get(node_key)
+        if feed is None:
+            return
+        feed.ids.append(key)
+        if before is None:
+            feed.allocation_count += 1
+        if after is None:
+            feed.allocation_count -= 1
+        else:
+            feed.index = max(feed.index, after.modify_index)
+        if len(feed.ids) > feed.allocation_count + SPARE_CHANGES_MAX:
+            del self._feeds[node_key]

@@ -20,7 +20,7 @@ from nodestate.calls.waiting import (
 from nodestate.clock import Pace
 from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.keys import service_key, service_names_key
-from nodestate.fsm.state import SERVICES, State
+from nodestate.fsm.state import SERVICES
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
 from nodestate.model.service import ServiceInstance
@@ -59,11 +59,11 @@ async def changed_names(
         for name, index in indexes.items()
     ]
 
-    def changed(state: State) -> list[str]:
+    def changed() -> list[str]:
         return [
             name
             for name, interest, index in asked
-            if recent.has_news(state, interest, None, index)
+            if recent.has_news(interest, None, index)
         ]
 
     if asked:
@@ -73,10 +73,10 @@ async def changed_names(
             caller,
             replace(options, index=quiet),
             first,
-            lambda state: quiet + len(changed(state)),
+            lambda _: quiet + len(changed()),
             *others,
         )
-    return own_index(), changed(view.state())
+    return own_index(), changed()
 
 
 def _interest_in(lookup_name: str) -> Interest:

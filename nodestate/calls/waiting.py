@@ -108,7 +108,7 @@ async def wait_for_news(
         nonlocal checked_index
         offset, index = offset_of(state), 0
         known_index = max(options.index - offset, checked_index)
-        if recent.has_news(state, interest, concern, known_index):
+        if recent.has_news(interest, concern, known_index):
             index = log_index(state)
         else:
             checked_index = state.table_index(interest.table)

@@ -12,7 +12,7 @@ from nodestate.model.outcome import KeptKey, KeyId, Remembered, Session, Session
 
 
 class SessionTable(Table[SessionId, Session]):
-    """Sessions are changed in place, because every entry adds to one; observers are not told.
+    """Sessions are changed in place, because every entry adds to one; `on_change` is not called.
 
     A snapshot has them without their outcomes, of which there may be many.
     """

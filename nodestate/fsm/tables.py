@@ -172,8 +172,10 @@ _change: Final = partial(tuple.__new__, Change)
 class Tables:
     """The declared tables of a subclass, and the only way to write them.
 
-    `indexes` has the log index of each table's last change. `observers` are called with every
-    change of a record; copies have none, and a restore replaces tables without calling them.
+    `indexes` has the log index of each table's last change. The functions in `on_change` are
+    called with every change of a record; a copy has none. A restore replaces tables without
+    calling them, and raises `generation`, as does the install of a snapshot. That counter is
+    this server's own, and in no snapshot.
     """
 
     tables: ClassVar[tuple[Table[Any, Any], ...]] = ()
@@ -191,7 +193,8 @@ class Tables:
         for part in self.parts:
             setattr(self, part.name, part.empty())
         self.indexes = {table.name: 0 for table in self.tables if table.has_index}
-        self.observers: list[Callable[[Change], None]] = []
+        self.on_change: list[Callable[[Change], None]] = []
+        self.generation = 0
 
     def shallow_copy(self) -> Self:
         """Return a state that stays as it is now, only for reading; it shares the records."""
@@ -225,8 +228,8 @@ class Tables:
             # Most writes replace a record, which leaves the order of the keys as it is.
             if index is not table.order or before is None:
                 index.update(getattr(self, index.name), key, before, record)
-        for observer in self.observers:
-            observer(_change((table.name, key, before, record)))
+        for callback in self.on_change:
+            callback(_change((table.name, key, before, record)))
 
     def remove(self, table: Table[K, Any], key: K) -> None:
         """Remove a record, if it is there; for `evolve_*` alone."""
@@ -235,11 +238,12 @@ class Tables:
             return
         for index in table.indexes:
             index.update(getattr(self, index.name), key, before, None)
-        for observer in self.observers:
-            observer(_change((table.name, key, before, None)))
+        for callback in self.on_change:
+            callback(_change((table.name, key, before, None)))
 
     def replace_tables(self, restored: "Tables") -> None:
         """Take over the user's data from another state."""
+        self.generation += 1
         for table in self.tables:
             for part in (table, *table.indexes) if table.is_restored else ():
                 setattr(self, part.name, getattr(restored, part.name))

@@ -5,7 +5,7 @@ after a change is the next change's "before", or else the one in the state; the 
 old index are today's with the later changes undone. So a new record costs no encoding, and
 old changes can be dropped without a checkpoint.
 
-- `recorder` takes references from `state.observers`, and a task writes them in chunks.
+- `recorder` takes references from `state.on_change`, and a task writes them in chunks.
 - `chunks` is the format, with `patches` for nodes; `file` is the SQLite file, and `kinds` the
   list of what is recorded.
 - `copying` fills gaps from peers, and answers them.

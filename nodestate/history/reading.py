@@ -149,14 +149,14 @@ async def reading(history: History, view: StateView) -> AsyncIterator["Timeline"
     """Yield the history as it is now; entries that are applied meanwhile are not in it."""
     await history.prepare()
     state, timeline = history.state, Timeline(history, view.applied_index())
-    state.observers.append(timeline.note)
+    state.on_change.append(timeline.note)
     try:
         yield timeline
     except HistoryError as error:
         await history.report(error)
         raise
     finally:
-        state.observers.remove(timeline.note)
+        state.on_change.remove(timeline.note)
 
 
 class Timeline:

@@ -172,7 +172,7 @@ class History:
         if self._entries:
             self._close_batch(self.changed_index)
         self.state = state
-        state.observers.append(self._changes.append)
+        state.on_change.append(self._changes.append)
         self._first, self._table_indexes = index + 1, state.indexes.copy()
         self.began_index = self.changed_index = index
         self.began_ns = self.clock.now_ns()

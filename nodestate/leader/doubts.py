@@ -5,7 +5,6 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_own_agent, runs_real_tasks
 from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX, Suspicion
@@ -36,7 +35,7 @@ class Doubts(LeaderService):
         stragglers = _suspected_with_most(term.view.state())
         self._together_s = dict.fromkeys(stragglers, term.clock.monotonic_s())
         self._silent_s.update(self._together_s)
-        self._restore_index = -1
+        self._generation: int | None = None
 
     def covers(self, node: Node) -> bool:
         """Say whether the node's work is waited for in a doubt."""
@@ -91,8 +90,8 @@ class Doubts(LeaderService):
     @override
     async def look(self) -> float | None:
         state, now_ns = self._term.view.state(), self.trusted_now_ns()
-        if self._restore_index != restore_index(state):
-            self._restore_index = restore_index(state)
+        if self._generation != state.generation:
+            self._generation = state.generation
             await self._term.clock.sleep(SETTLE_S)
             return 0.0
         if not state.doubted_keys:

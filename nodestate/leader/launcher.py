@@ -37,7 +37,7 @@ class Timetable:
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
-        self._cursors: dict[str, LaunchCursor] | None = None
+        self._generation: int | None = None
         self._next_index = 0
         self._now_s = 0
         self._reached_at_s = math.inf
@@ -53,12 +53,13 @@ class Timetable:
         self, state: State, now_s: int, retried: Iterable[JobKey]
     ) -> Steps[None]:
         """Enter the cursors that have moved since the last call, and those of `retried`."""
-        is_restored = state.launch_cursors is not self._cursors
+        is_restored = state.generation != self._generation
         is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX
         # The entry of a removed cursor stays until it is due, unless most are such.
         is_stale = len(self._entries) > 2 * len(state.launch_cursors)
         if is_restored or is_clock_back or is_stale or now_s >= self._reached_at_s:
-            self._cursors, self._next_index = state.launch_cursors, 0
+            self._generation = state.generation
+            self._next_index = 0
             self._due, self._entries, self._now_s = [], {}, now_s
             self._reached_at_s = math.inf
         self._now_s = max(self._now_s, now_s)

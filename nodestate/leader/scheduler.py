@@ -131,7 +131,7 @@ class Scheduler(LeaderService):
         self._blocked = BlockedEvaluations()
         self._is_ready = asyncio.Event()
         self._turn = asyncio.Lock()
-        self._followed: dict[str, Evaluation] | None = None
+        self._generation: int | None = None
         self._followed_index = -1
         self._room_index = -1
         self._is_queue_moving = False
@@ -201,9 +201,9 @@ class Scheduler(LeaderService):
         scanned.
         """
         state = self._term.view.state()
-        is_first = state.evaluations is not self._followed
+        is_first = state.generation != self._generation
         after_index = -1 if is_first else self._followed_index
-        self._followed = state.evaluations
+        self._generation = state.generation
         self._followed_index = self._term.view.applied_index()
         new: list[Evaluation] = []
         for evaluation in reversed(state.evaluations.values()):

@@ -28,13 +28,13 @@ class StatusWriter(LeaderService):
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
-        self._scanned: object = None
+        self._scanned_generation: int | None = None
         self._described: dict[Subject, None] = {}  # whose status may have a reason
 
     @override
     async def look(self) -> float | None:
         term, pace = self._term, Pace(self._term.clock)
-        if term.view.state().jobs is not self._scanned:
+        if term.view.state().generation != self._scanned_generation:
             await self._adopt()
         guards: dict[Subject, list[ServiceGuard]] = {one: [] for one in self._described}
         for guard in list(term.guards.values()):
@@ -67,7 +67,7 @@ class StatusWriter(LeaderService):
     async def _adopt(self) -> None:
         """Find the reasons that an earlier leader wrote, or that a restore has brought."""
         term, state = self._term, self._term.view.state()
-        scanned = state.jobs
+        generation = state.generation
         for table in JOBS, NODES:
             work = filtered(
                 lambda item: SET_ASIDE in item[1].status_description,
@@ -78,7 +78,7 @@ class StatusWriter(LeaderService):
                 for name, reason in reasons_in(record.status_description).items():
                     if name in term.guards:
                         term.guards[name].adopt((table, key), reason)
-        self._scanned = scanned
+        self._scanned_generation = generation
 
     def _command(
         self, subject: Subject, guards: list[ServiceGuard]

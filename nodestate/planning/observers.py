@@ -1,7 +1,6 @@
 """What a leader remembers of the state between its passes."""
 
 from abc import ABC, abstractmethod
-from functools import partial
 
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
@@ -9,43 +8,47 @@ from nodestate.planning.guard import UNGUARDED, Guard
 
 
 class StateObserver(ABC):
-    """A cache that hears of each write to the state, from `follow` until `close`.
+    """A cache of one service, which hears of each write to the state from `follow` until `close`.
 
-    It has one owner, who calls `follow` before each use.
+    The service calls `follow` before each use. The cache then starts afresh if the state was
+    replaced, or if the cache has missed a write.
     """
 
     def __init__(self, guard: Guard = UNGUARDED) -> None:
         self._guard = guard
         self._followed: State | None = None
-        self._table: object = None
+        self._generation = 0
+        self._has_missed_a_write = False
         self._forget()
 
     def follow(self, state: State) -> bool:
         """Observe the state; say whether this is a fresh start, with nothing remembered."""
-        # A restore, and an installed snapshot, replace the tables and tell no observer.
-        if state.allocations is self._table:
+        is_same = state is self._followed and state.generation == self._generation
+        if is_same and not self._has_missed_a_write:
             return False
         self.close()
-        self._followed, self._table = state, state.allocations
-        self._observer = partial(self._observe, state)
-        state.observers.append(self._observer)
+        self._followed = state
+        self._generation = state.generation
+        self._has_missed_a_write = False
+        state.on_change.append(self._observe)
         return True
 
     def close(self) -> None:
         if self._followed is not None:
-            self._followed.observers.remove(self._observer)
-            self._followed = self._table = None
+            self._followed.on_change.remove(self._observe)
+            self._followed = None
             self._forget()
 
-    def _observe(self, state: State, change: Change) -> None:
-        # An error out of here would stop the server in the middle of an entry, and then each
-        # next leader. The cache has missed a write, so the next `follow` starts afresh.
-        if self._table is None:
+    def _observe(self, change: Change) -> None:
+        if self._has_missed_a_write:
             return
+        assert self._followed is not None
         try:
-            self._note(state, change)
-        except Exception as error:  # noqa: BLE001  see above
-            self._table = None
+            self._note(self._followed, change)
+        except Exception as error:  # noqa: BLE001  see below
+            # Raised from here, the error would stop the server in the middle of an entry, and
+            # then each next leader.
+            self._has_missed_a_write = True
             self._guard.blame(None, error)
 
     @abstractmethod

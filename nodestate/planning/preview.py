@@ -201,7 +201,7 @@ class Rehearsal:
         is_complete = True
         if only is not None:
             self._keys, self._has_vacancy = only, True
-        self._state.observers.append(self._note)
+        self._state.on_change.append(self._note)
         try:
             for _ in chain(self._play(strategy), self._reopen(reopened)):
                 self.work += 1
@@ -213,7 +213,7 @@ class Rehearsal:
             # Without these cycles the copy is freed at once, not by the garbage collector.
             self._rosters.close()
             self._waiting.close()
-            self._state.observers.clear()
+            self._state.on_change.clear()
         asked = yield from ordered(
             list(self._asked.values()), lambda one: (one.job_key, BY_CREATION(one))
         )

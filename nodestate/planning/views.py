@@ -39,7 +39,7 @@ class JobView(State):
 
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
         self.indexes = state.indexes.copy()
-        self.observers = []
+        self.on_change = []
         _, self.nodes, self.node_keys, self.draining_keys, self.returned_keys = nodes
         self.settings = state.settings.copy()
         self.node_pools = state.node_pools.copy()
@@ -138,10 +138,10 @@ class JobViews:
             except Exception as error:  # noqa: BLE001  it would stop the server
                 view.error = error
 
-        state.observers.append(observe)
+        state.on_change.append(observe)
         try:
             yield view
         finally:
-            state.observers.remove(observe)
+            state.on_change.remove(observe)
         if view.error is not None:
             self._guard.blame(None, view.error)  # only here, since a guard may raise

@@ -28,6 +28,7 @@ from nodestate.history.recorder import HISTORY_KEY, History
 from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
+from nodestate.observers import Observer, Observers
 from nodestate.ports import (
     Disk,
     LeadershipStatus,
@@ -255,6 +256,7 @@ class Replica:
         self._logger = logger
         self._server_id = config.name
         self._state = State()
+        self._observers = Observers(self._state, watch, logger)
         self._journal: Journal | None = None
         self._forming: Formation | None = None
         self.engine: Engine | None = None
@@ -338,7 +340,7 @@ class Replica:
         servers = self.peers.servers
         if snapshot is not None:
             self._state = self._store.load_now(snapshot)
-            self._watch.wake_all()
+            self._observers.reset(self._state)
             self._event_file.load_now(snapshot)
             image = decode_image(snapshot.configuration)
             self._formation_state = FormationState(own, servers, image.formation)
@@ -517,8 +519,8 @@ class Replica:
             if type(command) is CollectGarbage:
                 self.snapshots.on_collected(len(applied.events))
             elif type(command) is FinishRestore:
-                # Now: whoever follows the new tables must see the tick's next entries.
-                self._watch.wake_all()
+                # Not at the end of the tick: the caches must see its next entries.
+                self._observers.reset(state)
         elif self._history is not None:
             self._history.pass_over()
             if type(command) is AskOfMember and not applied.is_repeat:
@@ -562,6 +564,9 @@ class Replica:
         if self._history is not None:
             await self._history.save(meta.index)
 
+    def observe(self, observer: Observer) -> None:
+        self._observers.add(observer)
+
     def on_applied(self, callback: AppliedCallback) -> None:
         """Call back with the index and events of each entry that had any.
 
@@ -584,7 +589,7 @@ class Replica:
         self.proposals.on_installed(index, self._find_remembered)
         self._touched.clear()
         self._advance_recovery()
-        self._watch.wake_all()
+        self._observers.reset(state)
         self._tell_applied(self.engine)
 
     def _find_remembered(self, origin: Origin) -> Resolved | None:

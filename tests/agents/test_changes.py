@@ -15,7 +15,7 @@ from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.agents.simulated import TaskMachine
 from nodestate.agents.work import Serving
-from nodestate.calls import feeds
+from nodestate.calls import changes
 from nodestate.client import ONCE, Client
 from nodestate.client.transport import Reply
 from nodestate.fsm.state import State
@@ -231,7 +231,7 @@ async def test_a_cursor_that_this_server_did_not_give_gets_the_whole_list(api, c
 async def test_a_cursor_ends_with_an_installed_snapshot(api):
     ids = await place(api, "job")
     *_, cursor = await read(api)
-    api.replica._state = api.replica.state().shallow_copy()
+    api.replica.install(api.replica.state().shallow_copy())
 
     assert (await read(api, cursor))[:2] == (ids, False)
 
@@ -282,7 +282,7 @@ async def test_the_past_is_listed_whole_and_leaves_the_cursor_good(api):
 
 
 async def test_nothing_is_kept_for_an_agent_that_has_gone(api, monkeypatch):
-    monkeypatch.setattr(feeds, "SPARE_CHANGES_MAX", 1)
+    monkeypatch.setattr(changes, "SPARE_CHANGES_MAX", 1)
     ids = await place(api, "job", 2)
     *_, cursor = await read(api)
     report(api, "running")
@@ -295,7 +295,7 @@ async def test_nothing_is_kept_for_an_agent_that_has_gone(api, monkeypatch):
 
 
 async def test_collected_allocations_leave_no_room_for_unread_changes(api, monkeypatch):
-    monkeypatch.setattr(feeds, "SPARE_CHANGES_MAX", 1)
+    monkeypatch.setattr(changes, "SPARE_CHANGES_MAX", 1)
     await place(api, "job", 2)
     report(api, "complete")
     await read(api)
@@ -306,7 +306,7 @@ async def test_collected_allocations_leave_no_room_for_unread_changes(api, monke
 
 
 async def test_a_node_may_get_many_allocations_between_two_reads(api, monkeypatch):
-    monkeypatch.setattr(feeds, "SPARE_CHANGES_MAX", 1)
+    monkeypatch.setattr(changes, "SPARE_CHANGES_MAX", 1)
     *_, cursor = await read(api)
     ids = await place(api, "job", 3)
 

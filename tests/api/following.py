@@ -43,9 +43,8 @@ def install_snapshot(api, source):
     loader = StateLoader()
     for piece in filter(None, encode_pieces(source.replica.state().shallow_copy())):
         loader.feed(piece)
-    api.replica._state = loader.finish()
     api.replica._index = source.replica.applied_index()
-    api.replica.watch.wake_all()
+    api.replica.install(loader.finish())
 
 
 def is_partial(answer):

@@ -12,6 +12,7 @@ from nodestate.model.job import Job
 from nodestate.model.node import Node
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from tests.api.conftest import NODE_ID
+from tests.api.following import install_snapshot
 from tests.api.working import report, run_job, schedule, submit
 from tests.steps import finish
 
@@ -48,10 +49,10 @@ def collect(api):
 
 
 @pytest.mark.parametrize("is_state_new", [False, True])
-async def test_what_was_removed_is_in_no_cache(api, monkeypatch, is_state_new):
+async def test_what_was_removed_is_in_no_cache(api, is_state_new):
     await api.get("/v1/jobs")
-    if is_state_new:  # as after an installed snapshot
-        monkeypatch.setattr(api.replica.state(), "observers", [])
+    if is_state_new:
+        install_snapshot(api, api)
     await run_job(api, Type="batch")
     await read_everything(api)
     assert {type(one) for one in cached(api)} == set(KEPT)
@@ -75,7 +76,6 @@ async def test_what_stays_is_not_encoded_again(api, monkeypatch):
 
     await read_everything(api)
     assert [one["ID"] for one in (await api.get("/v1/jobs")).json] == ["stays"]
-    assert len(api.replica.state().observers) <= 3  # with history and change logs
 
 
 def test_a_dropped_record_leaves_room():

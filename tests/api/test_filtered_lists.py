@@ -6,7 +6,7 @@ from urllib.parse import urlencode
 import pytest
 
 from nodestate.api import kept_filters, lists, views
-from nodestate.calls import change_logs
+from nodestate.calls import changes
 from nodestate.query.filters import Filter
 from tests.api.following import (
     RACK_1,
@@ -121,7 +121,7 @@ async def test_past_the_limit_of_memory_the_longest_unused_filter_is_scanned(
 
 
 async def test_a_filter_starts_over_when_its_changes_are_forgotten(api, monkeypatch):
-    monkeypatch.setattr(change_logs, "WRITES_MAX", 1)
+    monkeypatch.setattr(changes, "WRITES_MAX", 1)
     register(api, range(FLEET))
     await numbers_in(api, filter=RACK_1)
 
@@ -218,7 +218,7 @@ async def test_index_1_asks_for_a_first_answer(api):
 
 
 async def test_an_index_before_what_is_remembered_is_answered(api, monkeypatch):
-    monkeypatch.setattr(change_logs, "WRITES_MAX", 1)
+    monkeypatch.setattr(changes, "WRITES_MAX", 1)
     index = await put_node(api, 1)
     await set_closed(api, 1)
     await put_node(api, 2, "r2")

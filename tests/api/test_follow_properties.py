@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from nodestate.calls import change_logs
+from nodestate.calls import changes
 from nodestate.query import filters
 from tests.api.following import (
     RACK_1,
@@ -94,7 +94,7 @@ async def scanned(api, question):
     params=[0, 1, *(pytest.param(x, marks=pytest.mark.slow) for x in range(2, 12))]
 )
 async def servers(request, make_api, monkeypatch):
-    monkeypatch.setattr(change_logs, "WRITES_MAX", 12)
+    monkeypatch.setattr(changes, "WRITES_MAX", 12)
     monkeypatch.setattr(filters, "STEP_RECORDS_MAX", 2)
     apis = [await make_api(history_enabled=False) for _ in range(3)]
     return Servers(apis, random.Random(request.param))

@@ -86,7 +86,9 @@ async def test_a_few_changes_do_not_queue_behind_many(api):
     await cache.update(api)
     register(api, range(SLICE_NODES))
 
-    async with api.services.change_logs.queue_for(is_long=True, step_rows=SLICE_NODES):
+    async with api.services.reader_queues.queue_for(
+        is_long=True, step_rows=SLICE_NODES
+    ):
         reading = asyncio.create_task(cache.update(api))
         await api.until(reading.done)
 
@@ -245,7 +247,7 @@ async def test_a_costly_filter_tests_one_node_in_a_step(api, turns, monkeypatch,
 
 async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
     path = nodes_path(filter=RACK_1, index=await put_node(api, 1))
-    queue = api.services.change_logs.queue_for(is_long=False, step_rows=SLICE_NODES)
+    queue = api.services.reader_queues.queue_for(is_long=False, step_rows=SLICE_NODES)
     readings = await waiting_for(api, [path])
 
     async with queue:

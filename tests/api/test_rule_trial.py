@@ -83,7 +83,7 @@ async def test_the_trial_agrees_with_what_a_live_rule_did(seed):
                     second = (api.clock.now_ns() - start_ns) // SECOND_NS
                     live[change.before.name].append(second)
 
-        api.replica.state().observers.append(note)
+        api.replica.state().on_change.append(note)
         for turn in range(40):
             if turn == 20:
                 await add_nodes(api, 2, first=12, NodeClass="gpu")

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.api.lists import SLICE_NODES
-from nodestate.calls import change_logs
+from nodestate.calls import changes
 from nodestate.errors import NoLeaderError
 from nodestate.model.text import format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH
@@ -241,8 +241,8 @@ async def test_the_cursor_of_another_question_gives_the_whole_list(api, other):
 async def test_only_so_many_writes_are_remembered(
     api, monkeypatch, write_count, is_known
 ):
-    monkeypatch.setattr(change_logs, "WRITES_MAX", 2)
-    monkeypatch.setattr(change_logs, "FLEET_NODES", 6)
+    monkeypatch.setattr(changes, "WRITES_MAX", 2)
+    monkeypatch.setattr(changes, "FLEET_NODES", 6)
     cache = await filled(api)
     for number in range(write_count):
         await set_closed(api, 1, is_closed=number % 2 == 0)
@@ -254,8 +254,8 @@ async def test_only_so_many_writes_are_remembered(
 async def test_a_write_is_forgotten_after_so_much_log(
     api, monkeypatch, byte_count, is_known
 ):
-    monkeypatch.setattr(change_logs, "LOG_BYTES_MAX", byte_count)
-    monkeypatch.setattr(change_logs, "FLEET_NODES", 3)
+    monkeypatch.setattr(changes, "LOG_BYTES_MAX", byte_count)
+    monkeypatch.setattr(changes, "FLEET_NODES", 3)
     cache = await filled(api)
     await set_closed(api, 1)  # the fake counts 100 bytes for each entry
     await submit(api)  # which is about another table
@@ -370,7 +370,7 @@ async def test_a_later_change_of_policies_neither_hides_nor_feigns_news(guarded)
 
 
 async def test_a_reader_whose_right_ends_while_it_queues_is_refused(guarded):
-    queue = guarded.api.services.change_logs.queue_for(
+    queue = guarded.api.services.reader_queues.queue_for(
         is_long=True, step_rows=SLICE_NODES
     )
     async with queue:

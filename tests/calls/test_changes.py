@@ -5,8 +5,7 @@ from random import Random
 import pytest
 
 from nodestate.calls import changes, services
-from nodestate.calls.changes import Interest, RecentChanges
-from nodestate.calls.feeds import Feed
+from nodestate.calls.changes import Feed, Interest, RecentChanges
 from nodestate.fsm.keys import service_names_key
 from nodestate.fsm.state import SERVICES, State
 from nodestate.watch import Watch
@@ -29,8 +28,10 @@ def answers(state):
 def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
     monkeypatch.setattr(changes, "CHANGES_MAX", changes_max)
     random, state = Random(seed), new_state()
-    recent = RecentChanges(lambda: state, Watch())
-    recent.has_news(state, NAMES, None, 0)
+    recent = RecentChanges(Watch())
+    recent.reset(state)
+    state.on_change.append(recent.note)
+    recent.has_news(NAMES, None, 0)
     given, spared_count = {}, 0
 
     for index in range(2, 60):
@@ -52,7 +53,7 @@ def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):
         for place, interest in enumerate(INTERESTS):
             concern = interest.concern_in and interest.concern_in(state)
             for known in range(max(index - 6, 2), index):
-                if not recent.has_news(state, interest, concern, known):
+                if not recent.has_news(interest, concern, known):
                     assert given[known][place] == given[index][place]
                     spared_count += 1
 

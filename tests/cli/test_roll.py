@@ -751,7 +751,7 @@ async def test_after_every_write_the_holds_say_which_nodes_are_done(empty):
         told.append(done == released or len(released) == 5)
         told.append(rolled_by_count(nodes) in {(len(released), 5), None})
 
-    empty.state.observers.append(note)
+    empty.state.on_change.append(note)
 
     assert (await empty.roll(*ALL, "-parallel", "2")).code == 0
     assert (empty.rebooted[-1], set(told)) == ("web2", {True})

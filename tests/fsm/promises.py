@@ -15,11 +15,11 @@ from nodestate.model.outcome import Refused
 def apply_checked(state, index, command):
     """Apply an entry, and assert the invariants."""
     changes, indexes = [], state.indexes.copy()
-    state.observers.append(changes.append)
+    state.on_change.append(changes.append)
     try:
         applied = machine.apply(state, index, command)
     finally:
-        state.observers.pop()
+        state.on_change.pop()
     if isinstance(applied.outcome, Refused):
         assert (changes, state.indexes) == ([], indexes)
     for table, was in indexes.items():

@@ -30,7 +30,7 @@ from tests.fsm.work import Working, work
 def full_state(observer=None):
     """Return a state made by entries alone, but for jobs, allocations and their tokens."""
     log = Working(version=0)
-    log.state.observers += [observer] if observer else []
+    log.state.on_change += [observer] if observer else []
     log.apply(raise_version())
     log.put_system_job()
     log.put_allocation()
@@ -70,7 +70,7 @@ def full_state(observer=None):
     for key_id in "removed", "active":
         log.apply(RotateRootKey(at_ns=1, key_id=key_id))
     log.apply(RemoveRootKey(at_ns=1, key_id="removed"))
-    log.state.observers.clear()
+    log.state.on_change.clear()
     return log.state
 
 

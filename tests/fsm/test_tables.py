@@ -26,7 +26,7 @@ def test_a_table_that_is_put_back_has_the_same_records():
 
 def test_observers_hear_of_each_record_before_and_after():
     state, changes = new_state(), []
-    state.observers.append(changes.append)
+    state.on_change.append(changes.append)
     first, second = NodePool(name="gpu"), NodePool(name="gpu", description="fast")
 
     state.put(State.node_pools, first)
@@ -36,7 +36,7 @@ def test_observers_hear_of_each_record_before_and_after():
 
     pairs = (None, first), (first, second), (second, None)
     assert changes == [Change("node_pools", "gpu", *pair) for pair in pairs]
-    assert state.shallow_copy().observers == []
+    assert state.shallow_copy().on_change == []
 
 
 def test_the_changes_are_a_complete_record_of_what_entries_did():

@@ -120,7 +120,7 @@ async def test_the_gap_of_an_installed_snapshot_is_cut_out_of_a_peers_chunks(sta
 
     kept.replica.history = None
     state = kept.replica.state()
-    state.observers.clear()
+    state.on_change.clear()
     kept.apply(*peer.commands[3:12])
     kept.replica.history = kept.history
     kept.history.begin(state, kept.index)

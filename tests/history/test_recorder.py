@@ -516,7 +516,7 @@ def test_tables_of_bare_secrets_are_not_recorded():
 
 def test_every_table_comes_back_from_a_chunk_but_for_its_secrets():
     state, changes = full_state(), []
-    state.observers.append(changes.append)
+    state.on_change.append(changes.append)
     for table in State.tables:
         for record_key in [*getattr(state, table.name)] if table.name in KINDS else ():
             record = getattr(state, table.name)[record_key]

@@ -12,8 +12,8 @@ from nodestate.leader.doubts import SETTLE_S
 from nodestate.model.command import EndDoubt, MissHeartbeats
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
-from nodestate.model.settings import StateVersion
 from tests.build import key
+from tests.fsm.saving import restoring
 from tests.leader.living import Living, living
 from tests.leader.worlds import World, started
 
@@ -338,9 +338,8 @@ async def test_the_nodes_of_a_restored_doubt_get_time_to_return():
         await fleet.join(1, 2)
         fleet.freeze(1, 2)
         await fleet.run(DOWN_S + 8)
-        state = fleet.world.replica.state()
-        version = replace(state.settings[StateVersion.kind], restore_index=5)
-        state.put(State.settings, version)
+        for step in restoring(fleet.world.replica.state()):
+            fleet.world.replica.apply(step)
 
         await fleet.run(SETTLE_S - 1)
         assert fleet.doubted == {1, 2}

@@ -192,9 +192,10 @@ async def test_work_is_told_to_move_with_an_evaluation_in_the_same_entry(
 async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     world.register(1)
     placed = place(world, 2)
+    idle_callbacks = list(world.replica.state().on_change)
     drain(world, 1)
     await world.clock.step(1)
-    assert world.replica.state().observers
+    assert world.replica.state().on_change != idle_callbacks
 
     Clients(world).report(*placed, client_status="complete")
     await world.clock.step(REST_S_MIN)
@@ -203,7 +204,8 @@ async def test_a_drain_ends_when_the_last_work_is_reported_over(world, drainer):
     assert not node.drain
     assert node.events[-1].details is None
     await world.clock.step(REST_S_MIN)
-    assert not world.replica.state().observers, "no write pays for an idle drainer"
+    # No write pays for an idle drainer.
+    assert world.replica.state().on_change == idle_callbacks
 
 
 async def test_a_drain_that_waits_goes_on_when_its_job_allows_more(world, drainer):

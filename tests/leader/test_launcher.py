@@ -18,6 +18,7 @@ from nodestate.planning.guard import UNGUARDED
 from nodestate.testing import simulated_cluster
 from tests.build import job_body
 from tests.fakes import settle
+from tests.fsm.saving import restoring
 from tests.leader.worlds import Clients, World
 from tests.planning.works import SECOND_NS, group, job
 
@@ -181,10 +182,8 @@ async def test_a_restored_timetable_replaces_the_one_before(world, clocked):
     saved = clocked.state.shallow_copy()
     await clocked.every("0 0 1 1 * 2099")
 
-    clocked.state.launch_cursors = saved.launch_cursors
-    clocked.state.launch_cursor_moves = saved.launch_cursor_moves
-    clocked.state.jobs = saved.jobs
-    world.replica.watch.wake_all()
+    for step in restoring(saved):
+        world.replica.apply(step)
     await clocked.pass_time(60)
 
     assert clocked.launches() == [60]

@@ -588,7 +588,8 @@ async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
     await office.run()
     other = new_state()
     other.put(State.evaluations, Evaluation(id="e", job_id="gone", create_index=1))
-    office.world.replica._state = office.state = other
+    office.state = other
+    office.world.replica.install(other)
     office.evaluate_nothing()
     await office.run()
 

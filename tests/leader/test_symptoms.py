@@ -101,7 +101,7 @@ async def test_a_new_leader_writes_what_happened_without_one(world, services):
     world.leadership.lose(None)
     await world.clock.step(1)
     register(world, healthy=False)
-    assert world.replica.state().observers == []
+    assert len(world.replica.state().on_change) == 1  # the replica's own
 
     world.leadership.gain()
     await world.clock.step(1)

@@ -83,7 +83,7 @@ def check(cluster, rng, numbers, *, has_lots):
     strategy = rng.choice([HOUR, FORCED, ENDLESS, LOST, sparing])
     state = cluster.state
     before = {part.name: part.copy(getattr(state, part.name)) for part in state.parts}
-    observers = list(state.observers)
+    observers = list(state.on_change)
 
     found = preview(cluster, numbers, strategy)
 
@@ -91,7 +91,7 @@ def check(cluster, rng, numbers, *, has_lots):
     assert before == {
         part.name: part.copy(getattr(state, part.name)) for part in state.parts
     }
-    assert state.observers == observers
+    assert state.on_change == observers
     assert {one.allocation.id for one in found.prospects} == {
         one.id for n in numbers for one in cluster.on(n) if not one.is_terminal
     }

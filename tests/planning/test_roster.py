@@ -130,8 +130,8 @@ def test_the_least_recently_used_roster_goes_first(monkeypatch):
 
 def test_closed_rosters_observe_nothing():
     cluster = running(service())
-    count = len(cluster.state.observers)
+    count = len(cluster.state.on_change)
 
     cluster.rosters.close()
 
-    assert len(cluster.state.observers) == count - 1
+    assert len(cluster.state.on_change) == count - 1

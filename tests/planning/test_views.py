@@ -38,7 +38,7 @@ def test_a_view_stays_as_a_copy_would(seed):
                 story.lead()
                 assert read(view) == read(copy)
         assert not view.is_ended
-        assert view.note not in story.state.observers
+        assert view.note not in story.state.on_change
 
 
 def test_a_missed_write_raises_in_the_reader_and_not_in_the_entry(monkeypatch):

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -226,15 +227,18 @@ async def test_a_restore_is_told_before_the_next_entry_of_its_tick(leader):
     *steps, last = restoring(replica.state())
     for step in steps:
         await leader.proposer.propose(step, deadline_s=3.0)
-    replica._watch.on_wake_all.append(
-        lambda: node_counts.append(len(replica.state().nodes))
+    replica.observe(
+        SimpleNamespace(
+            note=lambda _: None,
+            reset=lambda state: node_counts.append(len(state.nodes)),
+        )
     )
 
     await asyncio.gather(
         leader.proposer.propose(last, deadline_s=3.0), register(leader)
     )
 
-    assert (node_counts[0], len(replica.state().nodes)) == (0, 1)
+    assert (node_counts, len(replica.state().nodes)) == ([0, 0], 1)
 
 
 @with_cluster()
@@ -370,6 +374,29 @@ async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
     assert event_indexes(again) == [
         index for index in event_indexes(leader) if index > missing
     ]
+
+
+@with_cluster(3, snapshot_entries=10, snapshot_tail_entries=1)
+async def test_an_observer_follows_a_state_that_came_with_a_snapshot(cluster, follower):
+    name = follower.server_id
+    cluster.kill(name, has_power_loss=False)
+    leader = await leader_of(cluster)
+    for number in range(25):
+        node = registration(NodeKey(f"n{number}"))
+        await leader.proposer.propose(node, deadline_s=1.0)
+    replica = (await cluster.start(name)).replica
+    states, changes = [], []
+    replica.observe(SimpleNamespace(note=changes.append, reset=states.append))
+
+    await leader.proposer.propose(registration(NodeKey("last")), deadline_s=1.0)
+    await until(lambda: len(replica.state().nodes) == 26)
+    await leader.proposer.propose(registration(NodeKey("later")), deadline_s=1.0)
+    await until(lambda: len(replica.state().nodes) == 27)
+
+    first, *_, installed = states
+    assert installed is replica.state()
+    assert installed.generation > first.generation
+    assert "later" in {one.key for one in changes}
 
 
 def event_indexes(server):

@@ -460,13 +460,12 @@ async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
     async def install():
         """Put another state in place, with changes of which no observer has heard."""
         old, new = replica.state(), new_state()
-        observers, old.observers = old.observers, []
         with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(old, "on_change", [])
             patch.setattr(replica.watch, "wake", lambda _: None)
             await remove()
-        vars(new).update(vars(old), services=old.services.copy())
-        old.observers, replica._state = observers, new
-        replica.watch.wake_all()
+        vars(new).update(vars(old), services=old.services.copy(), on_change=[])
+        replica.install(new)
 
     saved = snapshot_of(replica.state())
     await register()

@@ -23,7 +23,7 @@ from nodestate.api.endpoints.doctor.rule_findings import (
     find_about_nodes,
     find_notes,
 )
-from nodestate.api.replies import Body, Reply
+from nodestate.api.replies import Reply
 from nodestate.api.request import check_region
 from nodestate.api.route import PRETTY, READS, REGION, Route, ask
 from nodestate.calls.authorization import authorize
@@ -56,12 +56,10 @@ async def read_diagnosis(call: HttpCall) -> Reply:
     services = call.services
     check_region(call.query, services.config)
 
-    async def gather() -> tuple[bytes, Body]:
-        return b"", Body(msgspec.msgpack.encode(await _ask_servers(services)))
-
     # The route is open and uses Raft's connections, so concurrent requests share one round.
-    shared = await services.lists.shared.at(lambda: 0, ServerFacts, gather)
-    servers = msgspec.msgpack.decode(shared.plain, type=tuple[ServerFacts, ...])
+    servers: tuple[ServerFacts, ...] = await services.shared_work.result(
+        ServerFacts, lambda: _ask_servers(services)
+    )
     is_permitted = await _is_permitted(call, AGENT_READ)
     if not is_permitted:
         servers = tuple(
@@ -84,16 +82,16 @@ async def _about_nodes(call: HttpCall) -> tuple[Finding, ...]:
     if not await _is_permitted(call, NODE_READ, may_wait=False):
         return (RULES_NEED_TOKEN,) if state().node_rules else ()
 
-    async def find() -> tuple[bytes, Body]:
+    async def find() -> tuple[Finding, ...]:
         work = find_about_nodes(pinned(state()), services.clock.now_ns())
         findings = [RULES_TOO_SLOW]
         with suppress(TimeoutError):
             async with asyncio.timeout(NODES_S_MAX):
                 findings = await in_slices(work, services.clock)
-        return b"", Body(msgspec.msgpack.encode(findings))
+        return tuple(findings)
 
-    shared = await services.lists.shared.at(lambda: 0, Finding, find)
-    return msgspec.msgpack.decode(shared.plain, type=tuple[Finding, ...])
+    found: tuple[Finding, ...] = await services.shared_work.result(Finding, find)
+    return found
 
 
 async def _is_permitted(call: HttpCall, need: Need, *, may_wait: bool = True) -> bool:

@@ -33,7 +33,6 @@ from nodestate.api.route import (
     Parameter,
     Route,
 )
-from nodestate.api.shapes import encode
 from nodestate.calls.permissions import OPEN
 from nodestate.clock import in_slices
 from nodestate.errors import (
@@ -104,12 +103,12 @@ async def list_server_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics/servers`; it needs no leader."""
     services = call.services
 
-    async def gather() -> tuple[bytes, Body]:
+    async def gather() -> list[ServerMetrics]:
         members = services.admin.membership().members
         found = await asyncio.gather(
             *(metrics_of(services, member.server_id) for member in members)
         )
-        servers = [
+        return [
             ServerMetrics(
                 name=member.server_id,
                 voter=member.is_voter,
@@ -118,12 +117,10 @@ async def list_server_metrics(call: HttpCall) -> Reply:
             )
             for member, metrics in zip(members, found, strict=True)
         ]
-        return b"", Body(encode(servers))
 
     # This route is open and shares Raft's connections. So concurrent requests share one
     # round, whatever their prefix, and each peer gets one call at a time.
-    shared = await services.lists.shared.at(lambda: 0, ServerMetrics, gather)
-    servers = msgspec.json.decode(shared.plain, type=list[ServerMetrics])
+    servers = await services.shared_work.result(ServerMetrics, gather)
     prefix = call.query.get("prefix", "")
     return call.json([_under_prefix(server, prefix) for server in servers])
 
