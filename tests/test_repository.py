@@ -30,6 +30,8 @@ SCRIPTS = (
     ".ci/programs",
 )
 SCRIPT_LINES_MAX = 60
+IMPORTERS_OF_TESTS_MAX = 132
+"""Files that import from a `test_*.py`. Lower this number when you can; never raise it."""
 # Built from parts, so that this file is not the one that is found.
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
 
@@ -128,6 +130,19 @@ def test_every_state_of_a_test_comes_from_the_builder():
     found = [path for path in sources("tests") if bare.search(path.read_text())]
 
     assert found == [ROOT / "tests" / "build.py"]
+
+
+def test_no_further_file_imports_from_a_file_of_tests():
+    """Move what two files need into a module without tests, as `tests/build.py` is one."""
+    importing = re.compile(
+        r"(?m)^\s*from tests[\w.]*(\.test_\w+ import| import .*\btest_)"
+    )
+
+    importers = [
+        path for path in sources("tests") if importing.search(path.read_text())
+    ]
+
+    assert len(importers) <= IMPORTERS_OF_TESTS_MAX
 
 
 def test_nothing_is_left_to_do_in_a_comment():
