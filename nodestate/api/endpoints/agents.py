@@ -47,7 +47,7 @@ EVENTS_PER_CALL_MAX: Final = 1000
 
 
 async def register_nodes(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/nodes`: one node, or many of which each is judged on its own."""
+    """Answer `PUT /v1/nodes`: register one node, or a batch with a result for each node."""
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
 
@@ -116,7 +116,7 @@ async def report_allocations(call: HttpCall) -> Reply:
 
 
 async def read_task_tokens(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/:id/task-tokens`; the secret is needed also without ACLs."""
+    """Answer `PUT /v1/node/:id/task-tokens`; needs the node's secret even if ACLs are off."""
     sent = await call.decoded(TaskTokensAsked)
     check_region(call.query, call.services.config)
     digest = agent_calls.proof(call, sent.secret_id)
@@ -130,10 +130,10 @@ async def read_task_tokens(call: HttpCall) -> Reply:
 
 
 async def connect_agent(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/:id/connect`: a WebSocket in which servers call the agent."""
+    """Answer `GET /v1/node/:id/connect`: open a WebSocket over which servers call the agent."""
     services, key = call.services, call.node_key()
     await begin_read(call)
-    digest = agent_calls.proof(call, "")  # also without ACLs
+    digest = agent_calls.proof(call, "")  # required even if ACLs are off
     if refusal := refuse_agent(services.view.state(), key, digest):
         raise refused(refusal)
     socket = web.WebSocketResponse(
@@ -149,7 +149,7 @@ async def connect_agent(call: HttpCall) -> Reply:
             return
         try:
             await router.attach(key, call.token(), socket)
-        except Exception as error:  # one agent's connection harms no other
+        except Exception as error:  # must not affect the other agents' connections
             services.logger.exception("agent connection failed", exc_info=error)
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S_MAX):

@@ -78,6 +78,7 @@ async def clear_condition(call: HttpCall) -> Reply:
 
 
 def _name(call: HttpCall) -> str:
+    """Return the condition's name from the path; `RequestError` if the name is invalid."""
     name = last_segment(call)
     if not is_condition_name(name):
         raise RequestError(f"invalid condition {excerpt(name)}: must be {NAME_RULE}")
@@ -103,6 +104,11 @@ def _check(sent: ConditionSent) -> None:
 
 
 async def _write(call: HttpCall, report: ConditionReport) -> Reply:
+    """Set or clear a condition, and return the reply.
+
+    A report that changes nothing gets no log entry, unless the request has an idempotency key.
+    The reply's index is then 0.
+    """
     await call.prepare_write()
     services = call.services
     if services.config.acl_enabled and not call.is_agents_change():
@@ -124,11 +130,15 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
 
 
 async def _is_change(call: HttpCall, command: SetConditions) -> bool:
-    """Say whether the command needs a log entry; a refusal needs none, and is raised."""
+    """Say whether the command would change the state, and so needs a log entry.
+
+    If the state machine would refuse the command, raise that refusal without a log entry.
+    """
     state = call.services.view.state
     decided = decide_set_conditions(state(), command, 0)
     if isinstance(decided, Refused) or not decided:
-        # This replica may lag: a repeat of its state can be a change of the leader's.
+        # This replica may lag. A report that repeats what is stored here may still change the
+        # leader's state, so catch up and decide again.
         await make_fresh(call)
         call.permit_again()
         decided = decide_set_conditions(state(), command, 0)

@@ -1,4 +1,4 @@
-"""Previews of drains: which allocations move and where to, which wait, and for what."""
+"""The progress and the preview of drains: which allocations move, where to, and which wait."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -83,10 +83,11 @@ INVALID_DEADLINE: Final = (
 )
 
 UNRELATED_S: Final = 1.0
-"""Longest wait when the index has moved but no record in the view is newer.
+"""Longest wait of a blocking read if the tables have changed, but no record in the drain's view.
 
-A record may have been deleted, so the query cannot block in full. Answering at once
-would rebuild the view, at several ms each, on every unrelated write.
+One of the view's records may have been deleted, which leaves no newer index behind, so the read
+cannot block for its whole wait. Answering at once would rebuild the view, at several ms each,
+on every unrelated write.
 """
 
 
@@ -140,10 +141,12 @@ async def read_drain(call: HttpCall) -> Reply:
         _group_shown(call, group, drained[group.job_key, group.task_group])
         for group in view.groups
     ]
-    # Only on request: it costs a copy of the tables, and changes with any node of the fleet.
+    # The preview is made only on request, and not for a blocking read: it costs a copy of the
+    # tables, and a change of any node in the fleet may change it.
     preview: PreviewShown | UnsetType = UNSET
     if wants_room and not options.index:
-        with suppress(ProblemError):  # at a limit, the rest is still worth an answer
+        # If the preview hits one of its limits, answer without the preview.
+        with suppress(ProblemError):
             preview = await _preview(
                 call, partial(_chosen, (node.id,), None), strategy, VIEW_WORK_MAX
             )
@@ -170,9 +173,9 @@ async def read_drain(call: HttpCall) -> Reply:
 
 
 def _drain_asked_for(query: Query) -> tuple[int | None, bool | None]:
-    """Parse `deadline` and `ignore_system_jobs`; `None` for one not given.
+    """Return the parameters `deadline` (in ns) and `ignore_system_jobs`, each `None` if absent.
 
-    The deadline is a duration or nanoseconds; a negative one means force.
+    The deadline is given as a duration or as nanoseconds. A negative deadline forces the drain.
     """
     ignores = None
     if "ignore_system_jobs" in query:
@@ -188,13 +191,15 @@ def _drain_asked_for(query: Query) -> tuple[int | None, bool | None]:
 
 
 def _job_keys(state: State, key: NodeKey) -> dict[JobKey, None]:
+    """Return the keys of the jobs that have allocations on the node, as an ordered set."""
     return {one.job_key: None for one in state.allocations_on(key)}
 
 
 def _watch_keys(state: State, key: NodeKey) -> Iterator[WatchKey]:
-    """Yield the view's watch keys, apart from the node's own.
+    """Yield the watch keys of all records in the drain's view, except the node itself.
 
-    New jobs show up through the node's allocations, new versions through evaluations.
+    A job that is new on the node wakes the reader through the node's allocations, and a new
+    version of a job through the job's evaluations.
     """
     yield node_allocations_key(key)
     for job in _job_keys(state, key):
@@ -203,17 +208,17 @@ def _watch_keys(state: State, key: NodeKey) -> Iterator[WatchKey]:
 
 
 def _index(state: State) -> int:
-    """Return the highest index of the tables in the view; never 0.
+    """Return the highest index of the tables that a drain's view is made from; never 0.
 
-    Deletions and other nodes' drains affect the view too, so no narrower index would
-    rise with every change and never fall.
+    Deletions and other nodes' drains affect the view too. An index taken from the view's own
+    records would miss those changes, and could fall.
     """
     tables = NODES, ALLOCATIONS, EVALUATIONS
     return max(1, *(state.table_index(table) for table in tables))
 
 
 def _latest_change(state: State, key: NodeKey) -> int:
-    """Return the highest modify index among the records in the view."""
+    """Return the highest modify index of the node, and its jobs' allocations and evaluations."""
     node = state.node(key)
     if node is None:
         return _index(state)
@@ -231,7 +236,8 @@ def _latest_change(state: State, key: NodeKey) -> int:
 
 
 def _has_ended_since(allocation: Allocation, at_ns: int) -> bool:
-    # By the servers' clocks: the times in task states are the agent's.
+    # `modify_time` and `at_ns` both come from the servers' clocks. The times in the task states
+    # come from the agent's clock, and cannot be compared with `at_ns`.
     return allocation.is_client_terminal and allocation.modify_time > at_ns
 
 
@@ -269,6 +275,10 @@ def _redacted(group: GroupShown) -> GroupShown:
 
 
 def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
+    """Describe an instance that has left the node and does not serve again yet.
+
+    Its names, ids and cause of failure are left out unless the caller may read its job.
+    """
     moved, newest = missing.moved, missing.newest or Allocation()
     shown = MissingShown(
         lacks=missing.lack, node_id=newest.node_id, node_name=newest.node_name
@@ -290,13 +300,13 @@ def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
 PREVIEWS_MAX: Final = 4
 """Concurrent previews; each costs a copy of the tables."""
 PREVIEW_RECORDS_MAX: Final = 300_000
-"""Allocations and evaluations in the state: they are copied in one step."""
+"""Most allocations and evaluations in the state: a preview copies them without a pause."""
 PREVIEW_ALLOCATIONS_MAX: Final = 10_000
-"""Allocations on the nodes of one preview: the answer is encoded in one step."""
+"""Most allocations on the nodes of one preview: the answer is encoded without a pause."""
 PREVIEW_WORK_MAX: Final = 100_000
-"""The steps of planning, and the records written, after which a preview is given up."""
+"""Most work for one preview, counted as planning steps plus records written."""
 VIEW_WORK_MAX: Final = 10_000
-"""The same in the view of one node's drain, whose readers expect a quick answer."""
+"""Most work for the preview in `GET /v1/node/:id/drain`, whose readers expect a quick answer."""
 PREVIEW_NODES_MAX: Final = 10_000
 """Node ids in one request."""
 DEADLINE_NS_DEFAULT: Final = 3600 * NANOSECONDS
@@ -336,6 +346,10 @@ async def preview_nodes(call: HttpCall) -> Reply:
 def _chosen(
     ids: Sequence[str], wanted: Filter | None, state: State
 ) -> Steps[list[NodeKey]]:
+    """Return the keys of the nodes in `ids`, then of the other nodes that match `wanted`.
+
+    Raises `ProblemError` with status 404 if an id is unknown.
+    """
     keys = dict.fromkeys((yield from mapped(node_key, ids)))
     if not keys.keys() <= state.nodes.keys():
         raise ProblemError(Problem(404, NODE_NOT_FOUND))
@@ -354,7 +368,11 @@ async def _preview(
     work_max: int,
     parallel: int = 0,
 ) -> PreviewShown:
-    """Rehearse a drain of the chosen nodes, or their loss; `ProblemError` at a limit."""
+    """Simulate a drain of the chosen nodes on a copy of the state, and return the result.
+
+    If `strategy` is `None`, the nodes are lost instead of drained. Raises `ProblemError` if too
+    many previews run, or if the state or the nodes have too many records.
+    """
     services = call.services
     state, index = services.view.state(), services.view.applied_index()
     with services.limit("previews", "PREVIEWS_MAX", PREVIEWS_MAX):
@@ -377,6 +395,11 @@ def _rehearsed(
     work_max: int,
     parallel: int,
 ) -> Steps[PreviewShown]:
+    """Run the simulation on `copy`, in steps, and return the answer.
+
+    With `parallel`, that many nodes are drained at a time, in the order of `keys`. Otherwise all
+    nodes go at once.
+    """
     now_ns, keys = call.services.clock.now_ns(), keys if parallel else sorted(keys)
     rehearsal = Rehearsal(copy, index, now_ns)
     if (yield from rehearsal.ask_about(keys)) > PREVIEW_ALLOCATIONS_MAX:
@@ -402,6 +425,10 @@ def _rehearsed(
 
 
 def _verdict(call: HttpCall, verdict: Verdict) -> VerdictShown:
+    """Describe what the users of one task group would notice.
+
+    The group's names and the detailed advice are left out unless the caller may read its job.
+    """
     one, gap, before, least, advice, hands_services_over = verdict
     is_exposed = hands_services_over and not call.services.config.services_healthy_only
     if is_exposed and gap is Gap.NONE:
@@ -415,6 +442,10 @@ def _verdict(call: HttpCall, verdict: Verdict) -> VerdictShown:
 
 
 def _prospect(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown:
+    """Describe what would become of one allocation.
+
+    Its names and the reasons are left out unless the caller may read its job.
+    """
     one, fate, leaves, successor, failure = prospect
     shown = ProspectShown(
         node_id=one.node_id,
@@ -442,10 +473,15 @@ def _prospect(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown
 
 
 def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
+    """Return the local state that the allocation would leave on its node, or "" if none.
+
+    The text is a phrase such as "a sticky disk". A disk that would be copied does not count.
+    """
     one, job = prospect.allocation, state.job_of(prospect.allocation)
     group = job.group(one.task_group) if job else None
     if not group or one.job_type.runs_on_every_node or prospect.leaves is Leaves.NEVER:
         return ""
+    # Only Nomad's agents copy a disk to another node, and only while ACLs are off.
     ends = (state.nodes[x.node_key] for x in (one, prospect.successor or one))
     is_copied = all(map(is_nomad_agent, ends)) and not call.services.config.acl_enabled
     if group.ephemeral_disk.migrate and is_copied:
@@ -454,11 +490,11 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
 
 
 REASONS_MAX: Final = 3
-"""Of exhausted resources, and of unmet constraints: those that hit the most nodes."""
+"""Most exhausted resources, and most unmet constraints, that one reason names."""
 
 
 def _reason(failure: AllocMetric, group: TaskGroup | None) -> str:
-    """Say in one line why no node takes an allocation."""
+    """Return one line on why no node can take an allocation, with the commonest causes."""
     parts = [
         text.format(name, "1 node" if count == 1 else f"{count} nodes")
         for text, counts in (

@@ -1,4 +1,7 @@
-"""Holds: several owners keep a node closed, each with a reason and an end."""
+"""Endpoints for holds, with which several owners can each keep a node closed to new work.
+
+An agent that shuts down places a hold too, so its endpoint is also here.
+"""
 
 from typing import Final
 
@@ -62,7 +65,8 @@ async def set_hold(call: HttpCall) -> Reply:
     if byte_count > HOLD_META_BYTES_MAX:
         expected = f"at most {HOLD_META_BYTES_MAX} (HOLD_META_BYTES_MAX)"
         raise RequestError(misfit_text("Meta", f"{byte_count} bytes", expected))
-    # The fingerprint has no method: without this, an empty PUT would be taken for a DELETE.
+    # The idempotency fingerprint leaves out the HTTP method. Without this prefix, a PUT with an
+    # empty body would have the same fingerprint as a DELETE.
     call.stand_for(b"hold" + body)
     await call.prepare_write()
     spec, owner = sent.drain, _owner(call)
@@ -102,7 +106,12 @@ async def release_hold(call: HttpCall) -> Reply:
 
 
 async def follow_shutdown(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/:id/shutdown`; a repeat writes nothing."""
+    """Answer `PUT /v1/node/:id/shutdown`: place or release the node's shutdown hold.
+
+    A request with neither a deadline nor a wait means that the machine is back, and releases the
+    hold. The agent repeats its request to learn whether to keep waiting; a repeat writes
+    nothing.
+    """
     sent = await call.decoded(ShutdownSent)
     if (sent.wait or 0) < 0:
         raise RequestError("Wait cannot be negative")
@@ -131,7 +140,11 @@ async def follow_shutdown(call: HttpCall) -> Reply:
 
 
 async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -> bool:
-    """Say whether work is leaving the node, or has somewhere to go when its turn comes."""
+    """Say whether more work would move or end if the agent delayed its shutdown.
+
+    If the node keeps its work until it returns, an allocation moves only if it finds room. Then
+    waiting helps only if an allocation is leaving already, or another node has room for one.
+    """
     state, key = call.services.view.state(), call.node_key()
     view = view_drain(state, key, now_ns, drain)
     groups = view.advancing if view else []
@@ -151,6 +164,7 @@ async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -
 
 
 def _owner(call: HttpCall) -> str:
+    """Return the owner that the path names; `RequestError` if the name is invalid."""
     owner = last_segment(call)
     if not is_owner_name(owner):
         raise RequestError(f"invalid owner {excerpt(owner)}: must be {OWNER_RULE}")

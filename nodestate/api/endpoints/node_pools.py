@@ -1,6 +1,7 @@
-"""Node pools: listed, read, written, deleted, and what is in one.
+"""Endpoints that list, read, write and delete node pools, and list a pool's nodes and jobs.
 
-Who may do what is a matter of each pool's name, so it is asked here and not by the need.
+A permission on a pool depends on the pool's name. So the handlers check it, in addition to the
+general permission in each route's row.
 """
 
 import json
@@ -69,7 +70,7 @@ NO_SCHEDULER: Final = (
 )
 
 
-# Read
+# Reading a pool
 
 
 async def read_pool(call: HttpCall) -> Reply:
@@ -89,15 +90,16 @@ async def read_pool(call: HttpCall) -> Reply:
     return call.json(describe_pool(pool), headers=headers)
 
 
-# What is in one
+# Listing a pool's nodes and jobs
 
 
 async def list_pool_nodes(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/pool/:name/nodes`: the list of nodes, of this pool alone."""
+    """Answer `GET /v1/node/pool/:name/nodes`: the node list, filtered to this pool."""
     await _check_there(call)
     if call.id_text != ALL_POOLS:
         asked = call.query.get("filter", "")
-        # What is no expression by itself must not become one between the brackets.
+        # Parse the caller's filter alone first. An invalid one such as `a) or (b` would become
+        # valid between the parentheses below, and escape the condition on the pool.
         filter_of(asked, Node)
         wanted = f"NodePool == {json.dumps(call.id_text)}"
         both = f"({asked}) and {wanted}" if asked else wanted
@@ -119,7 +121,7 @@ async def _check_there(call: HttpCall) -> None:
         raise ProblemError(Problem(404, NODE_POOL_NOT_FOUND))
 
 
-# Written
+# Writing
 
 
 async def write_pool(call: HttpCall) -> Reply:

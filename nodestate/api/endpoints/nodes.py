@@ -1,4 +1,4 @@
-"""Nodes as operators see them."""
+"""The operators' endpoints for nodes: read, list, evaluate, purge, drain and eligibility."""
 
 import re
 from collections.abc import Callable, Collection
@@ -107,7 +107,7 @@ _SELECTOR: Final = re.compile(
 """Matches the name of a parameter or a key by which a caller may mean to choose nodes."""
 _WHOLE_ID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
-# Reading one
+# Reading one node
 
 
 async def read_node(call: HttpCall) -> Reply:
@@ -130,7 +130,7 @@ async def read_node(call: HttpCall) -> Reply:
     return call.encoded(body, headers=headers)
 
 
-# Reading all
+# Listing nodes
 
 
 async def list_nodes(call: HttpCall) -> Reply:
@@ -171,6 +171,11 @@ def _encode_in_full(cache: RecordCache[NodeKey], node: Node) -> bytes:
 def _with_fields(
     selection: Selection, fields: NodeFields
 ) -> tuple[View[Any], Selection, Callable[[Any], bytes]]:
+    """Return the view, the selection and the row encoder for a list with `?fields=`.
+
+    The encoder is also the selection's `look`, so a write counts as a change only if it changes
+    one of the requested fields. `Allocated` needs the view that adds each node's usage.
+    """
     if not fields.has_allocated:
         return views.NODES, replace(selection, look=fields.encode), fields.encode
     if (is_wanted := selection.is_wanted) is not None:
@@ -186,13 +191,17 @@ def _with_fields(
 
 
 def last_segment(call: HttpCall) -> str:
-    """Return the end of the path, which names a hold's owner or a condition."""
+    """Return the decoded last segment of the path: a hold's owner, or a condition's name."""
     path = call.request.raw_path.partition("?")[0]
     return unquote(path.rstrip("/").rpartition("/")[2])
 
 
 def reason_for(call: HttpCall, reason: str) -> str:
-    """Return the body's reason, or else the header's; call after `prepare_write`."""
+    """Return `reason`, which came in the body, or the reason in the header if it is empty.
+
+    Raises `RequestError` if `reason` is too long. Call this after `prepare_write`, which reads
+    the header.
+    """
     if len(reason) > REASON_CHARACTERS_MAX:
         expected = f"at most {REASON_CHARACTERS_MAX} (REASON_CHARACTERS_MAX)"
         raise RequestError(misfit_text("Reason", f"{len(reason)} characters", expected))
@@ -200,7 +209,7 @@ def reason_for(call: HttpCall, reason: str) -> str:
 
 
 async def evaluate_node(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/:id/evaluate`; whatever the body says."""
+    """Answer `PUT /v1/node/:id/evaluate`. The request's body is ignored."""
     await call.prepare_write()
     services = call.services
     command = EvaluateNode(
@@ -222,7 +231,11 @@ async def evaluate_node(call: HttpCall) -> Reply:
 
 
 async def give_up_nodes(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/nodes/give-up`; a repeat finds nothing to do, so no key is kept."""
+    """Answer `PUT /v1/nodes/give-up`.
+
+    Of the chosen nodes, only those that are in doubt and silent are given up. A repeated request
+    finds nothing left to do, so its idempotency key is not stored.
+    """
     services, body = call.services, await call.body()
     listed = call.parsed(body, GiveUpSent).node_ids if body else None
     await call.prepare_write()
@@ -257,7 +270,10 @@ def _query_text(call: HttpCall) -> str:
 
 
 def _keys_in_query(call: HttpCall, state: State) -> set[NodeKey]:
-    """Return the nodes in `node_id`. Releases took any value, so a wrong one is not refused."""
+    """Return the keys of the known nodes whose whole ids are in the parameter `node_id`.
+
+    Any other value gets a warning and no error, because earlier releases accepted every value.
+    """
     keys = set()
     values = request.values_of(_query_text(call), "node_id")
     for part in ",".join(values).split(","):
@@ -270,10 +286,14 @@ def _keys_in_query(call: HttpCall, state: State) -> set[NodeKey]:
 
 
 def _keys_without_list(call: HttpCall, state: State, body: bytes) -> list[NodeKey]:
-    """Return all nodes in doubt, or none if the request tries to choose some in another way.
+    """Return the nodes to give up for a request without `node_id` or a list in `NodeIDs`.
 
-    Work is replaced that may still run, so `?node=…` must not be taken for "all". Nor is it
-    taken for that node: under an unknown name such as `except`, an id may mean the opposite.
+    These are all nodes in doubt, unless the request seems to choose nodes in an unsupported way.
+    Then the result is empty, and the caller gets a warning.
+
+    Giving up replaces work that may still run, so `?node=…` must not be taken for "all". Nor is
+    it taken for that one node: under an unknown name such as `except`, an id may mean the
+    opposite.
     """
     sent = (request.parse_body(body) if body else None) or {}
     other_keys = [key for key in sent if key.lower() != "nodeids"]
@@ -297,7 +317,8 @@ async def purge_node(call: HttpCall) -> Reply:
     body = await call.body()
     has_reason = b'"reason"' in body.lower()
     reason = call.parsed(body, PurgeSent).reason if has_reason else ""
-    # What is ignored does not make it another request under an idempotency key.
+    # Only the reason goes into the idempotency fingerprint: a retry that differs in the
+    # ignored rest of the body is still the same request.
     call.stand_for(reason.encode())
     await call.prepare_write()
     command = PurgeNodes(
@@ -335,8 +356,8 @@ async def drain_node(call: HttpCall) -> Reply:
         _check_same_node(sent.node_id, key)
     spec = sent.drain_spec
     if spec is None and call.is_agents_change():
-        # It takes its node out of service, and does not bring it back: the drain that it
-        # would end may be an operator's.
+        # An agent may start a drain of its own node, but may not stop one: an operator may
+        # have started that drain.
         raise PermissionDeniedError(NODE_WRITE.name)
     # No warning for `MarkEligible` beside a drain: the command lines always send both.
     command = SetDrain(
@@ -355,13 +376,14 @@ async def drain_node(call: HttpCall) -> Reply:
 
 
 def strategy_of(call: HttpCall, spec: DrainSpec | None) -> DrainStrategy | None:
+    """Return the strategy of a drain spec, if any; warn if its `StartFirst` has no effect."""
     if spec is not None and spec.start_first and spec.deadline < 0:
         call.warn("StartFirst has no effect: a negative Deadline stops all at once")
     return None if spec is None else spec.strategy()
 
 
 def _accessor_text(call: HttpCall) -> str:
-    """Return who drains, as `LastDrain` has it."""
+    """Return the caller's name for `LastDrain`: `token:ACCESSOR`, or an agent's own accessor."""
     accessor_id = call.identity().token.accessor_id
     is_agent = accessor_id.startswith(AGENT_PREFIX)
     return accessor_id if is_agent else f"token:{accessor_id}"
@@ -404,7 +426,10 @@ async def set_eligibility(call: HttpCall) -> Reply:
 
 
 def _check_same_node(sent_id: str, key: NodeKey) -> None:
-    """Refuse a body that names another node than the path: the path was permitted."""
+    """Refuse a body whose `NodeID` is not the node in the path.
+
+    The caller's permission was checked only for the node in the path.
+    """
     try:
         is_same = node_key(sent_id) == key
     except RequestError:
@@ -416,7 +441,7 @@ def _check_same_node(sent_id: str, key: NodeKey) -> None:
 async def write_node(
     call: HttpCall, command: SetDrain | SetEligibility | SetHold | ReleaseHold
 ) -> Reply:
-    """Propose a change of the node in the path, and answer."""
+    """Propose a change of the node in the path, and return the reply; 409 if `cas` fails."""
     try:
         accepted = await call.propose(command)
     except ProblemError as error:
@@ -427,7 +452,7 @@ async def write_node(
 
 
 def _warn_of_kept_order(call: HttpCall, command: SetDrain | SetHold) -> None:
-    """Warn if the drain that was just written starts first without having asked for it."""
+    """Warn if the new drain has `StartFirst` only because the drain that it replaced had it."""
     node = call.services.view.state().node(command.key)
     if node is not None and inherits_start_first(node, command):
         call.warn(START_FIRST_KEPT)
@@ -443,7 +468,7 @@ def _conflict(call: HttpCall, error: ProblemError) -> Reply:
 
 
 def unless_changed(operation: Operation) -> Operation:
-    """Describe a write of a node that takes `cas`."""
+    """Add the parameter `cas` and its 409 answer to the description of a node's write."""
     cas = Parameter(
         "cas",
         "Only if the node's `ModifyIndex` is this. Else 409 with the node as it is now.",
@@ -458,6 +483,7 @@ def unless_changed(operation: Operation) -> Operation:
 
 
 async def load_nodes(call: HttpCall, past: PastState) -> None:
+    """Load all nodes as of a past moment, and their allocations if `Allocated` is asked for."""
     await past.load(State.nodes, is_listed=True)
     if "allocated" in call.query.get("fields", "").lower():
         await past.load(
@@ -472,6 +498,7 @@ async def load_node(call: HttpCall, past: PastState) -> None:
 
 
 def list_of_nodes(summary: str, errors: tuple[int, ...] = ()) -> Operation:
+    """Return the OpenAPI description of a route that lists nodes."""
     operation = list_of(
         summary,
         list[NodeStub],
