@@ -1,4 +1,7 @@
-"""The WebSocket that an agent keeps to one server: for its calls, and for signs of life."""
+"""The WebSocket that an agent keeps open to one server.
+
+The server sends its calls to the agent over it, and pings whose answers are signs of life.
+"""
 
 import asyncio
 import math
@@ -21,10 +24,13 @@ BUFFERED_BYTES_MAX: Final = 256 << 20
 RECONNECT_S_MIN: Final = 0.25
 RECONNECT_S_MAX: Final = 10.0
 PING_EVERY_S: Final = 1.0
-"""Assumed of a server that names no interval, as those of 0.4.0."""
+"""The ping interval that is assumed until a server names one; servers of 0.4.0 never do."""
 STEP_S: Final = 0.5
 SILENT_STEPS: Final = 3
-"""The wait for the answer to the agent's ping. A stall of the agent uses up only one step."""
+"""How many steps of `STEP_S` the agent waits for the answer to its own ping.
+
+The wait is counted in steps so that a stall of the agent, however long, uses up only one.
+"""
 
 Serve = Callable[[Stream], Coroutine[object, object, None]]
 
@@ -32,7 +38,11 @@ log = structlog.get_logger()
 
 
 class _Socket(Connection):
-    """A connection to the view's home. It pings a server whose own ping is overdue."""
+    """The connection to the agent's current server, which notices when that server is silent.
+
+    If the server's ping is overdue, the agent pings the server. If that gets no answer either,
+    the server is marked as silent in the `View`.
+    """
 
     def __init__(
         self, agent: NodeAgent, view: View[HttpLink], serve: Serve | None, clock: Clock
@@ -55,16 +65,19 @@ class _Socket(Connection):
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
         if self._step_count > SILENT_STEPS:
+            # The server was marked as silent, and has now spoken again.
             self._view.silent.pop(self._link, None)
             self._view.back_s = self._clock.monotonic_s()
             self._agent.note_socket(is_open=True)
         self.step.cancel()
         self.step = self._clock.call_later(self._interval_s + STEP_S, self._miss)
         self._step_count = 0
+        # If the agent has moved to another server, close as soon as no call is under way.
         if self._view.home is not self._link and not self.session.streams:
             self.abort()
 
     def _note_ping(self, value: int) -> None:
+        """Take the next interval from a server's ping, and whether the last answer was counted."""
         ping = Ping.of(value)
         if ping.is_counted:
             self._agent.note_counted(self._answered_s)
@@ -72,6 +85,11 @@ class _Socket(Connection):
         self._answered_s = self._clock.monotonic_s()
 
     def _miss(self) -> None:
+        """Count one more step without data from the server.
+
+        The first step pings the server. `SILENT_STEPS` later the server is marked as silent.
+        After that, the connection is closed as soon as the agent has a server that answers.
+        """
         self._step_count += 1
         self.step = self._clock.call_later(STEP_S, self._miss)
         if self._step_count == 1:
@@ -91,17 +109,21 @@ async def keep_socket(
     clock: Clock,
     ids: IdSource,
 ) -> None:
-    """Stay connected until cancelled; without `serve`, the servers' calls are hung up on.
+    """Keep a socket open to one of the servers, reconnecting with back-off until cancelled.
 
-    A refusal is no reason to avoid a server for heartbeats, and none to give up: a proxy may
-    pass no WebSocket, and servers of earlier releases answer 404 until they are upgraded.
+    `serve` handles each call from a server; if it is `None`, such calls are closed at once.
+
+    A server that refuses the socket is still used for heartbeats, and the attempts go on: a
+    proxy may not pass WebSockets, and servers of earlier releases answer 404 until they are
+    upgraded.
     """
     pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
     while True:
         good = view.good()
-        link = good[failure_count // 2 % len(good)]  # one failure moves no node
+        # Each server is tried twice, so a single failure does not move the node to another.
+        link = good[failure_count // 2 % len(good)]
         try:
-            # The limit grows with the pause, in case all servers are slow.
+            # The time limit grows with the pause, in case all servers are slow.
             async with link.connect(agent.identity, PROBE_S_MAX + pause_s) as socket:
                 pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
                 if serve:

@@ -1,7 +1,8 @@
-"""`?since=`: a list's changes since an earlier answer, from any server.
+"""`?since=`: the changes of a list since an earlier answer, which any server may have given.
 
-A cursor is the answer's index, and a digest of the cluster and of what was asked for. Changes
-are known only from the last restore on, so an older cursor gets the whole list by itself.
+A cursor is the earlier answer's index, plus a digest of the cluster's id and of the parameters
+that shape the list. A server remembers only recent changes, and none from before a restore. An
+older cursor therefore gets the whole list.
 """
 
 import re
@@ -25,6 +26,7 @@ from nodestate.model.text import excerpt, parse_duration_ns
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
 FIRST: Final = "0"
+"""The value of `since` from a reader that has no cursor yet."""
 CURSOR: Final = Header(
     CURSOR_HEADER, "The value of `since` for the next read.", is_certain=False
 )
@@ -37,6 +39,7 @@ PARTIAL_LINE: Final = f"{PARTIAL_HEADER}: true\r\n".encode("ascii")
 
 _CURSOR: Final = re.compile(r"([0-9]{1,20})\.([0-9a-f]{16})")
 _SHAPING: Final = ("filter", "fields", "prefix", "resources", "os")
+"""The parameters that decide a list's rows and fields. A cursor holds only for the same values."""
 
 
 def cursor_line(cursor: str) -> bytes:
@@ -54,9 +57,9 @@ async def read_since(
     selection: Selection,
     encode: Callable[[Any], bytes] | None,
 ) -> Reply:
-    """Answer with what has changed since the cursor, or else with the whole list.
+    """Answer with the rows that changed since the cursor, or the whole list if that is unknown.
 
-    Only for a list that a caller sees either whole or not at all.
+    Use this only for a list of which a caller may see either all rows or none.
     """
     services, query = call.services, call.query
     if (
@@ -89,7 +92,8 @@ async def read_since(
             return b"", Body(b"")
         listed = [new for _, new in shown if new is not None]
         parts = await encode_parts(services.clock, listed, entry)
-        # A node may also have registered again with its id in another spelling.
+        # Removals are found by id, not by key. A node that registered again with its id in
+        # another spelling keeps its key, but the reader must drop the old id.
         gone = {view.id_of(old): None for old, _ in shown if old is not None}
         for row in listed:
             gone.pop(view.id_of(row), None)
@@ -104,7 +108,9 @@ async def read_since(
     call.permit_again()
     if shared.headers:
         return Reply(200, JSON_TYPE + shared.headers + contact, shared)
-    call.query = {**query, "since": FIRST}  # all who start over share one list
+    # The changes are unknown, so send the whole list. With the same `since`, all readers that
+    # start over share one encoded list.
+    call.query = {**query, "since": FIRST}
     at_once = replace(options, index=0)
     return await read_list(
         call, at_once, view, selection, encode=encode, more_headers=cursor_at
@@ -112,7 +118,12 @@ async def read_since(
 
 
 async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
-    """Return the cursor's index once it is applied here; -1 if it is not one of this list."""
+    """Return the index in the request's cursor, or -1 if the reader needs the whole list.
+
+    The result is -1 for `since=0`, and for a cursor of another cluster or other parameters. If
+    the cursor is ahead of this server, the server first catches up with the leader; a cursor
+    that is still ahead gives -1 too.
+    """
     text, state = call.query["since"] or FIRST, call.services.view.state
     found = _CURSOR.fullmatch(text)
     if found is None and text != FIRST:

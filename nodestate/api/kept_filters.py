@@ -1,8 +1,8 @@
-"""The keys that pass a filter, kept between reads and brought up to date from the changes.
+"""A cache of the keys that pass each recent filter, updated from the table's changes.
 
-They depend on the filter alone, so readers share them. Keeping a filter runs it on every record
-of the table. That is only for a caller who may see every record: to any other, the time that
-the filter takes would tell what is in the hidden ones.
+The keys depend on the filter alone, so readers share them. Caching a filter runs it on every
+record of the table, which is done only for a caller who may see every record. Any other caller
+could learn about hidden records from the time that the filter takes.
 """
 
 from bisect import bisect_left, bisect_right
@@ -16,17 +16,22 @@ from nodestate.calls.changes import ChangeLogs
 from nodestate.clock import Clock, Pace
 
 FILTER_BYTES_MAX: Final = 16 << 20
-"""Two million keys, or 20,000 small answers. The longest unused are dropped."""
+"""Room for two million keys, or 20,000 filters with few keys. The least recently used go first."""
 KEY_BYTES: Final = 8
 EMPTY_BYTES: Final = 700
+"""The estimated size of a cached filter without its text and keys."""
 SPARE_STEPS_MAX: Final = 256
-"""Steps beyond two passes over the table; then writes come faster than they are tested."""
+"""Steps that one update may take beyond two passes over the table.
+
+An update that needs more is given up: writes arrive faster than the filter tests them.
+"""
 
 
 class Matches:
-    """The sorted keys that pass one filter at `index` of the table, once `is_complete`.
+    """The sorted keys that pass one filter, as of the table's index `index`.
 
-    Each step is whole and reads the table as it is then, so concurrent readers share the work.
+    `keys` is right only while `is_complete`. A step never awaits and reads the current table, so
+    concurrent readers can take steps in turn and share the work.
     """
 
     def __init__(self) -> None:
@@ -34,14 +39,21 @@ class Matches:
         self.index = -1
         self.byte_count = 0
         self._scanned_to: str | None = ""
+        """The last key that the first pass has tested; `None` once that pass has ended."""
         self._changed: set[str] = set()
+        """The keys that were written, and have to be tested again."""
 
     @property
     def is_complete(self) -> bool:
         return self._scanned_to is None and not self._changed
 
     def step(self, view: View[Any], logs: ChangeLogs, selection: Selection) -> None:
-        """Test some records: those of the first pass, and then those that were written."""
+        """Test the filter on the next few records, and update `keys`.
+
+        The steps first pass over the whole table, and then test the records that were written
+        since. If the changes since the last step are no longer known, the first pass begins
+        again.
+        """
         is_wanted = selection.is_wanted
         assert is_wanted is not None
         step_rows = selection.step_rows
@@ -69,7 +81,7 @@ class Matches:
 
 
 class KeptFilters:
-    """The `Matches` of the latest filters, by table and text."""
+    """The `Matches` of the most recently used filters, by table name and filter text."""
 
     def __init__(self, logs: ChangeLogs, clock: Clock) -> None:
         self._logs = logs
@@ -78,9 +90,11 @@ class KeptFilters:
         self._byte_count = 0
 
     async def update(self, view: View[Any], selection: Selection) -> None:
-        """Bring a selection's filter up to date, unless a scan is the better way.
+        """Bring the cached keys of the selection's filter up to date, within a limit of steps.
 
-        A scan for a part of the list may end early, so such a filter is kept once it recurs.
+        A read of one page or one prefix may need to scan only a part of the table. So its filter
+        is only noted the first time, and is run on the whole table when the filter is used
+        again.
         """
         if not selection.filter or selection.is_wanted is None:
             return

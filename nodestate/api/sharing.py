@@ -1,4 +1,4 @@
-"""Work that equal requests do only once, and the lists that they share."""
+"""Lets concurrent identical requests share one computation, or one encoded list."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class _Share(Generic[T]):
-    """One piece of work; it is remembered while any request is doing it, or waits for it."""
+    """The lock and the result of one computation; it lives while any request runs or awaits it."""
 
     __slots__ = ("__weakref__", "lock", "result")
 
@@ -27,7 +27,11 @@ class SharedWork(Generic[T]):
         self._shares: WeakValueDictionary[Hashable, _Share[T]] = WeakValueDictionary()
 
     async def result(self, key: Hashable, work: Callable[[], Awaitable[T]]) -> T:
-        """Return the shared result. If the work fails, the next request does it anew."""
+        """Return the result of `work`, which runs once for all concurrent calls with this key.
+
+        If `work` raises, only its own caller gets the error, and the next caller runs its
+        `work`.
+        """
         share = self._shares.setdefault(key, _Share())
         # A lock lets one request go on in each turn of the event loop. A shared future would
         # resume all of them in one turn, and each would send its answer in that turn.
@@ -38,7 +42,7 @@ class SharedWork(Generic[T]):
 
 
 class SharedList(Body):
-    """A list that was made for some parameters, and the header lines that belong to it."""
+    """The encoded body of a list, with the header lines of its answer."""
 
     __slots__ = ("__weakref__", "headers")
 
@@ -60,10 +64,12 @@ class SharedLists:
         asked: Hashable,
         make: Callable[[], Awaitable[tuple[bytes, Body]]],
     ) -> SharedList:
-        """Return the list that was asked for, of now or newer.
+        """Return the list for the request key `asked`, as of the state's current index or later.
 
-        `make` returns header lines and body. It has to take all that it needs of the state
-        before it first waits: until then `index` is that of the state.
+        `index` returns the current index. `make` returns the header lines and the body, and is
+        called only if no identical request has the list for that index. `make` must take all
+        that it needs from the state before its first `await`, after which the state may have
+        changed.
         """
         key = asked, index()
         known = self._known.get(key)

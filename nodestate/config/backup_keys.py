@@ -1,8 +1,8 @@
-"""The file `backup.pub` beside a server's settings, which stands in for `backup_public_keys`.
+"""The file `backup.pub` beside a server's settings, read if `backup_public_keys` is unset.
 
-`cluster init` writes the file and not the setting, because TOML refuses a setting that a
-script adds a second time. A damaged file gets a warning and stops no server: a file of that
-name may have been put there for another purpose.
+`cluster init` writes this file instead of the setting. Otherwise a script that appends the
+setting would define it twice, which TOML refuses. A damaged file causes a warning but does not
+stop the server: a file of that name may have been put there for another purpose.
 """
 
 from pathlib import Path
@@ -16,15 +16,15 @@ BACKUP_PUBLIC_KEY: Final = "backup.pub"
 
 
 class KeyFile(NamedTuple):
-    """The usable keys of a file; a missing file has none, and no damage."""
+    """The usable keys in `backup.pub`. A missing file has no keys, and is not damaged."""
 
     keys: tuple[str, ...]
     damage: str = ""
-    """Says what is wrong, without quoting the file: a private key may have been pasted in."""
+    """What is wrong with the file, or "". It quotes nothing: the file may hold a private key."""
 
 
 def read_key_file(settings: Path) -> KeyFile:
-    """Read the file beside `settings`: a key on each line, and comments after `#`."""
+    """Read `backup.pub` in the folder of `settings`: one key per line, comments after `#`."""
     path = settings.with_name(BACKUP_PUBLIC_KEY)
     try:
         with path.open("rb") as file:
@@ -51,7 +51,10 @@ def key_file_content(keys: tuple[str, ...]) -> bytes:
 def warnings_about_backup_keys(
     config: ServerConfig, settings: Path | None
 ) -> list[str]:
-    """Say if backups lack a key, or if keys are given in vain; `settings` is the TOML file."""
+    """Return warnings about keys without backups, backups without keys, or a damaged key file.
+
+    `settings` is the path of the server's TOML file, if it has one.
+    """
     if not config.backup_dir:
         unused = (
             "backup_public_keys is of no use without backup_dir: no backups are saved"
@@ -61,6 +64,7 @@ def warnings_about_backup_keys(
         return []
     warnings = []
     found = read_key_file(settings)
+    # The damage matters only if the keys in use are the file's, and not a setting's.
     if found.damage and found.keys == config.backup_public_keys:
         warnings.append(found.damage)
     if not config.backup_public_keys:

@@ -1,7 +1,8 @@
-"""Where a server listens, if its name is a loopback address on its own machine.
+"""Where a server listens if its host name resolves to a loopback address on its own machine.
 
-Debian's /etc/hosts has a line such as `127.0.1.1 m21.lan m21`, while other machines know
-that name by its real address. These functions resolve names, and so block.
+Debian's /etc/hosts has a line such as `127.0.1.1 m21.lan m21`, while other machines know that
+name by its real address. A server that bound to the name would be out of their reach. These
+functions resolve names, and so block.
 """
 
 import socket
@@ -17,14 +18,22 @@ _OPENED: Final = "so the server listens on all interfaces"
 
 
 def listen_address(config: ServerConfig, setting: str) -> tuple[str, int]:
-    """Return the host and port to bind for `http`, `peer` or `rpc`; "" is all interfaces."""
+    """Return the host and port to bind for the setting `http`, `peer` or `rpc`.
+
+    The host is "", for all interfaces, if the configured name resolves to loopback, other
+    machines are expected to connect, and the port is secured. Otherwise it is the configured
+    host.
+    """
     host, port = split_address(getattr(config, setting))
     is_hidden = _hidden_at(host) and _expects_other_machines(config, host)
     return "" if is_hidden and _is_guarded(config, setting) else host, port
 
 
 def warnings_about_loopback(config: ServerConfig) -> list[str]:
-    """Say what comes of each name that is a loopback address here."""
+    """Return a warning for each configured name that resolves to loopback on this machine.
+
+    The warning says whether the server listens on all interfaces instead, or is out of reach.
+    """
     ports: dict[str, list[str]] = {}
     for setting in ("http", "peer", "rpc") if config.rpc else ("http", "peer"):
         host, _ = split_address(getattr(config, setting))
@@ -35,12 +44,18 @@ def warnings_about_loopback(config: ServerConfig) -> list[str]:
 
 
 def _is_guarded(config: ServerConfig, setting: str) -> bool:
-    # `check_config` has seen to it that a peer address with a name has TLS.
+    """Say whether the port is safe on all interfaces: TLS, plus ACLs or client certificates."""
+    # The peer port needs no check here: `check_config` requires TLS if its address is a name.
     has_tls = config.has_http_tls and (setting != "rpc" or bool(config.rpc_tls_cert))
     return has_tls and (config.acl_enabled or config.http_tls_verify_client)
 
 
 def _expects_other_machines(config: ServerConfig, host: str) -> bool:
+    """Say whether other machines are likely to connect to this server at `host`.
+
+    If the settings list other servers, that is so unless all of them resolve to loopback.
+    Otherwise it is so if the server joins a cluster, or if `host` is this machine's own name.
+    """
     if others := [one.peer for one in config.servers if one.name != config.name]:
         return not all(_loopback_address(split_address(one)[0]) for one in others)
     own, named = (one.lower().partition(".")[0] for one in (socket.gethostname(), host))
@@ -48,12 +63,17 @@ def _expects_other_machines(config: ServerConfig, host: str) -> bool:
 
 
 def _hidden_at(host: str) -> str:
-    """Return a name's loopback address, unless the name asks for one."""
+    """Return the loopback address that `host` unexpectedly resolves to, or "".
+
+    A loopback address, or a name that contains `localhost`, is meant to be local and gives "".
+    """
     return "" if is_loopback(host) or "localhost" in host else _loopback_address(host)
 
 
-@cache  # a resolver that hangs is waited for once, and before the server's loop runs
+# Cached, so that a hanging resolver is waited for only once, before the event loop runs.
+@cache
 def _loopback_address(host: str) -> str:
+    """Return the first loopback address that `host` resolves to, or "" if there is none."""
     with suppress(OSError):
         addresses = (str(one[4][0]) for one in socket.getaddrinfo(host, None))
         return next(filter(is_loopback, addresses), "")

@@ -1,7 +1,7 @@
-"""Pings the sockets of agents that give signs of life, and tells the leader who has answered.
+"""Pings the sockets of agents, and reports their answers to the leader as signs of life.
 
-The server asks, and the agent answers: so the answers arrive in bursts, which cost far less
-than as many single wake-ups.
+The server pings, rather than each agent, so that the answers arrive in bursts. A burst costs far
+less than waking up once for each answer.
 """
 
 import asyncio
@@ -23,11 +23,13 @@ from nodestate.rpc.connection import Connection
 TICK_S: Final = 0.25
 REPORT_S_MAX: Final = 1.0
 ANSWER_S_MAX: Final = 5.0
-"""A later answer may have waited here while this process was frozen."""
+"""A slower answer is dropped: it may have waited in a buffer while this process was frozen."""
 
 
 @dataclass(slots=True, eq=False)
 class _Socket:
+    """One agent's connection, and the state of the latest ping over it."""
+
     key: NodeKey
     secret_sha256: bytes
     connection: Connection
@@ -46,12 +48,16 @@ class Signs:
         self._answered: list[tuple[_Socket, float]] = []
 
     def add(self, key: NodeKey, secret_sha256: bytes, connection: Connection) -> None:
-        """Ping an agent's connection until that is closed."""
+        """Start pinging an agent's connection; the pings end when the connection closes."""
         self._new.append((key, secret_sha256, connection))
         self._has_new.set()
 
     async def run(self, backend: Backend) -> None:
-        """Run from the first socket until cancelled; a report without signs shows no stall."""
+        """Wait for the first socket, then ping and report until cancelled.
+
+        The reports go on even without any answers: an empty report shows the leader that this
+        server has not stalled.
+        """
         await self._has_new.wait()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._report(backend))
@@ -60,12 +66,17 @@ class Signs:
                 await backend.clock.sleep(TICK_S)
 
     def _ping_due(self, backend: Backend) -> None:
+        """Ping the new sockets and those whose interval has passed, and forget closed ones.
+
+        An agent that has not answered its last ping gets no further ping until it does.
+        """
         state, now_s = backend.view.state(), backend.clock.monotonic_s()
         due, self._new = [_Socket(*one) for one in self._new], []
         for one in due:
             hear = partial(self._hear, one, backend.clock.monotonic_s)
             one.connection.session.on_pong = hear
-        # The other servers cannot reach an agent through one that is cut off.
+        # If this server is cut off from the cluster, the other servers cannot reach its agents
+        # through it. So it closes all sockets, and the agents connect elsewhere.
         is_cut_off = not is_fresh(backend)
         while self._turns and (is_cut_off or self._turns[0][0] <= now_s + TICK_S / 2):
             due.append(self._turns.popleft()[1])
@@ -86,6 +97,7 @@ class Signs:
                 one.asked_s, one.is_answered, one.is_counted = now_s, False, False
 
     def _hear(self, one: _Socket, monotonic_s: Callable[[], float], value: int) -> None:
+        """Note an agent's answer to a ping for the next report, unless it came too late."""
         if not value or one.is_answered:  # 0 answers the connection's own keep-alive
             return
         one.is_answered = True
@@ -93,7 +105,10 @@ class Signs:
             self._answered.append((one, one.asked_s))
 
     async def _report(self, backend: Backend) -> None:
-        """Tell the leader; signs that do not reach it are dropped, since new ones follow."""
+        """Each tick, send the leader the nodes that have answered, and note which it counted.
+
+        A report that fails is not repeated, since newer signs follow.
+        """
         while True:
             await backend.clock.sleep(TICK_S)
             answered, self._answered = self._answered, []
@@ -103,5 +118,6 @@ class Signs:
                 answer = await ask_leader(backend, question, deadline_s=REPORT_S_MAX)
                 counted = set(answer.counted if isinstance(answer, SignsAnswer) else ())
                 for one, asked_s in answered:
-                    # After a newer ping, the agent would take it for news of the newer answer.
+                    # If a newer ping has been sent meanwhile, confirm nothing: the agent would
+                    # take the confirmation for its answer to that newer ping.
                     one.is_counted = one.asked_s == asked_s and one.key in counted

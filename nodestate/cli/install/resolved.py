@@ -1,6 +1,7 @@
-"""Has systemd-resolved send names under `consul` to the agent, by an interface of its own.
+"""Configures systemd-resolved to send queries for names under `consul` to the agent.
 
-A global server would get all other names too, and displace the machine's own servers.
+The agent is set as the DNS server of a network interface that exists only for this. As a global
+DNS server it would get all other names too, and displace the machine's own DNS servers.
 """
 
 from contextlib import suppress
@@ -13,6 +14,7 @@ from nodestate.cli.node.network_flags import read_listener
 from nodestate.cli.session import CommandError, Session, command
 
 OF_0_4_0: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
+"""The file with which release 0.4.0 made the agent a global DNS server."""
 
 
 @command("node route-dns", "8600", does="write", asks="nobody")
@@ -20,12 +22,14 @@ def _route_dns(_: Session, port: str) -> None:
     """Have systemd-resolved ask the agent for .consul. The service runs this."""
     if "=active" not in call("systemctl", "show", "-pActiveState", "systemd-resolved"):
         raise CommandError("systemd-resolved does not run")
-    # An interface with a server would turn FallbackDNS off.
+    # resolved uses FallbackDNS only while no DNS server is set. If the machine relies on it, a
+    # server on our interface would turn it off, and leave all other names unanswered.
     has_server = ": " in call("resolvectl", "dns").replace(f"({LINK}): ", "")
     if not has_server and "Fallback DNS" in call("resolvectl", "status"):
         _remove_link()
         raise CommandError("systemd-resolved has only FallbackDNS: set DNS= for it")
-    for kind in ("dummy", "bridge"):  # the kernel may lack one, or the link may exist
+    # Either command may fail: the kernel may lack that kind, or the interface may exist already.
+    for kind in ("dummy", "bridge"):
         with suppress(CommandError):
             call("ip", "link", "add", LINK, "type", kind)
     call("ip", "address", "replace", LINK_ADDRESS, "scope", "site", "dev", LINK)
@@ -37,6 +41,7 @@ def _route_dns(_: Session, port: str) -> None:
 
 
 def unit_line(agent: Session) -> str:
+    """Return the line of the agent's systemd unit that runs `node route-dns` at each start."""
     port = read_listener(agent, "dns")[1]
     return f"ExecStartPre=-{quoted(*program())} node route-dns {port}\n"
 
@@ -47,16 +52,22 @@ def _remove_link() -> None:
 
 
 def tell(agent: Session, *, is_wanted: bool) -> None:
+    """Set up the routing of `.consul` names to the agent, or remove it unless `is_wanted`.
+
+    The file of release 0.4.0 is removed in both cases. After a set-up, print a warning with the
+    likely cause if a test name does not resolve.
+    """
     if OF_0_4_0.exists():
         OF_0_4_0.unlink()
-        with suppress(CommandError):  # it may be masked
+        with suppress(CommandError):  # the unit may be masked
             call("systemctl", "try-restart", "systemd-resolved")
     if not is_wanted:
         _remove_link()
         return
     why = "/etc/resolv.conf does not name systemd-resolved's stub, 127.0.0.53"
     try:
-        _route_dns(agent, str(read_listener(agent, "dns")[1]))  # now for the reason
+        # The unit runs this too, but ignores a failure. Here the error can go into the warning.
+        _route_dns(agent, str(read_listener(agent, "dns")[1]))
     except CommandError as error:
         why = str(error)
     with suppress(CommandError):

@@ -1,4 +1,4 @@
-"""What the servers are told of an allocation: its last saved record, and nothing newer."""
+"""What an agent reports about an allocation: its last saved record, never unsaved changes."""
 
 from typing import NamedTuple
 
@@ -17,7 +17,11 @@ class Progress(NamedTuple):
 
 
 def progress_of(saved: AllocationRecord, known: Assignment) -> Progress:
-    """Take nothing back that only the servers know; `known` is their latest version."""
+    """Return what to report from the saved record; `known` is the servers' latest version.
+
+    Where the servers' state of a task is further on than the saved one, theirs is reported, so a
+    report never takes a task back. Health is left out if it was judged for another deployment.
+    """
     record = merged(saved, known.task_states or {})
     is_current = record.assignment.deployment_id == known.deployment_id
     return Progress(
