@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from nodestate.api.endpoints import nodes
+from nodestate.api.endpoints import give_up
 from nodestate.client import Client
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_id import node_key
@@ -82,7 +82,7 @@ async def test_an_empty_or_mistaken_list_is_not_taken_for_all(api, body, status)
 
 
 async def test_many_nodes_take_several_entries(api, monkeypatch):
-    monkeypatch.setattr(nodes, "GIVEN_UP_PER_COMMAND_MAX", 1)
+    monkeypatch.setattr(give_up, "GIVEN_UP_PER_COMMAND_MAX", 1)
 
     answer = await api.put(PATH)
 
