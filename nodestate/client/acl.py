@@ -57,6 +57,7 @@ class TokenSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
 
 
 def _sent(spec: TokenSpec) -> TokenSpec:
+    """Return the spec as servers read it, with `expiration_ttl` as text."""
     ttl = duration_text(spec.expiration_ttl)
     return msgspec.structs.replace(spec, expiration_ttl=ttl)
 
@@ -81,8 +82,8 @@ class Acl(Part):
     async def bootstrap(self, secret: str = "") -> Token:
         """Create the first management token, optionally with a given secret.
 
-        Retried only with a given secret. Otherwise anyone who knew the idempotency key
-        could fetch the token.
+        The request is retried only if `secret` is given. Without a secret it has no idempotency
+        key, because anyone who knew that key could repeat the request and get the token.
         """
         body = {"BootstrapSecret": secret} if secret else {}
         repeat = Repeat.KEYED if secret else Repeat.NEVER
@@ -109,7 +110,7 @@ class Acl(Part):
         job_acl: JobACL | None = None,
         idempotency_key: str = "",
     ) -> None:
-        """Create or replace a policy; `job_acl` also gives it to the tasks of a job."""
+        """Create or replace a policy; `job_acl` attaches the policy to a job's tasks."""
         body: dict[str, object] = {
             "Name": name,
             "Description": description,
@@ -138,11 +139,11 @@ class Acl(Part):
         return self._calls.read(path_of("acl", "token", accessor_id), Token, query)
 
     def own_token(self) -> Reading[Token]:
-        """Read the token that this client has."""
+        """Read the token that this client sends with its requests."""
         return self._calls.read(path_of("acl", "token", "self"), Token)
 
     def permissions(self) -> Reading[PermissionsShown]:
-        """Read what this client may do."""
+        """Read what this client's token is allowed to do."""
         return self._calls.read(path_of("acl", "permissions"), PermissionsShown)
 
     async def create_token(
@@ -166,13 +167,13 @@ class Acl(Part):
         await self._delete("token", accessor_id, idempotency_key)
 
     async def create_one_time_token(self) -> OneTimeTokenShown:
-        """Make a secret that fetches this client's token once, within ten minutes."""
+        """Create a secret to exchange for this client's token, once and within ten minutes."""
         path = path_of("acl", "token", "onetime")
         reply = await self._calls.change(path, repeat=Repeat.HARMLESS)
         return reply.decoded(OneTimeTokenAnswer).one_time_token
 
     async def exchange_one_time_token(self, secret: str) -> Token:
-        """Use up a one-time token, and return its token; this needs no token."""
+        """Exchange a one-time secret for the token it stands for; the client needs no token."""
         path = path_of("acl", "token", "onetime", "exchange")
         body = {"OneTimeSecretID": secret}
         reply = await self._calls.change(path, body, repeat=Repeat.NEVER)

@@ -1,4 +1,7 @@
-"""Decodes an answer. As in Go, `null` stands for what is empty: Nomad's servers send it so."""
+"""Decodes the JSON of an answer.
+
+Nomad's servers, written in Go, send `null` for an empty list or map, so `null` is read as empty.
+"""
 
 from collections.abc import Callable
 from functools import cache
@@ -28,7 +31,11 @@ def decode_answer(body: bytes, kind: type[T]) -> T:
 
 
 def _without_nulls(value: Any, info: inspect.Type) -> Any:
-    """Replace each null that its type does not take: by a field's default, or what is empty."""
+    """Return decoded JSON without the nulls that the type `info` does not allow.
+
+    Such a null becomes an empty list or map. An optional field of a record that is null is
+    dropped, so that the field gets its default.
+    """
     match info, value:
         case inspect.Metadata(), _:
             return _without_nulls(value, info.type)

@@ -38,10 +38,10 @@ class Events(Part):
     def stream(
         self, *topics: str, index: int = 0, namespace: str = "", details: bool = False
     ) -> "EventStream":
-        """Yield events from `index` on; 0 starts at the oldest one kept.
+        """Yield events from the log index `index` on; 0 starts at the oldest event still kept.
 
-        A topic is `Node` or `Node:<key>`; no topic means all. `details` adds time,
-        caller and reason to each entry, and the previous state to node events.
+        A topic is `Node` or `Node:<key>`; no topic means all. `details` adds time, caller and
+        reason to each entry, and the previous state to node events.
         """
         return EventStream(
             self._calls, topics, index=index, namespace=namespace, details=details
@@ -49,7 +49,7 @@ class Events(Part):
 
 
 class EventStream:
-    """Yields each entry once and in order, failing over between servers.
+    """Yields the events of each log entry once and in order, failing over between servers.
 
     After an error or cancellation, iterating again resumes at the same position.
     """
@@ -113,7 +113,10 @@ class _Cursor:
         self._cluster_id = ""
 
     async def follow(self) -> AsyncGenerator[EventsStreamed, None]:
-        """Yield entries, moving to the next server when a connection ends."""
+        """Yield entries for ever, connecting again whenever a connection ends.
+
+        Raises `UnreachableError` if a connection fails or ends before its first line.
+        """
         while True:
             has_begun = False
             try:
@@ -130,7 +133,12 @@ class _Cursor:
                 raise UnreachableError("an event stream ended before it began")
 
     async def _read_one_server(self) -> AsyncGenerator[EventsStreamed | None, None]:
-        """Yield one server's entries, and `None` for lines to skip."""
+        """Yield the entries from one connection, and `None` for each line that has no entry.
+
+        The `None` shows the caller that the server has answered. If the server belongs to
+        another cluster than the earlier ones, and none of the earlier cluster is found, yield a
+        gap and continue from the new cluster's index.
+        """
         request = Request(
             method="GET",
             path=_STREAM,
@@ -164,7 +172,11 @@ class _Cursor:
             self._calls.move_on(stream.address)
 
     def _may_be_elsewhere(self) -> bool:
-        """Count a gap; say whether an untried server might have the entries."""
+        """Count a gap in the stream, and say whether another server should be tried first.
+
+        A server reports a gap if it no longer has the wanted entries. The gap is passed on to
+        the user only after as many gaps in a row as there are servers.
+        """
         self._gap_count += 1
         return self._gap_count < len(self._calls.addresses)
 
@@ -172,7 +184,7 @@ class _Cursor:
 async def _lines(
     stream: Stream, lookout: Lookout
 ) -> AsyncGenerator[EventsStreamed, None]:
-    """Yield whole lines, however they arrive."""
+    """Yield the stream's lines, decoded, however the network has split them into pieces."""
     pieces: list[bytes] = []
     byte_count = 0
     while True:

@@ -1,4 +1,4 @@
-"""The files of a backup: written whole or not at all, and for their owner alone."""
+"""Reads and writes the files of a backup: atomically, and readable only by their owner."""
 
 import contextlib
 import os
@@ -14,13 +14,13 @@ from nodestate.texts import ascii_of, key_words
 
 KEYRING_BYTES_MAX: Final = 1 << 20
 NO_KEYS: Final = b"# This cluster has no keys yet.\n"
-"""The keyring of a cluster that never had a variable: an empty file is taken for damaged."""
+"""The keyring file of a cluster that never had a variable. An empty file counts as damaged."""
 
 _KEY: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
 
 
 def read_keyring(path: Path) -> bytes:
-    """Return the keys in a file, one on each line; `TextError` if it is no keyring."""
+    """Return a keyring file's keys, one per line; `TextError` if unreadable or no keyring."""
     try:
         content = _beginning(path)
     except OSError as error:
@@ -34,9 +34,10 @@ def read_keyring(path: Path) -> bytes:
 
 
 def add_to_keyring(path: Path, keys: bytes) -> None:
-    """Write keys to a file. Those that it has stay: older snapshots may need them.
+    """Add keys to a keyring file, and keep its existing keys, which older snapshots may need.
 
-    `TextError` if it has anything else, which may be a key with a typing error.
+    Raises `TextError`, and leaves the file alone, if it holds anything but keys. Such a line may
+    be a key with a typing error, which would otherwise be lost.
     """
     try:
         before = _beginning(path) if path.is_file() else b""
@@ -52,6 +53,7 @@ def add_to_keyring(path: Path, keys: bytes) -> None:
 
 
 def says_no_keys(content: bytes) -> bool:
+    """Say whether the content is the text `NO_KEYS`, apart from white space."""
     return key_words(content) == NO_KEYS.split()
 
 
@@ -61,6 +63,7 @@ def _beginning(path: Path) -> bytes:
 
 
 def _keys_in(content: bytes) -> bytes:
+    """Return the distinct keys in the content, one per line; all other words are dropped."""
     keys = dict.fromkeys(filter(_KEY.fullmatch, key_words(content)))
     return b"".join(key + b"\n" for key in keys)
 

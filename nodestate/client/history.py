@@ -21,11 +21,11 @@ from nodestate.wire.history import (
 
 
 class HistoryOptions(TypedDict, total=False):
-    """Which entries to list.
+    """Which entries of the history to list.
 
-    `by` is an actor or a token's name. `text` is searched in reasons, operations, names and
-    ids, `value` in the changed fields. A time as a text is RFC 3339. The answer's
-    `next_token` starts the next page.
+    `by` is an actor or a token's name. `text` is searched for in reasons, operations, names and
+    ids, and `value` in the changed fields. `since` and `until` are in RFC 3339 if given as
+    strings. Pass an answer's `next_token` to get the next page.
     """
 
     by: str
@@ -39,7 +39,7 @@ class HistoryOptions(TypedDict, total=False):
 
 
 class History(Part):
-    """The changes that the asked server knows of, the newest first."""
+    """The history of changes, newest first, as recorded by the server that answers."""
 
     def list(
         self,
@@ -63,7 +63,7 @@ class History(Part):
         query: Query = NOW,
         **options: Unpack[HistoryOptions],
     ) -> Reading[HistoryPage]:
-        """List the changes of one record, by its full id; it may have been removed.
+        """List the changes of one record, by its full id; the record need not exist any more.
 
         A node that still exists may also be given by its name.
         """
@@ -83,7 +83,7 @@ class History(Part):
         last: Time | int | None = None,
         *kinds: str,
     ) -> Reading[HistoryDiff]:
-        """List the records that differ between two times or indexes; without `last`, now."""
+        """List the records that differ between two times or indexes; `last` defaults to now."""
         parameters = written_out(kind=",".join(kinds))
         for name, moment in (("from", first), ("to", last)):
             if isinstance(moment, int):
@@ -95,12 +95,15 @@ class History(Part):
         )
 
     async def erase(self, job_id: str, *, idempotency_key: str = "") -> ErasureProgress:
-        """Have all servers erase a purged job's past; it is done when none is `unfinished`."""
+        """Have all servers erase a purged job from their history; `erasures` shows progress.
+
+        The erasure is complete when the answer lists no server as `unfinished`.
+        """
         path, sent = path_of("history", "erasures"), ErasureSent(job_id=job_id)
         return await self._calls.write(path, sent, ErasureProgress, idempotency_key)
 
     def erasures(self) -> Reading[ErasureProgress]:
-        """Say which servers have not finished all erasures, and why."""
+        """Read which servers have not yet finished all erasures, and why."""
         return self._calls.read(path_of("history", "erasures"), ErasureProgress, NOW)
 
     def _page(

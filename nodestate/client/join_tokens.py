@@ -30,9 +30,10 @@ class JoinTokens(Part):
     async def create(
         self, *, ttl: str | timedelta = "1h", uses: int = 1, node_pool: str = ""
     ) -> tuple[JoinText, JoinTokenShown]:
-        """Create a join token; `reveal()` of the first result is the text for `-join`.
+        """Create a join token; return its secret text for `-join`, and its record.
 
-        The secret is made here, and only its digest is sent.
+        Call `reveal()` on the text to get a string. The secret is made in the client, and only
+        its digest is sent to the servers.
         """
         fingerprint = (await self.authority()).fingerprint()
         secret = token_hex(SECRET_BYTES)

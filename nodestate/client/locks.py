@@ -1,7 +1,8 @@
 """Holding a variable's lock: waiting for it, renewing it, and knowing when it is lost.
 
-The lease is counted from before each request was sent, so it ends here before it ends on
-the leader, however long the request took.
+The lease is the time for which the client relies on the lock. It is counted from just before
+each request was sent, so it ends in the client before the lock ends on the leader, however long
+the request took.
 """
 
 import asyncio
@@ -20,16 +21,16 @@ from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import VariableShown, VariableStub
 
 DEFAULT_S: Final = 15.0
-"""Of both the TTL and the delay."""
+"""The default of both a lock's TTL and its lock delay."""
 POLL_S: Final = 1.0
 """The pause between attempts of a contender that cannot watch the variable."""
 RETRY_S: Final = 0.25
 """The pause after a renewal that failed."""
 CHECK_S_MAX: Final = 1.0
-"""How often the clock is read: timers stand still while a machine sleeps."""
+"""Longest sleep between two readings of the clock: timers stand still while a machine sleeps."""
 _TICK_S: Final = 0.001
 TRUSTED_PART: Final = 0.9
-"""Of TTL and delay together; the rest is for clocks that run at different rates."""
+"""The lease is at most this share of TTL plus delay, since clocks may run at different rates."""
 
 
 class LockBusyError(NodestateError):
@@ -37,12 +38,16 @@ class LockBusyError(NodestateError):
 
 
 class LockLostError(NodestateError):
-    """The lock was not renewed in time, or has ended: another may have it soon, or now."""
+    """The lock has ended, or was not renewed in time; another client may hold it by now."""
 
 
 @dataclass(frozen=True)
 class LockCalls:
-    """The requests about one lock: `acquire` takes an idempotency key, the next two its id."""
+    """The requests that a `Lock` makes.
+
+    `acquire` takes an idempotency key; `renew` and `release` take the lock's id. `list_variable`
+    lists the variable, to see whether it is locked.
+    """
 
     acquire: Callable[[str], Awaitable[VariableShown]]
     renew: Callable[[str], Awaitable[object]]
@@ -51,10 +56,10 @@ class LockCalls:
 
 
 class Lock:
-    """A lock for `async with`, which cancels its block when the lock is lost.
+    """A lock for `async with`, which cancels the block and raises `LockLostError` if it is lost.
 
-    `index` is the fencing number, and `id` the secret with which the holder writes the
-    variable. `acquire` and `release` hold the lock without cancelling anything.
+    `index` is the fencing number, and `id` the secret with which the holder writes the variable.
+    To hold the lock without any cancellation, call `acquire` and `release` instead.
     """
 
     def __init__(
@@ -80,17 +85,21 @@ class Lock:
         self._poll_s = poll_s
         self._failure = ""
         self._open_key = ""
+        """The idempotency key of an acquisition whose outcome is unknown, to be sent again."""
         self._tasks: list[asyncio.Task[None]] = []
         self._block: asyncio.Timeout | None = None
 
     @property
     def remaining_s(self) -> float:
-        """Return for how long the lock is certain to be held, 0 if it is not."""
+        """Return for how many more seconds the lock is certainly held; 0 if it is not held."""
         return max(self.ends_at_s - self._clock.monotonic_s(), 0.0)
 
     @property
     def is_held(self) -> bool:
-        """Say by the clock whether the lock is held, so also right after a pause."""
+        """Say whether the lease still runs.
+
+        This reads the clock, so it is right even just after the process was paused.
+        """
         return self.remaining_s > 0
 
     def lost_error(self) -> LockLostError:
@@ -124,7 +133,11 @@ class Lock:
             self._block.reschedule(0)
 
     async def acquire(self, on_end: Callable[[], None] = lambda: None) -> None:
-        """Wait for the lock, and renew it from then on; `on_end` hears when that is over."""
+        """Wait for the lock, then keep renewing it in the background.
+
+        `on_end` is called when the renewals stop, because the lock is lost or released. Raises
+        `LockBusyError` if the lock has not become free within `wait_s`.
+        """
         if self._tasks:
             raise RuntimeError("the lock is in use: each holder needs its own")
         give_up_at_s = self._clock.monotonic_s() + self._wait_s
@@ -139,6 +152,8 @@ class Lock:
             for task in tasks:
                 task.cancel()
 
+        # One task renews, and the other sleeps until the lease is over. When either task ends,
+        # the lock counts as lost and the other is cancelled.
         tasks = self._tasks = [
             asyncio.create_task(self._keep_renewing()),
             asyncio.create_task(self._sleep_until(0.0)),
@@ -148,7 +163,7 @@ class Lock:
         tasks[0].add_done_callback(lambda _: on_end())
 
     async def release(self) -> None:
-        """Stop renewing, and free the lock; if no server takes that, the lock runs out."""
+        """Stop renewing, and free the lock; if that request fails, warn and let it expire."""
         was_held, self.ends_at_s = self.is_held, -inf
         tasks, self._tasks = self._tasks, []
         for task in tasks:
@@ -159,20 +174,23 @@ class Lock:
             if was_held:
                 await self._calls.release(self.id)
         except NodestateError as error:
-            if not _says(error, LOCK_NOT_HELD):  # the holder has deleted the variable
+            # "Not held" needs no warning: the holder may have deleted the variable itself.
+            if not _says(error, LOCK_NOT_HELD):
                 log_warning(f'the lock on "{self.path}" is left to run out: {error}')
 
     async def _try_to_acquire(self) -> bool:
+        """Try once to get the lock, and say whether it is now held."""
         sent_s, key, self._open_key = self._clock.monotonic_s(), self._open_key, ""
         try:
             lock = (await self._calls.acquire(key)).lock
             assert lock, "`acquire_lock` has checked that"
             if self._clock.monotonic_s() - sent_s > self.lease_s / 2:
-                # After a failover, little or nothing of the lease is left to work in.
+                # A slow answer, as after a failover, has used up much of the lease: renew at once.
                 sent_s = self._clock.monotonic_s()
                 await self._calls.renew(lock.id)
         except OutcomeUnknownError as error:
-            # Or the next attempt would wait for a lock that is its own.
+            # The lock may have been acquired. With a new key, the next attempt would wait for
+            # this client's own lock.
             self._open_key = error.idempotency_key
             raise
         except NodestateError as error:
@@ -185,18 +203,26 @@ class Lock:
         return self.is_held
 
     async def _wait_until_free(self, give_up_at_s: float) -> None:
+        """Wait until another attempt is worthwhile, at most until `give_up_at_s`.
+
+        Watch the variable until its lock is gone. If the lock cannot be seen, pause for
+        `poll_s`.
+        """
         query, clock = NOW, self._clock
-        with suppress(NodestateError):  # the next attempt tells what is wrong
+        with suppress(NodestateError):  # the next attempt raises a lasting error
             while (left_s := give_up_at_s - clock.monotonic_s()) > 0:
                 read = await self._calls.look(query).answer()
                 if not any(one.path == self.path and one.lock for one in read.value):
                     if query.index:
                         return
-                    break  # the token may not list it, or the server is behind
+                    # Even the first answer shows no lock. The token may lack the right to list
+                    # the variable, or the server may lag, so poll instead.
+                    break
                 query = Query(index=read.index, wait_s=min(left_s, WATCH_WAIT_S))
         await clock.sleep(min(self._poll_s, max(give_up_at_s - clock.monotonic_s(), 0)))
 
     async def _keep_renewing(self) -> None:
+        """Renew each time a third of the lease has passed; return when the lock is lost."""
         while True:
             await self._sleep_until(self.lease_s * 2 / 3)
             sent_s = self._clock.monotonic_s()
@@ -210,10 +236,13 @@ class Lock:
                 await self._clock.sleep(RETRY_S)
                 continue
             if not self.is_held:
-                return  # the holder may have seen that, and must not be told otherwise
+                # The lease ran out during the request. The holder may have seen `is_held` turn
+                # false, so it must not turn true again.
+                return
             self.ends_at_s, self._failure = sent_s + self.lease_s, ""
 
     async def _sleep_until(self, remaining_s: float) -> None:
+        """Sleep until at most `remaining_s` seconds of the lease are left."""
         while (left_s := self.remaining_s - remaining_s) > 0:
             await self._clock.sleep(min(max(left_s, _TICK_S), CHECK_S_MAX))
 

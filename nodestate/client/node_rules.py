@@ -19,7 +19,7 @@ from nodestate.wire.node_rules import RuleStatus, RuleTrial
 Rules = list[NodeRule]
 
 TRIAL_TIMEOUT_S: Final = 40.0
-"""Twice what a server may work on a trial."""
+"""The time-out of `test`: twice the time for which a server may work on that request."""
 
 
 def _cas(index: int | None) -> dict[str, str]:
@@ -29,11 +29,12 @@ def _cas(index: int | None) -> dict[str, str]:
 class NodeRules(Part):
     """The rules that close unhealthy nodes.
 
-    With `cas`, a change needs that `ModifyIndex`, or with 0 that there is no such rule.
+    With `cas`, a change is made only if the rule's `ModifyIndex` has that value. `cas=0`
+    requires that the rule does not exist yet.
     """
 
     def list(self, query: Query = NOW) -> Reading[Rules]:
-        """List the rules by name."""
+        """List the rules, sorted by name."""
         return self._calls.read(path_of("node-rules"), Rules, query)
 
     def read(self, name: str, query: Query = NOW) -> Reading[NodeRule]:
@@ -52,7 +53,10 @@ class NodeRules(Part):
         cas: int | None = None,
         idempotency_key: str = "",
     ) -> None:
-        """Create or replace a rule; in the API's JSON, a duration may be a `timedelta`."""
+        """Create or replace a rule, given as a `NodeRule` or as a mapping in the API's JSON.
+
+        In a mapping, a duration may be a `timedelta`.
+        """
         await self._calls.change(
             path_of("node-rule", name),
             with_plain_times(rule),
@@ -63,7 +67,7 @@ class NodeRules(Part):
     async def test(
         self, name: str, rule: NodeRule | Mapping[str, Any], *, since: Time = ""
     ) -> RuleTrial:
-        """Say from the history what a rule would have done; nothing is changed."""
+        """Replay the history to show what a rule would have done; nothing is changed."""
         reply = await self._calls.change(
             path_of("node-rule", name, "test"),
             with_plain_times(rule),
@@ -76,7 +80,7 @@ class NodeRules(Part):
     async def resume(
         self, name: str, *, cas: int | None = None, idempotency_key: str = ""
     ) -> None:
-        """Let a suspended rule go on."""
+        """Resume a rule that was suspended because too many of its nodes were unhealthy."""
         path = path_of("node-rule", name, "resume")
         await self._calls.change(path, parameters=_cas(cas), key=idempotency_key)
 
@@ -92,7 +96,7 @@ class NodeRules(Part):
         )
 
     def budget(self, query: Query = NOW) -> Reading[Budget]:
-        """Read the budget over all rules."""
+        """Read the limit on how many nodes all rules together may keep closed."""
         return self._calls.read(path_of("node-rules", "budget"), Budget, query)
 
     async def set_budget(

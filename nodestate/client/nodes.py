@@ -52,25 +52,32 @@ Conditions = dict[str, Condition]
 Entries = list[dict[str, Any]]
 
 PREVIEW_TIMEOUT_S: Final = 60.0
-"""A busy server may take long to reach its limit of work."""
+"""A preview is limited by its work, not by time, so a busy server may take long to answer."""
 NAMESAKES_SHOWN_MAX: Final = 5
 _MILLISECOND_NS: Final = 1_000_000
 
 LOOKUP_S_MAX: Final = 3.0
-"""How long the answer to a lookup may take after its wait."""
+"""How long the answer to `look_up_services` may take beyond the wait that was asked for."""
 
 T = TypeVar("T")
 
 
 def _is_name(node: object) -> bool:
-    """Say whether a node has to be looked up; what is empty or no text fails as an id."""
+    """Say whether `node` is a name that has to be looked up, rather than a full id.
+
+    An empty string, or a value that is no string, is not a name: it is passed on as an id, and
+    fails there.
+    """
     if not isinstance(node, str) or not node:
         return False
     return len(node) != ID_LENGTH or typed_digits(node) is None
 
 
 async def find_node_id(calls: Transport, node: str, query: Query = NOW) -> str:
-    """Return an id as it is, or look a name up; `ResponseError` unless one node has it."""
+    """Return the id of the node that is given by its id or its name.
+
+    An id is returned unchecked. Raises `ResponseError` unless exactly one node has the name.
+    """
     if not _is_name(node):
         return node
     quoted = msgspec.json.encode(node).decode()
@@ -89,7 +96,10 @@ async def find_node_id(calls: Transport, node: str, query: Query = NOW) -> str:
 def read_of_node(
     calls: Transport, node: str, query: Query, read: Callable[[str], Reading[T]]
 ) -> Reading[T]:
-    """Return `read` of the id of a node that is given by its id or name."""
+    """Return the `Reading` that `read` makes from a node's id; `node` is an id or a name.
+
+    A name is looked up only when the `Reading` is awaited.
+    """
     if not _is_name(node):
         return read(node)
 
@@ -100,7 +110,7 @@ def read_of_node(
 
 
 class NodeChangedError(ResponseError):
-    """A write with `cas` came too late; `node` is the record as it is now."""
+    """The node's `ModifyIndex` was not the write's `cas`; `node` is the record as it is now."""
 
     def __init__(self, node: Node) -> None:
         text = f"cas conflict: the node has ModifyIndex {node.modify_index}"
@@ -109,14 +119,14 @@ class NodeChangedError(ResponseError):
 
 
 class NodeListOptions(ListOptions, total=False):
-    """Which nodes to list; `resources` and `os` add those to each."""
+    """Which nodes to list; `resources` and `os` add each node's resources and operating system."""
 
     resources: bool
     os: bool
 
 
 class Nodes(Part):
-    """The nodes of a cluster. Each `node_id` is a full id, or a name that one node has."""
+    """The nodes of a cluster. A `node_id` is a full id, or a name that only one node has."""
 
     def list(
         self, query: Query = NOW, **options: Unpack[NodeListOptions]
@@ -127,7 +137,7 @@ class Nodes(Part):
     def list_fields(
         self, *fields: str, query: Query = NOW, **options: Unpack[ListOptions]
     ) -> Reading[Entries]:
-        """List only some keys of each node, such as `Name`, `Meta.rack` or `Allocated`."""
+        """List nodes with only the given fields, such as `Name`, `Meta.rack` or `Allocated`."""
         parameters = written_out(fields=",".join(fields) or "ID", **options)
         return self._calls.read(path_of("nodes"), Entries, query, parameters)
 
@@ -142,7 +152,7 @@ class Nodes(Part):
         prefix: str = "",
         wait_s: float | timedelta = inf,
     ) -> FollowedNodes:
-        """Return a context with a cache of whole nodes, which keeps itself up to date."""
+        """Return a context manager that keeps a local cache of whole nodes up to date."""
         return FollowedNodes(self._calls, {"filter": filter, "prefix": prefix}, wait_s)
 
     def read(self, node_id: str, query: Query = NOW) -> Reading[Node]:
@@ -164,7 +174,7 @@ class Nodes(Part):
         cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
-        """Start or change a drain, or stop it with `None`."""
+        """Start or change a node's drain; `spec=None` stops the drain."""
         await require_order(self, node_id, spec)
         body = {
             "DrainSpec": self._sent(spec),
@@ -184,9 +194,10 @@ class Nodes(Part):
         room: bool = False,
         missing: bool = False,
     ) -> Reading[DrainShown]:
-        """Read a drain's progress, or preview a drain with `spec`; `room` adds where work goes.
+        """Read the progress of a node's drain, or preview the drain that `spec` describes.
 
-        `missing` adds the work that has left the node and does not serve again.
+        `room` adds where the allocations would go. `missing` adds the work that has left the
+        node and does not serve again yet.
         """
         options = written_out(room=room, missing=missing)
         if (spec := self._sent(spec)) is not None:
@@ -208,7 +219,11 @@ class Nodes(Part):
         parallel: int = 0,
         query: Query = NOW,
     ) -> PreviewShown:
-        """Say where the work of nodes would go if drained or `lost`: all, or `parallel`, at once."""
+        """Show where the work of some nodes would go if they were drained; nothing is changed.
+
+        With `lost`, the nodes fail instead. With `parallel`, that many nodes are drained at a
+        time, instead of all at once.
+        """
         ids = [await find_node_id(self._calls, one, query) for one in node_ids]
         body = PreviewSent(
             node_ids=tuple(ids),
@@ -253,7 +268,7 @@ class Nodes(Part):
         cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
-        """Keep a node closed for `owner`, or replace that owner's hold."""
+        """Keep a node closed to new work for `owner`; replaces that owner's earlier hold."""
         await require_order(self, node_id, drain)
         body = {
             "Reason": reason,
@@ -273,7 +288,7 @@ class Nodes(Part):
         cas: int | None = None,
         idempotency_key: str = "",
     ) -> NodeWritten:
-        """Remove an owner's hold, if it has one; the node opens when the last one goes."""
+        """Remove an owner's hold, if there is one; the node opens when its last hold is gone."""
         path = await self._path(node_id, "hold", owner)
         why = {"X-Nodestate-Reason": quote(reason, errors="replace")} if reason else {}
         return await self._change("DELETE", path, None, cas, idempotency_key, why)
@@ -293,9 +308,9 @@ class Nodes(Part):
         ttl: int | timedelta | None = None,
         secret_id: str = "",
     ) -> NodeWritten:
-        """Report a condition; `ttl` is its life time, in nanoseconds if a number.
+        """Report a condition of a node; it expires after `ttl`, a `timedelta` or nanoseconds.
 
-        The answer's `index` is 0 if nothing changed. A node's agent gives its `secret_id`.
+        The answer's `index` is 0 if nothing changed. A node's own agent passes its `secret_id`.
         """
         body = {
             "Healthy": healthy,
@@ -317,7 +332,7 @@ class Nodes(Part):
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
     async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
-        """Stop waiting for the nodes with these whole ids, or for all that are in doubt."""
+        """Stop waiting for silent nodes that are in doubt: those with these full ids, or all."""
         body = {} if node_ids is None else {"NodeIDs": node_ids}
         return await self._calls.question("/v1/nodes/give-up", body, GivenUp)
 
@@ -337,7 +352,10 @@ class Nodes(Part):
     async def _report(
         self, method: str, node: str, name: str, body: object, secret_id: str
     ) -> NodeWritten:
-        """Send a report without an idempotency key, with which a repeat would be logged."""
+        """Set or clear a condition, without an idempotency key.
+
+        With a key, the servers would write a log entry even for a report that changes nothing.
+        """
         reply = await self._calls.change(
             await self._path(node, "condition", name),
             body,
@@ -348,6 +366,7 @@ class Nodes(Part):
         return reply.decoded(NodeWritten)
 
     def _sent(self, spec: DrainSpec | None) -> DrainSpec | None:
+        """Return the spec with its deadline in nanoseconds; warn if seconds seem to be meant."""
         if spec is None:
             return None
         ns = in_nanoseconds(spec.deadline)
@@ -402,16 +421,22 @@ class Nodes(Part):
 
 
 async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> None:
-    """Refuse a drain that starts first if the servers would ignore the key and stop first."""
+    """Raise `RequestError` if `spec` asks for `start_first` and the servers do not support it.
+
+    Such servers would ignore the field, and stop allocations before their replacements run. A
+    preview of the drain shows whether they support it.
+    """
     if spec is None or not spec.start_first:
         return
     try:
         if (await nodes.drain_view(node_id, spec)).start_first:
             return
     except ResponseError as error:
-        if error.status == 403:  # a node's secret may drain, but not look
+        # A node's own secret may start a drain but not preview one, so the check is skipped.
+        if error.status == 403:
             return
-        if error.status not in {405, 409}:  # Nomad; a cluster that is half upgraded
+        # Nomad answers 405, and a partly upgraded cluster 409.
+        if error.status not in {405, 409}:
             raise
     raise RequestError(OLD_SERVERS)
 
@@ -420,6 +445,10 @@ async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> N
 
 
 def _waiting_as(token: str) -> dict[str, str]:
+    """Return the headers of an agent's blocking read, which is made with `token`.
+
+    They ask the server to end the wait if it loses contact with the majority.
+    """
     return {"X-Nomad-Token": token, REQUIRE_LEADER_HEADER: "true"}
 
 
@@ -464,7 +493,12 @@ class Agents(Part):
         has_socket: bool = False,
         restarts: bool = False,
     ) -> NodeWritten:
-        """Send a heartbeat, optionally with a new status and the last answer's receipt."""
+        """Send a heartbeat, optionally with a new status and the last answer's receipt.
+
+        With `unless_down`, a node that is down or disconnected stays so. `has_socket` says that
+        the agent answers pings on its socket, and `restarts` that it is about to be silent for a
+        restart.
+        """
         body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
         said = dict(UnlessDown=unless_down, HasSocket=has_socket, Restarts=restarts)  # noqa: C408  fits one line
         flags = {name: True for name, is_set in said.items() if is_set}
@@ -496,8 +530,8 @@ class Agents(Part):
     ) -> Reading[list[T]]:
         """Read a node's full allocations, each decoded as `kind`.
 
-        With `since`, which is "0" or the last answer's `cursor`, the answer may be partial.
-        Not compressed: the answer is small, frequent, and has only one reader.
+        With `since`, which is "0" or the last answer's `cursor`, the answer may list only the
+        changes. It is not compressed, because it is small, frequent, and has only one reader.
         """
         path = path_of("node", node_id, "allocations")
         headers = _waiting_as(secret_id) | {"Accept-Encoding": "identity"}
@@ -539,10 +573,12 @@ class Agents(Part):
     ) -> ServicesUpdated:
         """Register service instances of a node's allocations, and remove others by id.
 
-        The allocations whose ids are in `replace` keep no instance but those given.
+        An allocation whose id is in `replace` loses all its instances that are not in
+        `instances`.
         """
         body = {"SecretID": secret_id, "Services": instances, "Deregister": deregister}
-        # Servers of 0.3.0 would show these to `nomadServices`, which restarts tasks.
+        # Instances with the provider Consul go under a key of their own. Under `Services`, servers
+        # of 0.3.0 would show them to templates that use `nomadServices`, and so restart tasks.
         if consuls := [one for one in instances if getattr(one, "is_consuls", False)]:
             others = [one for one in instances if one not in consuls]
             body |= {"Services": others, "ConsulServices": consuls}
@@ -556,7 +592,10 @@ class Agents(Part):
     async def look_up_services(
         self, node_id: str, secret_id: str, names: Mapping[str, int], wait_s: float
     ) -> NamesFound:
-        """Wait until a `NAMESPACE.SERVICE` may have changed after its index, as a node does."""
+        """Wait up to `wait_s` for changes of services, and return those that may have changed.
+
+        `names` maps each `NAMESPACE.SERVICE` to the index of the last answer about it, or to 0.
+        """
         reply = await self._calls.change(
             path_of("node", node_id, "service-lookup"),
             {"Names": names},
@@ -584,7 +623,12 @@ class Agents(Part):
         start_first: bool = False,
         wait_ns: int | None = None,
     ) -> bool:
-        """Close the node and say whether to wait for its drain; 0 without `wait_ns` opens it."""
+        """Close and drain a node for its shutdown; return whether waiting lets more work leave.
+
+        `deadline_ns` is the drain's deadline, and `wait_ns` how long the node's remaining work
+        waits for its return. With `deadline_ns=0` and no `wait_ns`, the machine is back and the
+        hold is released.
+        """
         body = {
             "SecretID": secret_id,
             "Deadline": deadline_ns,
@@ -597,7 +641,7 @@ class Agents(Part):
     async def read_as_task(
         self, token: str, path: str, parameters: Mapping[str, str], query: Query = NOW
     ) -> Reply:
-        """Read with a task's token in place of the client's; a 404 is an answer too."""
+        """Read `path` with a task's token instead of the client's; a 404 raises no error."""
         return await self._calls.ask(
             path,
             {**query.parameters(), **parameters},
@@ -621,9 +665,10 @@ class Agents(Part):
     async def _write_repeatable(
         self, path: str, body: object, kind: type[T], key: str
     ) -> T:
-        """Send a write that is safe to repeat, by default without a key.
+        """Send a write that is safe to repeat, with an idempotency key only if `key` is given.
 
-        Keys from a large fleet would evict those of other clients on the servers.
+        The servers remember a limited number of keys, and a large fleet's would evict other
+        clients'.
         """
         repeat = Repeat.KEYED if key else Repeat.HARMLESS
         return (await self._calls.change(path, body, repeat=repeat, key=key)).decoded(

@@ -49,7 +49,7 @@ STREAM_IDLE_S: Final = 120.0
 """Longest silence during a download; the server may first have to take the snapshot."""
 RESTORE_S_MAX: Final = 3600.0
 REQUEST_S_MAX: Final = 660.0
-"""Longest silence in a request of any kind; a blocking query may wait ten minutes."""
+"""Longest silence during `Operator.request`, whose blocking query may wait ten minutes."""
 _SUCCESSES: Final = frozenset(range(200, 300))
 _PEER: Final = path_of("operator", "raft", "peer")
 _AUTOPILOT: Final = path_of("operator", "autopilot", "configuration")
@@ -61,7 +61,7 @@ T = TypeVar("T")
 
 
 class SchedulerConfiguration(Record, frozen=True, kw_only=True):
-    """The settings of the scheduler; `preemption_config` by kind of job."""
+    """The settings of the scheduler; `preemption_config` has a flag for each type of job."""
 
     scheduler_algorithm: str = ""
     memory_oversubscription_enabled: bool = False
@@ -88,12 +88,12 @@ class Operator(Part):
     """Membership, cluster settings, garbage collection and snapshots."""
 
     def raft_configuration(self, *, stale: bool = False) -> Reading[RaftConfiguration]:
-        """Return the members; `stale` works without a leader."""
+        """Return the members of the Raft cluster; with `stale`, even if there is no leader."""
         path = path_of("operator", "raft", "configuration")
         return self._calls.read(path, RaftConfiguration, Query(stale=stale))
 
     async def add_peer(self, server_id: str, *, address: str, http: str) -> int:
-        """Add a server as a learner, or change its addresses; return the index."""
+        """Add a server as a learner, or change its addresses; return the change's log index."""
         reply = await self._calls.change(
             _PEER,
             parameters=written_out(id=server_id, address=address, http=http),
@@ -126,7 +126,7 @@ class Operator(Part):
     async def set_autopilot_configuration(
         self, configuration: AutopilotConfiguration, *, cas: int | None = None
     ) -> bool:
-        """Write the settings; false if `cas` is given and is not their `modify_index`."""
+        """Write the autopilot settings; return false if `cas` is not their `modify_index`."""
         contact = duration_text(configuration.last_contact_threshold)
         stable = duration_text(configuration.server_stabilization_time)
         sent = msgspec.structs.replace(
@@ -155,7 +155,7 @@ class Operator(Part):
     async def set_scheduler_configuration(
         self, configuration: SchedulerConfiguration, *, cas: int | None = None
     ) -> bool:
-        """Write the settings; false if `cas` is given and is not their `modify_index`."""
+        """Write the scheduler's settings; return false if `cas` is not their `modify_index`."""
         written = await self._write_settings(
             _SCHEDULER, configuration, SchedulerConfigurationSet, cas
         )
@@ -222,9 +222,12 @@ class Operator(Part):
     ) -> SnapshotSent:
         """Download a snapshot, passing each chunk to `write`.
 
-        With `keyring`, the keys of its variables are added to that file, or passed to that
-        function, which takes a management token. Raises `ResponseError` if the snapshot is
-        damaged or does not match its digest. After any error, discard what was written.
+        With `keyring`, the keys that encrypt the variables are saved too, which needs a
+        management token. They are added to the file if `keyring` is a path, and passed to it if
+        it is a function.
+
+        Raises `ResponseError` if the snapshot is damaged or does not match its digest. After any
+        error, discard what was written.
         """
         staleness = Query(stale=stale).parameters()
         request = Request(
@@ -235,7 +238,8 @@ class Operator(Part):
             timeout_s=STREAM_IDLE_S,
         )
         for_keys = msgspec.structs.replace(request, path=_KEYRING, parameters=staleness)
-        # Before and after the snapshot, since a key may be removed or made meanwhile.
+        # Fetch the keys both before and after the snapshot: a key that the snapshot needs may be
+        # created or removed in between.
         keys = b"" if keyring is None else (await self._calls.send(for_keys)).body
         download = _Download()
         async with await self._calls.stream(request) as response:
@@ -248,7 +252,8 @@ class Operator(Part):
                 response.status,
                 f"the snapshot is not what the server says it is: {said or 'no digest'}",
             )
-        # A server of an earlier release makes its digest from a file that it has not checked.
+        # A matching digest is not enough: a server of an earlier release computes it from its file
+        # without checking that file, which may be damaged already.
         if download.is_damaged():
             raise ResponseError(response.status, _DAMAGED)
         if keyring is not None:
@@ -274,10 +279,12 @@ class Operator(Part):
     ) -> int:
         """Replace the cluster's state with a snapshot; return the restore's index.
 
-        `force` abandons another unfinished restore. `keyring` is the file that was saved
-        with the snapshot, or its keys. With `same_cluster`, another cluster's snapshot is
-        a `ResponseError` with status 412. The file is read twice, first for its digest;
-        `OSError` if that fails.
+        `force` abandons another unfinished restore. `keyring` is the file that was saved with
+        the snapshot, or the keys in that file. With `same_cluster`, a snapshot of another
+        cluster raises `ResponseError` with status 412.
+
+        The snapshot's file is read twice, first for its digest. Raises `OSError` if it cannot be
+        read.
         """
         keys = files.read_keyring(keyring) if isinstance(keyring, Path) else keyring
         parameters = written_out(force=force, same_cluster=same_cluster)
@@ -309,7 +316,11 @@ _DAMAGED: Final = (
 
 
 class _Download:
-    """The checksums of a snapshot file, which ends with the SHA-256 of all bytes before."""
+    """Computes the checksums of a snapshot while it is downloaded.
+
+    A snapshot file ends with the SHA-256 of all earlier bytes. So the last 32 bytes received are
+    held back from that hash, until more arrive.
+    """
 
     def __init__(self) -> None:
         self.byte_count = 0
@@ -324,12 +335,16 @@ class _Download:
         self._end = unhashed[-end_bytes:]
 
     def sha256(self) -> bytes:
+        """Return the SHA-256 of all bytes received, including the file's own checksum."""
         whole = self._before_end.copy()
         whole.update(self._end)
         return whole.digest()
 
     def is_damaged(self) -> bool:
-        """Nomad's snapshot is a gzip archive, and is not judged."""
+        """Say whether the checksum at the file's end is wrong.
+
+        A snapshot of Nomad is a gzip archive without that checksum, and never counts as damaged.
+        """
         return self._start != _GZIP and self._end != self._before_end.digest()
 
 
@@ -371,14 +386,14 @@ class Status(Part):
         return self._calls.read(path_of("agent", "servers"), Texts)
 
     async def health(self) -> PartHealth:
-        """Return this server's health; an unhealthy server raises no error."""
+        """Return the health of the server that answers; an unhealthy one raises no error."""
         reply = await self._calls.ask(
             path_of("agent", "health"), {"type": "server"}, answers=_HEALTH_ANSWERS
         )
         return reply.decoded(Health).server
 
     def doctor(self) -> Reading[Diagnosis]:
-        """Return what is wrong with the servers, or soon will be; needs no leader."""
+        """Return the cluster's present and imminent problems; this works without a leader."""
         return self._calls.read(path_of("status", "doctor"), Diagnosis)
 
     def agent(self) -> Reading[dict[str, Any]]:
@@ -431,7 +446,7 @@ Jobs = list[JobStub]
 
 
 class Search(Part):
-    """Finds ids and names, of one kind or of all."""
+    """Finds ids and names. `context` is a kind of record, such as `nodes`, or `all`."""
 
     async def by_prefix(
         self, prefix: str, context: str = ALL, *, namespace: str = ""

@@ -31,9 +31,10 @@ class Services(Part):
         choose: str = "",
         healthy: bool | None = None,
     ) -> Reading[Instances]:
-        """List a service's instances; `choose="2|key"` picks two, the same for that key.
+        """List a service's instances; `choose="2|key"` picks two, the same for the same key.
 
-        `healthy` asks for only the healthy instances, or for all; else the servers decide.
+        `healthy=True` lists only the healthy instances, and `healthy=False` all of them. By
+        default the servers' setting decides.
         """
         parameters = written_out(
             filter=filter, per_page=per_page, next_token=next_token, choose=choose
@@ -43,13 +44,13 @@ class Services(Part):
         return self._calls.read(path_of("service", name), Instances, query, parameters)
 
     def of_job(self, job_id: str, query: Query = NOW) -> Reading[Instances]:
-        """List a job's instances."""
+        """List the service instances of a job."""
         return self._calls.read(path_of("job", job_id, "services"), Instances, query)
 
     def of_allocation(
         self, allocation_id: str, query: Query = NOW
     ) -> Reading[Instances]:
-        """List an allocation's instances."""
+        """List the service instances of an allocation."""
         path = path_of("allocation", allocation_id, "services")
         return self._calls.read(path, Instances, query)
 

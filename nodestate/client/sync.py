@@ -61,10 +61,11 @@ async def _nothing() -> None:
 
 
 class _Call(Generic[T]):
-    """An awaitable run on the loop for a thread that may be interrupted at any point.
+    """Runs one awaitable on the loop, for a calling thread that may be interrupted at any point.
 
-    Not a `concurrent.futures.Future`: a KeyboardInterrupt can leave its lock held,
-    which would block the loop for ever. Here the loop only ever releases a lock.
+    This is not a `concurrent.futures.Future`, because a KeyboardInterrupt can leave a future's
+    lock held, which would block the loop for ever. Here the loop never acquires a lock: it only
+    releases `_ending`, on which the calling thread waits.
     """
 
     def __init__(self, awaitable: Awaitable[T]) -> None:
@@ -115,15 +116,16 @@ class _Call(Generic[T]):
         self._ending.release()
 
     def _forget(self) -> None:
-        """Close the coroutine, which may never have started."""
+        """Close the coroutine, or Python would warn if it was never awaited."""
         if asyncio.iscoroutine(self._awaitable):
             self._awaitable.close()
 
 
 class LoopThread:
-    """Runs awaitables for other threads; starts on first use.
+    """An event loop in a background thread, which runs awaitables for other threads.
 
-    `opening` runs first. `closing` runs at `stop`, at garbage collection, or at exit.
+    The thread starts on first use, and runs `opening` before anything else. `closing` runs at
+    `stop`, when this object is garbage-collected, or when the process exits.
     """
 
     def __init__(
@@ -170,6 +172,7 @@ class LoopThread:
             )
 
     def _started(self) -> asyncio.AbstractEventLoop:
+        """Start a new loop in a new thread, run `opening` on it, and return the loop."""
         loop = asyncio.new_event_loop()
         thread = threading.Thread(
             target=_run, args=(loop,), name="nodestate-client", daemon=True
@@ -179,7 +182,7 @@ class LoopThread:
         opening.begin_in(loop)
         opening.wait()
         opening.result()
-        # The finalizer must not refer to `self`, or that would never be collected.
+        # The finalizer must not refer to `self`, or `self` would never be collected.
         self._end = weakref.finalize(self, _end, loop, thread, self._closing)
         return loop
 
@@ -238,6 +241,8 @@ def _end(
     thread: threading.Thread,
     closing: Callable[[], Awaitable[Any]],
 ) -> None:
+    """Cancel the loop's tasks, run `closing`, stop the loop, and wait for its thread."""
+
     async def finish() -> None:
         try:
             # Cancel all tasks, or the threads waiting for them would hang.
@@ -271,7 +276,7 @@ class _SyncPart:
 def _wrapped(
     wrap: Callable[[LoopThread, Any], T], method: Callable[Concatenate[Any, P], object]
 ) -> Callable[Concatenate[_SyncPart, P], T]:
-    """Return a blocking method, whose result `wrap` makes from the asynchronous one's."""
+    """Return a synchronous method that calls `method`, and returns `wrap(loop, result)`."""
 
     @functools.wraps(method)
     def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -362,10 +367,10 @@ class Iterating(Iterator[T]):
 
 
 class SyncLock:
-    """A lock for `with`. The client's thread renews it, and cannot interrupt the block.
+    """A lock for `with`. The client's thread renews it, but cannot interrupt the block.
 
-    So ask `is_held` before each step, and rest with `wait_until_lost`. If the lock was lost,
-    leaving the block raises `LockLostError`.
+    The block must therefore check `is_held` before each step, and should sleep with
+    `wait_until_lost`. If the lock was lost, leaving the block raises `LockLostError`.
     """
 
     def __init__(self, loop: LoopThread, lock: Lock) -> None:
@@ -392,7 +397,7 @@ class SyncLock:
         return self._lock.remaining_s
 
     def wait_until_lost(self, timeout_s: float | None = None) -> bool:
-        """Wait, at most `timeout_s`; say whether the lock is lost."""
+        """Block until the lock is lost or `timeout_s` has passed; return whether it is lost."""
         if self.is_held:
             self._ended.wait(timeout_s)
         return not self.is_held
@@ -416,7 +421,7 @@ class SyncLock:
 
 
 class SyncFollowedNodes(_SyncPart, NodeMapping):
-    """Whole nodes by id, for `with`. The client's thread keeps them up to date."""
+    """A cache of whole nodes by id, for `with`. The client's thread keeps it up to date."""
 
     def __init__(self, loop: LoopThread, followed: FollowedNodes) -> None:
         super().__init__(followed, loop)
@@ -435,7 +440,7 @@ class SyncFollowedNodes(_SyncPart, NodeMapping):
 
     @override
     def _current(self) -> dict[str, Node]:
-        return self._followed._current()  # noqa: SLF001  of the same base
+        return self._followed._current()  # noqa: SLF001  both are a `NodeMapping`
 
     def __enter__(self) -> Self:
         self.loop.run(self._followed.__aenter__())
@@ -548,7 +553,7 @@ class SyncAllocations(_SyncPart):
 
 
 class SyncTasks(_SyncPart):
-    """The tasks of an allocation, on their node."""
+    """The running tasks of allocations, reached through their nodes' agents."""
 
     logs = _iterating(Tasks.logs)
     read_file = _iterating(Tasks.read_file)
@@ -653,7 +658,7 @@ class SyncSearch(_SyncPart):
 
 
 class SyncHistory(_SyncPart):
-    """The changes that the asked server knows of, the newest first."""
+    """The history of changes, newest first, as recorded by the server that answers."""
 
     list = SyncRead(History.list)
     of = SyncRead(History.of)

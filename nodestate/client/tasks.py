@@ -1,4 +1,4 @@
-"""What a node's agent is asked through any server: logs, files, stats, exec and more."""
+"""Requests that any server forwards to a node's agent: logs, files, stats, exec and more."""
 
 import asyncio
 import codecs
@@ -38,7 +38,7 @@ T = TypeVar("T")
 
 
 class Tasks(Part):
-    """The tasks of an allocation, on their node. Ids are full ones."""
+    """The running tasks of allocations, reached through their nodes' agents. Give full ids."""
 
     def logs(
         self,
@@ -62,7 +62,8 @@ class Tasks(Part):
             follow=follow,
             plain=not follow,
         )
-        # Only frames have heartbeats, which tell a quiet task from a dead server.
+        # To follow, ask for JSON frames: only they include heartbeats, without which a quiet task
+        # would look like a dead server.
         read = self._frames if follow else self._pieces
         return read(path_of("client", "fs", "logs", allocation_id), parameters)
 
@@ -75,7 +76,7 @@ class Tasks(Part):
         offset: int = 0,
         from_end: bool = False,
     ) -> AsyncGenerator[bytes, None]:
-        """Yield a file of the allocation's directory, as `logs` yields a log."""
+        """Yield the bytes of a file in an allocation's directory; the options are as in `logs`."""
         if not (follow or offset or from_end):
             whole = path_of("client", "fs", "cat", allocation_id)
             return self._pieces(whole, {"path": path})
@@ -90,7 +91,7 @@ class Tasks(Part):
         )
 
     async def list_files(self, allocation_id: str, path: str = "/") -> list[FileInfo]:
-        """List a directory, named from the allocation's directory."""
+        """List a directory; `path` is relative to the allocation's directory."""
         return await self._ask(list[FileInfo], "fs", "ls", allocation_id, path=path)
 
     async def stat_file(self, allocation_id: str, path: str) -> FileInfo:
@@ -98,16 +99,16 @@ class Tasks(Part):
         return await self._ask(FileInfo, "fs", "stat", allocation_id, path=path)
 
     async def stats(self, allocation_id: str) -> AllocationStats:
-        """Return what the running tasks use."""
+        """Return the resource usage of an allocation's running tasks."""
         return await self._ask(AllocationStats, "allocation", allocation_id, "stats")
 
     async def checks(self, allocation_id: str) -> dict[str, CheckResult]:
-        """Return the latest results of the services' checks, by their ids."""
+        """Return the latest result of each of an allocation's service checks, by check id."""
         kind = dict[str, CheckResult]
         return await self._ask(kind, "allocation", allocation_id, "checks")
 
     async def node_stats(self, node_id: str) -> HostStats:
-        """Return what is used of a whole machine, given by its node's id or name."""
+        """Return the resource usage of a whole machine, given its node's id or name."""
         node_id = await find_node_id(self._calls, node_id)
         return await self._ask(HostStats, "stats", node_id=node_id)
 
@@ -119,7 +120,10 @@ class Tasks(Part):
     async def apply_node_meta(
         self, node_id: str, meta: Mapping[str, str | None]
     ) -> NodeMetadata:
-        """Set keys of a node's metadata, or with `None` remove them; servers see it later."""
+        """Set keys of a node's metadata on its agent; a value of `None` removes the key.
+
+        The node's record on the servers shows the change a little later.
+        """
         node_id = await find_node_id(self._calls, node_id)
         reply = await self._calls.change(
             path_of("client", "metadata"),
@@ -131,7 +135,7 @@ class Tasks(Part):
     async def restart(
         self, allocation_id: str, task: str = "", *, all_tasks: bool = False
     ) -> None:
-        """Restart a task in place, or all that run; `all_tasks` adds those that have ended."""
+        """Restart one task in place, or all running tasks; `all_tasks` includes ended ones."""
         await self._calls.change(
             path_of("client", "allocation", allocation_id, "restart"),
             RestartSent(task_name=task, all_tasks=all_tasks),
@@ -140,7 +144,7 @@ class Tasks(Part):
         )
 
     async def signal(self, allocation_id: str, signal: str, task: str = "") -> None:
-        """Send a signal such as `SIGHUP` to a task, or to all."""
+        """Send a signal such as `SIGHUP` to one task, or to all tasks of the allocation."""
         await self._calls.change(
             path_of("client", "allocation", allocation_id, "signal"),
             SignalSent(task=task, signal=signal),
@@ -156,10 +160,10 @@ class Tasks(Part):
         stdin: bytes | AsyncIterable[bytes | TerminalSize] = b"",
         tty: bool = False,
     ) -> AsyncGenerator[ExecOutput, None]:
-        """Run a command in a task; yield its output, and last its `result`.
+        """Run a command in a task, and yield its output; the last item has the `result`.
 
-        The command is never started twice. If its end is not seen, `OutcomeUnknownError`
-        is raised.
+        The command is never started twice. If the connection ends before the result arrives,
+        `OutcomeUnknownError` is raised.
         """
         path = path_of("client", "allocation", allocation_id, "exec")
         parameters = written_out(task=task, command=json.dumps([*command]), tty=tty)
@@ -217,6 +221,7 @@ class Tasks(Part):
     async def _pieces(
         self, path: str, parameters: Mapping[str, str]
     ) -> AsyncGenerator[bytes, None]:
+        """Yield the body of a GET, in the pieces in which it arrives."""
         request = Request(
             method="GET", path=path, parameters=parameters, repeat=Repeat.HARMLESS
         )
@@ -227,7 +232,10 @@ class Tasks(Part):
     async def _frames(
         self, path: str, parameters: Mapping[str, str]
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the data of JSON objects that follow each other without a separator."""
+        """Yield the data of each frame in the body of a GET.
+
+        A frame is a JSON object, and the frames follow each other without a separator.
+        """
         decoder, parser = codecs.getincrementaldecoder("utf-8"), json.JSONDecoder()
         decode, text = decoder("replace").decode, ""
         async with aclosing(self._pieces(path, parameters)) as pieces:
@@ -255,6 +263,8 @@ async def _send_input(
     socket: aiohttp.ClientWebSocketResponse,
     stdin: bytes | AsyncIterable[bytes | TerminalSize],
 ) -> None:
+    """Send `stdin` to the command, and then the message that closes the command's input."""
+
     async def send(**message: object) -> None:
         with suppress(ConnectionError):  # the reader of the output reports the end
             await socket.send_str(msgspec.json.encode(message).decode())
@@ -271,8 +281,9 @@ async def _send_input(
                 await (send_data(one) if isinstance(one, bytes) else send(tty_size=one))
                 if socket.closed:
                     return
-    except Exception:  # raised again, once the command is cut off
-        # Not "close": the command would take part of its input for all of it.
+    except Exception:
+        # Reading `stdin` has failed, so cut the connection. After the "close" message below, the
+        # command would take its partial input for complete.
         await socket.close()
         raise
     await send(stdin={"close": True})

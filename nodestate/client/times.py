@@ -1,4 +1,4 @@
-"""From Python's durations and times to what servers read."""
+"""Converts Python's durations and times to the forms that servers read."""
 
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
@@ -7,11 +7,11 @@ from typing import Any
 from nodestate.model.text import Timestamp, format_rfc3339
 
 Time = datetime | Timestamp | str
-"""A text is RFC 3339; a `datetime` without a zone is local."""
+"""A string must be in RFC 3339; a `datetime` without a time zone is in local time."""
 
 
 def time_text(time: Time) -> str:
-    """Return RFC 3339, or "" for no time."""
+    """Return the time in RFC 3339, or "" for `NO_TIME`; a string is returned unchanged."""
     if isinstance(time, Timestamp):
         return format_rfc3339(time.ns) or ""
     return time.astimezone(UTC).isoformat() if isinstance(time, datetime) else time

@@ -36,7 +36,7 @@ RENEWAL_TIMEOUT_S_MIN: Final = 1.0
 
 
 def _path(path: str) -> str:
-    """Drop slashes at the ends, as Nomad's client and the servers' routes do."""
+    """Return a variable's URL path, without the outer slashes, which Nomad's client drops too."""
     return path_of("var", path.strip("/"))
 
 
@@ -45,15 +45,17 @@ def _duration(seconds: float | timedelta) -> str:
 
 
 def _proof(lock_id: str) -> dict[str, object]:
+    """Return the part of a body that proves who holds the lock; empty without `lock_id`."""
     return {"Lock": {"ID": lock_id}} if lock_id else {}
 
 
 class Variables(Part):
     """The encrypted variables of the client's namespace.
 
-    With `cas`, a change needs that `ModifyIndex`, or with 0 that there is no variable. Else
-    it raises a `ResponseError` of status 409, whose text has no item. So does a change of a
-    locked variable without its `lock_id`.
+    With `cas`, a change is made only if the variable's `ModifyIndex` has that value; `cas=0`
+    requires that the variable does not exist yet. A locked variable can be changed only with its
+    `lock_id`. Otherwise `ResponseError` is raised, with status 409 and none of the items in its
+    text.
     """
 
     def list(
@@ -104,9 +106,10 @@ class Variables(Part):
         wait_s: float | timedelta | None = None,
         poll_s: float | timedelta = POLL_S,
     ) -> Lock:
-        """Return a context that waits for a variable's lock, renews it, and releases it."""
+        """Return a context manager that waits for a variable's lock, renews and releases it."""
         path, ttl_s, delay_s = path.strip("/"), in_seconds(ttl_s), in_seconds(delay_s)
-        # A server that hangs must leave time to ask another.
+        # A renewal gets a short time-out: if a server hangs, there must be time to ask another
+        # before the TTL ends.
         timeout_s = min(max(ttl_s / 5, RENEWAL_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S)
         calls = LockCalls(
             lambda key: self.acquire_lock(
@@ -114,7 +117,7 @@ class Variables(Part):
             ),
             partial(self.renew_lock, path, timeout_s=timeout_s),
             partial(self.release_lock, path),
-            # Not a read, each of which is in the audit log.
+            # Watch a list, because every read of the variable itself would go into the audit log.
             partial(self.list, prefix=path, per_page=1),
         )
         return Lock(
@@ -136,7 +139,7 @@ class Variables(Part):
         items: Mapping[str, str] | None = None,
         idempotency_key: str = "",
     ) -> VariableShown:
-        """Try once to lock a variable; the answer's `lock` has the `id` and the `index`."""
+        """Try once to lock a variable; the answer's `lock` has the `id` and fencing `index`."""
         lock = {"TTL": _duration(ttl_s), "LockDelay": _duration(delay_s)}
         reply = await self._calls.change(
             _path(path),
@@ -159,7 +162,7 @@ class Variables(Part):
         *,
         timeout_s: float | timedelta = REQUEST_TIMEOUT_S,
     ) -> None:
-        """Start a lock's TTL anew; `timeout_s` is for each server that is asked."""
+        """Restart a lock's TTL; `timeout_s` limits the wait for each server that is tried."""
         await self._calls.change(
             _path(path),
             _proof(lock_id),
@@ -189,7 +192,10 @@ class Variables(Part):
         force: bool = False,
         idempotency_key: str = "",
     ) -> VariableShown:
-        """Take a lock from its holder; it runs out, or with `force` is free at once."""
+        """Take a lock from its holder: the lock runs out, or with `force` is free at once.
+
+        With `index`, only the lock with that fencing number is revoked.
+        """
         reply = await self._calls.change(
             _path(path),
             {"Lock": {"Index": index}},
@@ -207,7 +213,7 @@ class Variables(Part):
     async def rotate_root_key(
         self, *, full: bool = False, idempotency_key: str = ""
     ) -> RootKeyShown:
-        """Make a new key the active one; `full` has all variables encrypted again."""
+        """Create a new active key; with `full`, all variables are encrypted again with it."""
         reply = await self._calls.change(
             path_of("operator", "keyring", "rotate"),
             parameters=written_out(full=full),
@@ -218,7 +224,7 @@ class Variables(Part):
     async def remove_root_key(
         self, key_id: str, *, idempotency_key: str = ""
     ) -> RootKeyInBackups:
-        """Remove a key that no variable needs; return which backups may need it."""
+        """Remove a key that no variable needs; return the period whose snapshots may need it."""
         path = path_of("operator", "keyring", "key", key_id)
         reply = await self._calls.change(path, method="DELETE", key=idempotency_key)
         return reply.decoded(RootKeyInBackups)
@@ -232,6 +238,7 @@ class Variables(Part):
         lock_id: str,
         key: str,
     ) -> Reply:
+        """Send a write or a delete; turn a 409 into an error that says what the conflict is."""
         reply = await self._calls.change(
             _path(path),
             body,

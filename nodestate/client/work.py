@@ -113,9 +113,9 @@ class Jobs(Part):
         diffs: bool = False,
         diff_version: int | None = None,
     ) -> Reading[JobVersions]:
-        """Read a job's versions, the newest first; with `diffs` what each one changed.
+        """Read a job's versions, newest first; `diffs` adds what each version changed.
 
-        With `diff_version`, the diffs say how each one differs from that version.
+        With `diff_version`, each diff compares with that version instead of the previous one.
         """
         options = written_out(diffs=diffs)
         if diff_version is not None:
@@ -130,7 +130,7 @@ class Jobs(Part):
     def submission(
         self, job_id: str, version: int, query: Query = NOW
     ) -> Reading[JobSubmission]:
-        """Read the file that a job version was written as, if it was sent along."""
+        """Read the source file of a job version, if it was submitted with the job."""
         path = path_of("job", job_id, "submission")
         return self._calls.read(path, JobSubmission, query, {"version": str(version)})
 
@@ -160,9 +160,9 @@ class Jobs(Part):
     ) -> JobWritten:
         """Register a job from its JSON; `enforced_index` makes it a check-and-set.
 
-        With `preserve_counts`, existing groups keep their counts, and with
-        `preserve_resources` existing tasks their resources. `submission` is the file that
-        the job was written as, which is kept for people to read.
+        With `preserve_counts`, existing groups keep their counts. With `preserve_resources`,
+        existing tasks keep their resources. `submission` is the job's source file, which is
+        stored for people to read.
         """
         body: dict[str, object] = {"Job": with_plain_times(job)}
         if submission is not None:
@@ -206,9 +206,10 @@ class Jobs(Part):
         idempotency_token: str = "",
         priority: int = 0,
     ) -> JobDispatched:
-        """Run a child of a parameterized job; the `priority` 0 is the parent's.
+        """Run a child of a parameterized job; with `priority=0` it has its parent's priority.
 
-        While a child has the `idempotency_token`, the answer names it and no other is made.
+        If a child with the same `idempotency_token` exists, the answer names that child, and no
+        new child is created.
         """
         body = DispatchSent(
             job_id=job_id,
@@ -241,7 +242,7 @@ class Jobs(Part):
         enforced_version: int | None = None,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Revert to an earlier version; `enforced_version` must be the current one."""
+        """Revert a job to an earlier version; with `enforced_version`, only from that version."""
         body = RevertSent(
             job_id=job_id, job_version=version, enforce_prior_version=enforced_version
         )
@@ -302,7 +303,7 @@ class Jobs(Part):
         no_shutdown_delay: bool = False,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Stop a job; `purge` also deletes it, `no_shutdown_delay` stops its tasks at once."""
+        """Stop a job; `purge` also deletes it, and `no_shutdown_delay` stops its tasks at once."""
         reply = await self._calls.change(
             path_of("job", job_id),
             method="DELETE",
@@ -318,7 +319,7 @@ class Allocations(Part):
     def list(
         self, query: Query = NOW, **options: Unpack[NamespacedListOptions]
     ) -> Reading[AllocationList]:
-        """List allocations; a `prefix` has an even number of digits."""
+        """List allocations; a `prefix` of an id must have an even number of digits."""
         path = path_of("allocations")
         return self._calls.read(path, AllocationList, query, written_out(**options))
 
@@ -349,7 +350,7 @@ class Allocations(Part):
     async def start(
         self, allocation_id: str, *, idempotency_key: str = ""
     ) -> JobWritten:
-        """Let an allocation start, although its predecessor has not ended."""
+        """Let an allocation start without waiting for the allocation it replaces to end."""
         path = path_of("allocation", allocation_id, "start")
         return await self._calls.write(path, {}, JobWritten, idempotency_key)
 
@@ -392,7 +393,7 @@ class Evaluations(Part):
     def with_related(
         self, evaluation_id: str, query: Query = NOW
     ) -> Reading[FullEvaluation]:
-        """Read one evaluation with its previous, next and blocked ones, and theirs."""
+        """Read an evaluation with all that its previous, next and blocked links lead to."""
         path = path_of("evaluation", evaluation_id)
         return self._calls.read(path, FullEvaluation, query, written_out(related=True))
 
@@ -411,7 +412,8 @@ class Evaluations(Part):
     ) -> EvaluationsCounted:
         """Delete evaluations by id, or by a filter over all namespaces.
 
-        The broker must be paused. A filter skips those whose allocations run.
+        The evaluation broker must be paused (`pause_eval_broker`). A filter skips evaluations
+        whose allocations still run.
         """
         reply = await self._calls.change(
             path_of("evaluations"),
@@ -454,7 +456,7 @@ class Deployments(Part):
     def progress(
         self, deployment_id: str, query: Query = NOW
     ) -> Reading[DeploymentProgress]:
-        """Read a deployment together with what it waits for."""
+        """Read a deployment together with the reasons why it is waiting."""
         path = path_of("deployment", "progress", deployment_id)
         return self._calls.read(path, DeploymentProgress, query)
 
@@ -472,7 +474,7 @@ class Deployments(Part):
         groups: Sequence[str] | None = None,
         idempotency_key: str = "",
     ) -> DeploymentWritten:
-        """Promote the canaries of some groups, or of all: the rest is replaced next."""
+        """Promote the canaries of `groups`, or of all groups, so that the update continues."""
         body = PromotionSent(
             deployment_id=deployment_id, all=groups is None, groups=[*(groups or ())]
         )
@@ -488,7 +490,7 @@ class Deployments(Part):
     async def pause(
         self, deployment_id: str, *, idempotency_key: str = ""
     ) -> DeploymentWritten:
-        """Replace no more allocations until the deployment is resumed."""
+        """Pause a deployment: it replaces no more allocations until it is resumed."""
         body = PauseSent(deployment_id=deployment_id, pause=True)
         return await self._change("pause", body, idempotency_key)
 
