@@ -37,7 +37,7 @@ PARTIAL: Final = Header(
 )
 PARTIAL_LINE: Final = f"{PARTIAL_HEADER}: true\r\n".encode("ascii")
 
-_CURSOR: Final = re.compile(r"([0-9]{1,20})\.([0-9a-f]{16})")
+_CURSOR: Final = re.compile(r"(?P<index>[0-9]{1,20})\.(?P<digest>[0-9a-f]{16})")
 _SHAPING: Final = ("filter", "fields", "prefix", "resources", "os")
 """The parameters that decide a list's rows and fields. A cursor holds only for the same values."""
 
@@ -61,7 +61,8 @@ async def read_since(
 
     Use this only for a list of which a caller may see either all rows or none.
     """
-    services, query = call.services, call.query
+    services = call.services
+    query = call.query
     if (
         selection.per_page
         or selection.token
@@ -85,11 +86,11 @@ async def read_since(
     def cursor_at(index: int) -> bytes:
         return cursor_line(f"{index}.{digest}")
 
-    async def make() -> tuple[bytes, Body]:
+    async def encode_changes() -> tuple[bytes, Body]:
         sifted = await changes.sift()
-        index, shown = sifted.index, sifted.shown
+        shown = sifted.shown
         if shown is None:
-            return b"", Body(b"")
+            return b"", Body(b"")  # no headers means that the changes are unknown
         listed = [new for _, new in shown if new is not None]
         parts = await encode_parts(services.clock, listed, entry)
         # Removals are found by id, not by key. A node that registered again with its id in
@@ -98,12 +99,14 @@ async def read_since(
         for row in listed:
             gone.pop(view.id_of(row), None)
         parts += await encode_parts(services.clock, [*gone], encode_removal)
-        headers = call.index_line(index) + cursor_at(index) + PARTIAL_LINE
+        headers = call.index_line(sifted.index) + cursor_at(sifted.index) + PARTIAL_LINE
         return headers, await list_body(call, parts)
 
     contact = contact_lines(services, options)
     shared = await services.lists.shared.at(
-        lambda: call.index_of(view.index(services.view.state())), call.asked(), make
+        lambda: call.index_of(view.index(services.view.state())),
+        call.asked(),
+        encode_changes,
     )
     call.permit_again()
     if shared.headers:
@@ -124,15 +127,16 @@ async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
     the cursor is ahead of this server, the server first catches up with the leader; a cursor
     that is still ahead gives -1 too.
     """
-    text, state = call.query["since"] or FIRST, call.services.view.state
+    text = call.query["since"] or FIRST
+    current_state = call.services.view.state
     found = _CURSOR.fullmatch(text)
     if found is None and text != FIRST:
         raise RequestError(
             f"`since` is {excerpt(text)}: expected 0, or an answer's {CURSOR_HEADER}"
         )
-    if found is None or found[2] != digest:
+    if found is None or found["digest"] != digest:
         return -1
-    index = int(found[1])
-    if index > view.index(state()):
+    index = int(found["index"])
+    if index > view.index(current_state()):
         await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
-    return index if index <= view.index(state()) else -1
+    return index if index <= view.index(current_state()) else -1

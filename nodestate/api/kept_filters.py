@@ -57,13 +57,17 @@ class Matches:
         is_wanted = selection.is_wanted
         assert is_wanted is not None
         step_rows = selection.step_rows
-        state, table = logs.state, view.table
+        state = logs.state
+        table = view.table
         changed = logs.since(table.name, self.index)
         if changed is None:
-            self.keys, self._scanned_to, self._changed = [], "", set()
+            self.keys = []
+            self._scanned_to = ""
+            self._changed = set()
         self._changed.update(changed or ())
         self.index = state.indexes[table.name]
-        records, rows = getattr(state, table.name), view.rows_in(state)
+        records = getattr(state, table.name)
+        rows = view.rows_in(state)
         if self._scanned_to is not None:
             assert table.order is not None, "its keys are sorted"
             ordered = getattr(state, table.order.name)
@@ -76,7 +80,10 @@ class Matches:
             at = bisect_left(self.keys, key)
             was_listed = self.keys[at : at + 1] == [key]
             is_listed = key in records and is_wanted(rows[key])
-            self.keys[at : at + was_listed] = [key] if is_listed else []
+            if is_listed and not was_listed:
+                self.keys.insert(at, key)
+            elif was_listed and not is_listed:
+                del self.keys[at]
             self._changed.remove(key)
 
 
@@ -99,7 +106,8 @@ class KeptFilters:
         if not selection.filter or selection.is_wanted is None:
             return
         name = view.table.name, selection.filter
-        is_put_off = name not in self._kept and (selection.per_page or selection.prefix)
+        is_partial_read = selection.per_page or selection.prefix
+        is_put_off = is_partial_read and name not in self._kept
         found = self._kept.setdefault(name, Matches())
         self._kept.move_to_end(name)
         row_count = view.table.count(self._logs.state)
@@ -119,7 +127,8 @@ class KeptFilters:
                 self._byte_count += size - found.byte_count
                 found.byte_count = size
             while self._byte_count > FILTER_BYTES_MAX:
-                self._byte_count -= self._kept.popitem(last=False)[1].byte_count
+                _, oldest = self._kept.popitem(last=False)
+                self._byte_count -= oldest.byte_count
 
     def passed(self, view: View[Any], selection: Selection) -> list[str] | None:
         """Return the keys that pass a selection's filter now, `None` if they are not known."""

@@ -120,8 +120,8 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
         at_ns=services.clock.now_ns(),
     )
     # Only the log can remember an idempotency key.
-    is_logged = call.idempotency() is not None or await _is_change(call, command)
-    accepted = await call.propose(command) if is_logged else Accepted()
+    needs_entry = call.idempotency() is not None or await _is_change(call, command)
+    accepted = await call.propose(command) if needs_entry else Accepted()
     state = services.view.state()
     node = state.node(command.key)
     if node is not None and is_overruled(state, node, report.name):
@@ -134,14 +134,14 @@ async def _is_change(call: HttpCall, command: SetConditions) -> bool:
 
     If the state machine would refuse the command, raise that refusal without a log entry.
     """
-    state = call.services.view.state
-    decided = decide_set_conditions(state(), command, 0)
+    view = call.services.view
+    decided = decide_set_conditions(view.state(), command, 0)
     if isinstance(decided, Refused) or not decided:
         # This replica may lag. A report that repeats what is stored here may still change the
         # leader's state, so catch up and decide again.
         await make_fresh(call)
         call.permit_again()
-        decided = decide_set_conditions(state(), command, 0)
+        decided = decide_set_conditions(view.state(), command, 0)
     if isinstance(decided, Refused):
         raise refused(decided)
     return bool(decided)

@@ -97,7 +97,8 @@ async def read_drain(call: HttpCall) -> Reply:
     await wait_until_fresh(call, options)
     key = call.node_key()
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
-    if starts_first := request.read_flag(call.query, "start_first"):
+    starts_first = request.read_flag(call.query, "start_first")
+    if starts_first:
         await call.require_version(START_FIRST_VERSION)
     wants_room = request.read_flag(call.query, "room")
     wants_missing = call.lenient_flag("missing")
@@ -121,8 +122,8 @@ async def read_drain(call: HttpCall) -> Reply:
     node = state.node(key)
     if node is None:
         return text_reply(404, NODE_NOT_FOUND, headers)
-    known = node.drain_strategy
-    strategy = known or DrainStrategy()
+    ongoing = node.drain_strategy
+    strategy = ongoing or DrainStrategy()
     if deadline_ns is not None:
         strategy = replace(strategy, deadline=deadline_ns, force_deadline=NO_TIME)
     if ignores_system_jobs is not None:
@@ -130,12 +131,13 @@ async def read_drain(call: HttpCall) -> Reply:
     if "start_first" in call.query:
         strategy = replace(strategy, start_first=starts_first or UNSET)
     now_ns = services.clock.now_ns()
-    view = view_drain(state, key, now_ns, None if strategy is known else strategy)
+    imagined = None if strategy is ongoing else strategy
+    view = view_drain(state, key, now_ns, imagined)
     assert view is not None, "there is a node, and a drain to look at"
     drained = Counter(
         (one.job_key, one.task_group)
         for one in state.allocations_on(key)
-        if known is not None and _has_ended_since(one, known.started_at.ns)
+        if ongoing is not None and _has_ended_since(one, ongoing.started_at.ns)
     )
     groups = [
         _group_shown(call, group, drained[group.job_key, group.task_group])
@@ -148,7 +150,7 @@ async def read_drain(call: HttpCall) -> Reply:
         # If the preview hits one of its limits, answer without the preview.
         with suppress(ProblemError):
             preview = await _preview(
-                call, partial(_chosen, (node.id,), None), strategy, VIEW_WORK_MAX
+                call, partial(_chosen_keys, (node.id,), None), strategy, VIEW_WORK_MAX
             )
     missing: tuple[MissingShown, ...] | UnsetType = UNSET
     if wants_missing:
@@ -279,7 +281,8 @@ def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
 
     Its names, ids and cause of failure are left out unless the caller may read its job.
     """
-    moved, newest = missing.moved, missing.newest or Allocation()
+    moved = missing.moved
+    newest = missing.newest or Allocation()
     shown = MissingShown(
         lacks=missing.lack, node_id=newest.node_id, node_name=newest.node_name
     )
@@ -335,7 +338,7 @@ async def preview_nodes(call: HttpCall) -> Reply:
     await wait_until_fresh(call, options)
     shown = await _preview(
         call,
-        partial(_chosen, ids, wanted),
+        partial(_chosen_keys, ids, wanted),
         None if sent.lost else spec.strategy(),
         PREVIEW_WORK_MAX,
         sent.parallel,
@@ -343,7 +346,7 @@ async def preview_nodes(call: HttpCall) -> Reply:
     return call.json(shown, headers=api_call.index_line(shown.index))
 
 
-def _chosen(
+def _chosen_keys(
     ids: Sequence[str], wanted: Filter | None, state: State
 ) -> Steps[list[NodeKey]]:
     """Return the keys of the nodes in `ids`, then of the other nodes that match `wanted`.
@@ -374,7 +377,8 @@ async def _preview(
     many previews run, or if the state or the nodes have too many records.
     """
     services = call.services
-    state, index = services.view.state(), services.view.applied_index()
+    state = services.view.state()
+    index = services.view.applied_index()
     with services.limit("previews", "PREVIEWS_MAX", PREVIEWS_MAX):
         if len(state.allocations) + len(state.evaluations) > PREVIEW_RECORDS_MAX:
             what = "the number of allocations and evaluations"
@@ -400,16 +404,21 @@ def _rehearsed(
     With `parallel`, that many nodes are drained at a time, in the order of `keys`. Otherwise all
     nodes go at once.
     """
-    now_ns, keys = call.services.clock.now_ns(), keys if parallel else sorted(keys)
+    now_ns = call.services.clock.now_ns()
+    if not parallel:
+        keys = sorted(keys)
     rehearsal = Rehearsal(copy, index, now_ns)
-    if (yield from rehearsal.ask_about(keys)) > PREVIEW_ALLOCATIONS_MAX:
+    allocation_count = yield from rehearsal.ask_about(keys)
+    if allocation_count > PREVIEW_ALLOCATIONS_MAX:
         what = "the number of allocations on the nodes"
         raise too_large(what, "PREVIEW_ALLOCATIONS_MAX", PREVIEW_ALLOCATIONS_MAX)
-    prospects, is_complete, verdicts = yield from (
-        preview_in_turns(copy, index, now_ns, keys, strategy, parallel, work_max)
-        if parallel
-        else rehearsal.preview(strategy, work_max)
-    )
+    if parallel:
+        steps = preview_in_turns(
+            copy, index, now_ns, keys, strategy, parallel, work_max
+        )
+    else:
+        steps = rehearsal.preview(strategy, work_max)
+    prospects, is_complete, verdicts = yield from steps
     no_room_count = sum(one.fate is Fate.NO_ROOM for one in prospects)
     return PreviewShown(
         node_ids=tuple(copy.nodes[key].id for key in keys),
@@ -417,56 +426,63 @@ def _rehearsed(
         complete=is_complete,
         no_room=no_room_count,
         allocations=tuple(
-            (yield from mapped(partial(_prospect, call, copy), prospects))
+            (yield from mapped(partial(_prospect_shown, call, copy), prospects))
         ),
-        groups=tuple((yield from mapped(partial(_verdict, call), verdicts))),
+        groups=tuple((yield from mapped(partial(_verdict_shown, call), verdicts))),
         index=index,
     )
 
 
-def _verdict(call: HttpCall, verdict: Verdict) -> VerdictShown:
+def _verdict_shown(call: HttpCall, verdict: Verdict) -> VerdictShown:
     """Describe what the users of one task group would notice.
 
     The group's names and the detailed advice are left out unless the caller may read its job.
     """
-    one, gap, before, least, advice, hands_services_over = verdict
-    is_exposed = hands_services_over and not call.services.config.services_healthy_only
-    if is_exposed and gap is Gap.NONE:
+    sample, gap, before, least, advice, hands_services_over = verdict
+    may_list_unhealthy = (
+        hands_services_over and not call.services.config.services_healthy_only
+    )
+    if may_list_unhealthy and gap is Gap.NONE:
         advice = f"{advice} Turn on the servers' services_healthy_only.".lstrip()
-    warning = "Requests may fail." if advice and gap is Gap.NONE else ""
-    shown = VerdictShown(gap=gap, before=before, least=least, advice=warning)
-    if not call.may(READ_JOB, one.namespace):
+    general_advice = "Requests may fail." if advice and gap is Gap.NONE else ""
+    shown = VerdictShown(gap=gap, before=before, least=least, advice=general_advice)
+    if not call.may(READ_JOB, sample.namespace):
         return shown
-    shown = replace(shown, namespace=one.namespace, job_id=one.job_id)
-    return replace(shown, task_group=one.task_group, advice=advice)
+    return replace(
+        shown,
+        namespace=sample.namespace,
+        job_id=sample.job_id,
+        task_group=sample.task_group,
+        advice=advice,
+    )
 
 
-def _prospect(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown:
+def _prospect_shown(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown:
     """Describe what would become of one allocation.
 
     Its names and the reasons are left out unless the caller may read its job.
     """
-    one, fate, leaves, successor, failure = prospect
+    allocation, fate, leaves, successor, failure = prospect
     shown = ProspectShown(
-        node_id=one.node_id,
+        node_id=allocation.node_id,
         fate=fate,
         leaves=leaves,
         to_node_id="" if successor is None else successor.node_id,
         to_node_name="" if successor is None else successor.node_name,
         ruled_out=failure is not None and failure.is_ruled_out,
     )
-    if not call.may(READ_JOB, one.namespace):
+    if not call.may(READ_JOB, allocation.namespace):
         return shown
-    job = state.job(one.job_key)
-    group = job.group(one.task_group) if job else None
+    job = state.job(allocation.job_key)
+    group = job.group(allocation.task_group) if job else None
     return replace(
         shown,
-        id=one.id,
-        name=one.name,
-        namespace=one.namespace,
-        job_id=one.job_id,
-        job_type=one.job_type,
-        task_group=one.task_group,
+        id=allocation.id,
+        name=allocation.name,
+        namespace=allocation.namespace,
+        job_id=allocation.job_id,
+        job_type=allocation.job_type,
+        task_group=allocation.task_group,
         reason="" if failure is None else _reason(failure, group),
         left_behind=_left_behind(call, state, prospect),
     )
@@ -477,13 +493,22 @@ def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
 
     The text is a phrase such as "a sticky disk". A disk that would be copied does not count.
     """
-    one, job = prospect.allocation, state.job_of(prospect.allocation)
-    group = job.group(one.task_group) if job else None
-    if not group or one.job_type.runs_on_every_node or prospect.leaves is Leaves.NEVER:
+    allocation = prospect.allocation
+    job = state.job_of(allocation)
+    group = job.group(allocation.task_group) if job else None
+    if (
+        not group
+        or allocation.job_type.runs_on_every_node
+        or prospect.leaves is Leaves.NEVER
+    ):
         return ""
+    successor = prospect.successor or allocation
     # Only Nomad's agents copy a disk to another node, and only while ACLs are off.
-    ends = (state.nodes[x.node_key] for x in (one, prospect.successor or one))
-    is_copied = all(map(is_nomad_agent, ends)) and not call.services.config.acl_enabled
+    is_copied = (
+        is_nomad_agent(state.nodes[allocation.node_key])
+        and is_nomad_agent(state.nodes[successor.node_key])
+        and not call.services.config.acl_enabled
+    )
     if group.ephemeral_disk.migrate and is_copied:
         group = replace(group, ephemeral_disk=EphemeralDisk())
     return why_stateful(group)
@@ -495,14 +520,14 @@ REASONS_MAX: Final = 3
 
 def _reason(failure: AllocMetric, group: TaskGroup | None) -> str:
     """Return one line on why no node can take an allocation, with the commonest causes."""
-    parts = [
-        text.format(name, "1 node" if count == 1 else f"{count} nodes")
-        for text, counts in (
-            ("{} exhausted on {}", failure.dimension_exhausted),
-            ('"{}" excludes {}', failure.constraint_filtered),
-        )
-        for name, count in Counter(counts).most_common(REASONS_MAX)
-    ]
+    parts = []
+    for template, node_counts in (
+        ("{} exhausted on {}", failure.dimension_exhausted),
+        ('"{}" excludes {}', failure.constraint_filtered),
+    ):
+        for name, count in Counter(node_counts).most_common(REASONS_MAX):
+            nodes = "1 node" if count == 1 else f"{count} nodes"
+            parts.append(template.format(name, nodes))
     if group and MISSING_DRIVERS in (failure.constraint_filtered or ()):
         parts += driver_advice(group)
     return "; ".join(parts) or "no other node is open in its datacenters and pool"

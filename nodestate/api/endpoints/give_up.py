@@ -44,7 +44,8 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     Of the chosen nodes, only those that are in doubt and silent are given up. A repeated request
     finds nothing left to do, so its idempotency key is not stored.
     """
-    services, body = call.services, await call.body()
+    services = call.services
+    body = await call.body()
     listed = call.parsed(body, GiveUpSent).node_ids if body else None
     await call.prepare_write()
     await make_fresh(call)
@@ -63,12 +64,18 @@ async def give_up_nodes(call: HttpCall) -> Reply:
     if any(key not in state.nodes for key in keys):
         return text_reply(404, NODE_NOT_FOUND)
     nodes = {key: state.nodes[key] for key in sorted(keys)}
-    ids = {key: x.id for key, x in nodes.items() if x.doubted_until and x.is_silent}
+    ids = {
+        key: node.id
+        for key, node in nodes.items()
+        if node.doubted_until and node.is_silent
+    }
     index = 0
     for batch in in_batches(ids, GIVEN_UP_PER_COMMAND_MAX):
-        at_ns, seed = services.clock.now_ns(), services.ids.new_seed()
-        command = EndDoubt(keys=batch, at_ns=at_ns, seed=seed)
-        index = max(index, (await call.propose_without_key(command)).index)
+        command = EndDoubt(
+            keys=batch, at_ns=services.clock.now_ns(), seed=services.ids.new_seed()
+        )
+        accepted = await call.propose_without_key(command)
+        index = max(index, accepted.index)
     answer = GivenUp(node_ids=tuple(ids.values()), index=index)
     return call.json(answer, headers=index_line(index))
 
@@ -113,7 +120,8 @@ def _keys_without_list(call: HttpCall, state: State, body: bytes) -> list[NodeKe
     if has_selector or any(node_key(one) in state.nodes for one in ids):
         call.warn(NONE_GIVEN_UP)
         return []
-    if len(other_keys) < len(sent):
+    has_null_list = len(other_keys) < len(sent)
+    if has_null_list:
         # Go sends null for a list to which nothing was added. But the Python client and the
         # command line of 0.5.0 send it for "all".
         call.warn(NULL_IS_ALL)

@@ -5,8 +5,6 @@ An agent that shuts down places a hold too, so its endpoint is also here.
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.endpoints.nodes import (
     last_segment,
@@ -69,11 +67,13 @@ async def set_hold(call: HttpCall) -> Reply:
     # empty body would have the same fingerprint as a DELETE.
     call.stand_for(b"hold" + body)
     await call.prepare_write()
-    spec, owner = sent.drain, _owner(call)
+    spec = sent.drain
+    owner = _owner(call)
     if owner == SHUTDOWN:
         raise RequestError(f'the owner "{owner}" is built in: choose another name')
-    name = owner.removeprefix(OWNER_PREFIX)
-    if name != owner and name in call.services.view.state().node_rules:
+    rule_name = owner.removeprefix(OWNER_PREFIX)
+    has_rule_prefix = rule_name != owner
+    if has_rule_prefix and rule_name in call.services.view.state().node_rules:
         text = f'the owner "{owner}" is a node rule: choose another name'
         raise refused(Refused(RefusalCode.CONFLICT, text))
     command = SetHold(
@@ -117,23 +117,39 @@ async def follow_shutdown(call: HttpCall) -> Reply:
         raise RequestError("Wait cannot be negative")
     await call.prepare_write()
     await make_fresh(call)
-    services, key = call.services, call.node_key()
-    state, now_ns = services.view.state, services.clock.now_ns()
-    if refusal := refuse_agent(state(), key, proof(call, sent.secret_id)):
+    services = call.services
+    key = call.node_key()
+    now_ns = services.clock.now_ns()
+    state = services.view.state()
+    if refusal := refuse_agent(state, key, proof(call, sent.secret_id)):
         raise await hiding_nodes(call, refused(refusal))
-    known = hold_of(node := state().nodes[key], SHUTDOWN)
-    is_of_last_boot = known and known.until.ns and not node.is_silent
+    node = state.nodes[key]
+    hold = hold_of(node, SHUTDOWN)
+    # The hold gets its end when the node goes down. If the node is up again, the hold is left
+    # over from an earlier shutdown, and this shutdown needs a new one.
+    is_left_over = hold and hold.until.ns and not node.is_silent
     spec = DrainSpec(deadline=sent.deadline, start_first=sent.start_first)
-    drain, seed = spec.strategy() if sent.deadline else None, services.ids.new_seed()
-    is_back, agent = drain is None and sent.wait is None, AGENT_PREFIX + node.id
-    if is_back and known:
-        release = ReleaseHold(key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed)
-        await call.propose_without_key(replace(release, asked_by=agent))
-    elif not is_back and (known is None or is_of_last_boot):
+    drain = spec.strategy() if sent.deadline else None
+    seed = services.ids.new_seed()
+    agent = AGENT_PREFIX + node.id
+    is_back = drain is None and sent.wait is None
+    if is_back and hold:
+        release = ReleaseHold(
+            key=key, owner=SHUTDOWN, at_ns=now_ns, seed=seed, asked_by=agent
+        )
+        await call.propose_without_key(release)
+    elif not is_back and (hold is None or is_left_over):
         await call.require_version(SHUTDOWNS_VERSION)
-        hold = SetHold(key=key, owner=SHUTDOWN, drain=drain, at_ns=now_ns, seed=seed)
-        wait_ns = REBOOT_WAIT_S * NANOSECONDS if sent.wait is None else sent.wait
-        await call.propose_without_key(replace(hold, wait_ns=wait_ns, asked_by=agent))
+        new_hold = SetHold(
+            key=key,
+            owner=SHUTDOWN,
+            drain=drain,
+            wait_ns=REBOOT_WAIT_S * NANOSECONDS if sent.wait is None else sent.wait,
+            at_ns=now_ns,
+            seed=seed,
+            asked_by=agent,
+        )
+        await call.propose_without_key(new_hold)
     should_wait = drain is not None and await _gains_by_waiting(call, now_ns, drain)
     progress = ShutdownProgress(should_wait=should_wait)
     return call.json(progress, headers=index_line(services.view.applied_index()))
@@ -145,20 +161,25 @@ async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -
     If the node keeps its work until it returns, an allocation moves only if it finds room. Then
     waiting helps only if an allocation is leaving already, or another node has room for one.
     """
-    state, key = call.services.view.state(), call.node_key()
+    state = call.services.view.state()
+    key = call.node_key()
     view = view_drain(state, key, now_ns, drain)
     groups = view.advancing if view else []
     if not is_awaited(state.node(key)):
         return bool(groups)
-    ids = (id_ for x in groups for id_ in (*x.moving_ids, *x.next_ids, *x.waiting_ids))
-    left = [state.allocations[id_] for id_ in ids]
-    if any(one.is_server_terminal or one.next_allocation for one in left):
+    remaining = [
+        state.allocations[id_]
+        for group in groups
+        for id_ in (*group.moving_ids, *group.next_ids, *group.waiting_ids)
+    ]
+    if any(one.is_server_terminal or one.next_allocation for one in remaining):
         return True
     views = JobViews()
-    for one in {(one.job_key, one.task_group): one for one in left}.values():
-        roster = Roster(state, one.job_key)
-        with views.open(state, one.job_key) as of_job:
-            if await in_slices(has_room(of_job, one, roster), call.services.clock):
+    sample_by_group = {(one.job_key, one.task_group): one for one in remaining}
+    for sample in sample_by_group.values():
+        roster = Roster(state, sample.job_key)
+        with views.open(state, sample.job_key) as job_view:
+            if await in_slices(has_room(job_view, sample, roster), call.services.clock):
                 return True
     return False
 

@@ -95,7 +95,7 @@ async def read_pool(call: HttpCall) -> Reply:
 
 async def list_pool_nodes(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name/nodes`: the node list, filtered to this pool."""
-    await _check_there(call)
+    await _require_readable_pool(call)
     if call.id_text != ALL_POOLS:
         asked = call.query.get("filter", "")
         # Parse the caller's filter alone first. An invalid one such as `a) or (b` would become
@@ -109,11 +109,11 @@ async def list_pool_nodes(call: HttpCall) -> Reply:
 
 async def list_pool_jobs(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name/jobs`: the list of jobs that name this pool."""
-    await _check_there(call)
+    await _require_readable_pool(call)
     return await jobs.list_jobs(call, call.id_text)
 
 
-async def _check_there(call: HttpCall) -> None:
+async def _require_readable_pool(call: HttpCall) -> None:
     """Refuse unless the pool exists and the caller may read it."""
     await _permit(call, call.id_text, POOL_READ)
     await begin_read(call)

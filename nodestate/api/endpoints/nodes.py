@@ -116,7 +116,8 @@ async def read_node(call: HttpCall) -> Reply:
 
 async def list_nodes(call: HttpCall) -> Reply:
     """Answer `GET /v1/nodes`."""
-    options, query = await begin_read(call), call.query
+    options = await begin_read(call)
+    query = call.query
     if call.asks_for_all():
         return await read_list(call, options, views.NODES, Selection())
     prefix = node_key_prefix(query.get("prefix", ""))
@@ -159,7 +160,8 @@ def _with_fields(
     """
     if not fields.has_allocated:
         return views.NODES, replace(selection, look=fields.encode), fields.encode
-    if (is_wanted := selection.is_wanted) is not None:
+    is_wanted = selection.is_wanted
+    if is_wanted is not None:
         selection = replace(selection, is_wanted=lambda row: is_wanted(row.node))
 
     def encode(row: views.NodeRow) -> bytes:
@@ -346,11 +348,11 @@ async def write_node(
     except ProblemError as error:
         return _conflict(call, error)
     if isinstance(command, SetDrain | SetHold):
-        _warn_of_kept_order(call, command)
+        _warn_of_inherited_start_first(call, command)
     return call.json(describe_update(accepted), headers=index_line(accepted.index))
 
 
-def _warn_of_kept_order(call: HttpCall, command: SetDrain | SetHold) -> None:
+def _warn_of_inherited_start_first(call: HttpCall, command: SetDrain | SetHold) -> None:
     """Warn if the new drain has `StartFirst` only because the drain that it replaced had it."""
     node = call.services.view.state().node(command.key)
     if node is not None and inherits_start_first(node, command):
