@@ -155,7 +155,8 @@ class _Cursor:
             is_other_cluster = differ(head.cluster_id, self._cluster_id)
             self._cluster_id = head.cluster_id or self._cluster_id
             if is_other_cluster:
-                wanted_index, self.next_index = self.next_index, head.index() + 1
+                wanted_index = self.next_index
+                self.next_index = head.index() + 1
                 gap = GapShown(wanted_index=wanted_index, next_index=self.next_index)
                 yield EventsStreamed(index=head.index(), gap=gap)
                 return
@@ -195,7 +196,8 @@ async def _lines(
         *ends, rest = piece.split(b"\n")
         for end in ends:
             yield _decoded(b"".join((*pieces, end)))
-            pieces, byte_count = [], 0
+            pieces = []
+            byte_count = 0
         pieces.append(rest)
         byte_count += len(rest)
         if byte_count > LINE_BYTES_MAX:

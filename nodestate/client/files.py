@@ -44,7 +44,8 @@ def add_to_keyring(path: Path, keys: bytes) -> None:
         if len(before) == KEYRING_BYTES_MAX:
             raise TextError(f"{path}: is not replaced: it is too long for a keyring")
         for number, line in enumerate(ascii_of(before).splitlines(), 1):
-            if not (all(map(_KEY.fullmatch, key_words(line))) or says_no_keys(line)):
+            has_only_keys = all(map(_KEY.fullmatch, key_words(line)))
+            if not has_only_keys and not says_no_keys(line):
                 raise TextError(f"{path}: is not replaced: line {number} is no key")
         with writing(path) as write:
             write(_keys_in(before + b"\n" + keys) or NO_KEYS)

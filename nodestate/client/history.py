@@ -99,7 +99,8 @@ class History(Part):
 
         The erasure is complete when the answer lists no server as `unfinished`.
         """
-        path, sent = path_of("history", "erasures"), ErasureSent(job_id=job_id)
+        path = path_of("history", "erasures")
+        sent = ErasureSent(job_id=job_id)
         return await self._calls.write(path, sent, ErasureProgress, idempotency_key)
 
     def erasures(self) -> Reading[ErasureProgress]:
@@ -109,7 +110,9 @@ class History(Part):
     def _page(
         self, picked: dict[str, str], query: Query, options: HistoryOptions
     ) -> Reading[HistoryPage]:
-        since, until = options.get("since", ""), options.get("until", "")
-        times = {"since": time_text(since), "until": time_text(until)}
+        times = {
+            "since": time_text(options.get("since", "")),
+            "until": time_text(options.get("until", "")),
+        }
         parameters = picked | written_out(**{**options, **times})
         return self._calls.read(path_of("history"), HistoryPage, query, parameters)

@@ -52,7 +52,7 @@ class LockCalls:
     acquire: Callable[[str], Awaitable[VariableShown]]
     renew: Callable[[str], Awaitable[object]]
     release: Callable[[str], Awaitable[object]]
-    look: Callable[[Query], Reading[list[VariableStub]]]
+    list_variable: Callable[[Query], Reading[list[VariableStub]]]
 
 
 class Lock:
@@ -84,7 +84,7 @@ class Lock:
         self._wait_s = wait_s
         self._poll_s = poll_s
         self._failure = ""
-        self._open_key = ""
+        self._unsettled_key = ""
         """The idempotency key of an acquisition whose outcome is unknown, to be sent again."""
         self._tasks: list[asyncio.Task[None]] = []
         self._block: asyncio.Timeout | None = None
@@ -117,7 +117,8 @@ class Lock:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        block, self._block, was_held = self._block, None, self.is_held
+        was_held = self.is_held
+        block, self._block = self._block, None
         assert block is not None
         try:
             await block.__aexit__(kind, error, traceback)
@@ -147,24 +148,24 @@ class Lock:
             await self._wait_until_free(give_up_at_s)
 
         def end(_: object) -> None:
-            if self._tasks is tasks:
+            if self._tasks is tasks:  # not released, or acquired anew, in the meantime
                 self.ends_at_s = -inf
             for task in tasks:
                 task.cancel()
 
         # One task renews, and the other sleeps until the lease is over. When either task ends,
         # the lock counts as lost and the other is cancelled.
-        tasks = self._tasks = [
-            asyncio.create_task(self._keep_renewing()),
-            asyncio.create_task(self._sleep_until(0.0)),
-        ]
+        renewing = asyncio.create_task(self._keep_renewing())
+        expiring = asyncio.create_task(self._sleep_until(0.0))
+        tasks = self._tasks = [renewing, expiring]
         for task in tasks:
             task.add_done_callback(end)
-        tasks[0].add_done_callback(lambda _: on_end())
+        renewing.add_done_callback(lambda _: on_end())
 
     async def release(self) -> None:
         """Stop renewing, and free the lock; if that request fails, warn and let it expire."""
-        was_held, self.ends_at_s = self.is_held, -inf
+        was_held = self.is_held
+        self.ends_at_s = -inf
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -180,7 +181,9 @@ class Lock:
 
     async def _try_to_acquire(self) -> bool:
         """Try once to get the lock, and say whether it is now held."""
-        sent_s, key, self._open_key = self._clock.monotonic_s(), self._open_key, ""
+        sent_s = self._clock.monotonic_s()
+        key = self._unsettled_key
+        self._unsettled_key = ""
         try:
             lock = (await self._calls.acquire(key)).lock
             assert lock, "`acquire_lock` has checked that"
@@ -191,14 +194,16 @@ class Lock:
         except OutcomeUnknownError as error:
             # The lock may have been acquired. With a new key, the next attempt would wait for
             # this client's own lock.
-            self._open_key = error.idempotency_key
+            self._unsettled_key = error.idempotency_key
             raise
         except NodestateError as error:
             if _says(error, LOCKED) or _says(error, LOCK_NOT_HELD):
                 return False
-            self._open_key = key
+            self._unsettled_key = key
             raise
-        self.id, self.index, self._failure = lock.id, lock.index, ""
+        self.id = lock.id
+        self.index = lock.index
+        self._failure = ""
         self.ends_at_s = sent_s + self.lease_s
         return self.is_held
 
@@ -208,18 +213,23 @@ class Lock:
         Watch the variable until its lock is gone. If the lock cannot be seen, pause for
         `poll_s`.
         """
-        query, clock = NOW, self._clock
+        clock = self._clock
+        query = NOW
         with suppress(NodestateError):  # the next attempt raises a lasting error
             while (left_s := give_up_at_s - clock.monotonic_s()) > 0:
-                read = await self._calls.look(query).answer()
-                if not any(one.path == self.path and one.lock for one in read.value):
-                    if query.index:
+                read = await self._calls.list_variable(query).answer()
+                is_locked = any(
+                    one.path == self.path and one.lock for one in read.value
+                )
+                if not is_locked:
+                    if query.index:  # an earlier answer showed the lock
                         return
                     # Even the first answer shows no lock. The token may lack the right to list
                     # the variable, or the server may lag, so poll instead.
                     break
                 query = Query(index=read.index, wait_s=min(left_s, WATCH_WAIT_S))
-        await clock.sleep(min(self._poll_s, max(give_up_at_s - clock.monotonic_s(), 0)))
+        left_s = max(give_up_at_s - clock.monotonic_s(), 0)
+        await clock.sleep(min(self._poll_s, left_s))
 
     async def _keep_renewing(self) -> None:
         """Renew each time a third of the lease has passed; return when the lock is lost."""
@@ -239,7 +249,8 @@ class Lock:
                 # The lease ran out during the request. The holder may have seen `is_held` turn
                 # false, so it must not turn true again.
                 return
-            self.ends_at_s, self._failure = sent_s + self.lease_s, ""
+            self.ends_at_s = sent_s + self.lease_s
+            self._failure = ""
 
     async def _sleep_until(self, remaining_s: float) -> None:
         """Sleep until at most `remaining_s` seconds of the lease are left."""

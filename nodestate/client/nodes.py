@@ -53,7 +53,7 @@ Entries = list[dict[str, Any]]
 
 PREVIEW_TIMEOUT_S: Final = 60.0
 """A preview is limited by its work, not by time, so a busy server may take long to answer."""
-NAMESAKES_SHOWN_MAX: Final = 5
+AMBIGUOUS_IDS_SHOWN_MAX: Final = 5
 _MILLISECOND_NS: Final = 1_000_000
 
 LOOKUP_S_MAX: Final = 3.0
@@ -87,7 +87,7 @@ async def find_node_id(calls: Transport, node: str, query: Query = NOW) -> str:
         text = f"no node is named {quoted}, and an id has {ID_LENGTH} characters"
         raise ResponseError(404, text, outcome="none")
     if len(stubs) > 1:
-        ids = (f"{one.id} ({one.status})" for one in stubs[:NAMESAKES_SHOWN_MAX])
+        ids = (f"{one.id} ({one.status})" for one in stubs[:AMBIGUOUS_IDS_SHOWN_MAX])
         text = f"{len(stubs)} nodes are named {quoted}; give an id: {', '.join(ids)}"
         raise ResponseError(400, text, outcome="none")
     return stubs[0].id
@@ -200,7 +200,8 @@ class Nodes(Part):
         node and does not serve again yet.
         """
         options = written_out(room=room, missing=missing)
-        if (spec := self._sent(spec)) is not None:
+        spec = self._sent(spec)
+        if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
             options["ignore_system_jobs"] = (
                 "true" if spec.ignore_system_jobs else "false"
@@ -370,7 +371,8 @@ class Nodes(Part):
         if spec is None:
             return None
         ns = in_nanoseconds(spec.deadline)
-        if 0 < ns < NANOSECONDS and ns % _MILLISECOND_NS:
+        looks_like_seconds = 0 < ns < NANOSECONDS and ns % _MILLISECOND_NS != 0
+        if looks_like_seconds:
             self._calls.connections.warn_once(
                 f"a deadline of {ns} is in nanoseconds, and stops the node's work at once; "
                 f"timedelta(seconds={ns}) is in seconds"
@@ -444,7 +446,7 @@ async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> N
 # Agents' calls, authenticated by the node's SecretID.
 
 
-def _waiting_as(token: str) -> dict[str, str]:
+def _blocking_headers(token: str) -> dict[str, str]:
     """Return the headers of an agent's blocking read, which is made with `token`.
 
     They ask the server to end the wait if it loses contact with the majority.
@@ -500,8 +502,12 @@ class Agents(Part):
         restart.
         """
         body = written_out(SecretID=secret_id, Status=status, Receipt=receipt)
-        said = dict(UnlessDown=unless_down, HasSocket=has_socket, Restarts=restarts)  # noqa: C408  fits one line
-        flags = {name: True for name, is_set in said.items() if is_set}
+        all_flags = {
+            "UnlessDown": unless_down,
+            "HasSocket": has_socket,
+            "Restarts": restarts,
+        }
+        flags = {name: True for name, is_set in all_flags.items() if is_set}
         path = path_of("node", node_id, "heartbeat")
         return await self._calls.question(path, body | flags, NodeWritten)
 
@@ -534,7 +540,7 @@ class Agents(Part):
         changes. It is not compressed, because it is small, frequent, and has only one reader.
         """
         path = path_of("node", node_id, "allocations")
-        headers = _waiting_as(secret_id) | {"Accept-Encoding": "identity"}
+        headers = _blocking_headers(secret_id) | {"Accept-Encoding": "identity"}
         parameters = written_out(omit_finished_jobs=omit_finished_jobs, since=since)
         return self._calls.read(path, list[kind], query, parameters, headers=headers)  # type: ignore[valid-type]
 
@@ -579,9 +585,10 @@ class Agents(Part):
         body = {"SecretID": secret_id, "Services": instances, "Deregister": deregister}
         # Instances with the provider Consul go under a key of their own. Under `Services`, servers
         # of 0.3.0 would show them to templates that use `nomadServices`, and so restart tasks.
-        if consuls := [one for one in instances if getattr(one, "is_consuls", False)]:
-            others = [one for one in instances if one not in consuls]
-            body |= {"Services": others, "ConsulServices": consuls}
+        of_consul = [one for one in instances if getattr(one, "is_consuls", False)]
+        if of_consul:
+            others = [one for one in instances if one not in of_consul]
+            body |= {"Services": others, "ConsulServices": of_consul}
         if replace:  # servers of earlier releases warn of the key
             body["Replace"] = replace
         path = path_of("node", node_id, "services")
@@ -600,7 +607,7 @@ class Agents(Part):
             path_of("node", node_id, "service-lookup"),
             {"Names": names},
             parameters={"wait": f"{wait_s:.3f}s"},
-            headers=_waiting_as(secret_id),
+            headers=_blocking_headers(secret_id),
             repeat=Repeat.HARMLESS,
             timeout_s=wait_s * 1.1 + LOOKUP_S_MAX,
         )
@@ -645,7 +652,7 @@ class Agents(Part):
         return await self._calls.ask(
             path,
             {**query.parameters(), **parameters},
-            headers=_waiting_as(token),
+            headers=_blocking_headers(token),
             answers=frozenset({200, 404}),
             wait_s=query.longest_wait_s(),
         )
@@ -671,6 +678,5 @@ class Agents(Part):
         clients'.
         """
         repeat = Repeat.KEYED if key else Repeat.HARMLESS
-        return (await self._calls.change(path, body, repeat=repeat, key=key)).decoded(
-            kind
-        )
+        reply = await self._calls.change(path, body, repeat=repeat, key=key)
+        return reply.decoded(kind)

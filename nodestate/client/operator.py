@@ -246,11 +246,11 @@ class Operator(Part):
             async for piece in response.content.iter_any():
                 write(piece)
                 download.add(piece)
-        said = response.headers.get("Digest", "")
-        if said != _digest_header(download.sha256()):
+        digest = response.headers.get("Digest", "")
+        if digest != _digest_header(download.sha256()):
             raise ResponseError(
                 response.status,
-                f"the snapshot is not what the server says it is: {said or 'no digest'}",
+                f"the snapshot is not what the server says it is: {digest or 'no digest'}",
             )
         # A matching digest is not enough: a server of an earlier release computes it from its file
         # without checking that file, which may be damaged already.
@@ -324,13 +324,15 @@ class _Download:
 
     def __init__(self) -> None:
         self.byte_count = 0
-        self._start = self._end = b""
+        self._start = b""
+        self._end = b""
         self._before_end = hashlib.sha256()
 
     def add(self, piece: bytes) -> None:
         self.byte_count += len(piece)
         self._start += piece[: len(_GZIP) - len(self._start)]
-        unhashed, end_bytes = self._end + piece, self._before_end.digest_size
+        unhashed = self._end + piece
+        end_bytes = self._before_end.digest_size
         self._before_end.update(unhashed[:-end_bytes])
         self._end = unhashed[-end_bytes:]
 
@@ -425,7 +427,8 @@ class Status(Part):
 
     def server_metrics(self, prefix: str = "") -> Reading[list[ServerMetrics]]:
         """Return every server's metrics whose names begin with `prefix`."""
-        path, options = path_of("metrics", "servers"), written_out(prefix=prefix)
+        path = path_of("metrics", "servers")
+        options = written_out(prefix=prefix)
         return self._calls.read(path, list[ServerMetrics], NOW, options)
 
     async def metrics_text(self) -> str:

@@ -89,7 +89,7 @@ class _Call(Generic[T]):
     def give_up(self) -> None:
         """Cancel the call, and wait up to `END_S` for it to end."""
         if self._loop is None:
-            self._forget()
+            self._close_coroutine()
         elif self._task is None or not self._task.done():
             # If the loop is closed, the call has ended already.
             with contextlib.suppress(RuntimeError):
@@ -112,10 +112,10 @@ class _Call(Generic[T]):
             self._task.cancel()
 
     def _end(self, _: object = None) -> None:
-        self._forget()
+        self._close_coroutine()
         self._ending.release()
 
-    def _forget(self) -> None:
+    def _close_coroutine(self) -> None:
         """Close the coroutine, or Python would warn if it was never awaited."""
         if asyncio.iscoroutine(self._awaitable):
             self._awaitable.close()

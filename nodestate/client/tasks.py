@@ -197,9 +197,10 @@ class Tasks(Part):
         async with await self._calls.socket(request) as socket:
             sending = asyncio.create_task(_send_input(socket, stdin))
             try:
-                while (
-                    message := await socket.receive()
-                ).type is aiohttp.WSMsgType.TEXT:
+                while True:
+                    message = await socket.receive()
+                    if message.type is not aiohttp.WSMsgType.TEXT:
+                        break
                     output = _output(message.data)
                     yield output
                     if output.result is not None:
@@ -236,15 +237,17 @@ class Tasks(Part):
 
         A frame is a JSON object, and the frames follow each other without a separator.
         """
-        decoder, parser = codecs.getincrementaldecoder("utf-8"), json.JSONDecoder()
-        decode, text = decoder("replace").decode, ""
+        decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        parser = json.JSONDecoder()
+        text = ""
         async with aclosing(self._pieces(path, parameters)) as pieces:
             async for piece in pieces:
-                text += decode(piece)
+                text += decoder.decode(piece)
                 while text := text.lstrip():
                     try:
                         fields, end = parser.raw_decode(text)
-                        frame, text = msgspec.convert(fields, Frame), text[end:]
+                        frame = msgspec.convert(fields, Frame)
+                        text = text[end:]
                     except json.JSONDecodeError:
                         break  # the rest has yet to arrive
                     except msgspec.ValidationError as error:
@@ -277,8 +280,11 @@ async def _send_input(
         if isinstance(stdin, bytes):
             await send_data(stdin)
         else:
-            async for one in stdin:
-                await (send_data(one) if isinstance(one, bytes) else send(tty_size=one))
+            async for item in stdin:
+                if isinstance(item, bytes):
+                    await send_data(item)
+                else:
+                    await send(tty_size=item)
                 if socket.closed:
                     return
     except Exception:

@@ -107,18 +107,20 @@ class Variables(Part):
         poll_s: float | timedelta = POLL_S,
     ) -> Lock:
         """Return a context manager that waits for a variable's lock, renews and releases it."""
-        path, ttl_s, delay_s = path.strip("/"), in_seconds(ttl_s), in_seconds(delay_s)
+        path = path.strip("/")
+        ttl_s = in_seconds(ttl_s)
+        delay_s = in_seconds(delay_s)
         # A renewal gets a short time-out: if a server hangs, there must be time to ask another
         # before the TTL ends.
         timeout_s = min(max(ttl_s / 5, RENEWAL_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S)
         calls = LockCalls(
-            lambda key: self.acquire_lock(
+            acquire=lambda key: self.acquire_lock(
                 path, ttl_s=ttl_s, delay_s=delay_s, items=items, idempotency_key=key
             ),
-            partial(self.renew_lock, path, timeout_s=timeout_s),
-            partial(self.release_lock, path),
+            renew=partial(self.renew_lock, path, timeout_s=timeout_s),
+            release=partial(self.release_lock, path),
             # Watch a list, because every read of the variable itself would go into the audit log.
-            partial(self.list, prefix=path, per_page=1),
+            list_variable=partial(self.list, prefix=path, per_page=1),
         )
         return Lock(
             path,
@@ -252,9 +254,11 @@ class Variables(Part):
         if not reply.body.startswith(b"{"):
             raise reply.error()
         # The body has the stored items, which must not reach a log with the error.
-        index, is_locked = reply.index(), bool(reply.decoded(VariableShown).lock)
+        index = reply.index()
+        is_locked = bool(reply.decoded(VariableShown).lock)
         if is_locked and not lock_id:
             raise ResponseError(409, LOCKED, outcome="none")
+        # If `cas` matched, or the variable has no lock, the conflict must be about `lock_id`.
         if lock_id and (index == cas or not is_locked):
             raise ResponseError(409, LOCK_NOT_HELD, outcome="none")
         found = f"has ModifyIndex {index}" if index else "does not exist"
