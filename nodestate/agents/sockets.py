@@ -56,10 +56,14 @@ class _Socket(Connection):
         super().__init__(on_stream, MemoryBudget(BUFFERED_BYTES_MAX), is_client=True)
         self.calls = asyncio.TaskGroup()
         self.session.on_ping = self._note_ping
-        self._agent, self._view, self._link, self._clock = agent, view, view.home, clock
-        self._interval_s, self._answered_s = PING_EVERY_S, -math.inf
+        self._agent = agent
+        self._view = view
+        self._link = view.home
+        self._clock = clock
+        self._interval_s = PING_EVERY_S
+        self._answered_s = -math.inf
         self._step_count = 0
-        self.step = clock.call_later(PING_EVERY_S + STEP_S, self._miss)
+        self.timer = clock.call_later(PING_EVERY_S + STEP_S, self._count_silent_step)
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -69,8 +73,10 @@ class _Socket(Connection):
             self._view.silent.pop(self._link, None)
             self._view.back_s = self._clock.monotonic_s()
             self._agent.note_socket(is_open=True)
-        self.step.cancel()
-        self.step = self._clock.call_later(self._interval_s + STEP_S, self._miss)
+        self.timer.cancel()
+        self.timer = self._clock.call_later(
+            self._interval_s + STEP_S, self._count_silent_step
+        )
         self._step_count = 0
         # If the agent has moved to another server, close as soon as no call is under way.
         if self._view.home is not self._link and not self.session.streams:
@@ -84,14 +90,14 @@ class _Socket(Connection):
         self._interval_s = ping.interval_s or self._interval_s
         self._answered_s = self._clock.monotonic_s()
 
-    def _miss(self) -> None:
+    def _count_silent_step(self) -> None:
         """Count one more step without data from the server.
 
         The first step pings the server. `SILENT_STEPS` later the server is marked as silent.
         After that, the connection is closed as soon as the agent has a server that answers.
         """
         self._step_count += 1
-        self.step = self._clock.call_later(STEP_S, self._miss)
+        self.timer = self._clock.call_later(STEP_S, self._count_silent_step)
         if self._step_count == 1:
             self.session.ping()
             self.flush()
@@ -117,7 +123,9 @@ async def keep_socket(
     proxy may not pass WebSockets, and servers of earlier releases answer 404 until they are
     upgraded.
     """
-    pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
+    pause_s = RECONNECT_S_MIN
+    failure_count = 0
+    has_warned = False
     while True:
         good = view.good()
         # Each server is tried twice, so a single failure does not move the node to another.
@@ -125,7 +133,9 @@ async def keep_socket(
         try:
             # The time limit grows with the pause, in case all servers are slow.
             async with link.connect(agent.identity, PROBE_S_MAX + pause_s) as socket:
-                pause_s, failure_count, is_reported = RECONNECT_S_MIN, 0, False
+                pause_s = RECONNECT_S_MIN
+                failure_count = 0
+                has_warned = False
                 if serve:
                     log.info("connected for logs, files and stats", server=link.address)
                 view.settle(link)
@@ -135,18 +145,15 @@ async def keep_socket(
                     async with connection.calls:
                         await carry(socket, connection)
                 finally:
-                    connection.step.cancel()
+                    connection.timer.cancel()
                     agent.note_socket(is_open=False)
         except (NodestateError, TimeoutError) as error:
             if is_temporary(error) or isinstance(error, TimeoutError):
                 view.is_doubted.set()
             failure_count += 1
             pause_s = min(pause_s * 2, RECONNECT_S_MAX)
-            if (
-                pause_s == RECONNECT_S_MAX
-                and serve
-                and not (is_reported or agent.is_removed)
-            ):
+            keeps_failing = pause_s == RECONNECT_S_MAX
+            if keeps_failing and serve and not has_warned and not agent.is_removed:
                 log.warning("logs cannot be read through servers", error=repr(error))
-                is_reported = True
+                has_warned = True
         await clock.sleep(pause_s * (0.5 + ids.jitter()) / len(good))

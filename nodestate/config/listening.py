@@ -25,8 +25,10 @@ def listen_address(config: ServerConfig, setting: str) -> tuple[str, int]:
     host.
     """
     host, port = split_address(getattr(config, setting))
-    is_hidden = _hidden_at(host) and _expects_other_machines(config, host)
-    return "" if is_hidden and _is_guarded(config, setting) else host, port
+    is_hidden = _unexpected_loopback(host) and _expects_other_machines(config, host)
+    if is_hidden and _is_guarded(config, setting):
+        return "", port
+    return host, port
 
 
 def warnings_about_loopback(config: ServerConfig) -> list[str]:
@@ -34,13 +36,18 @@ def warnings_about_loopback(config: ServerConfig) -> list[str]:
 
     The warning says whether the server listens on all interfaces instead, or is out of reach.
     """
-    ports: dict[str, list[str]] = {}
-    for setting in ("http", "peer", "rpc") if config.rpc else ("http", "peer"):
+    settings = ["http", "peer"]
+    if config.rpc:
+        settings.append("rpc")
+    settings_by_text: dict[str, list[str]] = {}
+    for setting in settings:
         host, _ = split_address(getattr(config, setting))
-        if found := _hidden_at(host):
-            result = _CLOSED if listen_address(config, setting)[0] else _OPENED
-            ports.setdefault(f"{host} is {found} here, {result}", []).append(setting)
-    return [f"{', '.join(settings)}: {text}" for text, settings in ports.items()]
+        if loopback := _unexpected_loopback(host):
+            bound_host, _ = listen_address(config, setting)
+            result = _CLOSED if bound_host else _OPENED
+            text = f"{host} is {loopback} here, {result}"
+            settings_by_text.setdefault(text, []).append(setting)
+    return [f"{', '.join(names)}: {text}" for text, names in settings_by_text.items()]
 
 
 def _is_guarded(config: ServerConfig, setting: str) -> bool:
@@ -56,13 +63,18 @@ def _expects_other_machines(config: ServerConfig, host: str) -> bool:
     If the settings list other servers, that is so unless all of them resolve to loopback.
     Otherwise it is so if the server joins a cluster, or if `host` is this machine's own name.
     """
-    if others := [one.peer for one in config.servers if one.name != config.name]:
-        return not all(_loopback_address(split_address(one)[0]) for one in others)
-    own, named = (one.lower().partition(".")[0] for one in (socket.gethostname(), host))
-    return config.join or named == own or _hidden_at(host) == DEBIANS_OWN_ADDRESS
+    peers = [one.peer for one in config.servers if one.name != config.name]
+    if peers:
+        peer_hosts = (split_address(peer)[0] for peer in peers)
+        return not all(map(_loopback_address, peer_hosts))
+    own_short_name = socket.gethostname().lower().partition(".")[0]
+    is_own_name = host.lower().partition(".")[0] == own_short_name
+    return (
+        config.join or is_own_name or _unexpected_loopback(host) == DEBIANS_OWN_ADDRESS
+    )
 
 
-def _hidden_at(host: str) -> str:
+def _unexpected_loopback(host: str) -> str:
     """Return the loopback address that `host` unexpectedly resolves to, or "".
 
     A loopback address, or a name that contains `localhost`, is meant to be local and gives "".
@@ -75,6 +87,7 @@ def _hidden_at(host: str) -> str:
 def _loopback_address(host: str) -> str:
     """Return the first loopback address that `host` resolves to, or "" if there is none."""
     with suppress(OSError):
-        addresses = (str(one[4][0]) for one in socket.getaddrinfo(host, None))
+        found = socket.getaddrinfo(host, None)
+        addresses = (str(socket_address[0]) for *_, socket_address in found)
         return next(filter(is_loopback, addresses), "")
     return ""

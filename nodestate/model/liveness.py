@@ -39,4 +39,6 @@ class Ping(NamedTuple):
 
     @property
     def value(self) -> int:
-        return round(self.interval_s * 1000) << 1 | self.is_counted
+        interval_ms = round(self.interval_s * 1000)
+        counted_bit = 1 if self.is_counted else 0
+        return interval_ms << 1 | counted_bit

@@ -45,7 +45,9 @@ class Signs:
         self._new: list[tuple[NodeKey, bytes, Connection]] = []
         self._has_new = asyncio.Event()
         self._turns: deque[tuple[float, _Socket]] = deque()
+        """When each socket's next ping is due, in the order in which they were queued."""
         self._answered: list[tuple[_Socket, float]] = []
+        """The sockets that have answered since the last report, and when each was pinged."""
 
     def add(self, key: NodeKey, secret_sha256: bytes, connection: Connection) -> None:
         """Start pinging an agent's connection; the pings end when the connection closes."""
@@ -70,39 +72,53 @@ class Signs:
 
         An agent that has not answered its last ping gets no further ping until it does.
         """
-        state, now_s = backend.view.state(), backend.clock.monotonic_s()
-        due, self._new = [_Socket(*one) for one in self._new], []
-        for one in due:
-            hear = partial(self._hear, one, backend.clock.monotonic_s)
-            one.connection.session.on_pong = hear
+        state = backend.view.state()
+        now_s = backend.clock.monotonic_s()
+        due = [_Socket(*fields) for fields in self._new]
+        self._new = []
+        for socket in due:
+            hear = partial(self._hear, socket, backend.clock.monotonic_s)
+            socket.connection.session.on_pong = hear
         # If this server is cut off from the cluster, the other servers cannot reach its agents
         # through it. So it closes all sockets, and the agents connect elsewhere.
         is_cut_off = not is_fresh(backend)
-        while self._turns and (is_cut_off or self._turns[0][0] <= now_s + TICK_S / 2):
-            due.append(self._turns.popleft()[1])
+        while self._turns:
+            due_s, socket = self._turns[0]
+            if not is_cut_off and due_s > now_s + TICK_S / 2:
+                break
+            self._turns.popleft()
+            due.append(socket)
         interval_s = ping_interval_s(len(state.nodes))
-        values = [Ping(interval_s, is_counted).value for is_counted in (False, True)]
-        for one in due:
-            connection, node = one.connection, state.nodes.get(one.key)
+        if_counted = Ping(interval_s, is_counted=True).value
+        if_not_counted = Ping(interval_s, is_counted=False).value
+        for socket in due:
+            connection = socket.connection
+            node = state.nodes.get(socket.key)
             if is_cut_off:
                 connection.abort()
             if connection.closed.is_set():
                 continue
-            self._turns.append((now_s + interval_s, one))
+            self._turns.append((now_s + interval_s, socket))
             # A purged node's id may be another machine's by now, with another secret.
-            is_own = state.node_secrets.get(one.key) == one.secret_sha256
-            if one.is_answered and is_own and node is not None and node.shows_life:
-                connection.session.ping(values[one.is_counted])
+            is_own = state.node_secrets.get(socket.key) == socket.secret_sha256
+            if socket.is_answered and is_own and node is not None and node.shows_life:
+                connection.session.ping(
+                    if_counted if socket.is_counted else if_not_counted
+                )
                 connection.flush()
-                one.asked_s, one.is_answered, one.is_counted = now_s, False, False
+                socket.asked_s = now_s
+                socket.is_answered = False
+                socket.is_counted = False
 
-    def _hear(self, one: _Socket, monotonic_s: Callable[[], float], value: int) -> None:
+    def _hear(
+        self, socket: _Socket, monotonic_s: Callable[[], float], value: int
+    ) -> None:
         """Note an agent's answer to a ping for the next report, unless it came too late."""
-        if not value or one.is_answered:  # 0 answers the connection's own keep-alive
+        if not value or socket.is_answered:  # 0 answers the connection's own keep-alive
             return
-        one.is_answered = True
-        if monotonic_s() - one.asked_s <= ANSWER_S_MAX:
-            self._answered.append((one, one.asked_s))
+        socket.is_answered = True
+        if monotonic_s() - socket.asked_s <= ANSWER_S_MAX:
+            self._answered.append((socket, socket.asked_s))
 
     async def _report(self, backend: Backend) -> None:
         """Each tick, send the leader the nodes that have answered, and note which it counted.
@@ -111,13 +127,16 @@ class Signs:
         """
         while True:
             await backend.clock.sleep(TICK_S)
-            answered, self._answered = self._answered, []
-            keys = tuple(one.key for one, _ in answered)
+            answered = self._answered
+            self._answered = []
+            keys = tuple(socket.key for socket, _ in answered)
             question = SignsOfLife(backend.config.name, keys)
             with suppress(NodestateError):
                 answer = await ask_leader(backend, question, deadline_s=REPORT_S_MAX)
                 counted = set(answer.counted if isinstance(answer, SignsAnswer) else ())
-                for one, asked_s in answered:
+                for socket, asked_s in answered:
                     # If a newer ping has been sent meanwhile, confirm nothing: the agent would
                     # take the confirmation for its answer to that newer ping.
-                    one.is_counted = one.asked_s == asked_s and one.key in counted
+                    socket.is_counted = (
+                        socket.asked_s == asked_s and socket.key in counted
+                    )

@@ -124,7 +124,7 @@ def _install(session: Session) -> None:
         finally:
             JOIN_FILE.unlink(missing_ok=True)
     session.console.output(f"{UNIT.name} runs: {status}\nIts flags are in {CONFIG}.")
-    resolved.tell(agent, is_wanted=bool(agent.args.dns))
+    resolved.configure(agent, is_wanted=bool(agent.args.dns))
     own = settings.get("join_file") or session.args.config or "-"
     if token and own not in {"-", str(CONFIG)}:
         session.console.output(f"Delete any join token in {own}: it is not read again.")
@@ -258,7 +258,7 @@ def _uninstall(session: Session) -> None:
             session.console.error("Warning: no server was told that the node has left.")
     service.remove_unit(session, UNIT)
     CONTAINER_ORDER.unlink(missing_ok=True)
-    resolved.tell(session, is_wanted=False)
+    resolved.configure(session, is_wanted=False)
     if CONFIG.exists() and (data := _PARSER.parse([f"-config={CONFIG}"]).data_dir):
         if Path(data, "node.json").exists():
             as_agent = ("systemd-run", "-qPG", f"-pEnvironmentFile=-{VARIABLES}")

@@ -13,18 +13,20 @@ from nodestate.cli.install.service import call, program, quoted
 from nodestate.cli.node.network_flags import read_listener
 from nodestate.cli.session import CommandError, Session, command
 
-OF_0_4_0: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
+CONFIG_OF_0_4_0: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
 """The file with which release 0.4.0 made the agent a global DNS server."""
 
 
 @command("node route-dns", "8600", does="write", asks="nobody")
 def _route_dns(_: Session, port: str) -> None:
     """Have systemd-resolved ask the agent for .consul. The service runs this."""
-    if "=active" not in call("systemctl", "show", "-pActiveState", "systemd-resolved"):
+    unit_state = call("systemctl", "show", "-pActiveState", "systemd-resolved")
+    if "=active" not in unit_state:
         raise CommandError("systemd-resolved does not run")
     # resolved uses FallbackDNS only while no DNS server is set. If the machine relies on it, a
     # server on our interface would turn it off, and leave all other names unanswered.
-    has_server = ": " in call("resolvectl", "dns").replace(f"({LINK}): ", "")
+    other_servers = call("resolvectl", "dns").replace(f"({LINK}): ", "")
+    has_server = ": " in other_servers  # as in "Link 2 (eth0): 10.0.0.1"
     if not has_server and "Fallback DNS" in call("resolvectl", "status"):
         _remove_link()
         raise CommandError("systemd-resolved has only FallbackDNS: set DNS= for it")
@@ -42,7 +44,7 @@ def _route_dns(_: Session, port: str) -> None:
 
 def unit_line(agent: Session) -> str:
     """Return the line of the agent's systemd unit that runs `node route-dns` at each start."""
-    port = read_listener(agent, "dns")[1]
+    _, port = read_listener(agent, "dns")
     return f"ExecStartPre=-{quoted(*program())} node route-dns {port}\n"
 
 
@@ -51,14 +53,14 @@ def _remove_link() -> None:
         call("ip", "link", "delete", LINK)
 
 
-def tell(agent: Session, *, is_wanted: bool) -> None:
+def configure(agent: Session, *, is_wanted: bool) -> None:
     """Set up the routing of `.consul` names to the agent, or remove it unless `is_wanted`.
 
     The file of release 0.4.0 is removed in both cases. After a set-up, print a warning with the
     likely cause if a test name does not resolve.
     """
-    if OF_0_4_0.exists():
-        OF_0_4_0.unlink()
+    if CONFIG_OF_0_4_0.exists():
+        CONFIG_OF_0_4_0.unlink()
         with suppress(CommandError):  # the unit may be masked
             call("systemctl", "try-restart", "systemd-resolved")
     if not is_wanted:
@@ -67,10 +69,13 @@ def tell(agent: Session, *, is_wanted: bool) -> None:
     why = "/etc/resolv.conf does not name systemd-resolved's stub, 127.0.0.53"
     try:
         # The unit runs this too, but ignores a failure. Here the error can go into the warning.
-        _route_dns(agent, str(read_listener(agent, "dns")[1]))
+        _, port = read_listener(agent, "dns")
+        _route_dns(agent, str(port))
     except CommandError as error:
         why = str(error)
     with suppress(CommandError):
-        if call("getent", "ahosts", "7f000001.addr.consul.").startswith("127.0.0.1 "):
+        # The agent answers this name with the address that the name spells in hex.
+        answer = call("getent", "ahosts", "7f000001.addr.consul.")
+        if answer.startswith("127.0.0.1 "):
             return
     agent.console.error(f"Warning: processes find no .consul name: {why}.")
