@@ -148,7 +148,7 @@ class Lock:
             await self._wait_until_free(give_up_at_s)
 
         def end(_: object) -> None:
-            if self._tasks is tasks:  # not released, or acquired anew, in the meantime
+            if self._tasks is tasks:  # else a later `acquire` may own `ends_at_s`
                 self.ends_at_s = -inf
             for task in tasks:
                 task.cancel()
@@ -215,7 +215,7 @@ class Lock:
         """
         clock = self._clock
         query = NOW
-        with suppress(NodestateError):  # the next attempt raises a lasting error
+        with suppress(NodestateError):  # if the error lasts, the next attempt raises it
             while (left_s := give_up_at_s - clock.monotonic_s()) > 0:
                 read = await self._calls.list_variable(query).answer()
                 is_locked = any(

@@ -194,10 +194,9 @@ class Nodes(Part):
         room: bool = False,
         missing: bool = False,
     ) -> Reading[DrainShown]:
-        """Read the progress of a node's drain, or preview the drain that `spec` describes.
+        """Read a drain's progress, or preview the drain `spec`; `room` adds where work would go.
 
-        `room` adds where the allocations would go. `missing` adds the work that has left the
-        node and does not serve again yet.
+        `missing` adds the work that has left the node and does not serve again yet.
         """
         options = written_out(room=room, missing=missing)
         spec = self._sent(spec)
@@ -220,10 +219,10 @@ class Nodes(Part):
         parallel: int = 0,
         query: Query = NOW,
     ) -> PreviewShown:
-        """Show where the work of some nodes would go if they were drained; nothing is changed.
+        """Show where work would go if nodes were `lost`, or drained (`parallel` at a time).
 
-        With `lost`, the nodes fail instead. With `parallel`, that many nodes are drained at a
-        time, instead of all at once.
+        The nodes are those in `node_ids` and those that match `filter`. With `parallel=0`, all
+        are drained at once. Nothing is changed.
         """
         ids = [await find_node_id(self._calls, one, query) for one in node_ids]
         body = PreviewSent(

@@ -52,7 +52,7 @@ def warnings_about_loopback(config: ServerConfig) -> list[str]:
 
 def _is_guarded(config: ServerConfig, setting: str) -> bool:
     """Say whether the port is safe on all interfaces: TLS, plus ACLs or client certificates."""
-    # The peer port needs no check here: `check_config` requires TLS if its address is a name.
+    # The peers' own TLS needs no check here: `check_config` requires it if `peer` is a name.
     has_tls = config.has_http_tls and (setting != "rpc" or bool(config.rpc_tls_cert))
     return has_tls and (config.acl_enabled or config.http_tls_verify_client)
 
@@ -61,7 +61,8 @@ def _expects_other_machines(config: ServerConfig, host: str) -> bool:
     """Say whether other machines are likely to connect to this server at `host`.
 
     If the settings list other servers, that is so unless all of them resolve to loopback.
-    Otherwise it is so if the server joins a cluster, or if `host` is this machine's own name.
+    Otherwise it is so if the server joins a cluster, or if `host` is this machine's own name,
+    which Debian maps to 127.0.1.1.
     """
     peers = [one.peer for one in config.servers if one.name != config.name]
     if peers:
