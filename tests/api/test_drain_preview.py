@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from nodestate.api.endpoints.drains import UNRELATED_S, _verdict
+from nodestate.api.endpoints.drains import UNRELATED_S, _verdict_shown
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation, TaskEvent, TaskState
 from nodestate.model.command import CollectGarbage
@@ -429,7 +429,7 @@ def test_a_hidden_job_is_not_said_to_have_no_gap_if_requests_may_fail(
 ):
     call = SimpleNamespace(may=lambda *_: False)
 
-    told = _verdict(call, Verdict(Allocation(), Gap(gap), 2, 1, advice))
+    told = _verdict_shown(call, Verdict(Allocation(), Gap(gap), 2, 1, advice))
 
     assert (told.gap, told.before, told.least, told.advice) == (gap, 2, 1, shown)
 
