@@ -1,7 +1,7 @@
 """TCP and TLS between servers.
 
-This module moves bytes and knows no frames. With TLS, a handler sees a connection only
-after the peer is authenticated.
+This module moves bytes; `transport` splits the bytes into messages. With TLS, a connection is
+handed to its handler only after the peer is authenticated.
 """
 
 import asyncio
@@ -26,18 +26,18 @@ from nodestate.tls.contexts import PeerTls
 log = structlog.get_logger(__name__)
 
 ADDRESSES_MAX: Final = 256
-"""Addresses counted separately; further ones are counted as "others"."""
+"""Refusals are counted separately for this many addresses, and for the rest as "others"."""
 
 
 class Complaints:
-    """Counts refused connections by address; calls `count` for each."""
+    """Counts refused connections by remote address; each refusal also calls `count`."""
 
     def __init__(self, count: Callable[[], None]) -> None:
         self._count = count
         self._counts: dict[str, int] = {}
 
     def note(self, host: str, reason: str) -> None:
-        """Count a refusal; log an address's first, tenth, hundredth and so on."""
+        """Count a refusal, and log it if it is the address's 1st, 10th, 100th and so on."""
         self._count()
         if host not in self._counts and len(self._counts) >= ADDRESSES_MAX:
             host = "others"
@@ -74,7 +74,7 @@ class TlsStream:
         )
 
     def start(self) -> bytes:
-        """Return what is to be sent first; empty for the end that accepts."""
+        """Begin the handshake, and return the first bytes to send; the accepting end has none."""
         self._shake_hands()
         return self._outgoing.read()
 
@@ -99,7 +99,7 @@ class TlsStream:
             raise
 
     def seal(self, data: bytes) -> bytes:
-        """Encrypt `data`; returns nothing once the stream has ended."""
+        """Return `data` encrypted, or empty bytes once the stream has ended."""
         assert self.peer_name, "nobody is there yet"
         if self.has_ended:
             return b""
@@ -136,7 +136,7 @@ KEEPALIVE_IDLE_S: Final = 5
 KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 3
 UNACKED_MS_MAX: Final = 5000
-"""A connection whose bytes nobody acknowledges for so long is dead: dial again."""
+"""A connection is closed as dead when sent bytes stay unacknowledged for this long."""
 BACKLOG_MAX: Final = 128
 TLS_HANDSHAKE_S_MAX: Final = 3.0
 TLS_HANDSHAKES_MAX: Final = 64
@@ -161,7 +161,11 @@ class SystemNetwork:
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
     ) -> "SystemListener":
-        """Bind and accept; `ConfigError` names the address if that fails."""
+        """Listen on an address, and call `accept` to get a handler for each new connection.
+
+        Raises `ConfigError` if the address cannot be bound, or if there is no TLS and the
+        address is not a loopback address.
+        """
         loop = asyncio.get_running_loop()
         tls = self._tls
         if tls is None:
@@ -224,7 +228,7 @@ class SystemListener:
         return self._port
 
     async def close(self) -> None:
-        """Stop accepting; connections live on until their handlers hang up."""
+        """Stop accepting, and abort unfinished TLS handshakes; other connections stay open."""
         self._server.close()
         self._handshakes.end_all()
 
@@ -248,14 +252,14 @@ class SystemConnection:
         self._transport.write(data)
 
     def buffered_bytes(self) -> int:
-        """Return what the socket has not taken; TLS keeps nothing back."""
+        """Return how many bytes wait to be sent; the TLS layer buffers none of its own."""
         return self._transport.get_write_buffer_size()
 
     def remote_host(self) -> str:
         return self._remote_host
 
     def peer_name(self) -> str | None:
-        """Return the server that the other side's certificate names."""
+        """Return the server name in the peer's certificate; `None` without TLS."""
         return None if self._stream is None else self._stream.peer_name
 
     def close(self) -> None:
@@ -290,7 +294,7 @@ class _Protocol(asyncio.Protocol):
 
 
 class _Sealed(asyncio.Protocol):
-    """A TLS connection, which gets its handler after the handshake."""
+    """A TLS connection, which is given to a handler only after the handshake."""
 
     def __init__(self, stream: TlsStream) -> None:
         self._stream = stream
@@ -339,7 +343,7 @@ class _Sealed(asyncio.Protocol):
             self._handler.on_lost()
 
     def _introduce(self, connection: SystemConnection) -> ConnectionHandler:
-        """Hand the authenticated connection to a handler, and return that."""
+        """Hand the authenticated connection to a handler, and return the handler."""
         raise NotImplementedError
 
     def _refuse(self, reason: str) -> None:
@@ -396,7 +400,7 @@ class _Dialled(_Sealed):
         )
 
     async def made(self) -> SystemConnection:
-        """Return the connection once it can be used; `ConnectionError` if it cannot."""
+        """Wait for the TLS handshake and return the connection, or raise `ConnectionError`."""
         try:
             return await self._made
         except BaseException:
@@ -418,22 +422,23 @@ class _Dialled(_Sealed):
     @override
     def _refuse(self, reason: str) -> None:
         if self._made.done():
-            # In TLS 1.3 this end is done before the other has looked at its certificate.
+            # In TLS 1.3 the dialling end finishes its handshake before the peer has checked
+            # our certificate. A refusal then arrives too late for `made` to raise it.
             self._complaints.note(self.remote_host, reason)
         self._fail(PeerRefusedError(reason))
 
     def _fail(self, error: ConnectionError) -> None:
         if not self._made.done():
             self._made.set_exception(error)
-            # Mark it as retrieved, in case the caller has stopped waiting.
+            # Retrieve the exception, or asyncio logs it if the caller has stopped waiting.
             self._made.exception()
 
 
 class _Handshakes:
-    """A listener's unfinished handshakes, oldest first.
+    """A listener's unfinished TLS handshakes, oldest first.
 
-    At the limit, the address with the most loses its oldest, so that a flood from one
-    address cannot crowd out the others.
+    At the limit, the oldest handshake of the address with the most handshakes is aborted. A
+    flood from one address therefore cannot crowd out other addresses.
     """
 
     def __init__(self, complaints: Complaints) -> None:
@@ -455,13 +460,13 @@ class _Handshakes:
             timer.cancel()
 
     def end_all(self) -> None:
-        """Hang up on all of them."""
+        """Abort every connection whose handshake is unfinished."""
         for connection in list(self._timers):
             self.end(connection)
             connection.abort()
 
     def complain(self, connection: _AcceptedSocket, reason: str) -> None:
-        """Record why the peer was refused."""
+        """Stop tracking a handshake, and record why the peer was refused."""
         self.end(connection)
         self._complaints.note(connection.remote_host, reason)
 
@@ -494,7 +499,7 @@ def _set_options(connection: socket.socket) -> None:
 
 
 def _check_loopback(host: str) -> None:
-    """Refuse any other address, since peers are not authenticated."""
+    """Raise `ConfigError` unless the host is loopback: without TLS no peer is authenticated."""
     if not is_loopback(host):
         raise ConfigError(
             f"peer {host!r}: without a cluster key or certificates the address must be "

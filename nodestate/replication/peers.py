@@ -1,11 +1,14 @@
-"""The peers of a server: who they are by the log, where they are, and who may be one.
+"""A server's peers: the members in the log, their addresses, and which servers may connect.
 
-A member has one address: the one in the log. A server that starts with another one in its
-settings has moved. It announces that to every member that it reaches, and they dial it there
-until the leader has written the new address into the log.
+A member's address is the address in the log. A server that starts with a different address in
+its settings has moved. It announces the new address to every member that it reaches, and those
+members dial the new address until the leader has written it into the log.
 
-Settings that list other servers are read the same way: an address that has changed since
-the last start is newer than the log, and any other is only where a cluster begins.
+The same holds for other servers' addresses in the settings. An address that has changed since
+the last start counts as newer than the log. An unchanged address serves only to form the
+cluster.
+
+An incarnation is the random id of a server's data directory (see `formation`).
 """
 
 from collections.abc import Callable
@@ -57,17 +60,22 @@ TWO_CLUSTERS: Final = (
 FAREWELL_S: Final = 2.0
 """How long the connection to a removed server stays open."""
 SETTINGS_FILE: Final = "servers"
-"""The addresses in the settings with which this server last took part."""
+"""The file that keeps the addresses of the last run's settings, to detect changed ones."""
 
 _servers_decoder: Final = msgspec.json.Decoder(tuple[ServerAddress, ...])
 
 
 class _Move(NamedTuple):
-    """Addresses of a member that are newer than the log here.
+    """A member's new addresses, which this server's log does not have yet.
 
-    They count until the log has others than `logged`, or has reached `members_index`, the
-    entry that they are from; 0 if no log has them yet. Where only the settings have them,
-    `incarnation` has to answer there: they may lead to a machine that was replaced.
+    `server` has the new addresses, and `logged` the peer and HTTP address in the local log.
+    `members_index` is the log entry that has the new addresses: the move ends when the local
+    log reaches that entry. If `members_index` is 0, no log has the new addresses yet, and the
+    move ends when the logged addresses change.
+
+    `incarnation` is set if the new peer address comes only from the local settings. The server
+    that answers there must have this incarnation, because the settings may point to a machine
+    that has been replaced.
     """
 
     server: ServerAddress
@@ -77,7 +85,7 @@ class _Move(NamedTuple):
 
 
 class Peers:
-    """Connections to the other servers, their addresses, and the handshake's decisions."""
+    """Connects to the other servers, tracks their addresses, and decides on handshakes."""
 
     def __init__(  # noqa: PLR0913  every one is a thing of its own
         self,
@@ -93,7 +101,7 @@ class Peers:
         metrics: Metrics,
         logger: structlog.stdlib.BoundLogger,
     ) -> None:
-        """`form` begins to join a cluster."""
+        """`form` is called to write the first log entry of a cluster to found or to join."""
         self._config = config
         self._disk = disk
         self._network = network
@@ -114,24 +122,27 @@ class Peers:
         self._engine: Engine | None = None
         self._is_caught_up: Callable[[], bool] = lambda: False
         self._moves: dict[str, _Move] = {}
-        # By server: the data directory that last dialled; who answers there now, and who
-        # is about to; why it last refused this server; since when it has been no member.
         self._callers: dict[str, str] = {}
+        """The incarnation in each peer's last accepted `Hello`."""
         self._reached: dict[str, Welcome] = {}
+        """The `Welcome` of each peer to which an outgoing connection is open."""
         self._pending: dict[str, Welcome] = {}
+        """Each accepted `Welcome`, until the transport reports the peer as connected."""
         self._last_refusals: dict[str, str] = {}
+        """Why each peer last refused this server."""
         self._strangers: dict[str, float] = {}
+        """For each peer that is not a member, the monotonic time when that was noticed."""
         self._releases = {config.name: __version__}
 
     async def start(self, formation_state: FormationState) -> None:
-        """Listen to peers, and dial those that are known."""
+        """Listen for peers and dial the known ones; without a cluster, prepare to form one."""
         self._formation_state = formation_state
         if self._engine is not None and formation_state.formation is not None:
             self._compare_settings(self._engine, formation_state.formation)
             self.servers = self._current_servers(self._engine)
         host, port = listen_address(self._config, "peer")
         if port == 0:
-            # Nobody could know where: a server that is alone, and stays so.
+            # No peer could know a random port, so this server runs alone, without a transport.
             self.form_from_now_on()
             return
         self._transport = PeerTransport(
@@ -155,13 +166,13 @@ class Peers:
             self.form_from_now_on()
 
     def take_part(self, engine: Engine, is_caught_up: Callable[[], bool]) -> None:
-        """Take the members from the engine's log from now on."""
+        """Use the members in the engine's log as the peers from now on."""
         self._engine = engine
         self._is_caught_up = is_caught_up
         self.on_members_changed()
 
     async def close(self) -> None:
-        """Hang up everywhere."""
+        """Stop listening and dialling, and close every peer connection."""
         if self._transport is not None:
             await self._transport.close()
 
@@ -174,13 +185,16 @@ class Peers:
         return self._transport is not None and self._transport.is_connected(peer_id)
 
     async def try_handshake(self, server: ServerAddress, *, deadline_s: float) -> str:
-        """Return why a server cannot become a member; "" if it can, or is not there."""
+        """Try a handshake with a server, and return why the server cannot become a member.
+
+        Returns "" if there is no objection, and also if the server cannot be reached.
+        """
         host, port = split_address(server.peer_address)
         transport = self._transport
         if transport is not None and transport.is_connected(
             server.server_id, at=(host, port)
         ):
-            # It has welcomed this one, and another greeting would end that connection.
+            # The server has accepted our handshake. A second one would end that connection.
             return ""
         return await try_handshake(
             server,
@@ -198,16 +212,16 @@ class Peers:
     # Forming a cluster
 
     async def _wait_before_forming(self) -> None:
-        """Wait before forming a cluster, in case an existing one dials this server.
+        """Wait before forming a cluster, in case an existing cluster dials this server.
 
-        An empty directory may belong to a member that lost its disk. It would otherwise
-        lead a second cluster.
+        An empty directory may belong to a member that lost its disk. Without the wait, that
+        member could form a second cluster.
         """
         await self._clock.sleep(self._config.formation_wait_s)
         self.form_from_now_on()
 
     def form_from_now_on(self) -> None:
-        """Allow this server to form a cluster."""
+        """Allow this server to form a cluster, and form it now if the conditions are met."""
         self._may_form = True
         self._form_if_due()
 
@@ -217,10 +231,10 @@ class Peers:
             if formation is not None:
                 self._form(formation)
 
-    # What the transport asks and tells
+    # Called by the transport
 
     def hello(self, called_id: str) -> Hello:
-        """Return what to say when dialling a server."""
+        """Return the `Hello` with which this server introduces itself to `called_id`."""
         own = self._formation_state.own
         here = self._configured[own.server_id]
         members_index = 0
@@ -242,7 +256,10 @@ class Peers:
         )
 
     def judge_hello(self, hello: Hello) -> Welcome | HelloRefusal:
-        """Return the answer to a server that dials."""
+        """Accept or refuse a server that has dialled this server.
+
+        If the caller is accepted, record its incarnation and the address that it announces.
+        """
         claim = PeerClaim(
             hello.server_id, hello.incarnation, hello.formation, hello.called_id
         )
@@ -264,10 +281,10 @@ class Peers:
         )
 
     def judge_welcome(self, welcome: Welcome) -> str:
-        """Return why to hang up on the server that was dialled, "" to keep the connection.
+        """Return why to hang up on the server that was dialled; "" keeps the connection.
 
-        Another incarnation at a member's logged address is that member after losing its
-        disk.
+        A different incarnation is accepted at a member's logged address: the member has lost
+        its disk. It is refused at an address that only the local settings have.
         """
         claim = PeerClaim(welcome.server_id, welcome.incarnation, welcome.formation)
         reason = self._judge(claim, "")
@@ -283,7 +300,11 @@ class Peers:
         return reason
 
     def was_refused(self, peer_id: str, reason: str) -> None:
-        """Log a refusal once; while the cluster forms, at debug level only."""
+        """Log that a peer refused this server, unless the reason is the same as last time.
+
+        Refusals that are normal while a cluster forms or takes this server in are logged at
+        debug level.
+        """
         if self._last_refusals.get(peer_id) == reason:
             return
         self._last_refusals[peer_id] = reason
@@ -300,7 +321,7 @@ class Peers:
         log("connection refused by peer", peer=peer_id, reason=reason)
 
     def is_refused_as_no_member(self) -> bool:
-        """Say whether a member's last answer was that this server is none."""
+        """Say whether some member's last answer was that this server is not a member."""
         refusals = self._last_refusals
         return any(refusals.get(one.server_id) == NO_MEMBER for one in self.servers)
 
@@ -316,6 +337,11 @@ class Peers:
         self._reached.pop(peer_id, None)
 
     def _judge(self, claim: PeerClaim, address: str) -> str:
+        """Return why a peer is refused, or "" to accept the peer.
+
+        If this server has no cluster yet, the claim may also make it form a cluster, or join
+        the peer's cluster.
+        """
         was_formed = self._formation_state.formation is not None
         reason = self._formation_state.judge(claim)
         if not was_formed and claim.formation is None:
@@ -328,7 +354,10 @@ class Peers:
         return reason
 
     def _is_stranger(self, server_id: str, address: str) -> bool:
-        """Say whether a peer is no member, or may not be dialled without TLS."""
+        """Say whether a peer must be refused as a non-member.
+
+        Without TLS, so is a peer that announces a malformed or non-loopback address.
+        """
         if self._is_certainly_no_member(server_id):
             return True
         if not address or self._config.has_peer_tls:
@@ -340,10 +369,11 @@ class Peers:
         return not is_loopback(host)
 
     def _is_replaced(self, hello: Hello) -> bool:
-        """Say whether another machine has taken the place of the one that dials.
+        """Say whether the caller has a different incarnation than the member of that name.
 
-        The member's incarnation is the one that answers at its address, or else the one in the
-        log. A caller whose configuration is newer than the one here is not judged.
+        The member's incarnation is the one that answers at the member's address, or else the
+        one in the log. Returns `False` if the caller's Raft configuration is newer than the
+        local one.
         """
         engine = self._engine
         if engine is None or hello.members_index > engine.configuration_index():
@@ -355,7 +385,10 @@ class Peers:
         return expected not in (None, "", hello.incarnation)
 
     def _take_address(self, hello: Hello) -> None:
-        """Use the address that a member announces, if it is newer than the local log's."""
+        """Dial a member at the address in its `Hello`, if that is newer than the local log's.
+
+        A caller that the local log does not list is always dialled at the address it announces.
+        """
         engine = self._engine
         member = None
         if engine is not None:
@@ -375,14 +408,18 @@ class Peers:
                 "",
             )
         elif hello.incarnation == member.incarnation:
-            # It is where the log has it, whatever the settings here say.
+            # The member itself announces no move, which overrules the local settings.
             self._moves.pop(hello.server_id, None)
         self.on_members_changed()
 
     # Who the peers are
 
     def has_member_incarnation(self, peer_id: str) -> bool:
-        """Say whether the peer has the data directory that the log knows it by (F12)."""
+        """Say whether the peer last dialled with the incarnation that the log has for it.
+
+        Only such a peer's votes and acknowledgements count (F12 in
+        tests/replication/README.md).
+        """
         engine = self._engine
         if engine is None:
             return False
@@ -393,12 +430,16 @@ class Peers:
         return member.incarnation == self._callers.get(peer_id)
 
     def reached_by_dialling(self, peer_id: str) -> str | None:
-        """Return which data directory answers at the peer's address now."""
+        """Return the incarnation that answers at the peer's address; `None` if not connected."""
         welcome = self._reached.get(peer_id)
         return None if welcome is None else welcome.incarnation
 
     def reached_incarnation(self, peer_id: str) -> str | None:
-        """Return which data directory a peer has that is connected, both ways, now."""
+        """Return the incarnation of a connected peer, if both directions agree on it.
+
+        Returns `None` unless the server that answers at the peer's address is also the server
+        that last dialled under the peer's name.
+        """
         reached = self.reached_by_dialling(peer_id)
         return reached if reached == self._callers.get(peer_id) else None
 
@@ -424,7 +465,10 @@ class Peers:
         )
 
     def forget_strangers(self) -> None:
-        """Disconnect removed servers after `FAREWELL_S`: they may still owe an answer."""
+        """Disconnect each peer that has not been a member for `FAREWELL_S`.
+
+        The delay lets a removed server send the answers that it still owes.
+        """
         if self._transport is None:
             return
         now_s = self._clock.monotonic_s()
@@ -437,7 +481,11 @@ class Peers:
                 self._transport.remove_peer(peer_id)
 
     def _is_certainly_no_member(self, server_id: str) -> bool:
-        """Say whether a server is no member; never without a leader, as the log may lag."""
+        """Say whether a server is not a member, according to a log that is known to be current.
+
+        Returns `False` while the local log may be outdated: this server has no recent contact
+        with a leader, has not caught up, or has an uncommitted change of members.
+        """
         engine = self._engine
         if engine is None or engine.configuration().member(server_id) is not None:
             return False
@@ -451,10 +499,10 @@ class Peers:
         )
         return is_in_contact and self._is_caught_up()
 
-    # Where they are
+    # The peers' addresses
 
     def address_of(self, member: MemberEntry) -> ServerAddress:
-        """Return where a member is reached; by the settings, if the log does not say."""
+        """Return a member's addresses: from a pending move, else the log, else the settings."""
         move = self._moves.get(member.server_id)
         if move is not None:
             return move.server
@@ -468,7 +516,11 @@ class Peers:
         return ServerAddress(member.server_id, peer, http)
 
     def moved(self, member: MemberEntry) -> MemberEntry | None:
-        """Return a member with its new addresses, if it is reached there, else `None`."""
+        """Return the member with its new addresses, if the leader should write them to the log.
+
+        Returns `None` if the member has not moved, if a log has the new addresses already, or
+        if another server's move is not yet confirmed by a connection to its incarnation.
+        """
         move = self._moves.get(member.server_id)
         if move is None or move.members_index:
             return None
@@ -484,7 +536,7 @@ class Peers:
         )
 
     def on_members_changed(self) -> None:
-        """Dial the members of the latest configuration where they are, and list them."""
+        """Drop finished moves, update `servers`, and dial each member at its current address."""
         engine = self._engine
         assert engine is not None
         for server_id, move in list(self._moves.items()):
@@ -504,6 +556,7 @@ class Peers:
         return tuple(map(self.address_of, engine.configuration().members))
 
     def _places(self) -> dict[str, tuple[str, int]]:
+        """Return the host and port of each server that has a valid peer address."""
         places = {}
         for server in self.servers:
             if not server.peer_address:
@@ -521,10 +574,10 @@ class Peers:
         return places
 
     def _compare_settings(self, engine: Engine, formation: Formation) -> None:
-        """Find out which addresses in the settings are newer than the log.
+        """Record a move for each member whose address in the settings is newer than the log.
 
-        They are the addresses that have changed since this server last took part. Others
-        may be long outdated, or be addresses at which a server only listens.
+        An address counts as newer only if it has changed since the settings were last saved. An
+        unchanged address may be long outdated, or be one on which a server only listens.
         """
         before = {one[0]: ServerAddress(*one) for one in formation.addresses}
         content = self._disk.read_file(SETTINGS_FILE)
@@ -558,7 +611,7 @@ class Peers:
                 )
 
     def save_settings(self) -> None:
-        """Remember the addresses in the settings, once the log has what is new in them."""
+        """Save the settings' addresses to disk, once per run, as soon as no move is pending."""
         if self._engine is None or self._has_saved_settings or self._moves:
             return
         self._has_saved_settings = True
@@ -577,7 +630,7 @@ def _is_dialable(address: str) -> bool:
 
 
 def servers_of(config: ServerConfig) -> tuple[ServerAddress, ...]:
-    """Return all servers of the configuration, sorted by id; this one is among them."""
+    """Return the servers in the settings, sorted by id; `ConfigError` if this one is missing."""
     servers = {
         server.name: ServerAddress(server.name, server.peer, server.http)
         for server in config.servers

@@ -1,8 +1,9 @@
 """Snapshot install: a leader sends its newest snapshot to a follower that is far behind.
 
-It goes in chunks. Each is answered with how much the follower has, and the next one begins
-there: so either side may restart in the middle. The follower says "installed" only once the
-whole file is verified, durable and the state that it serves (F7).
+The file is sent in chunks. The follower answers each chunk with the number of bytes that it
+has, and the next chunk begins there, so either side may restart in the middle. The follower
+answers "installed" only once the file is verified, durable and in use as its state (F7 in
+tests/replication/README.md).
 """
 
 import asyncio
@@ -24,17 +25,17 @@ REPLY_S_MAX: Final = 5.0
 ATTEMPTS_MAX: Final = 5
 """After this many chunks in a row without an answer, sending backs off."""
 POLL_S: Final = 1.0
-"""How often a peer that has all of the file is asked whether it is installed."""
+"""How often a peer that has the whole file is asked whether it has installed the snapshot."""
 PAUSE_S_MIN: Final = 0.001
-"""Shorter pauses between chunks are saved up until they make one."""
+"""A shorter pause between chunks is skipped, and its time is added to the next pause."""
 SENDING_S_MAX: Final = 3600.0
-"""Sending one snapshot is given up after this time: it is too old by then."""
+"""A transfer is given up after this time, because its snapshot is too old by then."""
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 60.0
 
 
 class _NotTakenError(NodestateError):
-    """A peer does not answer, or says why it cannot take the snapshot."""
+    """A transfer has failed: the peer is silent, too slow, or refuses the snapshot."""
 
 
 class _Sending:
@@ -53,7 +54,7 @@ class _Sending:
         self.begin(info, 0)
 
     def begin(self, info: SnapshotInfo, sequence: int) -> None:
-        """Begin to send a file; answers up to `sequence` concern an earlier file."""
+        """Start at byte 0 of a file; replies numbered up to `sequence` are for an earlier file."""
         self.info = info
         self.offset = 0
         self.sequence = self.sequence_before = self.answered_sequence = sequence
@@ -64,10 +65,11 @@ class _Sending:
         return self.offset == self.info.byte_count
 
     def is_about(self, reply: SnapshotReply) -> bool:
-        """Say whether this answers the last chunk of the file.
+        """Say whether a reply counts: it must be the first answer to the chunk sent most recently.
 
-        "Installed" and a refusal are final, so they count even as answers to an earlier
-        chunk: verifying a file may take longer than we waited.
+        "Installed" and a refusal are final, so they also count as answers to an earlier chunk
+        of this file. The peer may need longer to verify a file than the leader waits for an
+        answer.
         """
         if reply.index != self.info.index:
             return False
@@ -76,7 +78,7 @@ class _Sending:
         return self.answered_sequence < reply.sequence == self.sequence
 
     def take_reply(self) -> SnapshotReply | None:
-        """Return the answer, once."""
+        """Return the waiting reply and clear it; `None` if no reply is waiting."""
         reply, self.reply = self.reply, None
         if reply is not None:
             self.answered_sequence = reply.sequence
@@ -86,7 +88,7 @@ class _Sending:
 class SnapshotSender:
     """The leader's side: sends at most one snapshot to each peer at a time.
 
-    After a failure it waits before it accepts another `offer`, longer each time.
+    After a failed transfer, `offer` is ignored for that peer during a growing back-off.
     """
 
     def __init__(  # noqa: PLR0913  every one is a thing of its own
@@ -102,10 +104,10 @@ class SnapshotSender:
         metrics: Metrics,
         logger: structlog.stdlib.BoundLogger,
     ) -> None:
-        """`on_installed` is called with a peer and the entry that its snapshot ends with.
+        """`on_installed` is called with the peer's id and the index of the installed snapshot.
 
         `on_failed` is called when a transfer has failed, perhaps because the file is damaged.
-        `bytes_per_s_max` bounds what goes to one peer.
+        `bytes_per_s_max` limits the rate to each peer.
         """
         assert bytes_per_s_max > 0
         self._store = store
@@ -122,7 +124,11 @@ class SnapshotSender:
         self._declare(metrics)
 
     def offer(self, peer_id: str, term: int) -> None:
-        """Begin to send the newest snapshot, unless that is under way or has just failed."""
+        """Start sending the newest snapshot to a peer.
+
+        Does nothing if a transfer to the peer is running in this term, if the peer's back-off
+        has not ended, or if there is no snapshot.
+        """
         sending = self._sendings.get(peer_id)
         if sending is not None and sending.term == term:
             return
@@ -144,19 +150,19 @@ class SnapshotSender:
         return min((s.info.index for s in self._sendings.values()), default=None)
 
     def on_reply(self, peer_id: str, reply: SnapshotReply) -> None:
-        """Take a peer's answer, of a term that is not newer than ours."""
+        """Pass a peer's reply to its transfer; the reply's term must not be newer than ours."""
         sending = self._sendings.get(peer_id)
         if sending is not None and sending.is_about(reply):
             sending.reply = reply
             sending.woken.set()
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Stop sending to a peer; once it is back, it may be offered one at once."""
+        """End the transfer to a peer, and clear its back-off so that a retry can start at once."""
         self._backoffs.pop(peer_id, None)
         self._end(peer_id)
 
     def stop(self) -> None:
-        """Stop sending: this server does not lead any more."""
+        """End all transfers, because this server is no longer the leader."""
         self._backoffs.clear()
         for peer_id in tuple(self._sendings):
             self._end(peer_id)
@@ -205,9 +211,10 @@ class SnapshotSender:
         return self._judge(sending, reply)
 
     async def _read(self, sending: _Sending) -> bytes | None:
-        """Return the next chunk, empty once the peer has them all.
+        """Return the next chunk's bytes; empty once the peer has the whole file.
 
-        If the file was removed, begin with the newest one and return `None`.
+        If the file cannot be read and a newer snapshot exists, restart the transfer with the
+        newer snapshot and return `None`.
         """
         info, offset = sending.info, sending.offset
         length = min(CHUNK_BYTES_MAX, info.byte_count - offset)
@@ -228,19 +235,20 @@ class SnapshotSender:
     def _pause_s(self, sending: _Sending) -> float:
         """Return how long to wait before the next chunk."""
         if sending.is_sent():
-            # The peer is verifying and installing it.
+            # The peer is verifying and installing the snapshot.
             return POLL_S
         pause_s = sending.next_at_s - self._clock.monotonic_s()
         return pause_s if pause_s >= PAUSE_S_MIN else 0.0
 
     async def _pause(self, sending: _Sending, seconds: float) -> None:
-        """Wait that long, or until there is an answer or sending was stopped."""
+        """Wait for `seconds`, or until a reply arrives or the transfer is ended."""
         if seconds <= 0 or sending.reply is not None or sending.is_over:
             return
         sending.woken.clear()
         await wait_or_set(sending.woken, self._clock, seconds)
 
     def _post(self, sending: _Sending, data: bytes) -> None:
+        """Send a chunk, and set the earliest time for the next chunk by the rate limit."""
         self._sequence += 1
         sending.sequence = self._sequence
         chunk = SnapshotChunk(
@@ -258,7 +266,11 @@ class SnapshotSender:
             self._sent_bytes.add(len(data))
 
     def _judge(self, sending: _Sending, reply: SnapshotReply) -> bool:
-        """Continue where the peer is; say whether it has installed the snapshot."""
+        """Handle a reply, and say whether the peer has installed the snapshot.
+
+        Otherwise the next chunk starts at the peer's byte count. Raises `_NotTakenError` if the
+        peer refuses the snapshot, or claims more bytes than the file has.
+        """
         if reply.reason:
             raise _NotTakenError(reply.reason)
         if reply.is_installed:
@@ -273,11 +285,12 @@ class SnapshotSender:
             raise _NotTakenError(
                 f"{reply.received_bytes} bytes received of {sending.info.byte_count}"
             )
-        # Not always where our last chunk ended: either side may have restarted.
+        # This may differ from the end of our last chunk: either side may have restarted.
         sending.offset = reply.received_bytes
         return False
 
     def _put_off(self, peer_id: str, error: Exception) -> None:
+        """Count and log a failed transfer, and lengthen the peer's back-off."""
         backoff = self._backoffs.setdefault(
             peer_id, Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
         )
@@ -306,7 +319,7 @@ class SnapshotSender:
 
 
 IDLE_S_MAX: Final = 60.0
-"""How long an unfinished file is kept for a leader that sends no more of it."""
+"""An unfinished file is removed when no chunk has arrived for this long."""
 REASON_LENGTH: Final = 1000
 
 
@@ -344,11 +357,11 @@ class SnapshotReceiver:
         metrics: Metrics,
         logger: structlog.stdlib.BoundLogger,
     ) -> None:
-        """`reply` sends an answer once the term in it is durable.
+        """`reply` sends an answer once the answer's term is durable.
 
-        `is_needed` says whether the commit index is lower than a snapshot's. `install`
-        replaces state and log by a durable snapshot; an error in it stops the server, and
-        the next start recovers from the snapshot.
+        `is_needed` says whether a snapshot's index is beyond the commit index. `install`
+        replaces the state and the log with a durable snapshot. An error in `install` stops the
+        server, and the next start recovers from the snapshot.
         """
         self._store = store
         self._reply = reply
@@ -367,12 +380,12 @@ class SnapshotReceiver:
         self._declare(metrics)
 
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
-        """Take a chunk from the leader of the current term; it is answered later."""
+        """Queue a chunk from the current leader; a task writes the chunk and then answers it."""
         if self._is_finishing(leader_id, chunk):
-            # The leader asks whether we are alive; verifying may take minutes.
+            # Verifying may take minutes. Answer at once, or the leader gives the transfer up.
             self._answer(leader_id, chunk, chunk.total_bytes)
             return
-        # A leader sends one chunk at a time, so an older one that waits is out of date.
+        # A leader sends one chunk at a time, so a chunk that still waits is outdated.
         self._waiting = leader_id, chunk
         if not self._is_working:
             self._is_working = True
@@ -380,7 +393,7 @@ class SnapshotReceiver:
             self._spawner.spawn(self._work(), name="snapshot from leader")
 
     def abandon(self) -> None:
-        """Remove what was received: no leader will send the rest."""
+        """Discard the partly received file, because no leader will send the rest."""
         self._waiting = None
         if self._is_working:
             self._is_unwanted = True
@@ -388,6 +401,7 @@ class SnapshotReceiver:
             self._drop()
 
     def _is_finishing(self, leader_id: str, chunk: SnapshotChunk) -> bool:
+        """Say whether the chunk belongs to a file that is complete and is being verified."""
         received = self._received
         if received is None or not received.is_finishing:
             return False
@@ -408,6 +422,7 @@ class SnapshotReceiver:
             self._idle_timer = self._clock.call_later(IDLE_S_MAX, self.abandon)
 
     async def _take(self, leader_id: str, chunk: SnapshotChunk) -> None:
+        """Write and answer one chunk; after the last chunk, verify and install the snapshot."""
         if not self._is_needed(chunk.index):
             self._drop()
             self._answer_installed(leader_id, chunk)
@@ -424,8 +439,8 @@ class SnapshotReceiver:
             return
         if self._is_unwanted:
             return
-        # Entries may have arrived meanwhile. If more is committed than the snapshot has,
-        # installing it would undo that.
+        # Entries may have arrived meanwhile. If the commit index has passed the snapshot,
+        # installing the snapshot would undo committed entries.
         if self._is_needed(info.index):
             self._install(info, state)
             self._has_failed = False
@@ -434,7 +449,11 @@ class SnapshotReceiver:
         self._answer_installed(leader_id, chunk)
 
     async def _add(self, leader_id: str, chunk: SnapshotChunk) -> _Received | None:
-        """Write the chunk and answer it; return the file instead if it is complete."""
+        """Append a chunk to its file, and return the file if it is now complete.
+
+        Otherwise answer with the number of bytes received so far, and return `None`. A chunk
+        that does not start at the file's end is not written.
+        """
         received = self._received_so_far(leader_id, chunk)
         if received is None or chunk.offset != received.received_bytes:
             count = 0 if received is None else received.received_bytes
@@ -453,7 +472,11 @@ class SnapshotReceiver:
     def _received_so_far(
         self, leader_id: str, chunk: SnapshotChunk
     ) -> _Received | None:
-        """Return the file that the chunk belongs to, a new one if it is the first."""
+        """Return the file that the chunk belongs to, and discard any other unfinished file.
+
+        A chunk at offset 0 starts a new file. For a later chunk of an unknown file, returns
+        `None`.
+        """
         received = self._received
         if received is not None and received.is_continued_by(leader_id, chunk):
             return received
@@ -465,7 +488,7 @@ class SnapshotReceiver:
         return self._received
 
     async def _finish(self, received: _Received) -> tuple[SnapshotInfo, State]:
-        """Verify and load the file, and make it durable; nothing is answered yet (F7)."""
+        """Verify and load the complete file, and make it durable; the caller answers (F7)."""
         received.is_finishing = True
         started_s = self._clock.monotonic_s()
         info, state = await received.file.finish()

@@ -1,12 +1,14 @@
 """A replica's snapshots: when to write one, compacting the log, installing the leader's.
 
-A snapshot is due after so many entries or bytes since the last one; a large state waits for
-more bytes. It is written by a task, from a copy of the state, while the server goes on. Only
-when it is durable and verified does the journal drop what it covers, all but a tail: a follower
-that is a little behind can then be sent entries instead of a snapshot.
+A snapshot is due after a set number of entries or bytes since the last snapshot; for a large
+state the limit of bytes is higher. A task writes the snapshot from a copy of the state while
+the server goes on. Only when the snapshot is durable and verified does the journal drop the
+entries that it covers. A tail of those entries stays, so that a follower that is a little
+behind can be sent entries instead of a snapshot.
 
-The newest snapshot is checked before it is saved, after a transfer has failed, and at
-intervals. If it is damaged, a new one is written from memory, at the same index if need be.
+The newest snapshot is checked for damage before an operator saves it, after a transfer has
+failed, and at intervals. A damaged snapshot is replaced from memory, at the same index if need
+be.
 """
 
 import asyncio
@@ -37,7 +39,7 @@ CHECK_BYTES_PER_S_MAX: Final = 256 << 10
 """A large snapshot is checked less often, so that checks read no more than this on average."""
 KEPT: Final = 2
 KEPT_IN_USE: Final = 6
-"""How many snapshots are kept while one is sent, so that it is not removed meanwhile."""
+"""How many snapshots are kept during a transfer, so that the file being sent is not removed."""
 STATE_BYTES_PER_LOG_BYTE: Final = 2
 """A restart replays a byte of the log about as fast as it loads two of a snapshot."""
 ALLOCATION_BYTES: Final = 2000
@@ -46,11 +48,11 @@ NOT_NOW: Final = "no snapshot can be taken now"
 STOPPED: Final = "the server stopped before the snapshot was written"
 TAIL_BYTES_PER_ENTRY: Final = 2 << 10
 TAIL_BYTES_MIN: Final = 16 << 20
-"""The entries kept for lagging followers are in memory, and one may have megabytes."""
+"""The tail has a limit in bytes too: it stays in memory, and one entry may have megabytes."""
 
 
 class Limits(NamedTuple):
-    """When a snapshot is due, and how many entries that it covers stay in the log."""
+    """The entries or bytes that make a snapshot due, and the entries that compaction keeps."""
 
     entries_max: int
     bytes_max: int
@@ -89,12 +91,12 @@ class Compactor:
         metrics: Metrics,
         logger: structlog.stdlib.BoundLogger,
     ) -> None:
-        """`capture` returns `None` if no snapshot can be taken now.
+        """`capture` returns the state to write, or `None` if no snapshot can be taken now.
 
         `oldest_in_use` returns the index of the oldest snapshot that is being sent to a
-        follower: the entries after it stay, since the follower will need them next.
-        `slowest_index` returns the last entry that all answering followers have.
-        `save_events` writes down the events that the dropped entries caused.
+        follower. The entries after that index are kept, since the follower will need them next.
+        `slowest_index` returns the last entry that all answering followers have. `save_events`
+        writes the event history up to a snapshot to disk.
         """
         self._limits = limits
         self._capture = capture
@@ -111,7 +113,8 @@ class Compactor:
         self._covered = _AppliedAmount(0, 0)
         self._collected_count = 0  # of records, since the last capture or install
         self._is_log_garbage = False
-        # Set from the capture until the log is compacted; done once the snapshot is durable.
+        # This future exists from the capture until the log is compacted. It gets its result
+        # earlier, as soon as the snapshot is durable.
         self._under_way: asyncio.Future[SnapshotInfo] | None = None
         self._idle = asyncio.Event()
         self._idle.set()
@@ -126,10 +129,11 @@ class Compactor:
         )
 
     def note_collected(self, count: int, *, left_count: int) -> None:
-        """Count records that garbage collection has removed; the state has `left_count`.
+        """Count records that garbage collection has removed; `left_count` records remain.
 
-        Once more are gone than are left, the log, which is in memory, is mostly about those,
-        and a snapshot is cheap. It waits until it frees as many entries as the tail keeps.
+        A snapshot becomes due when more records were removed than remain: the log in memory is
+        then mostly about removed records, and the small state is cheap to write. At least
+        `tail_entries` entries must have been applied since the last snapshot, too.
         """
         self._collected_count += count
         self._is_log_garbage = (
@@ -138,27 +142,31 @@ class Compactor:
         )
 
     def note_installed(self) -> None:
-        """Count from here: the leader's snapshot was installed."""
+        """Restart the counts towards the next snapshot: the leader's snapshot was installed."""
         self._covered = self._applied
         self._collected_count, self._is_log_garbage = 0, False
 
     async def drop_superseded(self) -> None:
-        """Remove the segments before the log's base, and older snapshots.
+        """Remove the journal's segments before the log's base, and old snapshots.
 
-        For after an install: the disk may be full before a snapshot of our own is due.
+        Call this after an install, or the disk may fill up before the next snapshot is due.
         """
         await self._drop(self._journal.base_index())
 
     def start_if_due(self, added_count: int = 0) -> None:
-        """Begin to write a snapshot if it is time.
+        """Start writing a snapshot if one is due.
 
-        The state has `added_count` allocations more than the newest snapshot.
+        `added_count` is how many more allocations the state has than the newest snapshot.
         """
         if self._is_due(added_count):
             self.start_if_possible()
 
     def start_if_possible(self) -> None:
-        """Begin to write a snapshot, unless one is under way or has just failed."""
+        """Start writing a snapshot, due or not.
+
+        Does nothing while a snapshot is being written, during the back-off after a failure, or
+        if `capture` returns no state.
+        """
         if self._under_way is not None:
             return
         if self._clock.monotonic_s() < self._backoff.due_s:
@@ -189,11 +197,13 @@ class Compactor:
         if self._is_log_garbage or self._entries_since() >= self._limits.entries_max:
             return True
         bytes_since = self._applied.byte_count - self._covered.byte_count
-        # With a fixed limit, a state ten times as large would cost a hundred times the work.
+        # The limit grows with a large state. With a fixed limit, building a state ten times as
+        # large would write ten times as many snapshots, each ten times as large.
         state_bytes = self._store.state_bytes
         if state_bytes // STATE_BYTES_PER_LOG_BYTE <= self._limits.bytes_max:
             return bytes_since >= self._limits.bytes_max
-        # What the log has added would have to be loaded too: that saves a restart little.
+        # Count new allocations into the state's size. A restart would have to load them from
+        # the new snapshot, which saves little over replaying their entries.
         state_bytes += max(0, added_count) * ALLOCATION_BYTES
         return bytes_since >= state_bytes // STATE_BYTES_PER_LOG_BYTE
 
@@ -223,9 +233,9 @@ class Compactor:
             self._put_off(error)
         else:
             result.set_result(info)
-            # The leader's may have been installed since, which covers more.
+            # A snapshot from the leader, which covers more, may have been installed meanwhile.
             self._covered = max(self._covered, applied)
-            # That was judged by the log before this snapshot.
+            # If the flag was set during the write, it was set for the log before this snapshot.
             self._is_log_garbage = False
             self._note_written(info, self._clock.monotonic_s() - started_s)
             await self._let_go(info.index)
@@ -235,7 +245,11 @@ class Compactor:
             self._idle.set()
 
     async def _let_go(self, index: int) -> None:
-        """Drop the entries and older snapshots that nobody needs any more."""
+        """Compact the log up to a new snapshot's `index`, but keep a tail for followers.
+
+        The tail has `tail_entries` entries, or more if the slowest follower needs them, within
+        a limit in bytes.
+        """
         count = self._limits.tail_entries
         keep_from = self._journal.first_within(
             range(min(index - count, self._slowest_index()) + 1, index + 1),
@@ -244,6 +258,7 @@ class Compactor:
         await self._drop(keep_from)
 
     async def _drop(self, keep_from: int) -> None:
+        """Drop the entries before `keep_from` and old snapshots, except what a transfer needs."""
         oldest_in_use = self._oldest_in_use()
         if oldest_in_use is not None:
             keep_from = min(keep_from, oldest_in_use + 1)
@@ -254,6 +269,7 @@ class Compactor:
             self._logger.warning("old snapshots cannot be removed", error=str(error))
 
     def _put_off(self, error: Exception) -> None:
+        """Count a failed write and lengthen the back-off; log only the first failure in a row."""
         self._failed.add()
         if self._backoff.pause_s == 0.0:
             self._logger.error("snapshot cannot be written", error=str(error))
@@ -307,7 +323,7 @@ class Compactor:
 def _fail(result: asyncio.Future[SnapshotInfo], reason: str) -> None:
     if not result.done():
         result.set_exception(SnapshotError(reason))
-        # Usually nobody waits for it; reading it keeps asyncio from logging that.
+        # Usually nobody awaits the future. Retrieve the exception, or asyncio logs it.
         result.exception()
 
 
@@ -315,9 +331,9 @@ NOT_IN_TIME: Final = "the snapshot was not written in time"
 
 
 class SnapshotOwner(NamedTuple):
-    """The replica being snapshotted.
+    """The parts of the replica that `Snapshotting` uses.
 
-    `adopt` replaces its state by that of an installed snapshot, at a given index.
+    `adopt` replaces the replica's state with an installed snapshot's state and index.
     """
 
     formation: Formation
@@ -327,7 +343,7 @@ class SnapshotOwner(NamedTuple):
 
 
 class Snapshotting:
-    """One server's snapshots; call `attach` first."""
+    """Writes, checks, sends and installs one server's snapshots; call `attach` first."""
 
     def __init__(  # noqa: PLR0913  every one is a thing of its own
         self,
@@ -394,12 +410,15 @@ class Snapshotting:
 
     def attach(self, owner: SnapshotOwner) -> None:
         self._owner = owner
-        # The server may have ended between an install and the removal that follows it.
+        # The last run may have ended after an install, before it removed the superseded files.
         self._spawner.spawn(self._compactor.drop_superseded(), name="compaction")
         self._spawner.spawn(self._check_and_mend(), name="snapshot check")
 
     async def _check_and_mend(self) -> None:
-        """Replace a damaged snapshot while the state is in memory: a restart needs the file."""
+        """Check the newest snapshot at intervals and on request, and rewrite it if it is damaged.
+
+        The state is still in memory now, whereas a restart would depend on the damaged file.
+        """
         while True:
             newest = self._store.newest()
             byte_count = 0 if newest is None else newest.byte_count
@@ -415,7 +434,8 @@ class Snapshotting:
         if damage := await self._store.find_damage():
             self._damages.add()
             self._logger.error("snapshot is damaged, and is replaced", error=damage)
-            self._check_due.set()  # a save may fail to write the new one
+            # Wake `_check_and_mend`: if `save` found the damage, its own write may fail.
+            self._check_due.set()
 
     # Called by the replica
 
@@ -426,36 +446,38 @@ class Snapshotting:
         self._compactor.start_if_due(count - self._store.allocation_count)
 
     def on_collected(self, count: int) -> None:
-        """Count the records that an entry of the garbage collection has removed."""
+        """Count the records that one garbage collection entry has removed."""
         state = self._owner.state()
         left_count = sum(table.count(state) for table in state.tables)
         self._compactor.note_collected(count, left_count=left_count)
 
     def on_elected(self) -> None:
-        """Give up a snapshot that was being received: nobody sends to a leader."""
+        """Discard a partly received snapshot: no server sends snapshots to a leader."""
         self._receiver.abandon()
 
     def on_deposed(self) -> None:
-        """Stop sending snapshots: only a leader does."""
+        """Stop sending snapshots, because this server is no longer the leader."""
         self._sender.stop()
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Treat the chunks in flight to a peer as lost."""
+        """End the transfer to a disconnected peer, if there is one."""
         self._sender.on_disconnected(peer_id)
 
     # For operators
 
     async def save(self, *, deadline_s: float) -> SavedSnapshot:
-        """Return a verified snapshot of the present state, written now unless there is one.
+        """Return a verified snapshot that covers every entry applied so far.
 
-        Raises `SnapshotError` if it cannot be written in time.
+        A new snapshot is written unless the newest one will do. Raises `SnapshotError` if the
+        snapshot cannot be written in time.
         """
         wanted_index = self._owner.engine.applied_index()
         try:
             async with asyncio.timeout(deadline_s):
                 if self._covering(wanted_index) is not None:
                     await self._check()
-                # One that began before this call may lack acknowledged writes.
+                # `write_now` would return a snapshot that is being written, and that
+                # snapshot may lack writes acknowledged before this call. Let it end first.
                 await self._compactor.wait_for_current()
                 info = self._covering(wanted_index) or await self._compactor.write_now()
         except TimeoutError as error:
@@ -465,14 +487,14 @@ class Snapshotting:
         )
 
     def _covering(self, index: int) -> SnapshotInfo | None:
-        """Return the newest snapshot, unless it lacks this entry or is known to be damaged."""
+        """Return the newest snapshot if it covers `index` and is not known to be damaged."""
         newest = self._store.newest()
         if newest is None or newest.index < index or self._store.is_newest_damaged():
             return None
         return newest
 
     async def read(self, snapshot: SavedSnapshot, offset: int, length: int) -> bytes:
-        """Return a piece; `SnapshotError` if a newer one has taken its place."""
+        """Return bytes of a saved snapshot; `SnapshotError` if its file has been removed."""
         return await self._store.read_piece(snapshot, offset, length)
 
     def log_ends(self) -> LogEnds:
@@ -506,7 +528,7 @@ class Snapshotting:
     def on_snapshot_reply(self, peer_id: str, reply: SnapshotReply) -> None:
         self._sender.on_reply(peer_id, reply)
 
-    # Called by sender and receiver, which exist before the replica is set
+    # Callbacks of the sender, receiver and compactor, which are built before `attach`
 
     def _on_peer_installed(self, peer_id: str, index: int) -> None:
         self._owner.engine.on_installed(peer_id, index)
@@ -530,7 +552,7 @@ class Snapshotting:
         if self._covering(index) or (newest is not None and index < newest.index):
             return None
         if state.is_restoring:
-            # A snapshot could not say how far the restore has come: only the log can.
+            # A snapshot cannot hold a half-finished restore; only the log records its progress.
             return None
         configuration_index, configuration = engine.configuration_as_of(index)
         engine.forget_configurations_before(self._journal.base_index())
@@ -545,7 +567,7 @@ class Snapshotting:
         return Capture(meta, state.shallow_copy())
 
     def _install(self, info: SnapshotInfo, state: State) -> None:
-        """Replace log and state by a snapshot of the leader that is durable here."""
+        """Replace the log and the state with the leader's snapshot, which is already on disk."""
         owner = self._owner
         image = decode_image(info.configuration)
         if image.formation != owner.formation:

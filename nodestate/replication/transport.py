@@ -1,8 +1,9 @@
-"""Connections between servers, over the network it is given.
+"""Connections between servers, over any `Network`.
 
-Every server dials every other, and sends only on what it dialled; so each direction has
-one connection, and a message is known to come from whoever introduced itself on it.
-What the handshake says is not decided here, and neither is what messages mean.
+Every server dials every other server, and sends messages only on the connection that it
+dialled. Each direction therefore has one connection, and the handshake on a connection
+identifies the sender of all its messages. A `Handshake` decides which peers are accepted, and a
+`Receiver` handles the messages.
 """
 
 import asyncio
@@ -37,26 +38,26 @@ from nodestate.raft.messages import (
 from nodestate.replication.formation import is_of_another_cluster
 from nodestate.replication.network import Complaints
 
-# The two kinds of connection between servers: dialled to send, accepted to listen.
+# A link is one connection: `Outgoing` is dialled and sends, `Incoming` is accepted and receives.
 #
-# A link carries one handshake and then messages in one direction. Whatever it cannot
-# make sense of ends it, and changes nothing else.
+# A link carries one handshake and then messages in one direction. Malformed or unexpected
+# bytes end the link, and have no other effect.
 
 HANDSHAKE_S_MAX: Final = 3.0
 LOST: Final = "connection lost"
 SAME_NAME: Final = "this server is called the same"
 WRITE_BUFFER_BYTES_MAX: Final = 32 << 20
-"""Four of the largest frames: beyond that the other side is not keeping up."""
+"""Room for four of the largest frames. With more buffered, the peer is not keeping up."""
 
 
 class OutgoingOwner(Protocol):
     """The callbacks of an outgoing link."""
 
     def take_answer(self, link: "Outgoing", answer: Welcome | HelloRefusal) -> bool:
-        """Say whether the link may be used."""
+        """Handle the peer's answer to the handshake, and say whether to keep the link open."""
 
     def take_end(self, link: "Outgoing", reason: str) -> None:
-        """Take note that the link has ended; once."""
+        """Handle the end of the link; called once for each link."""
 
 
 class IncomingOwner(Protocol):
@@ -69,13 +70,13 @@ class IncomingOwner(Protocol):
         """Answer a peer's handshake; accepting it ends the peer's older link."""
 
     def deliver(self, peer_id: str, message: Message) -> None:
-        """Take a message; must not raise."""
+        """Handle a peer's message; must not raise."""
 
     def complain(self, link: "Incoming", reason: str) -> None:
-        """Take note of what the other side did wrong."""
+        """Record why an incoming link was refused or cut off."""
 
     def forget(self, link: "Incoming") -> None:
-        """Take note that the link has ended; once, and only if it was admitted."""
+        """Handle the end of the link; called once, and only if `admit` accepted the link."""
 
 
 class Outgoing:
@@ -96,7 +97,7 @@ class Outgoing:
         return self._is_open
 
     def send(self, message: Message) -> bool:
-        """Send at once; `False` if the other side is not keeping up."""
+        """Send a message; `False` if the link is not open or its write buffer is full."""
         connection = self._connection
         if not self._is_open or connection is None:
             return False
@@ -106,7 +107,7 @@ class Outgoing:
         return True
 
     def end(self, reason: str) -> None:
-        """Hang up, and tell the owner the first time."""
+        """Abort the connection and notify the owner; later calls do nothing."""
         if self.ended.is_set():
             return
         self._is_open = False
@@ -116,7 +117,7 @@ class Outgoing:
         self._owner.take_end(self, reason)
 
     def on_made(self, connection: Connection) -> None:
-        """Introduce this server."""
+        """Send this server's `Hello`, unless the peer's certificate names another server."""
         self._connection = connection
         if self.ended.is_set():
             connection.abort()
@@ -153,7 +154,7 @@ class Outgoing:
 
 
 class Incoming:
-    """A connection that was accepted: handshake within a time, then listening."""
+    """An accepted connection: it must send its `Hello` in time, and then delivers messages."""
 
     def __init__(self, owner: IncomingOwner, clock: Clock) -> None:
         self.peer_id = ""
@@ -169,7 +170,7 @@ class Incoming:
         return self._connection.remote_host() if self._connection else "unknown"
 
     def peer_name(self) -> str | None:
-        """Return the server that its certificate names; `None` without TLS."""
+        """Return the server name in the peer's certificate; `None` without TLS."""
         return self._connection.peer_name() if self._connection else None
 
     def end(self) -> None:
@@ -181,7 +182,7 @@ class Incoming:
         self._finish()
 
     def on_made(self, connection: Connection) -> None:
-        """Wait for the other side to introduce itself, if there is room for it."""
+        """Start the timeout for the peer's `Hello`, or abort if the owner does not admit us."""
         self._connection = connection
         if not self._owner.admit(self):
             self._has_ended = True
@@ -190,7 +191,7 @@ class Incoming:
         self._timer = self._clock.call_later(HANDSHAKE_S_MAX, self._expire)
 
     def on_bytes(self, data: bytes) -> None:
-        """Read what arrived; bytes that are no frame end the link."""
+        """Decode the handshake or messages from received bytes; a malformed frame ends the link."""
         if self._has_ended:
             return
         try:
@@ -206,7 +207,7 @@ class Incoming:
 
     def _deliver(self, messages: list[Message]) -> None:
         for message in messages:
-            # A message may be what ends this link.
+            # Handling the previous message may have ended this link.
             if self._has_ended:
                 return
             self._owner.deliver(self.peer_id, message)
@@ -223,7 +224,7 @@ class Incoming:
         self._connection.write(encode_frame(answer))
         if isinstance(answer, HelloRefusal):
             self._owner.complain(self, answer.reason)
-            # Not aborted: the reason should still arrive.
+            # Close instead of aborting, so that the refusal still reaches the peer.
             self._connection.close()
             self._finish()
             return
@@ -262,20 +263,20 @@ class Handshake(Protocol):
     """Decides which peers may connect."""
 
     def hello(self, called_id: str) -> Hello:
-        """Return how this server introduces itself now to the one that it calls."""
+        """Return the `Hello` with which this server introduces itself to `called_id`."""
 
     def judge_hello(self, hello: Hello) -> Welcome | HelloRefusal:
-        """Say whether a server that dialled may send to this one."""
+        """Accept or refuse a server that has dialled this server."""
 
     def judge_welcome(self, welcome: Welcome) -> str:
-        """Return "" to send to the server that answered, or why to hang up."""
+        """Return why to hang up on the server that was dialled; "" keeps the connection."""
 
     def was_refused(self, peer_id: str, reason: str) -> None:
-        """Take note that a peer does not want this server."""
+        """Record that a peer has refused this server's `Hello`."""
 
 
 class Receiver(Protocol):
-    """What the transport delivers to, on the loop."""
+    """Gets the transport's messages and changes of connections, on the event loop."""
 
     def on_message(self, peer_id: str, message: Message) -> None:
         """Take a message of a peer, in the order sent."""
@@ -334,7 +335,7 @@ class PeerTransport:
             self._spawner.spawn(self._dial(peer), name=f"dial {peer.peer_id}")
 
     def add_peer(self, peer_id: str, host: str, port: int) -> None:
-        """Dial a peer from now on, or dial it elsewhere from now on."""
+        """Start dialling a new peer, or reconnect to a known peer whose address has changed."""
         if peer_id == self._server_id or self._is_closed:
             return
         known = self._peers.get(peer_id)
@@ -360,7 +361,7 @@ class PeerTransport:
         return self._listener.port()
 
     async def close(self) -> None:
-        """Hang up everywhere and stop dialling."""
+        """Stop listening and dialling, and close every connection."""
         self._is_closed = True
         if self._listener is not None:
             await self._listener.close()
@@ -369,10 +370,10 @@ class PeerTransport:
         self.drop_all()
 
     def send(self, peer_id: str, message: Message) -> bool:
-        """Send to a peer; `False` if it is not connected or does not keep up.
+        """Send to a peer; `False` if the peer is not connected or does not keep up.
 
-        `True` does not mean that it arrives. Raises `FrameError`, and sends nothing, if
-        the message is too large for a frame.
+        `True` does not mean that the message arrives. Raises `FrameError`, and sends nothing,
+        if the message is too large for a frame.
         """
         peer = self._peers.get(peer_id)
         return peer is not None and peer.link is not None and peer.link.send(message)
@@ -385,10 +386,10 @@ class PeerTransport:
         return peer.link is not None and peer.link.is_open()
 
     def drop(self, peer_id: str) -> None:
-        """Hang up on a peer in both directions, and dial it again at once.
+        """Hang up on a peer in both directions, and dial the peer again at once.
 
-        Its next message comes after a new handshake. `on_disconnected` is called before
-        this returns.
+        The peer's next message comes after a new handshake. If the peer was connected,
+        `on_disconnected` is called before this returns.
         """
         peer = self._peers[peer_id]
         peer.backoff.reset()
@@ -406,7 +407,10 @@ class PeerTransport:
     # Called by the links
 
     def take_answer(self, link: Outgoing, answer: Welcome | HelloRefusal) -> bool:
-        """Use the link if both sides want it."""
+        """Handle a peer's answer to our `Hello`, and say whether the link stays open.
+
+        If both servers accept each other, the peer is reported as connected.
+        """
         peer = self._peers[link.peer_id]
         if isinstance(answer, HelloRefusal):
             self._note_failure(peer, f"refused: {answer.reason}")
@@ -419,7 +423,7 @@ class PeerTransport:
             self._note_failure(peer, f"unwanted: {reason}")
             return False
         peer.is_up = True
-        # Connected: a request to dial at once is fulfilled.
+        # This connection fulfils any pending request to dial at once.
         peer.wake.clear()
         peer.has_failed = False
         peer.backoff.reset()
@@ -428,7 +432,7 @@ class PeerTransport:
         return True
 
     def take_end(self, link: Outgoing, reason: str) -> None:
-        """Report the disconnection, if the link was reported as connected."""
+        """Report the peer as disconnected if it was connected; otherwise note a failed attempt."""
         peer = self._peers[link.peer_id]
         if peer.link is link:
             peer.link = None
@@ -437,7 +441,7 @@ class PeerTransport:
             log.info("peer disconnected", peer_id=peer.peer_id, reason=reason)
             self._receiver.on_disconnected(peer.peer_id)
         else:
-            # Once for each attempt: a refusal is noted before its link ends.
+            # This logs nothing after a refusal, which `take_answer` has noted already.
             self._note_failure(peer, reason)
 
     def admit(self, link: Incoming) -> bool:
@@ -451,7 +455,11 @@ class PeerTransport:
         return True
 
     def judge(self, link: Incoming, hello: Hello) -> Welcome | HelloRefusal:
-        """Ask the handshake about a peer that we know; its older link ends."""
+        """Check a `Hello`'s protocol and server name, and then let the `Handshake` decide.
+
+        If the peer is accepted, this link replaces the peer's older incoming link, and an
+        unknown peer is dialled from now on.
+        """
         if hello.protocol != PROTOCOL_VERSION:
             return HelloRefusal(
                 f"protocol {hello.protocol}, expected {PROTOCOL_VERSION}"
@@ -483,7 +491,7 @@ class PeerTransport:
         return answer
 
     def deliver(self, peer_id: str, message: Message) -> None:
-        """Pass a message on; a receiver that fails stops the server, not the link."""
+        """Pass a message to the receiver; if the receiver raises, stop the server."""
         if self._has_failed:
             return
         try:
@@ -493,7 +501,7 @@ class PeerTransport:
             self._spawner.spawn(_fail(error), name=f"message of {peer_id}")
 
     def complain(self, link: Incoming, reason: str) -> None:
-        """Count what an address does wrong, and log it now and then."""
+        """Count a refused connection by its remote address; `Complaints` logs some of them."""
         self._complaints.note(link.remote_host(), reason)
 
     def forget(self, link: Incoming) -> None:
@@ -523,7 +531,7 @@ class PeerTransport:
                 await self._back_off(peer)
 
     async def _connect(self, peer: "_DialledPeer") -> None:
-        """Dial once; return when that connection has ended, or has not come about."""
+        """Dial the peer once; return when the attempt has failed or the connection has ended."""
         hello = partial(self._handshake.hello, peer.peer_id)
         link = Outgoing(peer.peer_id, hello, self)
         peer.link = link
@@ -545,14 +553,14 @@ class PeerTransport:
         await wait_or_set(peer.wake, self._clock, pause_s)
 
     def _note_failure(self, peer: "_DialledPeer", reason: str) -> None:
-        """Log the first of a row of failures."""
+        """Log a failure to reach the peer, but only the first one since it was last connected."""
         if not peer.has_failed and not self._is_closed:
             peer.has_failed = True
             log.warning("peer not reached", peer_id=peer.peer_id, reason=reason)
 
 
 class _DialledPeer:
-    """What is known of dialling one peer; `wake` asks for the next attempt at once."""
+    """The state of dialling one peer; setting `wake` ends the back-off before the next try."""
 
     def __init__(self, peer_id: str, address: tuple[str, int]) -> None:
         self.peer_id = peer_id
@@ -566,9 +574,9 @@ class _DialledPeer:
 
 
 def _address_in(hello: Hello) -> tuple[str, int] | None:
-    """Return where a server says that it is reached.
+    """Return the host and port that a `Hello` announces; `None` if the address is malformed.
 
-    Whether that may be dialled at all is for the handshake to judge.
+    The `Handshake` decides whether that address may be dialled.
     """
     try:
         return split_address(hello.address)
@@ -585,7 +593,7 @@ def _expire(link: Outgoing) -> None:
         link.end(f"no answer within {HANDSHAKE_ANSWER_S_MAX} s")
 
 
-# Asking a server, before it is made a member, whether it can become one.
+# A trial handshake, before a server is added as a member.
 
 OF_ANOTHER_CLUSTER: Final = (
     "it is of another cluster; to leave that, it has to start with an empty directory"
@@ -601,7 +609,10 @@ async def try_handshake(
     clock: Clock,
     deadline_s: float,
 ) -> str:
-    """Return why the server cannot become a member; "" if it can, or is not there."""
+    """Try a handshake with a server, and return why the server cannot become a member.
+
+    Returns "" if there is no objection, and also if the server cannot be reached.
+    """
     visit = _Probe(server.server_id, hello.server_id)
     link = Outgoing(server.server_id, lambda: hello, visit)
     timer = clock.call_later(deadline_s, lambda: link.end(_NO_ANSWER))
@@ -620,7 +631,7 @@ async def try_handshake(
 
 
 class _Probe:
-    """Reads one handshake answer, and hangs up."""
+    """Owns a trial link: reads the answer to the handshake, sets `objection`, and hangs up."""
 
     def __init__(self, server_id: str, own_id: str) -> None:
         self.objection = ""
@@ -629,7 +640,10 @@ class _Probe:
         self._is_answered = False
 
     def take_answer(self, _: Outgoing, answer: Welcome | HelloRefusal) -> bool:
-        """Record a refusal that adding the server would not cure."""
+        """Object if the server is of another cluster or has another name, and end the link.
+
+        Other refusals are ignored, because adding the server as a member may resolve them.
+        """
         self._is_answered = True
         if isinstance(answer, HelloRefusal):
             if is_of_another_cluster(answer.reason):
@@ -641,6 +655,6 @@ class _Probe:
         return False
 
     def take_end(self, _: Outgoing, reason: str) -> None:
-        """Record that the address is no peer port, or has another server's certificate."""
+        """Object if the link ended on unexpected bytes or on another server's certificate."""
         if not self._is_answered and reason not in (LOST, _NO_ANSWER):
             self.objection = f"what answers there is not its peer port ({reason})"
