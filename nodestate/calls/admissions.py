@@ -1,4 +1,9 @@
-"""Which nodes get the tokens of tasks and of callers, and tasks' tokens for our own agent."""
+"""Which nodes may be sent tokens, and the tokens of tasks for nodestate's own agent.
+
+A node is admitted when it has proved to be run by an agent, for example by a certificate or a
+join token. Only admitted nodes get the tokens of their tasks. Before state version 6, every
+node counts as admitted.
+"""
 
 from http import HTTPStatus
 from typing import Final
@@ -32,7 +37,10 @@ async def admit(
     *,
     is_over_http: bool = False,
 ) -> None:
-    """Record that these nodes are agents', and see that there is a key to sign tokens."""
+    """Propose that these nodes be admitted, each only if it still has the given secret.
+
+    The command also brings a key to sign tasks' tokens, which is used if the state has none.
+    """
     command = AdmitAgents(
         secrets_sha256=secrets_sha256,
         task_key=backend.ids.new_seed() + backend.ids.new_seed(),
@@ -47,10 +55,12 @@ async def admit(
 
 
 async def with_true_identity(caller: Caller, sent: Registration) -> Registration:
-    """Admit a node that lists the feature `identity`, or take the feature from the node.
+    """Return a registration that lists the feature `identity` only if the node gets tokens.
 
-    The scheduler reads only the node's record, and would place tasks that wait for ever.
-    As over RPC, whoever may read every variable anyway counts as an agent.
+    A caller with a management token can read every variable anyway, so its node is marked as an
+    agent's, as over RPC. A node that is neither admitted nor joining with a join token loses
+    the feature. Otherwise the scheduler, which reads only the node's record, would place tasks
+    there that wait for their tokens for ever.
     """
     node, view = sent.node, caller.services.view
     features = features_of(node.attributes)
@@ -59,7 +69,8 @@ async def with_true_identity(caller: Caller, sent: Registration) -> Registration
     if caller.identity().permissions.is_management:
         return replace(sent, is_agent=True, is_over_http=caller.is_over_http)
     if not is_trusted(view.state(), sent.key):
-        await make_fresh(caller)  # it may have joined at another server a moment ago
+        # The node may have been admitted through another server a moment ago.
+        await make_fresh(caller)
     is_joining = sent.join_sha256 and view.state().node(sent.key) is None
     if is_joining or is_trusted(view.state(), sent.key):
         return sent
@@ -69,31 +80,42 @@ async def with_true_identity(caller: Caller, sent: Registration) -> Registration
 
 
 def has_false_identity(state: State, key: NodeKey) -> bool:
-    """Say whether a node lists `identity` in vain, as one that registered at state 5 may."""
+    """Say whether a node lists the feature `identity` but is not admitted, so gets no tokens.
+
+    This can happen to a node that registered at state version 5.
+    """
     if is_trusted(state, key) or (node := state.nodes.get(key)) is None:
         return False
     return IDENTITY in features_of(node.attributes)
 
 
 def takes_callers_tokens(state: State, key: NodeKey) -> bool:
-    """Say whether a node joined as Nomad's agent does, which checks a caller's token itself.
+    """Say whether a caller's ACL token may be forwarded to the node's agent.
 
-    The router also judges the connection, since others may have the node's secret.
+    Only an admitted node that joined over RPC gets the token: Nomad's agent checks the token
+    itself. The router also checks the agent's connection, since others may know the node's
+    secret.
     """
     node = state.node(key)
     if node is None or not is_trusted(state, key):
         return False
     if state.version < HTTP_ADMISSIONS_VERSION:
-        return not is_own_agent(node)  # an older peer judges no connection
+        # This state does not record how the node joined, and an older server's router does
+        # not check the connection.
+        return not is_own_agent(node)
     return not admission_of(state, key).is_over_http
 
 
 async def task_tokens(
     caller: Caller, secret_sha256: bytes, allocation_id: str
 ) -> dict[str, str]:
-    """Return the token of each task of an allocation, to the agent of its node."""
+    """Return the tokens of an allocation's tasks by task name, for the agent of its node.
+
+    Admits the node first if the caller qualifies. Raises `ProblemError` if the node's secret is
+    wrong, the allocation is not on the node, or the node is not admitted.
+    """
     services, key = caller.services, caller.node_key()
-    # An older state cannot tell an agent from whoever has `node:write`.
+    # An older state cannot tell an agent from any other caller with `node:write`.
     await caller.require_version(ADMISSIONS_VERSION)
     await make_fresh(caller)
     state = services.view.state()
@@ -101,11 +123,11 @@ async def task_tokens(
         raise refused(refusal)
     if is_trusted(state, key):
         is_due = TASK_KEY not in state.task_keys
-    else:  # it may have registered before the state knew admissions
+    else:  # the node may have registered before the state recorded admissions
         is_due = caller.joins_as_agent() or not services.config.acl_enabled
     if is_due:
         await admit(services, {key: secret_sha256}, is_over_http=True)
-        # Meanwhile the node may have been purged, and its id taken by another.
+        # Meanwhile the node may have been purged, and another node registered with its id.
         state = services.view.state()
         if refusal := refuse_agent(state, key, secret_sha256):
             raise refused(refusal)

@@ -115,11 +115,11 @@ NO_REAL_AGENTS: Final = (
 )
 NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
-"""The deadline of `Drain` without a strategy, and of `?enable=true`: forced at once."""
+"""The deadline for `Drain` without a strategy and for `?enable=true`: force the drain at once."""
 TIMERS_S_MAX: Final = 1.0
 """How long a committed registration waits for the leader to give its TTL."""
 NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
-"""Fields that lists, allocations and evaluations repeat, and so have the shorter limit."""
+"""A node's fields with the shorter size limit: lists, allocations and evaluations repeat them."""
 NO_ALLOCATIONS: Final = "must update at least one allocation"
 EVALUATIONS_SET: Final = "evals field must not be set"
 ALLOCATIONS_PER_REPORT_MAX: Final = 1000
@@ -153,7 +153,8 @@ async def register(
     if join_secret:
         registration = replace(registration, join_sha256=secret_digest(join_secret))
         if caller.services.view.state().node(registration.key) is None:
-            await make_fresh(caller)  # the token may be new, and name the node's pool
+            # The join token may be too new for this server, and may name the node's pool.
+            await make_fresh(caller)
     accepted, (ttl_ns,) = await _propose_registrations(caller, (registration,))
     (result,) = accepted.registrations
     if result.refused is not None:
@@ -175,7 +176,11 @@ async def register(
 
 
 def _cluster(services: Backend) -> ClusterListed:
-    """List the servers; one that listens on all interfaces has the host of its peer address."""
+    """Return the cluster's id and the servers' HTTP URLs.
+
+    A server that listens on all interfaces is listed with the host of its peer address. A
+    server without a usable host or port is left out.
+    """
     scheme = "https" if services.config.has_http_tls else "http"
     membership, addresses = services.admin.membership(), []
     for member in membership.members:
@@ -208,6 +213,7 @@ async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegist
 
 
 def _admitted(caller: Caller, sent: NodeSent) -> Registration:
+    """Validate a node and return its registration; `RequestError` if this cluster refuses it."""
     registration = registration_of(sent)
     is_closed = caller.services.config.real_agents_refused
     if is_closed and runs_real_tasks(registration.node):
@@ -249,7 +255,11 @@ def _batch_result(
 async def _propose_registrations(
     caller: Caller, registrations: tuple[Registration, ...]
 ) -> tuple[Accepted, tuple[int, ...]]:
-    """Return the outcome, and a heartbeat TTL for each registration, in order."""
+    """Register the nodes in one log entry, and start their heartbeat timers.
+
+    Returns the outcome, and a heartbeat TTL for each registration, in order. The TTL is 0 for a
+    node that is refused or down.
+    """
     if not await may_add_nodes(caller, (one.key for one in registrations)):
         registrations = tuple(replace(one, is_known=True) for one in registrations)
     if caller.joins_as_agent():
@@ -310,7 +320,10 @@ def _refusals(
 
 
 async def _without_hints(caller: Caller, accepted: Accepted) -> Accepted:
-    """Refuse a wrong secret like an unknown node, unless the caller may read nodes."""
+    """Replace "wrong secret" by "not permitted" in the results, unless the caller may read nodes.
+
+    An unknown node gets the same refusal, so the caller cannot learn which nodes exist.
+    """
     results = accepted.registrations
     is_hint = any(one.refused == SECRET_MISMATCH for one in results)
     if not is_hint or await may_know_nodes(caller):
@@ -387,7 +400,10 @@ def _check_given(sent: NodeSent) -> None:
 
 
 def _node(sent: NodeSent, status: NodeStatus) -> Node:
-    """Return the record; a known node will keep the fields that servers own."""
+    """Build the node's record from what its agent sent.
+
+    If the node exists already, the state machine later keeps the fields that servers own.
+    """
     strategy = sent.drain_strategy
     if sent.drain and strategy is None:
         strategy = DrainStrategy(deadline=FORCED_DEADLINE_NS)
@@ -440,7 +456,8 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     caller.check_id_given()
     services = caller.services
     if sent.status == NodeStatus.DISCONNECTED and _is_simulated(caller):
-        status: NodeStatus | None = NodeStatus.DISCONNECTED  # its TTL ends now
+        # A simulated agent sends this status to make its TTL expire now.
+        status: NodeStatus | None = NodeStatus.DISCONNECTED
     else:
         status = _status(sent.status) if sent.status else None
     node = services.view.state().node(caller.node_key())
@@ -468,7 +485,8 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
             accepted.index, deadline_s=caller.remaining_s()
         )
     state = services.view.state()
-    # One that registered before state 8 was told a long TTL, on which its agent may rely.
+    # A node that registered before state version 8 lacks `shows_life`. Its agent was given a
+    # long TTL and may rely on that, so the agent is asked to register again.
     is_unmarked = (
         gives_signs
         and state.version >= LIVENESS_VERSION
@@ -503,7 +521,11 @@ def _is_simulated(caller: Caller) -> bool:
 
 
 async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatAnswer:
-    """Retry while the heartbeat certainly had no effect, as during an election."""
+    """Send a heartbeat to the leader, and return the leader's answer.
+
+    Retries until the deadline while the heartbeat certainly had no effect, as during an
+    election. Raises `OutcomeUnknownError` if the heartbeat may have been applied.
+    """
     services = caller.services
     while True:
         try:
@@ -557,9 +579,10 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 
 
 async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
-    """Turn "node not found" into "wrong secret" for a caller who may not read nodes.
+    """Return `error`, but "wrong secret" for a 403 or 404 if the caller may not read nodes.
 
-    So the agent of a purged node is told to register again only if it has a token.
+    Such a caller cannot learn whether a node exists. As a result, the agent of a purged node is
+    told to register again only if the agent has a token.
     """
     # Check both errors alike, or the response time would reveal whether the node exists.
     is_hint = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
@@ -571,7 +594,10 @@ async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
 async def refuse_wrong_secret(
     caller: Caller, key: NodeKey, secret_sha256: bytes
 ) -> None:
-    """Refuse a wrong node secret before it costs a log entry."""
+    """Raise `ProblemError` for a wrong secret or an unknown node, to save a log entry.
+
+    If `is_refused_early` does not apply, this returns, and the state machine checks the secret.
+    """
 
     def refusal(state: State) -> Refused | None:
         return refuse_agent(state, key, secret_sha256)
@@ -583,7 +609,7 @@ async def refuse_wrong_secret(
 
 
 def proof(caller: Caller, sent: str) -> bytes:
-    """Return the digest of the secret that the request came with."""
+    """Return the digest of the node's secret: of `sent`, or else of the request's token."""
     secret = sent or caller.token()
     if not secret:
         raise RequestError(MISSING_SECRET)
@@ -594,7 +620,7 @@ def _digest(secret: str) -> bytes:
     try:
         node_key(secret)
     except RequestError:
-        # That error's text quotes a character of the secret.
+        # Hide the original error, whose text quotes a character of the secret.
         raise RequestError(MALFORMED_SECRET) from None
     return sha256(secret.encode("utf-8")).digest()
 
@@ -630,9 +656,10 @@ def check_report_count(allocations: Sequence[object]) -> None:
 
 
 def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, str]]:
-    """Return the report as a command carries it, or raise `RequestError`.
+    """Validate a report and return it in the form for the log, or raise `RequestError`.
 
-    If an allocation was cut to the size limits, the details for `note_cut` come with it.
+    The second value is empty unless an allocation was cut to the size limits. Then it has the
+    details for `note_cut`.
     """
     key, secret_sha256 = caller.node_key(), proof(caller, sent.secret_id)
     if sent.evals:
@@ -697,7 +724,11 @@ def _shown(text: str) -> str:
 
 
 class NodeAllocations(NamedTuple):
-    """A node's allocations in `state`: all, or with `removed_ids` only the changed ones."""
+    """A node's allocations in `state`.
+
+    If `removed_ids` is `None`, `allocations` is the whole list. Otherwise both fields hold only
+    the changes since the cursor that the agent sent.
+    """
 
     state: State
     modify_index: int
@@ -709,10 +740,11 @@ class NodeAllocations(NamedTuple):
 async def allocations_of(
     caller: Caller, options: ReadOptions, since: str = ""
 ) -> NodeAllocations:
-    """Return the allocations of a node, which need not exist.
+    """Return the allocations of a node, which need not exist; block if `options` ask for that.
 
-    Allocations that the caller may not read are left out, but still count for the index.
-    Only the node's agent is given a cursor, and only if it has sent some `since`.
+    Allocations that the caller may not read are left out, but still count for the index. If the
+    node's own agent sends a non-empty `since`, the result has a new cursor; if `since` is a
+    valid cursor, the result has only the changes after it.
     """
     key, feeds = caller.node_key(), caller.services.feeds
     digest = secret_digest(caller.token())
@@ -740,7 +772,8 @@ async def allocations_of(
     seen = [one for one in found if caller.may(READ_JOB, one.namespace)]
     restored = restore_index(state)
     if restored and not refuse_agent(state, key, digest):
-        # As over RPC: the agent registers its services again when this index moves.
+        # After a snapshot restore, raise each live allocation's index to the restore's, as over
+        # RPC. The agent registers an allocation's services again when that index changes.
         seen = [
             one
             if one.is_terminal or one.alloc_modify_index >= restored
@@ -752,10 +785,10 @@ async def allocations_of(
 
 
 def refuse_former_agent(caller: Caller, state: State) -> None:
-    """Give no work to our agent that ran a node before a simulated one adopted it.
+    """Raise `RequestError` if a real agent reads a node that a simulated agent has taken over.
 
-    It goes on reading while its heartbeats are refused, and without ACLs nothing else
-    checks the secret that it shows.
+    The former agent is recognised by its outdated node secret. It goes on reading its work
+    while its heartbeats are refused, and without ACLs nothing else checks its secret.
     """
     key, secret = caller.node_key(), caller.token()
     node = state.node(key)

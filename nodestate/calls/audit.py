@@ -49,7 +49,10 @@ class AuditFile:
         self._end_torn_line()
 
     def append(self, lines: Sequence[bytes]) -> int:
-        """Write lines, and return how many; `OSError` if not even the first could be."""
+        """Write lines in order, and return how many were written before an error, if any.
+
+        Raises `OSError` only if no line was written.
+        """
         count = 0
         while count < len(lines):
             try:
@@ -68,7 +71,7 @@ class AuditFile:
         os.close(self._descriptor)
 
     def _end_of_room(self, lines: Sequence[bytes], start: int) -> int:
-        """Return the end of the lines from `start` that fit into the file; at least one does."""
+        """Return `end` so that `lines[start:end]` fits into the file, with at least one line."""
         end, size = start + 1, self._size + len(lines[start])
         while end < len(lines) and size + len(lines[end]) <= self._bytes_max:
             size += len(lines[end])
@@ -89,6 +92,7 @@ class AuditFile:
         self._size += len(content)
 
     def _begin_next(self) -> None:
+        """Rotate the files, dropping the oldest at the limit, and open a new current file."""
         for number in range(self._files_max - 1, 0, -1):
             older = self._numbered(number - 1)
             if older.exists():
@@ -106,7 +110,7 @@ class AuditFile:
         )
 
     def _end_torn_line(self) -> None:
-        """End the line that a server was writing when it lost power."""
+        """Append a newline if the file ends in the middle of a line, as after a power cut."""
         if self._size and os.pread(self._descriptor, 1, self._size - 1) != b"\n":
             self._write(b"\n")
 
@@ -132,22 +136,23 @@ NOT_WRITTEN: Final = Problem(
 
 
 class Audit(Enum):
-    """Which answers of a route are audited; refusals always are."""
+    """Which answers of a route get an audit line; an answer with status 403 always does."""
 
     WRITES = "writes"
-    """Writes. If the log is enforced and cannot be written, they are refused."""
+    """Writes are audited, and are refused while an enforced log cannot be written."""
     HARMLESS = "harmless"
-    """A write method that changes nothing: it is served even if the log fails."""
+    """A write method that changes nothing: audited, but served even if the log fails."""
     ROUTINE = "routine"
-    """None: agents call all the time, and a full disk must not take their nodes down."""
+    """Not audited: agents call all the time, and a full disk must not take their nodes down."""
     SECRETS = "secrets"
-    """A GET that shows others' secrets, or makes an agent act."""
+    """Reads are audited too: for a GET that shows others' secrets, or makes an agent act."""
 
 
 class Entry(msgspec.Struct, kw_only=True):
-    """A line. `who` is a token's accessor, `client:` and a node's id, or `anonymous`.
+    """One line of the audit log.
 
-    `index` is that of the answer, 0 if it has none; `idempotency_key` is a digest.
+    `who` is a token's accessor, `client:` and a node's id, `anonymous` or `unknown`. `index` is
+    the index in the answer, 0 if the answer has none. `idempotency_key` is the key's digest.
     """
 
     time: str = ""
@@ -218,7 +223,7 @@ class AuditLog:
             ) from error
 
     def problem(self) -> Problem | None:
-        """Return why writes are refused now, `None` if they are not."""
+        """Return the error for writes while an enforced log is failing or full; else `None`."""
         is_open = not self._is_failing and len(self._lines) < LINES_MAX
         return None if is_open or not self.is_enforced else NOT_WRITTEN
 
@@ -231,7 +236,7 @@ class AuditLog:
         return is_write or audit is Audit.SECRETS
 
     def take(self, entry: Entry) -> None:
-        """Queue a line."""
+        """Complete an entry and queue its line, or count it as lost if the queue takes no more."""
         if self._is_closed or len(self._lines) >= LINES_MAX:
             self._lost.add()
             return
@@ -258,7 +263,7 @@ class AuditLog:
                 self._fail(TimeoutError(f"no answer in {WRITE_S_MAX:g} s"))
 
     async def close(self) -> None:
-        """Flush and close the file; harmless if done before."""
+        """Write the queued lines and close the file; later calls do nothing."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -294,7 +299,7 @@ class AuditLog:
         self._write()
 
     def _fail(self, error: BaseException) -> None:
-        """Log the first failure, and retry later."""
+        """Count a failed write and schedule a retry; log only the first failure in a row."""
         self._failures.add()
         if not self._is_failing:
             self._is_failing = True

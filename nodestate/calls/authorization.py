@@ -1,11 +1,12 @@
 """Checks a caller's permission, although this server's copy of the ACLs may lag.
 
-A refusal is checked again after catching up with the leader, so a token that was just made
-on another server works here.
+A refusal is checked again after catching up with the leader, so a token that was just made on
+another server works here.
 
-A stale permission does no harm. A write carries the ACL indexes that it was permitted at,
-and the state machine refuses it if they have changed. Consistent reads, actions that write
-no log entry, and writes by a node's SecretID are checked after catching up.
+A permission that was revoked on the leader but not yet here does no harm. A write carries the
+ACL indexes at which it was permitted, and the state machine refuses the write if they have
+changed. Consistent reads, actions that write no log entry, and writes by a node's SecretID are
+checked after catching up.
 """
 
 from collections.abc import Callable, Iterable
@@ -38,6 +39,7 @@ from nodestate.model.text import parse_bool
 FRESH_S_MAX: Final = 1.0
 """How long a refusal may wait for this server to catch up with the leader."""
 ADMISSION_S_MAX: Final = 3.0
+"""How long a request with a task's token waits for the task's node to be admitted."""
 NOT_FORMED: Final = Problem(
     503,
     "the first token works once all servers of the cluster have started, "
@@ -46,13 +48,19 @@ NOT_FORMED: Final = Problem(
 
 
 async def authorize(call: Caller, need: Need) -> None:
-    """Identify the caller, and refuse the request unless the need is met."""
+    """Identify the caller, and raise unless the caller has the permission `need`.
+
+    A refusal is checked again after trying to catch up with the leader. A granted permission is
+    checked again after catching up if the need is exclusive, or if an agent writes with only
+    its node's SecretID; a `?stale` read skips that.
+    """
     try:
         call.permit(need)
     except (ProblemError, PermissionDeniedError):
         if not _may_be_known_elsewhere(call):
             raise
-        # A server that has not recovered may lack every token: that is no ground for a 403.
+        # After its start, a server may lack every token until it has recovered its state.
+        # Wait for the recovery instead of answering 403.
         was_recovered = is_recovered(call.services)
         await wait_until_recovered(call)
         if _shows_first_token(call):
@@ -80,7 +88,11 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
 
 
 async def wait_for_admission(call: Caller) -> None:
-    """Give the agent of a task from before the upgrade time to show itself to a server."""
+    """Wait up to `ADMISSION_S_MAX` if the caller's token is a task's on a node not yet admitted.
+
+    A task's token from state version 5 is valid only once the node's agent has contacted a
+    server after the upgrade. For any other token this returns at once.
+    """
     services = call.services
     for _ in range(int(ADMISSION_S_MAX / LEADER_POLL_S)):
         if call.is_gone() or not awaits_admission(services.view.state(), call.token()):
@@ -90,9 +102,9 @@ async def wait_for_admission(call: Caller) -> None:
 
 
 def _shows_first_token(call: Caller) -> bool:
-    """Say whether the token is that of `acl_bootstrap_sha256`, before any bootstrap.
+    """Say whether the caller's token matches `acl_bootstrap_sha256`, before any ACL bootstrap.
 
-    After a bootstrap the setting has no effect, so a server that joins later needs none.
+    After a bootstrap the setting has no effect, so a server that joins later does not need it.
     """
     wanted = call.services.config.acl_bootstrap_sha256
     if not wanted or call.services.view.state().acl_bootstrap:
@@ -102,9 +114,10 @@ def _shows_first_token(call: Caller) -> bool:
 
 
 async def _bootstrap_by_digest(call: Caller) -> None:
-    """Write the first token into the log when it is first shown, so no request is too early.
+    """Bootstrap the ACLs with the token of `acl_bootstrap_sha256`, at the token's first use.
 
-    This server may lag. The entry then changes nothing, and a deleted token stays deleted.
+    Even the first request with that token therefore succeeds. If this server lags and the ACLs
+    are bootstrapped already, the entry changes nothing, and a deleted token stays deleted.
     """
     services = call.services
     await call.wait_for_leader()
@@ -131,6 +144,7 @@ async def _bootstrap_by_digest(call: Caller) -> None:
 
 
 def _may_be_known_elsewhere(call: Caller) -> bool:
+    """Say whether a newer state could permit the caller: its token is absent or well-formed."""
     secret = call.token()
     return not secret or canonical_uuid(secret) is not None or is_task_token(secret)
 
@@ -144,7 +158,10 @@ def _may_be_stale(call: Caller) -> bool:
 
 
 async def _is_made_fresh(call: Caller) -> bool:
-    """Try briefly to catch up with the leader; not for a stale read, or without a leader."""
+    """Try for up to `FRESH_S_MAX` to catch up with the leader, and say whether that succeeded.
+
+    Returns `False` at once for a `?stale` read, and if no leader is known.
+    """
     services = call.services
     if _may_be_stale(call) or services.leadership.status().leader_id is None:
         return False
@@ -158,9 +175,10 @@ async def _is_made_fresh(call: Caller) -> bool:
 
 
 async def make_fresh(call: Caller) -> None:
-    """Catch up with the leader, or raise `NoLeaderError`.
+    """Catch up with the leader, or raise `NoLeaderError` at the request's deadline.
 
-    Going on without that could act for a caller whose permission was revoked.
+    There is no fallback to the local state, which may still permit a caller whose permission
+    was revoked.
     """
     while True:
         await call.wait_for_leader()
@@ -175,9 +193,9 @@ async def make_fresh(call: Caller) -> None:
 
 
 async def make_current(call: Caller) -> None:
-    """Catch up and check the permission again, before secrets are shown.
+    """Catch up with the leader and check the permission again; call before showing secrets.
 
-    Also for `?stale`: a revocation may not have arrived here.
+    This applies to `?stale` reads too, because a revocation may not have arrived here.
     """
     try:
         await make_fresh(call)
@@ -187,10 +205,11 @@ async def make_current(call: Caller) -> None:
 
 
 async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) -> bool:
-    """Say whether to refuse a wrong node secret on this server, without a log entry.
+    """Say whether this server can refuse a wrong node secret itself, without a log entry.
 
-    This happens only with ACLs on, and after catching up with the leader. A request whose
-    idempotency key was used before goes to the log, which has its first outcome.
+    That requires that ACLs are on, and that `is_refused` still holds after catching up with the
+    leader. A request whose idempotency key was used before is never refused here: it must get
+    the outcome of its first attempt from the state machine.
     """
     services = call.services
     if not services.config.acl_enabled or not is_refused(services.view.state()):
@@ -203,8 +222,8 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
 async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
     """Say whether the caller may add nodes: with `node:write` or an agent's certificate.
 
-    If all `keys` exist, the answer does not matter, and the server does not catch up for
-    it.
+    If all nodes in `keys` exist already, the answer does not matter, so a refusal is not
+    checked again with the leader.
     """
     if not call.services.config.acl_enabled or call.has_agent_certificate():
         return True

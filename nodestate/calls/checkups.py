@@ -1,4 +1,4 @@
-"""What a server tells `doctor` about itself beyond its metrics, which are open to all."""
+"""The facts that a server gives `doctor` and keeps out of its metrics, which anyone may read."""
 
 import asyncio
 import shutil
@@ -14,13 +14,15 @@ from nodestate.tls.contexts import authorities_expire_at_s, warnings_about_names
 
 DISK_S_MAX: Final = 1.0
 SEGMENTS_SPARE: Final = 4
-"""With room for fewer segments of the journal, a server is about to stop."""
+"""A server whose disk has room for fewer journal segments than this is about to stop."""
 
 
 class Checkup(msgspec.Struct, frozen=True, kw_only=True):
-    """Sent between servers of different releases, so every field needs a default.
+    """One server's facts; servers of different releases exchange it, so every field has a default.
 
-    `free_bytes` is `None` if the data directory's disk did not say.
+    `free_bytes` is `None` if the data directory's disk could not be measured in time. Below
+    `free_bytes_wanted` the history stops growing, and below `free_bytes_needed` the server is
+    about to stop. `seals_keys` says whether backups include the encrypted root keys.
     """
 
     free_bytes: int | None = None
@@ -53,12 +55,19 @@ class Checkups:
         self.read_certificates()
 
     def read_certificates(self) -> None:
-        """Call whenever the server has loaded them: a file that is only copied mends nothing."""
+        """Record the certificates' warnings and expiry; call whenever the server has loaded them.
+
+        The files are not read at each checkup, because a new file fixes nothing until it is
+        loaded.
+        """
         self._name_warnings = tuple(warnings_about_names(self._config))
         self._authority_expires_at_s = authorities_expire_at_s(self._config)
 
     async def ask(self, server_id: str, deadline_s: float) -> Checkup:
-        """Return a checkup; raises as `LeaderCalls.ask_leader`, or `msgspec.DecodeError`."""
+        """Return the checkup of this server or of a peer.
+
+        Raises the errors of `LeaderCalls.ask_leader`, or `msgspec.DecodeError`.
+        """
         if server_id == self._config.name:
             return await self._own()
         encoded = await self._ask_peer(server_id, deadline_s)
@@ -69,7 +78,7 @@ class Checkups:
 
     async def _own(self) -> Checkup:
         config = self._config
-        # One measurement at a time: a disk that hangs must not collect them.
+        # Start one measurement at a time, or they would pile up while the disk hangs.
         if self._measuring is None or self._measuring.done():
             self._measuring = asyncio.create_task(self._disk.compute(self._free_bytes))
         done, _ = await asyncio.wait([self._measuring], timeout=DISK_S_MAX)

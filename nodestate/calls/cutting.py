@@ -1,7 +1,8 @@
-"""Cuts an agent's record to the size limits, and says so in the node's events.
+"""Truncates an agent's record to the size limits, and notes that in the node's events.
 
-An agent sends a refused call again for ever, with all later news in it. So a record that is
-too large must not fail its call: it is cut, and the other records are taken as they are.
+An agent repeats a refused call for ever, and adds all its later updates to that call. So a
+record that is too large must not fail the call: that record is cut, and the other records are
+accepted unchanged.
 """
 
 from collections.abc import Mapping, Sequence
@@ -31,7 +32,7 @@ REGISTRATION_CUT: Final = "Node registration was cut"
 EVENT_CUT: Final = "Node event was cut"
 SERVICE_DROPPED: Final = "Service registration was dropped"
 NOTICE_INTERVAL_NS: Final = 3600 * NANOSECONDS
-"""A node gets each of these events at most once in this time: it keeps only ten events."""
+"""A node gets each of these events at most once in this time, since it keeps only ten events."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -60,13 +61,14 @@ REPORT_LIMITS: Final = (
     Limits(256, ENTRIES_MAX, 0),
     Limits(64, 256, 0),
 )
-"""For an allocation's report: old task events go before any task does."""
+"""For an allocation's report: old task events are dropped before any task is dropped."""
 
 
 def cut_to_fit(record: T, steps: Sequence[Limits], names: Sequence[str] = ()) -> T:
-    """Return an oversized record cut by the first step that makes it fit.
+    """Cut a record by each of `steps` in turn, until the record is within the size limits.
 
-    `names` are the fields that have the shorter limit of names.
+    `names` are the fields that have the shorter limit of names. If no step is enough, the
+    result of the last step is returned.
     """
     short = {name: getattr(record, name)[:NAME_CHARACTERS_MAX] for name in names}
     record = replace(record, **short)
@@ -100,9 +102,10 @@ def _cut(value: Any, limits: Limits) -> Any:
 async def note_cut(
     caller: Caller, secret_sha256: bytes, message: str, details: Mapping[str, str]
 ) -> None:
-    """Add an event to the caller's node, unless it has a recent one with this message.
+    """Add an event to the caller's node, unless the node has a recent event with this message.
 
-    A failure is ignored: the call itself has succeeded, and must not be repeated for this.
+    A failure is ignored: the agent's call has succeeded, and must not be repeated for this
+    event.
     """
     services, key = caller.services, caller.node_key()
     node, now_ns = services.view.state().node(key), services.clock.now_ns()
@@ -115,6 +118,6 @@ async def note_cut(
     command = EmitNodeEvents(
         key=key, secret_sha256=secret_sha256, events=(event,), at_ns=now_ns
     )
-    # Not by `caller.propose`: the request's idempotency key belongs to its first command.
+    # Avoid `caller.propose`: the request's idempotency key belongs to its first command.
     with suppress(NodestateError):
         await services.proposer.propose(command, deadline_s=caller.remaining_s())

@@ -1,13 +1,13 @@
 """The root keys that encrypt variables, and how every server gets them.
 
 The keys are in the file `keyring` of each data directory, and never in the log or the state:
-a journal or a snapshot alone opens no variable. Servers hand them to each other over their
-peer connections.
+a journal or a snapshot alone decrypts no variable. Servers send the keys to each other over
+their peer connections.
 
 - Before each write a majority of the voters confirms that it has the key on disk, so an
   acknowledged variable is as durable as its entry.
-- Before a member gets a vote or is removed, the leader hands on every key, also those that
-  only old snapshots need. A key that no server has holds nothing up.
+- Before a member gets a vote or is removed, the leader distributes every key, also those that
+  only old snapshots need. A key that no server has does not block the change.
 - A server whose state names a key that it lacks asks its peers until it has the key.
 - A key's id is its digest, so a damaged key is never taken for the right one.
 - The file is read again at each exchange and every `CHECK_S`: an operator may add keys to it,
@@ -15,8 +15,8 @@ peer connections.
 - A key leaves the file only if the cluster's current state says that it was removed. A replica
   that lags, or replays its log, may show a removal that a restore has lifted since.
 
-In an exchange a server offers keys, and each peer answers with all that it knows. An answer
-means that the offered keys are on the peer's disk; an empty offer only asks.
+In an exchange a server offers keys, and each peer answers with all the keys that it knows. An
+answer means that the offered keys are on the peer's disk. An empty offer only fetches keys.
 """
 
 import asyncio
@@ -52,18 +52,18 @@ from nodestate.watch import Watch, table_key
 from nodestate.wire.variables import UNDECRYPTABLE, WITHOUT_KEY
 
 KEYRING_FILE: Final = "keyring"
-"""One key on each line, in base64. Peers send each other the same."""
+"""The file has one key on each line, in base64. Peers exchange keys in the same format."""
 ALGORITHM: Final = "aes256-gcm"
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 EXCHANGE_S_MAX: Final = 1.5
 """How long a peer may take to answer with its keys."""
 CHECK_S: Final = 1.0
-"""How often a server looks at its file, and asks for keys that it lacks."""
+"""How often a server reads its file, and asks its peers for keys that it lacks."""
 RETRY_S: Final = 0.1
-"""How soon a write asks again, if no majority was reached."""
+"""The pause before an exchange is repeated that reached no majority."""
 ROUNDS_MAX: Final = 3
-"""How often the leader hands on keys for one change of members, if new ones turn up."""
+"""The most rounds of `hand_on` for one change of members, if new keys keep appearing."""
 
 KEY_MISSING: Final = (
     f"{WITHOUT_KEY} {{}}, which no server within reach has: add the "
@@ -89,7 +89,7 @@ class Members(NamedTuple):
 
 
 class _Exchange(NamedTuple):
-    """The servers that have the offered keys on disk, and those whose disk refused."""
+    """An exchange's result: the servers that have the offered keys on disk, and disk errors."""
 
     holders: set[str]
     errors: dict[str, str]
@@ -98,7 +98,7 @@ class _Exchange(NamedTuple):
         return 2 * len(self.holders.intersection(voters)) > len(voters)
 
     def reasons(self, server_ids: Iterable[str]) -> str:
-        """Say why each of these servers is no holder."""
+        """Return a text that lists the servers that did not store the keys, each with why."""
         return "; ".join(
             f"{one}: {self.errors.get(one, NOT_REACHED)}"
             for one in server_ids
@@ -107,7 +107,7 @@ class _Exchange(NamedTuple):
 
 
 class Cipher:
-    """One root key. A ciphertext is bound to its namespace and path."""
+    """One root key. A ciphertext decrypts only under its variable's namespace and path."""
 
     def __init__(self, key: bytes) -> None:
         self.key_id = str(UUID(bytes=sha256(b"id\0" + key).digest()[:16]))
@@ -136,7 +136,7 @@ class Cipher:
         return _ITEMS.decode(plain)
 
     def digest(self, content: bytes) -> bytes:
-        """Return a digest against which nobody can test guesses without the key."""
+        """Return an HMAC of `content`: without the key, nobody can test guesses against it."""
         return hmac.digest(self._digest_key, content, "sha256")
 
 
@@ -163,30 +163,32 @@ class Keyring:
         self._logger = logger
         self._ciphers: dict[str, Cipher] = {}
         self._stored: set[str] = set()
-        """The keys that were in the file at the last look."""
+        """The ids of the keys that were in the file when it was last read or written."""
         self._disk_error = ""
         self._confirmed: dict[str, int] = {}
-        """By key, the index of the members of which a majority last had it."""
+        """For each key id, the `Members.entry_index` at which a majority last confirmed it."""
         self._offered: set[str] = set()
-        """The keys that were offered since `erase_removed` began to catch up."""
+        """The ids of the keys that were offered since `erase_removed` began to catch up."""
         self._not_erased: set[str] = set()
+        """The ids in the last warning about a failed erasure, so that it is logged once."""
         self._stand_in: Cipher | None = None
         """The key that this server last made because the active one was lost."""
 
     # Variables
 
     async def cipher_for_writing(self, deadline_s: float = 0.0) -> Cipher:
-        """Return a key that a majority has on disk now; errors as of `store_on_majority`.
+        """Return the key that encrypts a write, once a majority has the key on disk.
 
-        The first write makes the key. So does a write when the key is on no server of a
-        majority: the cluster takes variables again, even if its old ones are lost.
+        The first write creates the key. A write also creates a key if a majority has answered
+        and none of them has the active key: the cluster then accepts variables again, even if
+        its old ones are lost. Raises the errors of `store_on_majority`.
         """
         give_up_at_s = self._clock.monotonic_s() + deadline_s
         cipher = self._active_cipher()
         if cipher is None:
             await self._exchange_with_majority((), give_up_at_s)
             if self._active_cipher() is None and self._view.state().root_keys:
-                # The key that a lagging replica takes for active may have been removed.
+                # This replica may lag, and look for a key that has been removed since.
                 await self._catch_up()
                 await self._exchange_with_majority((), give_up_at_s)
             cipher = self._active_cipher() or self._unused_cipher()
@@ -194,9 +196,12 @@ class Keyring:
         return cipher
 
     async def cipher_for_rotation(self, deadline_s: float) -> Cipher:
-        """Return a new key that a majority has on disk; errors as of `store_on_majority`."""
+        """Create a key, and return it once a majority has it on disk.
+
+        Raises the errors of `store_on_majority`.
+        """
         give_up_at_s = self._clock.monotonic_s() + deadline_s
-        # Attempts without a majority must not fill the file with keys.
+        # Reach a majority first, or each failed attempt would leave a new key in the file.
         await self._exchange_with_majority((), give_up_at_s)
         cipher = self._create()
         await self.store_on_majority([cipher], give_up_at_s - self._clock.monotonic_s())
@@ -207,7 +212,11 @@ class Keyring:
         return list(self._ciphers.values())
 
     async def confirm(self, cipher: Cipher, deadline_s: float) -> None:
-        """Call between a variable's commit and its answer: the members may have changed."""
+        """Store a key on a majority again if the members have changed since it was last stored.
+
+        Call this after a variable is committed and before the write is answered. A failure
+        raises `OutcomeUnknownError`.
+        """
         if self._confirmed.get(cipher.key_id) == self._members().entry_index:
             return
         try:
@@ -220,7 +229,8 @@ class Keyring:
     ) -> None:
         """Return once a majority of the voters has the keys on disk.
 
-        Raises `NoLeaderError` if none is reached, and a `ProblemError` if disks refuse.
+        Raises `NoLeaderError` if no majority answers in time, and `ProblemError` if the
+        majority is missed and a voter's disk has failed.
         """
         give_up_at_s = self._clock.monotonic_s() + deadline_s
         await self._exchange_with_majority(ciphers, give_up_at_s)
@@ -236,14 +246,14 @@ class Keyring:
         return cipher.decrypt(variable)
 
     async def fetch(self, key_ids: Iterable[str]) -> set[str]:
-        """Ask the peers for keys that this server lacks; return those that it still lacks."""
+        """Ask the peers for any of these keys that are missing; return the ids still missing."""
         wanted = set(key_ids)
         if not wanted <= self._ciphers.keys():
             await self._exchange((), lambda _: wanted <= self._ciphers.keys())
         return wanted - self._ciphers.keys()
 
     def missing_key_ids(self) -> list[str]:
-        """Return the keys that some variable needs and this server lacks."""
+        """Return the ids of the keys that some variable needs and this server lacks."""
         state = self._view.state()
         return [
             key_id
@@ -256,7 +266,11 @@ class Keyring:
         return None if newest is None else self._ciphers.get(newest.key_id)
 
     def _unused_cipher(self) -> Cipher:
-        """Return the key for a write while no active key is to be had."""
+        """Return a key that the state does not name, for a write while the active key is missing.
+
+        For a cluster's first variable, any unused key will do. Otherwise this server creates a
+        key, and returns that key until the state names it.
+        """
         state = self._view.state()
         unused = (
             self._ciphers.keys()
@@ -265,7 +279,7 @@ class Keyring:
         )
         if unused and not state.root_keys:
             return self._ciphers[min(unused)]  # the same on every server
-        # Never an older key: it may have been rotated because it is in the wrong hands.
+        # Never fall back to an older key: that key may have been rotated because it leaked.
         if self._stand_in is None or self._stand_in.key_id not in unused:
             self._stand_in = self._create()
         return self._stand_in
@@ -279,10 +293,14 @@ class Keyring:
     # Removed keys
 
     async def erase_removed(self) -> None:
-        """Erase removed keys from file and memory; after a failure, call again.
+        """Erase the keys that the state marks as removed from the file and from memory.
 
-        A restore offers its keys after its first entry is committed. So either the state
-        shows that restore once this replica has caught up, or the offer came meanwhile.
+        If there is no leader or the disk fails, nothing is erased, and the next call tries
+        again.
+
+        A key that a snapshot restore brings back must stay. A restore offers its keys after its
+        first entry is committed. So either the state shows the restore once this replica has
+        caught up, or the offer arrives during the catching up and is recorded in `_offered`.
         """
         if not self._removed(self._ciphers):
             return
@@ -308,9 +326,9 @@ class Keyring:
         self._logger.info("root keys erased", key_ids=sorted(gone))
 
     def _removed(self, key_ids: Iterable[str]) -> set[str]:
-        """Return the removed ones of these keys.
+        """Return those of `key_ids` that the state marks as removed.
 
-        There are none amid a restore, which may bring any of them back.
+        During a snapshot restore the result is empty, since the restore may bring any key back.
         """
         state = self._view.state()
         if state.restore is not None:
@@ -330,15 +348,17 @@ class Keyring:
     # Members
 
     async def hand_on(self, voters: Collection[str]) -> None:
-        """Return once a majority of `voters` has every key on disk; else `RequestError`.
+        """Return once a majority of `voters` has every key on disk, or raise `RequestError`.
 
-        Change the members before the next `await`: a new key may come at any time.
+        The caller must change the members before its next `await`, since a new key may be
+        created at any time.
         """
         for _ in range(ROUNDS_MAX):
             self.mend_file()
             named = set(self._view.state().root_keys)
             if not named <= self._ciphers.keys():
-                # A key of which a majority knows nothing is lost, and holds nothing up.
+                # Fetch the missing keys. A key that no server of a majority has is lost, and
+                # does not block the change of members.
                 await self._exchange_with_majority((), 0.0)
             ciphers = self._without_removed(self._ciphers)
             if ciphers:
@@ -356,7 +376,10 @@ class Keyring:
     # Peers
 
     async def answer(self, offered: bytes) -> bytes:
-        """Keep a peer's keys, and return all; `NoLeaderError` unless those are on disk."""
+        """Store the offered keys, and return all keys that this server knows.
+
+        Raises `NoLeaderError` if the offered keys could not be written to disk.
+        """
         self._keep(offered)
         key_ids = ciphers_in(offered, self.ciphers()).keys()
         self._offered.update(key_ids)
@@ -365,7 +388,7 @@ class Keyring:
         return self.content()
 
     async def run(self, watch: Watch) -> None:
-        """Fetch every key that the state names, erase removed ones, and keep the file whole."""
+        """Loop for ever: fetch the state's keys, erase removed keys, and repair the file."""
         reported: list[str] = []
         watched = table_key(VARIABLES), table_key(State.root_keys.name)
         with watch.waiter(*watched) as waiter:
@@ -386,7 +409,11 @@ class Keyring:
     async def _exchange_with_majority(
         self, offered: Collection[Cipher], give_up_at_s: float
     ) -> None:
-        """Exchange until a majority has answered; with no offer, also for the state's keys."""
+        """Repeat an exchange until a majority of the voters has answered.
+
+        With an empty offer, each exchange also waits for the remaining peers while a key that
+        the state names is missing. Raises the errors of `store_on_majority`.
+        """
 
         def is_enough(exchange: _Exchange) -> bool:
             named = self._view.state().root_keys.keys()
@@ -408,7 +435,10 @@ class Keyring:
     async def _exchange(
         self, offered: Collection[Cipher], is_enough: Callable[[_Exchange], bool]
     ) -> _Exchange:
-        """Offer keys to all members and keep theirs, until all have answered or enough."""
+        """Offer keys to all members, this server included, and store the keys in their answers.
+
+        Returns when every member has answered or failed, or as soon as `is_enough` holds.
+        """
         lines, exchange = _lines_of(offered), _Exchange(set(), {})
 
         async def ask(server_id: str) -> None:
@@ -449,17 +479,18 @@ class Keyring:
     # The file
 
     def content(self) -> bytes:
-        """Return all keys that this server knows, as its file has them."""
+        """Return all keys that this server knows, in the format of the file."""
         return _lines_of(self._ciphers.values())
 
     def mend_file(self) -> None:
-        """Read the file, and write the keys again that have vanished from it."""
+        """Load new keys from the file, and write back the keys that have vanished from it."""
         self._keep(b"")
 
     def _keep(self, lines: bytes) -> None:
-        """Make memory and file both have their own keys, the other's, and these.
+        """Merge the keys in memory, in the file and in `lines`, and keep them all in both places.
 
-        If the disk fails, the keys are in memory all the same, and open variables.
+        A disk error is recorded in `_disk_error` and not raised. The keys are then still in
+        memory, and decrypt variables.
         """
         self._ciphers |= ciphers_in(lines, self.ciphers())
         stored_before, self._stored = self._stored, set()
@@ -477,7 +508,7 @@ class Keyring:
             if added := [
                 one for id_, one in self._ciphers.items() if id_ not in stored
             ]:
-                # What is no key stays too: it may be a key with a typing error.
+                # Keep the lines that are not valid keys: one may be a key with a typing error.
                 kept = b"".join(line + b"\n" for line in content.splitlines())
                 self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
                 self._stored = set(self._ciphers)
@@ -494,9 +525,10 @@ def _lines_of(ciphers: Iterable[Cipher]) -> bytes:
 
 
 def ciphers_in(content: bytes, known: Iterable[Cipher] = ()) -> dict[str, Cipher]:
-    """Return the keys among the words of a text, by id.
+    """Return the keys in a keyring's text by key id, skipping words that are not keys.
 
-    `known` ones are not set up again: each write of a variable reads every server's keys.
+    The `Cipher` objects in `known` are reused. That saves time, because each write of a
+    variable parses every server's keys.
     """
     by_line, ciphers = {one.line: one for one in known}, []
     for word in key_words(content):

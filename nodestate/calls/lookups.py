@@ -1,4 +1,7 @@
-"""A node's one blocking query for all the services that its tasks ask for by name."""
+"""One blocking query per node, for all the services that the node's tasks look up by name.
+
+A name is `NAMESPACE.SERVICE` for a service's instances, or `NAMESPACE` for a list of services.
+"""
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
@@ -35,9 +38,10 @@ NOT_AN_AGENT: Final = Problem(
 async def changed_names(
     caller: Caller, options: ReadOptions, indexes: Mapping[str, int]
 ) -> tuple[int, list[str]]:
-    """Wait until a name may have changed after its index; return an index and those names.
+    """Block until a name may have changed; return the current index and the changed names.
 
-    The replica is then no older than any from which the node has heard of these names.
+    `indexes` has the index at which the node last read each name. If this server is behind any
+    of those indexes, it catches up first, so the node never gets older data than it has.
     """
     backend, key = caller.services, caller.node_key()
     view, recent = backend.view, backend.recent_changes
@@ -53,7 +57,7 @@ async def changed_names(
         newest = own_index()
     if backend.config.acl_enabled and not is_trusted(view.state(), key):
         raise ProblemError(NOT_AN_AGENT)
-    # An index that is still ahead is one of another cluster.
+    # An index that is ahead even after catching up is from another cluster: treat it as 0.
     asked = [
         (name, _interest_in(name), index if index <= newest else 0)
         for name, index in indexes.items()
@@ -86,7 +90,11 @@ def _interest_in(lookup_name: str) -> Interest:
 
 
 async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw]:
-    """Return each name's `FoundName` as of the call, though encoding them pauses."""
+    """Return each name's `FoundName` as JSON.
+
+    All records are read before the first pause, so the result shows one state even though the
+    encoding yields to the event loop.
+    """
     state, pace = backend.view.state(), Pace(backend.clock)
     encoded: dict[str, Raw] = {}
     taken: dict[str, list[tuple[ServiceInstance, Node | None]]] = {}

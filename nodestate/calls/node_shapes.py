@@ -1,4 +1,4 @@
-"""Nodes as readers get them, over HTTP and through Nomad's agent."""
+"""The forms in which readers get nodes, over HTTP and through Nomad's agent."""
 
 from types import NoneType
 from typing import Any, Final
@@ -22,7 +22,7 @@ _NO_NODE_RESOURCES: Final = NodeResources()
 _NOTHING_RESERVED: Final = ReservedResources()
 
 
-# A field with a factory is never left out: Nomad always sends these.
+# Nomad always sends these fields. With a `default_factory`, msgspec does not omit the default.
 class _NodeCpu(CpuResources, frozen=True, kw_only=True):
     total_cpu_cores: int = msgspec.field(default_factory=int)
     reservable_cpu_cores: list[int] | None = msgspec.field(default_factory=NoneType)
@@ -33,10 +33,11 @@ class _ReservedCpu(CpuResources, frozen=True, kw_only=True):
 
 
 def full_node(node: Node) -> FullNode:
-    """Return the full record; resources that were not registered are zeros.
+    """Return the full record of a node, with zeros for resources that were not registered.
 
-    The `nomad` command crashes on the nulls that Nomad would send there. What the agent
-    says in the new form alone is there in the old one, too.
+    Nomad would send nulls there, on which the `nomad` command crashes. If the agent sent only
+    `NodeResources` and `ReservedResources`, the legacy `Resources` and `Reserved` are filled
+    from them.
     """
     owned = _shown_resources(node)
     reserved = _shown_reserved(node)
@@ -108,7 +109,7 @@ def node_stub(
 
 
 def _host(http_addr: str) -> str:
-    """Return the host of `host:port`, IPv6 without brackets; nothing if it is none."""
+    """Return the host of `host:port`, IPv6 without brackets; "" if the address is malformed."""
     host, colon, _ = http_addr.rpartition(":")
     if not colon:
         return ""

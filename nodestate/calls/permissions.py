@@ -49,7 +49,7 @@ from nodestate.model.variable import VariableKey
 
 
 class Agents(Enum):
-    """Whose SecretID stands in for a token: no node's, any node's, or the named one's."""
+    """Which nodes' SecretIDs a route accepts as a token: none, any, or that of the path's node."""
 
     NONE = "none"
     ANY = "any"
@@ -59,9 +59,10 @@ class Agents(Enum):
 class Need(msgspec.Struct, frozen=True):
     """The permission that a route requires; `name` appears in docs and errors.
 
-    `is_met` gets the token's permissions and the query; if it is `None`, no token is
-    checked. `is_exclusive` makes the server catch up with the leader first, for actions
-    that write no log entry that could be refused.
+    `is_met` gets the token's permissions and the query; if `is_met` is `None`, no token is
+    checked. `is_exclusive` makes the server catch up with the leader before the final check. It
+    is for actions that write no log entry, where the state machine cannot refuse a revoked
+    token.
     """
 
     name: str
@@ -77,7 +78,7 @@ def need_name(capability: Capability) -> str:
 
 
 def _is_allowed(permissions: Permissions, query: Query, capability: Capability) -> bool:
-    """Say whether this may be done in the namespace that the request names."""
+    """Say whether the permissions grant a capability in the query's namespace."""
     namespace = query.get("namespace", "") or DEFAULT_NAMESPACE
     if namespace == ALL_NAMESPACES:
         # Only lists accept `*`, and they filter by permission.
@@ -86,7 +87,7 @@ def _is_allowed(permissions: Permissions, query: Query, capability: Capability) 
 
 
 def _in_namespace(capability: Capability) -> Need:
-    """Return the need of a capability in the namespace that the request names."""
+    """Return a `Need` for a capability in the query's namespace."""
     return Need(
         need_name(capability),
         lambda permissions, query: _is_allowed(permissions, query, capability),
@@ -96,14 +97,17 @@ def _in_namespace(capability: Capability) -> Need:
 def _may_be_allowed(
     permissions: Permissions, query: Query, capability: Capability
 ) -> bool:
-    """Check the query's namespace; without one the body may name any, for the handler to check."""
+    """Say whether the capability is granted in the query's namespace, or without one, in any.
+
+    If the query names no namespace, the body may name one, which the handler must check.
+    """
     if query.get("namespace", ""):
         return _is_allowed(permissions, query, capability)
     return permissions.allows_some_namespace(capability)
 
 
 def _in_namespace_of_job(capability: Capability) -> Need:
-    """Require a capability in the namespace that the query or the body names."""
+    """Return a `Need` for a capability in the job's namespace, named by the query or the body."""
     return Need(
         f"{need_name(capability)} (the job's)",
         lambda permissions, query: _may_be_allowed(permissions, query, capability),
@@ -111,7 +115,7 @@ def _in_namespace_of_job(capability: Capability) -> Need:
 
 
 def _either_in_namespace(one: Capability, other: Capability) -> Need:
-    """Return the need of one of two capabilities in the request's namespace."""
+    """Return a `Need` for either of two capabilities in the query's namespace."""
     return Need(
         f"namespace:{one} or {other}",
         lambda permissions, query: (
@@ -122,12 +126,18 @@ def _either_in_namespace(one: Capability, other: Capability) -> Need:
 
 
 def sees_policies(allows: Callable[[Capability], bool], capability: Capability) -> bool:
-    """Say whether scaling policies may be shown; whoever reads jobs sees them there."""
+    """Say whether the caller may see scaling policies.
+
+    The caller needs `capability`, or may list and read jobs, which contain the policies anyway.
+    """
     return allows(capability) or (allows(LIST_JOBS) and allows(READ_JOB))
 
 
 def in_some_namespace(capability: Capability) -> Need:
-    """Return the need of a capability in any namespace; the handler checks the record's."""
+    """Return a `Need` for a capability in at least one namespace.
+
+    The handler must check the namespace of the record.
+    """
     return Need(
         f"{need_name(capability)} (the record's)",
         lambda permissions, _: permissions.allows_some_namespace(capability),
@@ -135,7 +145,7 @@ def in_some_namespace(capability: Capability) -> Need:
 
 
 def _with_some_node_pool(capability: Capability) -> Need:
-    """Return the need of a capability on any node pool; the handler checks the pool."""
+    """Return a `Need` for a capability on at least one node pool; the handler checks the pool."""
     return Need(
         f"node_pool:{capability} (the pool's)",
         lambda permissions, _: permissions.allows_some_node_pool(capability),
@@ -143,7 +153,7 @@ def _with_some_node_pool(capability: Capability) -> Need:
 
 
 def of_some_variable(capability: Capability) -> Need:
-    """Return the need of a capability on any variable; the handler checks the path."""
+    """Return a `Need` for a capability on at least one variable; the handler checks the path."""
     return Need(
         f"variables:{capability} (the path's)",
         lambda permissions, _: permissions.allows_some_variable(capability),
@@ -151,7 +161,10 @@ def of_some_variable(capability: Capability) -> Need:
 
 
 def check_variable(key: VariableKey, capability: Capability) -> Callable[[Any], None]:
-    """Return the check of a caller's capability on one variable, present or not."""
+    """Return a check that raises unless the caller has a capability on this variable's path.
+
+    The variable need not exist.
+    """
 
     def check(call: Any) -> None:
         if not call.identity().permissions.allows_variable(*key, capability):
@@ -161,7 +174,7 @@ def check_variable(key: VariableKey, capability: Capability) -> Callable[[Any], 
 
 
 OPEN: Final = Need("open", None)
-"""Nothing: the token is not looked at."""
+"""No permission is needed, and the token is not checked."""
 NODE_SECRET: Final = Need("node secret", None)
 """For agents: the state machine checks the node's SecretID."""
 ANY_TOKEN: Final = Need("any token", lambda *_: True)
@@ -180,7 +193,7 @@ NODE_WRITE: Final = Need(
 )
 NODE_WRITE_OR_OWN_AGENT: Final = msgspec.structs.replace(NODE_WRITE, agents=Agents.OWN)
 OWN_AGENT: Final = Need("node secret", lambda *_: False, agents=Agents.OWN)
-"""The node's SecretID as the token; no ACL token will do."""
+"""The token must be the SecretID of the node in the path; no ACL token is accepted."""
 
 NODE_POOL_WRITE: Final = _with_some_node_pool(POOL_WRITE)
 NODE_POOL_DELETE: Final = _with_some_node_pool(POOL_DELETE)
@@ -211,7 +224,7 @@ SEARCH: Final = Need(
         or permissions.allows_some_variable(VARIABLE_LIST)
     ),
 )
-"""Permission for any search context; the handler leaves out the others."""
+"""Permission for at least one search context; the handler leaves out the forbidden contexts."""
 
 EVENTS: Final = Need("what its topics take", lambda *_: True)
 """The handler checks the permission of each topic."""
@@ -272,4 +285,4 @@ ALLOCATION_LIFECYCLE: Final = in_some_namespace(ALLOC_LIFECYCLE)
 OF_AGENTS: Final = Permissions(
     [Policy(namespaces=(Rule(label="*", capabilities=(READ_JOB,)),))]
 )
-"""The permissions of a node's SecretID, on routes that accept it: reading."""
+"""What a node's SecretID permits on routes that accept it: `read-job` in every namespace."""

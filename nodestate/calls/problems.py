@@ -80,7 +80,7 @@ NOT_RECOVERED: Final = {
         "record of what it had served: its data directory is new, emptied or upgraded",
     }.items()
 }
-"""Agents ask another server when the text begins with `NO_LEADER`."""
+"""Errors by stage of recovery. Each begins with `NO_LEADER`, so that agents try another server."""
 # After a defect, it is unknown whether the write was applied.
 INTERNAL: Final = Problem(500, INTERNAL_ERROR, outcome=OUTCOME_IS_UNKNOWN)
 

@@ -1,4 +1,7 @@
-"""Which nodes a node rule is about: for the leader, a rule's status, and a trial on the past."""
+"""Selects the nodes that a node rule applies to.
+
+The leader, a rule's status and a rule's trial on past states all use this module.
+"""
 
 from collections.abc import Collection
 
@@ -15,9 +18,9 @@ from nodestate.query.filters import compile_filter, records_per_step
 
 
 class RuleFilter:
-    """A rule's filter; `RequestError` if it does not compile.
+    """A rule's compiled filter; the constructor raises `RequestError` if the filter is invalid.
 
-    `error` is the last one that a node has caused.
+    `error` is the last exception that the filter raised on a node.
     """
 
     def __init__(self, rule: NodeRule) -> None:
@@ -26,11 +29,15 @@ class RuleFilter:
         self.error: Exception | None = None
 
     def matches(self, node: Node) -> bool:
-        """Say whether the rule is about the node.
+        """Say whether the rule applies to the node.
 
-        A node that the rule holds is also tried as if it were open and ready. Otherwise a
-        filter on eligibility would close and open it for ever, and one on the status would
-        open it when its repair reboots it.
+        A node on which the rule has a hold also matches if it would match when ready, eligible
+        and not draining. Otherwise a filter on eligibility would set and release the hold for
+        ever, and a filter on the status would release the hold when the repair reboots the
+        node.
+
+        If the filter raises, a held node matches and any other node does not, so no hold
+        changes.
         """
         wanted = self._filter
         if wanted is None:
@@ -38,12 +45,13 @@ class RuleFilter:
         is_held = bool(node.holds) and hold_of(node, self._owner) is not None
         try:
             return wanted.matches(node) or (is_held and wanted.matches(_opened(node)))
-        except Exception as error:  # noqa: BLE001  it must neither close nor open the node
+        except Exception as error:  # noqa: BLE001  an error must change no hold
             self.error = error
             return is_held
 
 
 def _opened(node: Node) -> Node:
+    """Return a copy of the node that is ready, eligible, not draining and without holds."""
     return replace(
         node,
         status=NodeStatus.READY,
@@ -55,7 +63,10 @@ def _opened(node: Node) -> Node:
 
 
 def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
-    """Return the nodes that pass a rule's filter, as they are at the first step."""
+    """Return the keys of the nodes that pass a rule's filter, working in steps.
+
+    The first step copies the table of nodes, so later changes do not affect the result.
+    """
     nodes, wanted = state.nodes.copy(), RuleFilter(rule)
     if not rule.filter:
         return nodes.keys()
@@ -68,6 +79,6 @@ def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
 
 
 def current_plan(state: State, rule: NodeRule, now_ns: int) -> Steps[RulePlan]:
-    """Judge a rule in a `pinned` state."""
+    """Return what a rule would do now; `state` must come from `planning.node_rules.pinned`."""
     matching = yield from matching_keys(state, rule)
     return (yield from judge_rule(state, rule, matching, now_ns))

@@ -54,13 +54,18 @@ def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
 
 
 class Shown(NamedTuple):
-    """The instances that a reader gets; `services_in` says why a task gets fewer."""
+    """Which service instances a reader is shown.
+
+    A task is not shown instances of provider `consul`; `services_in` gives the reason. A
+    withheld instance belongs to a drain's replacement that is not healthy yet, and is shown
+    only with `with_withheld` or to its own allocation.
+    """
 
     only_healthy: bool = False
     is_for_task: bool = False
     with_withheld: bool = False
     own_id: str = ""
-    """The reader's allocation: a copy may need its own instance to become healthy."""
+    """The id of the reader's allocation, which may need its own instance to become healthy."""
 
     def includes(self, one: ServiceInstance) -> bool:
         if self.is_for_task and one.is_consuls:
@@ -81,9 +86,11 @@ def has_withheld(state: State, allocation_id: str) -> bool:
 def as_served(
     instances: Iterable[ServiceInstance], service: Iterable[ServiceInstance]
 ) -> Iterator[ServiceInstance]:
-    """Yield the instances, the unreachable ones as healthy if the service has none that is.
+    """Yield the instances with the health that readers are shown.
 
-    `service` is all that this reader is shown of it, and is read only if that matters.
+    If no instance of the service is healthy, an unreachable instance is shown with its last
+    check status instead. `service` has all instances of the service that this reader may see,
+    and is iterated only if an instance is unreachable.
     """
     keeps = None
     for one in instances:
@@ -102,7 +109,7 @@ def instances_of(
     *,
     shown: Shown = _ALL,
 ) -> list[ServiceInstance]:
-    """Return a service's instances by id, from `first_id` on; a `count` of 0 is all."""
+    """Return up to `count` instances of a service, sorted by id from `first_id` on; 0 means all."""
     rows = state.services_by_name
     end = _end_of(rows, (namespace, name))
 
@@ -121,10 +128,11 @@ def services_in(
     *,
     is_for_task: bool = False,
 ) -> list[NamespaceServices]:
-    """Return the services of a namespace or of all, sorted, with their sorted tags.
+    """Return the services of one namespace, or of all for `*`, sorted and with sorted tags.
 
-    A task is not shown those of provider `consul`, as in Nomad: its template would change, and
-    restart the task, when an upgraded agent begins to register them.
+    Namespaces for which `is_seen` is false are left out. As in Nomad, a task is not shown
+    services of provider `consul`. Otherwise the task's template would change, and restart the
+    task, when an upgraded agent begins to register such services.
     """
     rows = state.services_by_tags
     start = () if namespace == ALL_NAMESPACES else (namespace,)
@@ -134,7 +142,8 @@ def services_in(
         row = rows[position]
         if not (is_for_task and row[3]):
             tags.setdefault(row[:2], set()).update(row[2])
-        position = _end_of(rows, row[:-1])  # most instances of a service are alike
+        # Skip the rows that differ only in their id: most instances have the same tags.
+        position = _end_of(rows, row[:-1])
     return [
         NamespaceServices(
             namespace=name,
@@ -151,6 +160,7 @@ def services_in(
 def failing_in(
     state: State, namespace: str, is_seen: Callable[[str], bool]
 ) -> list[FailingService]:
+    """Return the number of failing instances for each job and service that has any."""
     counts: Counter[tuple[str, str, str]] = Counter()
     for (own, job_id, name, health), count in state.services_by_health.counts().items():
         if health in FAILING and namespace in (own, ALL_NAMESPACES) and is_seen(own):
@@ -162,7 +172,10 @@ def failing_in(
 
 
 class Choice(NamedTuple):
-    """So many instances for a key: rendezvous hashing, with Nomad's hash and so its result."""
+    """The `choose` parameter: pick `number` instances for `key` by rendezvous hashing.
+
+    The hash is Nomad's, so the same instances are picked as in Nomad.
+    """
 
     number: int
     key: str
@@ -194,14 +207,18 @@ def chosen(
 def interest_in(
     namespace: str, name: str, choice: Choice | None, shown: Shown = _ALL
 ) -> Interest:
-    """Return what may change a read of a service; give only a choice among all instances."""
+    """Return the changes that may alter a read of one service.
+
+    With `choice`, only changes of instances that could be chosen count. Pass `choice` only if
+    the read chooses among all instances, without a filter or paging.
+    """
     key = service_key(namespace, name)
     if choice is None:
         return Interest(SERVICES, key)
 
     def concern_in(state: State) -> Concern:
         best = chosen(instances_of(state, namespace, name, shown=shown), choice)
-        # Whether an unreachable instance is kept depends on all others.
+        # How an unreachable instance is shown depends on all other instances (`as_served`).
         healths = (state.services[one.id].health for one in best)
         if len(best) < choice.number or UNREACHABLE in healths:
             return lambda _: True
@@ -228,12 +245,14 @@ async def update(
     removed_ids: Sequence[str],
     replaced_ids: Sequence[str] = (),
 ) -> int:
-    """Register checked instances of the caller's node, and remove others; return the index.
+    """Register instances on the caller's node and remove `removed_ids`; return the log index.
 
-    The allocations with `replaced_ids` keep no instance but those given.
+    The instances must have passed `check_instance`. Each allocation in `replaced_ids` loses
+    every instance that is not in `instances`.
 
-    While the state has no registry nothing is written, and that is no error: the agent
-    would fail the allocation. It registers again once the version has been raised.
+    If the state version has no service registry yet, this writes nothing and returns 0. An
+    error would make the agent fail the allocation. The agent registers its instances again once
+    the version has been raised.
     """
     backend = caller.services
     if backend.view.state().version < SERVICE_HEALTH_VERSION and any(
@@ -241,7 +260,8 @@ async def update(
     ):
         await make_fresh(caller)
         if backend.view.state().version < SERVICE_HEALTH_VERSION:
-            # They would lose their provider, and so change the templates that list services.
+            # This state version stores no provider. Consul's instances would look like Nomad's,
+            # and change the templates that list services.
             instances = [one for one in instances if not one.is_consuls]
     command = UpdateServices(
         key=caller.node_key(),

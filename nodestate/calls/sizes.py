@@ -1,7 +1,7 @@
-"""Limits on the sizes of what is sent.
+"""Size limits for the records in requests.
 
-Records from agents have size limits, since other records repeat them: a node's name is
-in each of its allocations.
+Records from agents need limits because other records repeat them: for example, a node's name is
+in each of the node's allocations.
 """
 
 from collections.abc import Iterable
@@ -50,8 +50,9 @@ def check_sizes(
     try:
         for name in names:
             within(keys[name], _check_name, getattr(record, name))
-        # A record that is within the limits of one text and one map cannot break them.
-        # Skipping the walk saves most of a registration's time.
+        # If the whole JSON is shorter than one text may be, and has no more keys than one map
+        # may have, no part can be over a limit. Skipping the walk saves most of a
+        # registration's time.
         if len(encoded) > TEXT_CHARACTERS_MAX or encoded.count(b'":') > ENTRIES_MAX:
             _check_part(record)
         if len(encoded) > RECORD_BYTES_MAX:

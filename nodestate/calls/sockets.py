@@ -7,8 +7,11 @@ from ipaddress import IPv6Address
 from typing import Final
 
 RESERVED: Final = 1280
-"""Descriptors reserved for files and peers. Most of it is headroom: a whole backlog of
-clients is accepted before the first is checked."""
+"""File descriptors that clients may not use.
+
+Some are for files and peers. Most are headroom, because a whole backlog of clients is accepted
+before the first client is checked.
+"""
 
 
 def most_with_clients() -> int:
@@ -26,7 +29,7 @@ def is_for_client(descriptor: int) -> bool:
 
 
 def has_room_for_client() -> bool:
-    """Say whether a client that came now could keep its descriptor."""
+    """Say whether a client that connected now would be within the budget of descriptors."""
     try:
         lowest_free = os.open("/", os.O_RDONLY)
     except OSError:
@@ -40,6 +43,7 @@ NETWORK_GROUPS: Final = 4
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
+    """Return the key under which per-address limits count a connection's remote address."""
     name = transport.get_extra_info("peername")
     return counted_address(name[0] if isinstance(name, tuple) else "")
 

@@ -1,4 +1,4 @@
-"""What the reads of variables wait for, over HTTP or RPC."""
+"""The indexes of reads of variables, and the changes that end their blocking queries."""
 
 from nodestate.acl.policies import VARIABLE_LIST
 from nodestate.calls.caller import Caller
@@ -14,7 +14,7 @@ def table_index(state: State) -> int:
 
 
 def index_of(key: VariableKey, state: State) -> int:
-    """Return the index of a read of one variable: the table's, if there is none."""
+    """Return a variable's index, or the table's index if the variable does not exist."""
     return state.record_index(VARIABLES, state.variables.get(key))
 
 
@@ -23,14 +23,15 @@ def interest_in(key: VariableKey) -> Interest:
 
 
 def interest_in_list(call: Caller, namespace: str, prefix: str) -> Interest:
-    """Return what may change a list: the variables under its prefix that the caller sees."""
+    """Return the changes that may alter a list: to variables under `prefix` that are visible."""
     is_of_all = namespace == ALL_NAMESPACES
 
     def is_listed(key: VariableKey) -> bool:
         if not (is_of_all or key[0] == namespace) or not key[1].startswith(prefix):
             return False
         may = call.identity().permissions
-        # A closed path opens when another job goes, and no index of the caller tells of that.
+        # A closed path would be the task's own, but belongs to another job. It becomes readable
+        # when that job is gone, and the caller's ACL indexes do not change then, so count it.
         is_closed = may.task is not None and key[1] in may.task.closed_paths
         return is_closed or may.allows_variable(*key, VARIABLE_LIST)
 
