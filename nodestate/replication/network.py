@@ -43,7 +43,8 @@ class Complaints:
             host = "others"
         count = self._counts.get(host, 0) + 1
         self._counts[host] = count
-        if str(count).strip("0") == "1":
+        is_power_of_ten = str(count).strip("0") == "1"
+        if is_power_of_ten:
             log.warning(
                 "peer connection refused", remote=host, reason=reason, count=count
             )
@@ -293,7 +294,7 @@ class _Protocol(asyncio.Protocol):
         self._handler.on_lost()
 
 
-class _Sealed(asyncio.Protocol):
+class _TlsProtocol(asyncio.Protocol):
     """A TLS connection, which is given to a handler only after the handshake."""
 
     def __init__(self, stream: TlsStream) -> None:
@@ -351,7 +352,7 @@ class _Sealed(asyncio.Protocol):
         raise NotImplementedError
 
 
-class _AcceptedSocket(_Sealed):
+class _AcceptedSocket(_TlsProtocol):
     """An incoming TLS connection."""
 
     def __init__(
@@ -386,7 +387,7 @@ class _AcceptedSocket(_Sealed):
         self._handshakes.complain(self, reason)
 
 
-class _Dialled(_Sealed):
+class _Dialled(_TlsProtocol):
     """An outgoing TLS connection."""
 
     def __init__(

@@ -147,7 +147,7 @@ class Peers:
             return
         self._transport = PeerTransport(
             server_id=self._config.name,
-            peers=self._places(),
+            peers=self._dial_addresses(),
             listen=(host, port),
             network=self._network,
             clock=self._clock,
@@ -288,16 +288,13 @@ class Peers:
         """
         claim = PeerClaim(welcome.server_id, welcome.incarnation, welcome.formation)
         reason = self._judge(claim, "")
+        if reason:
+            return reason
         move = self._moves.get(welcome.server_id)
-        if (
-            not reason
-            and move is not None
-            and move.incarnation not in ("", welcome.incarnation)
-        ):
-            reason = OTHER_DIRECTORY
-        if not reason:
-            self._pending[welcome.server_id] = welcome
-        return reason
+        if move is not None and move.incarnation not in ("", welcome.incarnation):
+            return OTHER_DIRECTORY
+        self._pending[welcome.server_id] = welcome
+        return ""
 
     def was_refused(self, peer_id: str, reason: str) -> None:
         """Log that a peer refused this server, unless the reason is the same as last time.
@@ -346,14 +343,14 @@ class Peers:
         reason = self._formation_state.judge(claim)
         if not was_formed and claim.formation is None:
             self._form_if_due()
-        elif not reason and self._is_stranger(claim.server_id, address):
+        elif not reason and self._is_unwelcome(claim.server_id, address):
             return NO_MEMBER
         elif not reason and not was_formed:
             assert claim.formation is not None
             self._form(claim.formation)
         return reason
 
-    def _is_stranger(self, server_id: str, address: str) -> bool:
+    def _is_unwelcome(self, server_id: str, address: str) -> bool:
         """Say whether a peer must be refused as a non-member.
 
         Without TLS, so is a peer that announces a malformed or non-loopback address.
@@ -401,11 +398,14 @@ class Peers:
         logged = (member.peer_address, member.http_address)
         is_newer = hello.has_moved or hello.members_index > engine.configuration_index()
         if is_newer and (hello.address, hello.http_address) != logged:
+            announced = ServerAddress(
+                hello.server_id, hello.address, hello.http_address
+            )
             self._moves[hello.server_id] = _Move(
-                ServerAddress(hello.server_id, hello.address, hello.http_address),
-                logged,
-                0 if hello.has_moved else hello.members_index,
-                "",
+                server=announced,
+                logged=logged,
+                members_index=0 if hello.has_moved else hello.members_index,
+                incarnation="",
             )
         elif hello.incarnation == member.incarnation:
             # The member itself announces no move, which overrules the local settings.
@@ -507,12 +507,11 @@ class Peers:
         if move is not None:
             return move.server
         configured = self._configured.get(member.server_id)
-        peer, http = member.peer_address, member.http_address
+        peer = member.peer_address
+        http = member.http_address
         if configured is not None:
-            peer, http = (
-                peer or configured.peer_address,
-                http or configured.http_address,
-            )
+            peer = peer or configured.peer_address
+            http = http or configured.http_address
         return ServerAddress(member.server_id, peer, http)
 
     def moved(self, member: MemberEntry) -> MemberEntry | None:
@@ -541,21 +540,23 @@ class Peers:
         assert engine is not None
         for server_id, move in list(self._moves.items()):
             member = engine.configuration().member(server_id)
-            if member is None or not (
-                engine.configuration_index() < move.members_index
-                if move.members_index
-                else move.logged == (member.peer_address, member.http_address)
-            ):
+            if member is None:
+                is_finished = True
+            elif move.members_index:
+                is_finished = engine.configuration_index() >= move.members_index
+            else:
+                is_finished = move.logged != (member.peer_address, member.http_address)
+            if is_finished:
                 del self._moves[server_id]
         self.servers = self._current_servers(engine)
         if self._transport is not None:
-            for server_id, (host, port) in self._places().items():
+            for server_id, (host, port) in self._dial_addresses().items():
                 self._transport.add_peer(server_id, host, port)
 
     def _current_servers(self, engine: Engine) -> tuple[ServerAddress, ...]:
         return tuple(map(self.address_of, engine.configuration().members))
 
-    def _places(self) -> dict[str, tuple[str, int]]:
+    def _dial_addresses(self) -> dict[str, tuple[str, int]]:
         """Return the host and port of each server that has a valid peer address."""
         places = {}
         for server in self.servers:
@@ -579,7 +580,10 @@ class Peers:
         An address counts as newer only if it has changed since the settings were last saved. An
         unchanged address may be long outdated, or be one on which a server only listens.
         """
-        before = {one[0]: ServerAddress(*one) for one in formation.addresses}
+        before = {
+            server_id: ServerAddress(server_id, peer, http)
+            for server_id, peer, http in formation.addresses
+        }
         content = self._disk.read_file(SETTINGS_FILE)
         if content is not None:
             try:
@@ -593,21 +597,18 @@ class Peers:
             if configured is None or known is None or configured == known:
                 continue
             logged = (member.peer_address, member.http_address)
-            new = (
-                configured.peer_address
-                if _is_dialable(configured.peer_address)
-                else "",
-                configured.http_address
-                if _is_dialable(configured.http_address)
-                else "",
-            )
-            address = ServerAddress(
-                member.server_id, new[0] or logged[0], new[1] or logged[1]
-            )
-            if (address.peer_address, address.http_address) != logged:
-                is_there = address.peer_address == member.peer_address
+            peer, http = logged
+            if _is_dialable(configured.peer_address):
+                peer = configured.peer_address
+            if _is_dialable(configured.http_address):
+                http = configured.http_address
+            if (peer, http) != logged:
+                has_new_peer_address = peer != member.peer_address
                 self._moves[member.server_id] = _Move(
-                    address, logged, 0, "" if is_there else member.incarnation
+                    server=ServerAddress(member.server_id, peer, http),
+                    logged=logged,
+                    members_index=0,
+                    incarnation=member.incarnation if has_new_peer_address else "",
                 )
 
     def save_settings(self) -> None:

@@ -57,14 +57,16 @@ class _Sending:
         """Start at byte 0 of a file; replies numbered up to `sequence` are for an earlier file."""
         self.info = info
         self.offset = 0
-        self.sequence = self.sequence_before = self.answered_sequence = sequence
+        self.sequence = sequence  # of the chunk sent most recently
+        self.sequence_before = sequence
+        self.answered_sequence = sequence
         self.reply: SnapshotReply | None = None
 
     def is_sent(self) -> bool:
         """Say whether the peer has all of the file."""
         return self.offset == self.info.byte_count
 
-    def is_about(self, reply: SnapshotReply) -> bool:
+    def accepts(self, reply: SnapshotReply) -> bool:
         """Say whether a reply counts: it must be the first answer to the chunk sent most recently.
 
         "Installed" and a refusal are final, so they also count as answers to an earlier chunk
@@ -79,7 +81,8 @@ class _Sending:
 
     def take_reply(self) -> SnapshotReply | None:
         """Return the waiting reply and clear it; `None` if no reply is waiting."""
-        reply, self.reply = self.reply, None
+        reply = self.reply
+        self.reply = None
         if reply is not None:
             self.answered_sequence = reply.sequence
         return reply
@@ -152,7 +155,7 @@ class SnapshotSender:
     def on_reply(self, peer_id: str, reply: SnapshotReply) -> None:
         """Pass a peer's reply to its transfer; the reply's term must not be newer than ours."""
         sending = self._sendings.get(peer_id)
-        if sending is not None and sending.is_about(reply):
+        if sending is not None and sending.accepts(reply):
             sending.reply = reply
             sending.woken.set()
 
@@ -182,7 +185,7 @@ class SnapshotSender:
                 pass
         except (_NotTakenError, JournalError, SnapshotError) as error:
             if not sending.is_over:
-                self._put_off(sending.peer_id, error)
+                self._back_off(sending.peer_id, error)
                 self._on_failed()
         finally:
             if self._sendings.get(sending.peer_id) is sending:
@@ -195,7 +198,7 @@ class SnapshotSender:
             return False
         await self._pause(sending, self._pause_s(sending))
         if sending.reply is None and not sending.is_over:
-            self._post(sending, data)
+            self._send_chunk(sending, data)
             await self._pause(sending, REPLY_S_MAX)
         reply = sending.take_reply()
         if sending.is_over:
@@ -208,7 +211,7 @@ class SnapshotSender:
                 raise _NotTakenError("no answer")
             return False
         sending.silent_count = 0
-        return self._judge(sending, reply)
+        return self._handle_reply(sending, reply)
 
     async def _read(self, sending: _Sending) -> bytes | None:
         """Return the next chunk's bytes; empty once the peer has the whole file.
@@ -216,7 +219,8 @@ class SnapshotSender:
         If the file cannot be read and a newer snapshot exists, restart the transfer with the
         newer snapshot and return `None`.
         """
-        info, offset = sending.info, sending.offset
+        info = sending.info
+        offset = sending.offset
         length = min(CHUNK_BYTES_MAX, info.byte_count - offset)
         if length == 0:
             return b""
@@ -247,7 +251,7 @@ class SnapshotSender:
         sending.woken.clear()
         await wait_or_set(sending.woken, self._clock, seconds)
 
-    def _post(self, sending: _Sending, data: bytes) -> None:
+    def _send_chunk(self, sending: _Sending, data: bytes) -> None:
         """Send a chunk, and set the earliest time for the next chunk by the rate limit."""
         self._sequence += 1
         sending.sequence = self._sequence
@@ -265,7 +269,7 @@ class SnapshotSender:
         if self._send(sending.peer_id, chunk):
             self._sent_bytes.add(len(data))
 
-    def _judge(self, sending: _Sending, reply: SnapshotReply) -> bool:
+    def _handle_reply(self, sending: _Sending, reply: SnapshotReply) -> bool:
         """Handle a reply, and say whether the peer has installed the snapshot.
 
         Otherwise the next chunk starts at the peer's byte count. Raises `_NotTakenError` if the
@@ -289,7 +293,7 @@ class SnapshotSender:
         sending.offset = reply.received_bytes
         return False
 
-    def _put_off(self, peer_id: str, error: Exception) -> None:
+    def _back_off(self, peer_id: str, error: Exception) -> None:
         """Count and log a failed transfer, and lengthen the peer's back-off."""
         backoff = self._backoffs.setdefault(
             peer_id, Backoff(BACKOFF_S_MIN, BACKOFF_S_MAX)
@@ -410,7 +414,8 @@ class SnapshotReceiver:
     async def _work(self) -> None:
         try:
             while self._waiting is not None:
-                (leader_id, chunk), self._waiting = self._waiting, None
+                leader_id, chunk = self._waiting
+                self._waiting = None
                 await self._take(leader_id, chunk)
                 if self._is_unwanted:
                     self._is_unwanted = False
@@ -521,7 +526,8 @@ class SnapshotReceiver:
         )
 
     def _drop(self) -> None:
-        received, self._received = self._received, None
+        received = self._received
+        self._received = None
         if received is not None:
             received.file.abandon()
 

@@ -144,7 +144,8 @@ class Compactor:
     def note_installed(self) -> None:
         """Restart the counts towards the next snapshot: the leader's snapshot was installed."""
         self._covered = self._applied
-        self._collected_count, self._is_log_garbage = 0, False
+        self._collected_count = 0
+        self._is_log_garbage = False
 
     async def drop_superseded(self) -> None:
         """Remove the journal's segments before the log's base, and old snapshots.
@@ -212,7 +213,8 @@ class Compactor:
 
     def _start(self, captured: Capture) -> None:
         self._under_way = asyncio.get_running_loop().create_future()
-        self._collected_count, self._is_log_garbage = 0, False
+        self._collected_count = 0
+        self._is_log_garbage = False
         self._idle.clear()
         writing = self._write(captured, self._applied, self._under_way)
         self._spawner.spawn(writing, name="snapshot")
@@ -250,11 +252,11 @@ class Compactor:
         The tail has `tail_entries` entries, or more if the slowest follower needs them, within
         a limit in bytes.
         """
-        count = self._limits.tail_entries
-        keep_from = self._journal.first_within(
-            range(min(index - count, self._slowest_index()) + 1, index + 1),
-            max(TAIL_BYTES_MIN, count * TAIL_BYTES_PER_ENTRY),
-        )
+        tail_entries = self._limits.tail_entries
+        tail_start = min(index - tail_entries, self._slowest_index()) + 1
+        tail = range(tail_start, index + 1)
+        tail_bytes_max = max(TAIL_BYTES_MIN, tail_entries * TAIL_BYTES_PER_ENTRY)
+        keep_from = self._journal.first_within(tail, tail_bytes_max)
         await self._drop(keep_from)
 
     async def _drop(self, keep_from: int) -> None:
@@ -431,7 +433,8 @@ class Snapshotting:
                 await self._clock.sleep(BACKOFF_S_MIN)
 
     async def _check(self) -> None:
-        if damage := await self._store.find_damage():
+        damage = await self._store.find_damage()
+        if damage:
             self._damages.add()
             self._logger.error("snapshot is damaged, and is replaced", error=damage)
             # Wake `_check_and_mend`: if `save` found the damage, its own write may fail.
@@ -547,8 +550,10 @@ class Snapshotting:
 
     def _capture(self) -> Capture | None:
         """Return the present state and its index, `None` if there is nothing to write."""
-        engine, state = self._owner.engine, self._owner.state()
-        index, newest = engine.applied_index(), self._store.newest()
+        engine = self._owner.engine
+        state = self._owner.state()
+        index = engine.applied_index()
+        newest = self._store.newest()
         if self._covering(index) or (newest is not None and index < newest.index):
             return None
         if state.is_restoring:

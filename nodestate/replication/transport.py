@@ -613,8 +613,8 @@ async def try_handshake(
 
     Returns "" if there is no objection, and also if the server cannot be reached.
     """
-    visit = _Probe(server.server_id, hello.server_id)
-    link = Outgoing(server.server_id, lambda: hello, visit)
+    probe = _Probe(server.server_id, hello.server_id)
+    link = Outgoing(server.server_id, lambda: hello, probe)
     timer = clock.call_later(deadline_s, lambda: link.end(_NO_ANSWER))
     try:
         host, port = split_address(server.peer_address)
@@ -627,7 +627,7 @@ async def try_handshake(
     finally:
         timer.cancel()
         link.end(_NO_ANSWER)
-    return visit.objection
+    return probe.objection
 
 
 class _Probe:

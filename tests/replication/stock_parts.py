@@ -120,14 +120,14 @@ def acknowledge_what_failed(patch):
 
 def take_received_for_installed(patch):
     """Count a snapshot for a follower that has all of its bytes (F7)."""
-    judge = SnapshotSender._judge
+    judge = SnapshotSender._handle_reply
 
     def believe(self, sending, reply):
         if reply.received_bytes == sending.info.byte_count:
             self._on_installed(sending.peer_id, sending.info.index)
         return judge(self, sending, reply)
 
-    patch.setattr(SnapshotSender, "_judge", believe)
+    patch.setattr(SnapshotSender, "_handle_reply", believe)
 
 
 def begin_empty(patch):
