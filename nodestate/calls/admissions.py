@@ -62,7 +62,8 @@ async def with_true_identity(caller: Caller, sent: Registration) -> Registration
     the feature. Otherwise the scheduler, which reads only the node's record, would place tasks
     there that wait for their tokens for ever.
     """
-    node, view = sent.node, caller.services.view
+    node = sent.node
+    view = caller.services.view
     features = features_of(node.attributes)
     if IDENTITY not in features or sent.is_agent:
         return sent
@@ -84,7 +85,10 @@ def has_false_identity(state: State, key: NodeKey) -> bool:
 
     This can happen to a node that registered at state version 5.
     """
-    if is_trusted(state, key) or (node := state.nodes.get(key)) is None:
+    if is_trusted(state, key):
+        return False
+    node = state.nodes.get(key)
+    if node is None:
         return False
     return IDENTITY in features_of(node.attributes)
 
@@ -114,7 +118,8 @@ async def task_tokens(
     Admits the node first if the caller qualifies. Raises `ProblemError` if the node's secret is
     wrong, the allocation is not on the node, or the node is not admitted.
     """
-    services, key = caller.services, caller.node_key()
+    services = caller.services
+    key = caller.node_key()
     # An older state cannot tell an agent from any other caller with `node:write`.
     await caller.require_version(ADMISSIONS_VERSION)
     await make_fresh(caller)
@@ -122,10 +127,10 @@ async def task_tokens(
     if refusal := refuse_agent(state, key, secret_sha256):
         raise refused(refusal)
     if is_trusted(state, key):
-        is_due = TASK_KEY not in state.task_keys
+        needs_admit = TASK_KEY not in state.task_keys
     else:  # the node may have registered before the state recorded admissions
-        is_due = caller.joins_as_agent() or not services.config.acl_enabled
-    if is_due:
+        needs_admit = caller.joins_as_agent() or not services.config.acl_enabled
+    if needs_admit:
         await admit(services, {key: secret_sha256}, is_over_http=True)
         # Meanwhile the node may have been purged, and another node registered with its id.
         state = services.view.state()
@@ -136,7 +141,8 @@ async def task_tokens(
         raise ProblemError(NOT_ON_NODE)
     if state.version < ADMISSIONS_VERSION or not is_trusted(state, key):
         raise ProblemError(NOT_AN_AGENT)
-    job, signer = state.job_of(allocation), signer_of(state, allocation)
+    job = state.job_of(allocation)
+    signer = signer_of(state, allocation)
     group = job.group(allocation.task_group) if job else None
     if group is None or signer is None:
         return {}

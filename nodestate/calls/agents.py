@@ -147,7 +147,7 @@ async def register(
     """Register a node; the answer has the TTL for its first heartbeat."""
     if sent is None:
         raise RequestError("missing node for client registration")
-    registration = _admitted(caller, sent)
+    registration = _checked_registration(caller, sent)
     if is_restart:
         registration = replace(registration, is_restart=True)
     if join_secret:
@@ -182,7 +182,8 @@ def _cluster(services: Backend) -> ClusterListed:
     server without a usable host or port is left out.
     """
     scheme = "https" if services.config.has_http_tls else "http"
-    membership, addresses = services.admin.membership(), []
+    membership = services.admin.membership()
+    addresses = []
     for member in membership.members:
         host, _, port = member.http_address.rpartition(":")
         if host.strip("[]") in EVERYWHERE:
@@ -194,7 +195,7 @@ def _cluster(services: Backend) -> ClusterListed:
 
 async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegistered:
     """Register nodes in one log entry; each is accepted or refused on its own."""
-    judged = [_judge(caller, node) for node in sent]
+    judged = [_registration_or_error(caller, node) for node in sent]
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
     ttls_ns: tuple[int, ...] = ()
@@ -204,27 +205,27 @@ async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegist
     servers = caller.services.servers_listed()
     leader_address = caller.services.leader_address()
     answers = [
-        NodeRegistered(id=node.id, error=one)
-        if isinstance(one, str)
+        NodeRegistered(id=node.id, error=checked)
+        if isinstance(checked, str)
         else _batch_result(node.id, *next(results), accepted, (leader_address, servers))
-        for node, one in zip(sent, judged, strict=True)
+        for node, checked in zip(sent, judged, strict=True)
     ]
     return NodesRegistered(index=accepted.index, results=tuple(answers))
 
 
-def _admitted(caller: Caller, sent: NodeSent) -> Registration:
+def _checked_registration(caller: Caller, sent: NodeSent) -> Registration:
     """Validate a node and return its registration; `RequestError` if this cluster refuses it."""
     registration = registration_of(sent)
-    is_closed = caller.services.config.real_agents_refused
-    if is_closed and runs_real_tasks(registration.node):
+    refuses_real_agents = caller.services.config.real_agents_refused
+    if refuses_real_agents and runs_real_tasks(registration.node):
         raise RequestError(NO_REAL_AGENTS)
     return registration
 
 
-def _judge(caller: Caller, sent: NodeSent) -> Registration | str:
+def _registration_or_error(caller: Caller, sent: NodeSent) -> Registration | str:
     """Return the registration, or why it is refused."""
     try:
-        return _admitted(caller, sent)
+        return _checked_registration(caller, sent)
     except RequestError as error:
         return str(error)
 
@@ -270,7 +271,8 @@ async def _propose_registrations(
     registrations = tuple(
         [await with_true_identity(caller, one) for one in registrations]
     )
-    view, now_ns = caller.services.view, caller.services.clock.now_ns()
+    view = caller.services.view
+    now_ns = caller.services.clock.now_ns()
     registrations = tuple(_in_bound_pool(view.state(), one) for one in registrations)
     if await is_refused_early(
         caller, lambda state: all(_refusals(state, registrations, now_ns))
@@ -281,13 +283,13 @@ async def _propose_registrations(
             for one, refusal in zip(registrations, refusals, strict=True)
         )
         accepted = Accepted(registrations=results)
-        return await _without_hints(caller, accepted), (0,) * len(results)
+        return await _hide_existing_nodes(caller, accepted), (0,) * len(results)
     command = RegisterNodes(
         registrations=registrations,
         at_ns=caller.services.clock.now_ns(),
         seed=caller.services.ids.new_seed(),
     )
-    accepted = await _without_hints(caller, await caller.propose(command))
+    accepted = await _hide_existing_nodes(caller, await caller.propose(command))
     alive = tuple(
         registration.key
         for registration, result in zip(
@@ -319,14 +321,14 @@ def _refusals(
     return [refuse_registration(state, one, now_ns) for one in registrations]
 
 
-async def _without_hints(caller: Caller, accepted: Accepted) -> Accepted:
+async def _hide_existing_nodes(caller: Caller, accepted: Accepted) -> Accepted:
     """Replace "wrong secret" by "not permitted" in the results, unless the caller may read nodes.
 
     An unknown node gets the same refusal, so the caller cannot learn which nodes exist.
     """
     results = accepted.registrations
-    is_hint = any(one.refused == SECRET_MISMATCH for one in results)
-    if not is_hint or await may_know_nodes(caller):
+    reveals_nodes = any(one.refused == SECRET_MISMATCH for one in results)
+    if not reveals_nodes or await may_know_nodes(caller):
         return accepted
     told = tuple(
         replace(one, refused=NOT_PERMITTED) if one.refused == SECRET_MISMATCH else one
@@ -487,11 +489,12 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     state = services.view.state()
     # A node that registered before state version 8 lacks `shows_life`. Its agent was given a
     # long TTL and may rely on that, so the agent is asked to register again.
-    is_unmarked = (
+    lacks_shows_life = (
         gives_signs
         and state.version >= LIVENESS_VERSION
         and not (node and node.shows_life)
     )
+    register_again = lacks_shows_life or has_false_identity(state, question.key)
     return NodeWritten(
         eval_create_index=accepted.eval_create_index,
         eval_ids=accepted.eval_ids or None,
@@ -502,7 +505,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         num_nodes=len(state.nodes),
         scheduling_eligibility=eligibility_of(state, question.key),
         servers=services.servers_listed(),
-        register_again=is_unmarked or has_false_identity(state, question.key) or UNSET,
+        register_again=register_again or UNSET,
         cluster=_cluster(services) if is_own else UNSET,
         receipt=answer.receipt or UNSET,
         has_shutdown_hold=bool(node and hold_of(node, SHUTDOWN)) or UNSET,
@@ -585,8 +588,8 @@ async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
     told to register again only if the agent has a token.
     """
     # Check both errors alike, or the response time would reveal whether the node exists.
-    is_hint = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
-    if not is_hint or await may_know_nodes(caller):
+    reveals_nodes = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
+    if not reveals_nodes or await may_know_nodes(caller):
         return error
     return refused(WRONG_SECRET)
 
@@ -661,13 +664,15 @@ def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, 
     The second value is empty unless an allocation was cut to the size limits. Then it has the
     details for `note_cut`.
     """
-    key, secret_sha256 = caller.node_key(), proof(caller, sent.secret_id)
+    key = caller.node_key()
+    secret_sha256 = proof(caller, sent.secret_id)
     if sent.evals:
         raise RequestError(EVALUATIONS_SET)
     if not sent.alloc:
         raise RequestError(NO_ALLOCATIONS)
     check_report_count(sent.alloc)
-    allocations, cut = [], {}
+    allocations = []
+    cut = {}
     for given in sent.alloc:
         one = _reported_allocation(given)
         try:
@@ -692,7 +697,7 @@ def _reported_allocation(sent: AllocationSent) -> ReportedAllocation:
         )
     states = sent.task_states
     if states is not None:
-        states = {name: _bounded(state) for name, state in states.items()}
+        states = {name: _with_newest_events(state) for name, state in states.items()}
     return ReportedAllocation(
         id=sent.id.lower(),
         client_status=sent.client_status,
@@ -711,7 +716,7 @@ def _with_failed_tasks_first(one: ReportedAllocation) -> ReportedAllocation:
     return replace(one, task_states=dict(tasks))
 
 
-def _bounded(state: TaskState) -> TaskState:
+def _with_newest_events(state: TaskState) -> TaskState:
     """Keep only the newest task events, as the state does, to keep the log entry small."""
     events: Sequence[Any] | None = state.events
     if events is None:
@@ -746,7 +751,8 @@ async def allocations_of(
     node's own agent sends a non-empty `since`, the result has a new cursor; if `since` is a
     valid cursor, the result has only the changes after it.
     """
-    key, feeds = caller.node_key(), caller.services.feeds
+    key = caller.node_key()
+    feeds = caller.services.feeds
     digest = secret_digest(caller.token())
 
     def has_feed(state: State) -> bool:
@@ -760,12 +766,15 @@ async def allocations_of(
     if options.index:
         await wait_until_past(caller, options, node_allocations_key(key), index)
     state = caller.services.view.state()
-    cursor, changed_ids = "", None
+    cursor = ""
+    changed_ids = None
     if has_feed(state):
         feed = feeds.of(key)
-        cursor, changed_ids = feed.cursor, feed.take_since(since)
+        cursor = feed.cursor
+        changed_ids = feed.take_since(since)
     if changed_ids is None:
-        found, removed_ids = state.allocations_on(key), None
+        found = state.allocations_on(key)
+        removed_ids = None
     else:
         removed_ids = sorted(id_ for id_ in changed_ids if id_ not in state.allocations)
         found = [state.allocations[id_] for id_ in changed_ids.difference(removed_ids)]
@@ -790,7 +799,8 @@ def refuse_former_agent(caller: Caller, state: State) -> None:
     The former agent is recognised by its outdated node secret. It goes on reading its work
     while its heartbeats are refused, and without ACLs nothing else checks its secret.
     """
-    key, secret = caller.node_key(), caller.token()
+    key = caller.node_key()
+    secret = caller.token()
     node = state.node(key)
     if caller.services.config.acl_enabled or not secret or node is None:
         return

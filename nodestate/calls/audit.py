@@ -57,7 +57,7 @@ class AuditFile:
         while count < len(lines):
             try:
                 if self._size and self._size + len(lines[count]) > self._bytes_max:
-                    self._begin_next()
+                    self._rotate()
                 end = self._end_of_room(lines, count)
                 self._write(b"".join(lines[count:end]))
             except OSError:
@@ -72,7 +72,8 @@ class AuditFile:
 
     def _end_of_room(self, lines: Sequence[bytes], start: int) -> int:
         """Return `end` so that `lines[start:end]` fits into the file, with at least one line."""
-        end, size = start + 1, self._size + len(lines[start])
+        end = start + 1
+        size = self._size + len(lines[start])
         while end < len(lines) and size + len(lines[end]) <= self._bytes_max:
             size += len(lines[end])
             end += 1
@@ -91,7 +92,7 @@ class AuditFile:
             raise
         self._size += len(content)
 
-    def _begin_next(self) -> None:
+    def _rotate(self) -> None:
         """Rotate the files, dropping the oldest at the limit, and open a new current file."""
         for number in range(self._files_max - 1, 0, -1):
             older = self._numbered(number - 1)
@@ -194,7 +195,7 @@ class AuditLog:
         self._taken_count = 0
         self._written_count = 0
         self._writing: asyncio.Future[int] | None = None
-        self._is_waiting = False
+        self._is_retry_scheduled = False
         self._is_failing = False
         self._is_closed = False
         self._lost = metrics.counter(
@@ -224,8 +225,8 @@ class AuditLog:
 
     def problem(self) -> Problem | None:
         """Return the error for writes while an enforced log is failing or full; else `None`."""
-        is_open = not self._is_failing and len(self._lines) < LINES_MAX
-        return None if is_open or not self.is_enforced else NOT_WRITTEN
+        is_blocked = self._is_failing or len(self._lines) >= LINES_MAX
+        return NOT_WRITTEN if is_blocked and self.is_enforced else None
 
     def takes(self, audit: Audit, status: int, *, is_write: bool) -> bool:
         """Say whether an answer gets an audit line."""
@@ -306,12 +307,12 @@ class AuditLog:
             self._logger.error(
                 "audit log cannot be written", path=str(self._path), error=str(error)
             )
-        if not self._is_waiting:
-            self._is_waiting = True
+        if not self._is_retry_scheduled:
+            self._is_retry_scheduled = True
             self._clock.call_later(RETRY_S, self._try_again)
 
     def _try_again(self) -> None:
-        self._is_waiting = False
+        self._is_retry_scheduled = False
         if not self._is_closed:
             self._write()
 

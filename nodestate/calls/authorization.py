@@ -65,12 +65,12 @@ async def authorize(call: Caller, need: Need) -> None:
         await wait_until_recovered(call)
         if _shows_first_token(call):
             await _bootstrap_by_digest(call)
-        elif not await _is_made_fresh(call) and was_recovered:
+        elif not await _try_to_catch_up(call) and was_recovered:
             raise
         await wait_for_admission(call)
     else:
         is_exclusive = need.is_exclusive or call.is_agents_change()
-        if not is_exclusive or _may_be_stale(call):
+        if not is_exclusive or _is_stale_read(call):
             return
         await make_fresh(call)
     call.permit(need)
@@ -81,7 +81,7 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
     try:
         call.permit_if(check)
     except (ProblemError, PermissionDeniedError):
-        if not await _is_made_fresh(call):
+        if not await _try_to_catch_up(call):
             raise
         call.permit_again()
         call.permit_if(check)
@@ -149,21 +149,21 @@ def _may_be_known_elsewhere(call: Caller) -> bool:
     return not secret or canonical_uuid(secret) is not None or is_task_token(secret)
 
 
-def _may_be_stale(call: Caller) -> bool:
+def _is_stale_read(call: Caller) -> bool:
     """Say whether this is a read with `?stale`. A write must not skip a check that way."""
     if not call.is_reading():
         return False
-    word = call.query.get("stale")
-    return word is not None and (word == "" or parse_bool(word) is True)
+    stale = call.query.get("stale")
+    return stale is not None and (stale == "" or parse_bool(stale) is True)
 
 
-async def _is_made_fresh(call: Caller) -> bool:
+async def _try_to_catch_up(call: Caller) -> bool:
     """Try for up to `FRESH_S_MAX` to catch up with the leader, and say whether that succeeded.
 
     Returns `False` at once for a `?stale` read, and if no leader is known.
     """
     services = call.services
-    if _may_be_stale(call) or services.leadership.status().leader_id is None:
+    if _is_stale_read(call) or services.leadership.status().leader_id is None:
         return False
     try:
         await wait_until_linearizable(
@@ -214,7 +214,7 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
     services = call.services
     if not services.config.acl_enabled or not is_refused(services.view.state()):
         return False
-    if call.has_used_key() or not await _is_made_fresh(call):
+    if call.has_used_key() or not await _try_to_catch_up(call):
         return False
     return is_refused(services.view.state())
 

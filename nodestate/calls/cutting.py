@@ -107,12 +107,17 @@ async def note_cut(
     A failure is ignored: the agent's call has succeeded, and must not be repeated for this
     event.
     """
-    services, key = caller.services, caller.node_key()
-    node, now_ns = services.view.state().node(key), services.clock.now_ns()
-    if node is None or any(
+    services = caller.services
+    key = caller.node_key()
+    node = services.view.state().node(key)
+    now_ns = services.clock.now_ns()
+    if node is None:
+        return
+    has_recent_event = any(
         event.message == message and now_ns - event.timestamp.ns < NOTICE_INTERVAL_NS
         for event in node.events
-    ):
+    )
+    if has_recent_event:
         return
     event = cluster_event(message, now_ns, 0, dict(sorted(details.items())))
     command = EmitNodeEvents(

@@ -116,21 +116,21 @@ class Cipher:
         self._digest_key = sha256(b"digest\0" + key).digest()
 
     def encrypt(self, key: VariableKey, items: dict[str, str]) -> Variable:
-        nonce, place = secrets.token_bytes(NONCE_BYTES), variable_text(key).encode()
-        ciphertext = nonce + self._aead.encrypt(
-            nonce, msgspec.json.encode(items), place
-        )
+        nonce = secrets.token_bytes(NONCE_BYTES)
+        associated_data = variable_text(key).encode()
+        plain = msgspec.json.encode(items)
+        ciphertext = nonce + self._aead.encrypt(nonce, plain, associated_data)
         namespace, path = key
         return Variable(
             namespace=namespace, path=path, key_id=self.key_id, ciphertext=ciphertext
         )
 
     def decrypt(self, variable: Variable) -> dict[str, str]:
-        stored, place = variable.ciphertext, variable_text(variable.key).encode()
+        nonce = variable.ciphertext[:NONCE_BYTES]
+        encrypted = variable.ciphertext[NONCE_BYTES:]
+        associated_data = variable_text(variable.key).encode()
         try:
-            plain = self._aead.decrypt(
-                stored[:NONCE_BYTES], stored[NONCE_BYTES:], place
-            )
+            plain = self._aead.decrypt(nonce, encrypted, associated_data)
         except (InvalidTag, ValueError):
             raise ProblemError(Problem(500, DAMAGED)) from None
         return _ITEMS.decode(plain)
@@ -309,7 +309,8 @@ class Keyring:
             await self._catch_up()
         except NoLeaderError:
             return
-        if not (gone := self._removed(self._ciphers) - self._offered):
+        gone = self._removed(self._ciphers) - self._offered
+        if not gone:
             return
         try:
             words = key_words(self._disk.read_file(KEYRING_FILE) or b"")
@@ -367,9 +368,10 @@ class Keyring:
                 )
                 if not exchange.is_majority_of(voters):
                     raise RequestError(exchange.reasons(voters))
-            is_all_named = self._view.state().root_keys.keys() <= named
-            wanted = self._without_removed(self._ciphers)
-            if is_all_named and wanted.keys() <= ciphers.keys():
+            # Go round again if the state or this server got a new key during the exchanges.
+            state_has_no_new_key = self._view.state().root_keys.keys() <= named
+            known_now = self._without_removed(self._ciphers)
+            if state_has_no_new_key and known_now.keys() <= ciphers.keys():
                 return
         raise RequestError("new keys keep coming")
 
@@ -439,7 +441,8 @@ class Keyring:
 
         Returns when every member has answered or failed, or as soon as `is_enough` holds.
         """
-        lines, exchange = _lines_of(offered), _Exchange(set(), {})
+        lines = _lines_of(offered)
+        exchange = _Exchange(holders=set(), errors={})
 
         async def ask(server_id: str) -> None:
             try:
@@ -493,21 +496,22 @@ class Keyring:
         memory, and decrypt variables.
         """
         self._ciphers |= ciphers_in(lines, self.ciphers())
-        stored_before, self._stored = self._stored, set()
+        stored_before = self._stored
+        self._stored = set()
         try:
             content = self._disk.read_file(KEYRING_FILE) or b""
             stored = ciphers_in(content, self.ciphers())
             self._ciphers |= stored
             self._stored = set(stored)
-            if vanished := sorted(stored_before - self._stored):
+            vanished = sorted(stored_before - self._stored)
+            if vanished:
                 self._logger.warning(
                     "root keys have vanished from their file, and are written again",
                     file=KEYRING_FILE,
                     key_ids=vanished,
                 )
-            if added := [
-                one for id_, one in self._ciphers.items() if id_ not in stored
-            ]:
+            added = [one for id_, one in self._ciphers.items() if id_ not in stored]
+            if added:
                 # Keep the lines that are not valid keys: one may be a key with a typing error.
                 kept = b"".join(line + b"\n" for line in content.splitlines())
                 self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
@@ -530,7 +534,8 @@ def ciphers_in(content: bytes, known: Iterable[Cipher] = ()) -> dict[str, Cipher
     The `Cipher` objects in `known` are reused. That saves time, because each write of a
     variable parses every server's keys.
     """
-    by_line, ciphers = {one.line: one for one in known}, []
+    by_line = {one.line: one for one in known}
+    ciphers = []
     for word in key_words(content):
         if cipher := by_line.get(word + b"\n"):
             ciphers.append(cipher)

@@ -43,8 +43,10 @@ async def changed_names(
     `indexes` has the index at which the node last read each name. If this server is behind any
     of those indexes, it catches up first, so the node never gets older data than it has.
     """
-    backend, key = caller.services, caller.node_key()
-    view, recent = backend.view, backend.recent_changes
+    backend = caller.services
+    key = caller.node_key()
+    view = backend.view
+    recent = backend.recent_changes
 
     def own_index() -> int:
         return max(view.applied_index(), table_index(view.state()), FIRST_INDEX)
@@ -71,14 +73,16 @@ async def changed_names(
         ]
 
     if asked:
-        first, *others = (interest.key for _, interest, _ in asked)
-        quiet = caller.index_of(0)
+        first_key, *other_keys = (interest.key for _, interest, _ in asked)
+        # The names have no common index, so make one up for the wait. It passes `base_index`
+        # as soon as a name has changed, or the caller's permissions have.
+        base_index = caller.index_of(0)
         await wait_until_past(
             caller,
-            replace(options, index=quiet),
-            first,
-            lambda _: quiet + len(changed()),
-            *others,
+            replace(options, index=base_index),
+            first_key,
+            lambda _: base_index + len(changed()),
+            *other_keys,
         )
     return own_index(), changed()
 
@@ -95,15 +99,16 @@ async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw
     All records are read before the first pause, so the result shows one state even though the
     encoding yields to the event loop.
     """
-    state, pace = backend.view.state(), Pace(backend.clock)
+    state = backend.view.state()
+    pace = Pace(backend.clock)
     encoded: dict[str, Raw] = {}
-    taken: dict[str, list[tuple[ServiceInstance, Node | None]]] = {}
+    instances_by_name: dict[str, list[tuple[ServiceInstance, Node | None]]] = {}
     for key in names:
         namespace, _, name = key.partition(".")
         if name:
             ids = sorted(state.services_by_lower_name.group((namespace, name.lower())))
             service = [state.services[id_] for id_ in ids]
-            taken[key] = [
+            instances_by_name[key] = [
                 (one, state.node(state.allocations[one.alloc_id].node_key))
                 for one in as_served(service, service)
             ]
@@ -111,7 +116,7 @@ async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw
             listed = services_in(state, namespace, namespace.__eq__)
             found = FoundName(services=listed[0].services if listed else ())
             encoded[key] = Raw(encode_json(found))
-    for key, pairs in taken.items():
+    for key, pairs in instances_by_name.items():
         instances = tuple(_with_node(one, node) for one, node in pairs if node)
         encoded[key] = Raw(encode_json(FoundName(instances=instances)))
         await pace.pause_if_due()

@@ -41,11 +41,12 @@ def full_node(node: Node) -> FullNode:
     """
     owned = _shown_resources(node)
     reserved = _shown_reserved(node)
+    legacy = node.resources
+    if not legacy:
+        networks = owned.networks if is_own_agent(node) else None
+        legacy = replace(_in_old_form(owned), networks=networks)
     filled: dict[str, Any] = {
-        "resources": node.resources
-        or replace(
-            _in_old_form(owned), networks=owned.networks if is_own_agent(node) else None
-        ),
+        "resources": legacy,
         "reserved": node.reserved or _in_old_form(reserved),
         "node_resources": owned,
         "reserved_resources": reserved,

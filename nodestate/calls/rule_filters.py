@@ -67,7 +67,8 @@ def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
 
     The first step copies the table of nodes, so later changes do not affect the result.
     """
-    nodes, wanted = state.nodes.copy(), RuleFilter(rule)
+    nodes = state.nodes.copy()
+    wanted = RuleFilter(rule)
     if not rule.filter:
         return nodes.keys()
     keys = yield from filtered(

@@ -92,12 +92,15 @@ def as_served(
     check status instead. `service` has all instances of the service that this reader may see,
     and is iterated only if an instance is unreachable.
     """
-    keeps = None
+    none_is_healthy = None  # computed at the first unreachable instance
     for one in instances:
         is_unreachable = one.health == UNREACHABLE
-        if is_unreachable and keeps is None:
-            keeps = not any(other.is_healthy for other in service)
-        yield replace(one, health=one.check_status) if is_unreachable and keeps else one
+        if is_unreachable and none_is_healthy is None:
+            none_is_healthy = not any(other.is_healthy for other in service)
+        if is_unreachable and none_is_healthy:
+            yield replace(one, health=one.check_status)
+        else:
+            yield one
 
 
 def instances_of(
@@ -115,7 +118,8 @@ def instances_of(
 
     def starting_at(id_: str) -> Iterator[ServiceInstance]:
         for at in range(bisect_left(rows, (namespace, name, id_)), end):
-            yield state.services[rows[at][-1]]
+            instance_id = rows[at][-1]
+            yield state.services[instance_id]
 
     found = as_served(starting_at(first_id), filter(shown.includes, starting_at("")))
     return list(islice(filter(shown.includes, found), count or None))
@@ -136,24 +140,28 @@ def services_in(
     """
     rows = state.services_by_tags
     start = () if namespace == ALL_NAMESPACES else (namespace,)
-    position, end = bisect_left(rows, start), _end_of(rows, start)
+    position = bisect_left(rows, start)
+    end = _end_of(rows, start)
     tags: dict[tuple[str, str], set[str]] = {}
     while position < end:
         row = rows[position]
-        if not (is_for_task and row[3]):
-            tags.setdefault(row[:2], set()).update(row[2])
+        row_namespace, service_name, row_tags, is_consuls, _ = row
+        if not (is_for_task and is_consuls):
+            tags.setdefault((row_namespace, service_name), set()).update(row_tags)
         # Skip the rows that differ only in their id: most instances have the same tags.
         position = _end_of(rows, row[:-1])
     return [
         NamespaceServices(
-            namespace=name,
+            namespace=listed_namespace,
             services=tuple(
-                ServiceStub(service_name=key[1], tags=tuple(sorted(tags[key])))
-                for key in keys
+                ServiceStub(
+                    service_name=name, tags=tuple(sorted(tags[listed_namespace, name]))
+                )
+                for _, name in keys
             ),
         )
-        for name, keys in groupby(tags, itemgetter(0))
-        if is_seen(name)
+        for listed_namespace, keys in groupby(tags, itemgetter(0))
+        if is_seen(listed_namespace)
     ]
 
 
@@ -162,12 +170,16 @@ def failing_in(
 ) -> list[FailingService]:
     """Return the number of failing instances for each job and service that has any."""
     counts: Counter[tuple[str, str, str]] = Counter()
-    for (own, job_id, name, health), count in state.services_by_health.counts().items():
-        if health in FAILING and namespace in (own, ALL_NAMESPACES) and is_seen(own):
-            counts[own, job_id, name] += count
+    for group, count in state.services_by_health.counts().items():
+        job_namespace, job_id, name, health = group
+        is_asked_for = namespace in (job_namespace, ALL_NAMESPACES)
+        if health in FAILING and is_asked_for and is_seen(job_namespace):
+            counts[job_namespace, job_id, name] += count
     return [
-        FailingService(namespace=own, job_id=job_id, service_name=name, count=count)
-        for (own, job_id, name), count in sorted(counts.items())
+        FailingService(
+            namespace=job_namespace, job_id=job_id, service_name=name, count=count
+        )
+        for (job_namespace, job_id, name), count in sorted(counts.items())
     ]
 
 

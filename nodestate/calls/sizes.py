@@ -46,7 +46,8 @@ def check_sizes(
 
     `names` are the fields that hold names, which are shorter than other texts.
     """
-    encoded, keys = _MEASURE.encode(record), _keys_of(type(record))
+    encoded = _MEASURE.encode(record)
+    keys = _keys_of(type(record))
     try:
         for name in names:
             within(keys[name], _check_name, getattr(record, name))

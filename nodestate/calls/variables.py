@@ -27,13 +27,16 @@ def interest_in_list(call: Caller, namespace: str, prefix: str) -> Interest:
     is_of_all = namespace == ALL_NAMESPACES
 
     def is_listed(key: VariableKey) -> bool:
-        if not (is_of_all or key[0] == namespace) or not key[1].startswith(prefix):
+        key_namespace, path = key
+        is_in_namespace = is_of_all or key_namespace == namespace
+        if not is_in_namespace or not path.startswith(prefix):
             return False
-        may = call.identity().permissions
+        permissions = call.identity().permissions
+        task = permissions.task
         # A closed path would be the task's own, but belongs to another job. It becomes readable
         # when that job is gone, and the caller's ACL indexes do not change then, so count it.
-        is_closed = may.task is not None and key[1] in may.task.closed_paths
-        return is_closed or may.allows_variable(*key, VARIABLE_LIST)
+        is_closed = task is not None and path in task.closed_paths
+        return is_closed or permissions.allows_variable(*key, VARIABLE_LIST)
 
     beginning = "" if is_of_all else variable_text(VariableKey((namespace, prefix)))
     return Interest(VARIABLES, prefix_key(VARIABLES, beginning), lambda _: is_listed)
