@@ -582,10 +582,10 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 
 
 async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
-    """Return `error`, but "wrong secret" for a 403 or 404 if the caller may not read nodes.
+    """Return the error to raise: a 403 or 404 becomes "wrong secret" if nodes are hidden.
 
-    Such a caller cannot learn whether a node exists. As a result, the agent of a purged node is
-    told to register again only if the agent has a token.
+    A caller that may not read nodes must not learn whether a node exists. As a result, the
+    agent of a purged node is told to register again only if the agent has a token.
     """
     # Check both errors alike, or the response time would reveal whether the node exists.
     reveals_nodes = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}

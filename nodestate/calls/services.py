@@ -112,7 +112,7 @@ def instances_of(
     *,
     shown: Shown = _ALL,
 ) -> list[ServiceInstance]:
-    """Return up to `count` instances of a service, sorted by id from `first_id` on; 0 means all."""
+    """Return a service's instances by id, from `first_id` on; a `count` of 0 means no limit."""
     rows = state.services_by_name
     end = _end_of(rows, (namespace, name))
 
