@@ -6,8 +6,9 @@ function marked `@evolves(Event)` writes them and cannot refuse, so no change is
 done. A change and its evaluations are one entry; Nomad writes two, and a crash between them
 loses the second. `machine.decide_ahead` lets a caller pause between deciding and writing.
 
-`state` declares every table and index once, with the means of `tables` and `indexes`.
-Rollouts and drains count a job's allocations by `buckets`, and never read them all.
+`state` declares every table and index once, using the classes in `tables` and `indexes`.
+Rollouts and drains count a job's allocations with the index in `buckets`, and never read
+them all.
 
 This package uses no clock, randomness, disk or network, and does not depend on the order of
 sets. Whatever could differ between servers is in the command: the time, a secret's digest,
@@ -21,7 +22,7 @@ does. A deployment never outlives its job, and an active one is of the job's cur
 version. A service instance has an allocation that is not client-terminal. All servers
 encode the state to the same bytes (`snapshot`), and compare them by `digests`.
 
-Old entries keep their effects. A new rule starts at the entry that raises the state's
-version (`settings`), which the leader proposes once every server knows that version.
-`model.versions` does the same for fields.
+An old entry has the same effect whenever it is replayed. So a new rule starts at the entry
+that raises the state's version (`settings`), which the leader proposes once every server
+knows that version. `model.versions` does the same for new fields.
 """

@@ -92,6 +92,7 @@ def decide_upsert_policies(
 
 
 def _policy(known: ACLPolicy | None, policy: ACLPolicy, index: int) -> ACLPolicy:
+    """Return the policy as it is stored, with its hash and indexes; `known` is the old record."""
     return replace(
         policy,
         hash=policy_hash(policy),
@@ -104,7 +105,7 @@ def _policy(known: ACLPolicy | None, policy: ACLPolicy, index: int) -> ACLPolicy
 def decide_delete_policies(
     state: State, command: DeletePolicies, _: int
 ) -> list[Event]:
-    """Remove policies. One that is not there counts as a change of the table, too."""
+    """Delete policies. A name that does not exist is no error, and moves the table's index too."""
     return [
         ACLPolicyDeleted(name, state.acl_policies.get(name))
         for name in dict.fromkeys(command.names)
@@ -118,7 +119,10 @@ def decide_delete_policies(
 def decide_upsert_tokens(
     state: State, command: UpsertTokens, index: int
 ) -> Decision | Refused:
-    """Write tokens, all or none; each accessor and each secret once."""
+    """Create or update all of the tokens, or none if any is refused.
+
+    The command is also refused if it has the same accessor or secret twice.
+    """
     events: list[Event] = []
     accessor_ids: set[str] = set()
     secrets: set[Secret] = set()
@@ -138,6 +142,10 @@ def decide_upsert_tokens(
 
 
 def _written_token(state: State, write: TokenWrite, index: int) -> ACLToken | Refused:
+    """Return the token as it is stored.
+
+    A write with a secret creates a token; a write without a secret updates an existing token.
+    """
     known = state.acl_tokens.get(write.token.accessor_id)
     if write.secret is None:
         token = _changed_token(known, write.token)
@@ -189,7 +197,10 @@ def _changed_token(known: ACLToken | None, token: ACLToken) -> ACLToken | Refuse
 def _linked_roles(
     state: State, links: Iterable[RoleLink]
 ) -> tuple[RoleLink, ...] | Refused:
-    """Return links by id and name, each role once."""
+    """Return the links with both id and name filled in, without duplicates.
+
+    A link to a role that does not exist is refused.
+    """
     linked: dict[str, RoleLink] = {}
     for link in links:
         role = (
@@ -215,6 +226,10 @@ def decide_delete_tokens(
 
 @decides(ExpireTokens)
 def decide_expire_tokens(state: State, command: ExpireTokens, _: int) -> list[Event]:
+    """For each listed accessor, delete the token if it has expired.
+
+    If only its one-time token has expired, remove just that.
+    """
     events: list[Event] = []
     for accessor_id in dict.fromkeys(command.accessor_ids):
         token = state.acl_tokens.get(accessor_id)
@@ -233,7 +248,10 @@ def decide_expire_tokens(state: State, command: ExpireTokens, _: int) -> list[Ev
 def decide_bootstrap(
     state: State, command: BootstrapACL, index: int
 ) -> Decision | Refused:
-    """Create the first management token; of two concurrent requests one is refused."""
+    """Create the first management token.
+
+    A second bootstrap is refused, unless its `reset_index` is the index of the last one.
+    """
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is not None and command.reset_index != known.modify_index:
         if command.reset_index == 0:
@@ -258,7 +276,11 @@ def decide_bootstrap(
 def decide_bootstrap_by_digest(
     state: State, command: BootstrapByDigest, index: int
 ) -> list[Event] | Refused:
-    """Create the token once: the record of the bootstrap outlives its deletion, and restores."""
+    """Create the first management token from its secret's digest, unless ACLs are bootstrapped.
+
+    The record of the bootstrap survives the token's deletion and any restore, so a deleted
+    token is not created again.
+    """
     if BOOTSTRAP_KEY in state.acl_bootstrap:
         return []
     accessor_id = command.accessor_id
@@ -294,7 +316,10 @@ def _bootstrap_token(command: BootstrapACL | BootstrapByDigest) -> ACLToken:
 def decide_upsert_roles(
     state: State, command: UpsertRoles, index: int
 ) -> Decision | Refused:
-    """Write roles, all or none; each id and each name once."""
+    """Create or update all of the roles, or none if any is refused.
+
+    The command is also refused if it has the same id or name twice.
+    """
     events: list[Event] = []
     ids: dict[str, None] = {}
     names: set[str] = set()
@@ -399,7 +424,10 @@ OUTDATED: Final = Refused(RefusalCode.OUTDATED_PERMIT, OUTDATED_PERMIT)
 
 
 def knows_permit(state: State, accessor_id: str) -> bool:
-    """Say whether every server can check this caller's permits."""
+    """Say whether the state's version supports permits for this kind of caller.
+
+    Permits for agents and for tasks came with later versions than those for ACL tokens.
+    """
     if accessor_id.startswith(TASK_PREFIX):
         return state.version >= TASK_TOKENS_VERSION
     return state.version >= PERMITS_VERSION or not accessor_id.startswith(AGENT_PREFIX)

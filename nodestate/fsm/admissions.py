@@ -14,22 +14,29 @@ from nodestate.model.node import REVISION, NodeKey
 from nodestate.model.versions import ADMISSIONS_VERSION, HTTP_ADMISSIONS_VERSION
 
 TASK_KEY: Final = "task2"
-"""The key of the only record in its table: the form of the tokens that it signs."""
+"""The key of the only record in `task_keys`. It names the format of the tokens that are signed."""
 
 _NONE: Final = Admission()
 
 
 def admission_of(state: State, key: NodeKey) -> Admission:
+    """Return how the node has joined; an empty `Admission` if nothing is recorded."""
     return state.admissions.get(key, _NONE)
 
 
 def is_trusted(state: State, key: NodeKey) -> bool:
-    """Say whether a node may be sent tokens; an older state cannot tell, and trusts all."""
+    """Say whether the node has joined as an agent, and so may be sent tokens.
+
+    Before `ADMISSIONS_VERSION` the state does not record that, and every node is trusted.
+    """
     return state.version < ADMISSIONS_VERSION or admission_of(state, key).is_agent
 
 
 def decide_admit(state: State, key: NodeKey, *, is_over_http: bool) -> list[Event]:
-    """Record that a node is an agent's; that lasts until the node is purged."""
+    """Record that an agent runs the node; nothing if the node is trusted already.
+
+    The admission lasts until the node is purged.
+    """
     if is_trusted(state, key):
         return []
     admission = replace(
@@ -42,7 +49,11 @@ def decide_admit(state: State, key: NodeKey, *, is_over_http: bool) -> list[Even
 
 @decides(AdmitAgents)
 def decide_admit_agents(state: State, command: AdmitAgents, _: int) -> list[Event]:
-    """Pass over a node that has another secret by now: its id may be anybody's."""
+    """Admit the listed nodes as agents, and store the key for task tokens if there is none yet.
+
+    A node whose secret has changed since the proposal is skipped: somebody else may have
+    registered its id.
+    """
     if state.version < ADMISSIONS_VERSION:
         return []  # an older snapshot was restored meanwhile
     events: list[Event] = []
@@ -55,7 +66,11 @@ def decide_admit_agents(state: State, command: AdmitAgents, _: int) -> list[Even
 
 
 def decide_first_admissions(state: State) -> list[Event]:
-    """Note what each node has when the state comes to know admissions."""
+    """Record what each node has at the entry that raises the state to `ADMISSIONS_VERSION`.
+
+    That is whether the node claims to run Nomad's agent, and which of its allocations have not
+    ended, and so have task tokens of the old format.
+    """
     events: list[Event] = []
     for key in state.node_keys:
         ids = [
@@ -71,9 +86,11 @@ def decide_first_admissions(state: State) -> list[Event]:
 
 
 def decide_http_admissions(state: State) -> list[Event]:
-    """Note which agents joined over HTTP, when the state comes to record that.
+    """Mark the agents that joined over HTTP, at the raise to `HTTP_ADMISSIONS_VERSION`.
 
-    Only a join token binds a pool. The attribute is read this once, and only takes trust away.
+    Those are the agents that are bound to a pool, which only a join token does, or whose node
+    has the attribute `nodestate.version`. A node can set that attribute itself. That is safe,
+    because it is read only this once, and the mark only takes trust away.
     """
     return [
         AdmissionUpdated(key, replace(one, is_over_http=True))

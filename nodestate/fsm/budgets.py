@@ -1,4 +1,4 @@
-"""The index that counts nodes for the budgets of rules, so that no step reads all nodes."""
+"""The index that counts nodes for the budgets of node rules, so that no step reads all nodes."""
 
 from bisect import bisect_left, insort
 from collections import Counter
@@ -16,23 +16,32 @@ from nodestate.model.node_rule import OWNER_PREFIX, Budget, NodeRule, RuleCase
 
 
 def _row_of(node: Node) -> tuple[int, int]:
+    """Return the node's row in `BudgetCounts.alive`."""
     return node.create_index, crc32(f"{node.computed_class}/{node.name}".encode()) + 1
 
 
 @dataclass
 class BudgetCounts:
-    """The nodes that are alive, and the nodes that rules hold. No count is 0."""
+    """Counts of the nodes that are alive, and of the nodes that node rules hold.
+
+    A node is silent if it is down or disconnected, and otherwise alive. A count that falls to 0
+    is removed from its counter.
+    """
 
     alive: list[tuple[int, int]] = field(default_factory=list)
-    """Each node's `create_index` and its part of `checksum`, in ascending order."""
+    """For each node that is alive, its `create_index` and a hash of its class and name; sorted."""
     checksum: int = 0
+    """The sum of the hashes in `alive`."""
     held: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """By the rule's name and the group of its budget."""
+    """How many nodes are held, by the rule's name and the group of its budget."""
     held_silent: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """Like `held`, but only the silent nodes."""
     held_keys: Counter[NodeKey] = field(default_factory=Counter)
     """How many rules hold each node."""
     held_silent_keys: Counter[NodeKey] = field(default_factory=Counter)
-    # An index sees one record at a time, so it keeps what it needs of the three tables.
+    """Like `held_keys`, but only the silent nodes."""
+    # An index is shown only the record that changes. So it keeps its own references to the
+    # nodes that have holds, the cases that closed a node, and each rule's budget.
     _nodes: dict[NodeKey, Node] = field(default_factory=dict)
     _cases: dict[tuple[str, NodeKey], RuleCase] = field(default_factory=dict)
     _budgets: dict[str, Budget] = field(default_factory=dict)
@@ -41,13 +50,17 @@ class BudgetCounts:
         return BudgetCounts(*map(copy, vars(self).values()))
 
     def census(self, create_index_max: int | None) -> Census:
-        """Return the census of the nodes that are alive; by default, of all of them."""
+        """Return the checksum of the nodes that are alive and were created up to an index.
+
+        With `None`, the index is that of the newest node that is alive.
+        """
         if create_index_max is None:
             create_index_max = self.alive[-1][0] if self.alive else 0
         newer = self.alive[bisect_left(self.alive, (create_index_max + 1, 0)) :]
         return Census(create_index_max, self.checksum - sum(part for _, part in newer))
 
     def put_node(self, key: NodeKey, before: Node | None, after: Node | None) -> None:
+        """Update the counts for a node that was added, changed or removed."""
         if (
             before is None
             or after is None
@@ -70,6 +83,7 @@ class BudgetCounts:
             self._count(key, 1)
 
     def put_case(self, rule: str, key: NodeKey, case: RuleCase | None) -> None:
+        """Update the counts for a rule's case about a node; `None` if the case was removed."""
         self._count(key, -1)
         self._cases.pop((OWNER_PREFIX + rule, key), None)
         if case is not None and case.is_closed:
@@ -77,6 +91,7 @@ class BudgetCounts:
         self._count(key, 1)
 
     def put_rule(self, name: str, rule: NodeRule | None) -> None:
+        """Count a rule's held nodes again by its new budget; `None` if the rule was deleted."""
         keys = [one.node_key for one in self._cases.values() if one.rule == name]
         for key in keys:
             self._count(key, -1)
@@ -87,6 +102,7 @@ class BudgetCounts:
             self._count(key, 1)
 
     def _count(self, key: NodeKey, sign: int) -> None:
+        """Add the rules' holds on a node to the counts (`sign` 1), or subtract them (-1)."""
         if (node := self._nodes.get(key)) is None:
             return
         for hold in node.holds or ():
@@ -96,6 +112,8 @@ class BudgetCounts:
             budget = self._budgets[case.rule]
             group = budget.group_of(node)
             _add(self.held, (case.rule, group), sign)
+            # A node that has changed its group also counts in the group in which it was closed:
+            # a reinstalled node may register without its rack for a while.
             if case.per == budget.per and case.group != group:
                 _add(self.held, (case.rule, case.group), sign)
             _add(self.held_keys, key, sign)
@@ -111,7 +129,7 @@ def _add(counts: Counter[Any], key: object, sign: int) -> None:
 
 
 class ForBudgets(Index[BudgetCounts]):
-    """One index of three tables."""
+    """Keeps `BudgetCounts` up to date with three tables: nodes, node rules and rule cases."""
 
     def __init__(
         self,

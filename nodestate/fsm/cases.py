@@ -1,4 +1,8 @@
-"""Questions about node rules that the state machine, the leader and reads must answer alike."""
+"""Questions about node rules that the state machine, the leader and reads must answer alike.
+
+A rule closes a node by placing a hold on it. A case (`RuleCase`) records what one rule has done
+to one node, and stays after the hold.
+"""
 
 from collections import Counter
 from zlib import crc32
@@ -27,7 +31,10 @@ def cases_of(state: State, rule: str) -> list[RuleCase]:
 
 
 def is_held(state: State, case: RuleCase | None) -> bool:
-    """Say whether the rule holds the node. A hold that only has its owner's name does not count."""
+    """Say whether the case's rule has closed the node, and the node still has the rule's hold.
+
+    A hold that somebody else placed under the rule's owner name does not count.
+    """
     if case is None or not case.is_closed:
         return False
     node = state.node(case.node_key)
@@ -43,13 +50,21 @@ def case_of_hold(state: State, key: NodeKey, owner: str) -> RuleCase | None:
 
 
 def cause_of(rule: NodeRule, node: Node) -> tuple[ConditionStatus, int] | None:
-    """Return what a step depends on; neither a new message nor a renewal changes it."""
+    """Return the status and `since` of the node's condition that the rule watches, else `None`.
+
+    A rule's step is valid only while this pair is unchanged. A new message or a renewal of the
+    condition does not change it.
+    """
     condition = node.condition(rule.condition)
     return None if condition is None else (condition.status, condition.since.ns)
 
 
 def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition | None:
-    """Return the node's condition if it is unhealthy, and no person has excused that."""
+    """Return the node's condition that the rule watches if it is unhealthy, else `None`.
+
+    Also `None` if a person has released the rule's hold, and the condition's status has not
+    changed since.
+    """
     condition = node.condition(rule.condition)
     if condition is None or condition.status is not ConditionStatus.UNHEALTHY:
         return None
@@ -59,12 +74,15 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
 
 
 def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
-    """Say whether the node is down, and a hold would only use up the budget.
+    """Say whether the rule must not close this node, because it is down or disconnected.
 
-    A repair may revive the node, so a rule with a job closes it once for each fault.
+    A hold on a node that is down would only use up the budget. But a repair job may revive the
+    node, so a rule that has one may close it once each time the condition becomes unhealthy. A
+    silent node whose work is waited for (`doubted_until`) is never closed.
     """
+    # A drain would stop the work that may still be running on the node.
     if node.is_silent and node.doubted_until:
-        return True  # it is waited for, and a drain would stop what still runs there
+        return True
     condition = node.condition(rule.condition)
     if node.status is not NodeStatus.DOWN or condition is None:
         return False
@@ -75,19 +93,31 @@ def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
 
 
 def fleet_size(state: State) -> int:
-    """Return how many nodes a share of all nodes is of, without those that are only held."""
+    """Return the number of nodes from which a budget's percentage is computed.
+
+    Those are the nodes that are neither down nor disconnected; `Spending` adds the silent nodes
+    that rules hold. Before `LIVE_BUDGETS_VERSION`, all nodes count.
+    """
     if state.version < LIVE_BUDGETS_VERSION:
         return len(state.nodes)
     return len(state.budget_counts.alive)
 
 
 def needs_census(rule: NodeRule) -> bool:
-    """Say whether the budget is a share of nodes that only the leader can count."""
+    """Say whether the rule's budget is a percentage of a filtered or grouped set of nodes.
+
+    The leader counts such nodes, and the state machine checks with `census_of` that the count
+    is still valid.
+    """
     return bool(rule.budget.percent and (rule.filter or rule.budget.per))
 
 
 def census_of(state: State, create_index_max: int | None = None) -> Census:
-    """Return what changes when a node is purged, relabelled, falls silent or returns."""
+    """Return a checksum of the nodes that were created up to an index; by default, of all nodes.
+
+    The checksum changes when one of them is purged or changes its computed class. From
+    `LIVE_BUDGETS_VERSION` on, it also changes when one is renamed, falls silent or returns.
+    """
     if state.version >= LIVE_BUDGETS_VERSION:
         return state.budget_counts.census(create_index_max)
     nodes = state.nodes.values()
@@ -101,7 +131,10 @@ def census_of(state: State, create_index_max: int | None = None) -> Census:
 
 
 class Spending:
-    """What one rule may still close, by its own budget and the one over all rules."""
+    """Counts the nodes that a rule closes against its own budget and the budget over all rules.
+
+    It starts from the holds in the state, and never changes the state.
+    """
 
     def __init__(self, state: State, rule: NodeRule) -> None:
         self._rule, self._counts = rule, state.budget_counts
@@ -114,9 +147,10 @@ class Spending:
         self._overall_max = overall and overall.budget.allowed(node_count)
 
     def spend(self, key: NodeKey, node: Node, matching_count: int) -> str:
-        """Count one more closed node, or return which budget forbids that.
+        """Count the node as closed and return `""`, or return why a budget forbids closing it.
 
-        `matching_count` is the number of the rule's nodes in this node's group that are alive.
+        `matching_count` is how many nodes are alive, match the rule, and are in this node's
+        group.
         """
         name, budget, counts = self._rule.name, self._rule.budget, self._counts
         group = budget.group_of(node)
@@ -137,9 +171,10 @@ class Spending:
 def decide_released_by_hand(
     state: State, key: NodeKey, owner: str, index: int
 ) -> list[Event]:
-    """Keep a rule from closing the node again until its condition has changed.
+    """Record that a person released a rule's hold; nothing if no rule placed the owner's hold.
 
-    A person has looked at the node, so its relapses are forgotten too.
+    The rule will not close the node again until the condition's status has changed. A person
+    has looked at the node, so its relapses are forgotten too.
     """
     if (case := case_of_hold(state, key, owner)) is None:
         return []

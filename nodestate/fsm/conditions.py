@@ -1,4 +1,4 @@
-"""Conditions of nodes: reported, cleared, and unknown once their life time is over."""
+"""Conditions of nodes: reported, cleared, and marked unknown once their TTL is over."""
 
 from typing import Final
 
@@ -53,7 +53,11 @@ BAD_TTL: Final = Refused(RefusalCode.INVALID, "a TTL is out of range (TTL_NS_MAX
 def decide_set_conditions(
     state: State, command: SetConditions, index: int
 ) -> list[Event] | Refused:
-    """Write reports about one node, all or none; reports that change nothing write nothing."""
+    """Apply all of the reports about one node, or none if any is refused.
+
+    A report with neither `healthy` nor `alerts` clears its condition. If no condition changes,
+    there is no event.
+    """
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE
@@ -61,12 +65,14 @@ def decide_set_conditions(
     if secret is not None and (refused := refuse_agent(state, command.key, secret)):
         return refused
     if not all(0 <= report.ttl <= TTL_NS_MAX for report in command.reports):
-        return BAD_TTL  # its end might fit in no snapshot
+        # With a larger TTL, the condition's end might be too large for a snapshot to encode.
+        return BAD_TTL
     conditions = dict(node.conditions or {})
     spares_protected = (
         secret is not None and state.version >= PROTECTED_CONDITIONS_VERSION
     )
-    # Routes ask here whether a report needs an entry, before the log drops newer fields.
+    # Routes also call this function, to learn whether a report needs an entry at all. Their
+    # command still has the newer fields that the log would drop, so drop them here too.
     for report in without_newer_fields(command, state.version).reports:
         known = conditions.pop(report.name, None)
         if known and spares_protected and _is_protected(state, known):
@@ -80,11 +86,13 @@ def decide_set_conditions(
                 conditions[report.name] = alerted
         elif report.healthy is not None:
             conditions[report.name] = _reported(known, report, command.at_ns)
-    # The servers' verdict `unreachable` is written even if there is no room.
+    # The servers write their condition `unreachable` even if the node has no room for it, so it
+    # does not count against the limit.
     is_beyond = state.version >= LIVENESS_VERSION and UNREACHABLE in conditions
     is_beyond = is_beyond and conditions[UNREACHABLE].source == SERVERS_SOURCE
     while len(conditions) > CONDITIONS_MAX + is_beyond:
-        # Nobody clears what alerts leave behind, and it must not keep a new trouble out.
+        # Nobody clears a condition whose alerts are all resolved. Drop the oldest such
+        # condition, so that it does not keep a new one out.
         resolved = [(c.since.ns, c.name) for c in conditions.values() if c.alerts == {}]
         if spares_protected or not resolved:
             return TOO_MANY
@@ -93,9 +101,10 @@ def decide_set_conditions(
 
 
 def is_overruled(state: State, node: Node, name: str) -> bool:
-    """Say whether a report of this name is dropped, because it would end a suspicion.
+    """Say whether a report is ignored because it would overwrite the servers' `unreachable`.
 
-    A tool that pings the machine may still reach it while its agent is frozen.
+    That holds while the servers find the node unreachable. A tool that pings the machine may
+    still reach it while its agent is frozen, and must not end the servers' suspicion.
     """
     if state.version < OWN_VERDICTS_VERSION:
         return False
@@ -103,11 +112,15 @@ def is_overruled(state: State, node: Node, name: str) -> bool:
 
 
 def _is_protected(state: State, one: Condition) -> bool:
-    """Say whether an ACL token, Alertmanager or the servers made the last report."""
+    """Say whether the node's own secret may not change or clear the condition.
+
+    That is so if an ACL token, Alertmanager or the servers made the last report.
+    """
     is_verdict = one.name == UNREACHABLE and one.source == SERVERS_SOURCE
     if is_verdict and state.version >= OWN_VERDICTS_VERSION:
-        # The verdict may have replaced the node's own condition of that name, whose reports
-        # would then be refused for ever. `is_overruled` keeps them from ending a suspicion.
+        # The servers' `unreachable` may have replaced the node's own condition of that name. If
+        # it were protected, the node's reports would be refused for ever. `is_overruled` keeps
+        # those reports from ending a suspicion.
         return False
     return (
         one.protected is True or one.alerts is not UNSET or one.source == SERVERS_SOURCE
@@ -117,10 +130,10 @@ def _is_protected(state: State, one: Condition) -> bool:
 def _reported(
     known: Condition | None, report: ConditionReport, at_ns: int
 ) -> Condition:
-    """Return the condition after a report, which is `known` if the report only repeats it.
+    """Return the condition after a report; `known` itself if the report changes nothing.
 
-    A life time is written half as long again, so that most repeats need no entry: a condition
-    becomes unknown between one and one and a half life times after its last report.
+    The condition's end is set to 1.5 times the TTL from now, so that most repeated reports need
+    no entry. A condition thus becomes unknown between 1 and 1.5 TTLs after its last report.
     """
     status = ConditionStatus.HEALTHY if report.healthy else ConditionStatus.UNHEALTHY
     condition = Condition(
@@ -136,7 +149,8 @@ def _reported(
     )
     if known is None or known != replace(condition, until=known.until):
         return condition
-    # A later end than this report would set was written by a clock that was ahead.
+    # Keep the stored end if it is at least one TTL away. But replace an end that lies more than
+    # a TTL beyond the new one: a clock that was ahead wrote it.
     is_lasting = at_ns + report.ttl <= known.until.ns <= condition.until.ns + report.ttl
     return known if is_lasting else condition
 
@@ -144,9 +158,11 @@ def _reported(
 def _alerted(
     known: Condition | None, report: ConditionReport, at_ns: int
 ) -> Condition | None:
-    """Return the condition after alerts; one that it does not have resolves nothing.
+    """Return the condition after a report of alerts; `None` if there was none and no alert fires.
 
-    Alerts of one name may come in several requests, through several servers.
+    The report's alerts are merged into the stored ones, because the alerts of one condition may
+    come in several requests, through several servers. Resolving an alert that the condition
+    does not have changes nothing.
     """
     before = (known.alerts if known else None) or {}
     # Sorted: which alerts are over the limit must not depend on the order of a map.
@@ -171,7 +187,10 @@ def _alerted(
 def decide_expire_conditions(
     state: State, command: ExpireConditions, index: int
 ) -> list[Event]:
-    """Mark conditions whose end has come as unknown; one that was renewed meanwhile stays."""
+    """Mark the nodes' conditions whose `until` has passed as unknown.
+
+    A condition that was renewed since the proposal has a later end, and stays as it is.
+    """
 
     def aged(one: Condition) -> Condition:
         if not 0 < one.until.ns <= command.at_ns:
@@ -191,11 +210,13 @@ def decide_expire_conditions(
 def decide_written(
     key: NodeKey, node: Node, conditions: dict[str, Condition], at_ns: int, index: int
 ) -> list[Event]:
+    """Return the event that gives the node these conditions; no event if it has them already."""
     known = node.conditions or {}
     if conditions == known:
         return []
     events = []
-    # Only a change of status: a node keeps ten events, which messages would soon push out.
+    # Only a change of status gets a node event; a new condition gets one unless it is healthy.
+    # A node keeps ten events, and changing messages would soon push out all others.
     for name in sorted(known.keys() | conditions.keys()):
         before, after = known.get(name), conditions.get(name)
         status = after.status if after else "cleared"

@@ -1,7 +1,7 @@
 """Digests of the tables, by which servers compare their replicas.
 
-A table's digest is the SHA-256 of its index and its records' digests, in order. A record
-that is the same object as in the last run is not encoded again.
+A table's digest is the SHA-256 of its index and its records' digests, in order. A record that
+is the same object as in the last run is not encoded again: its digest is reused.
 """
 
 from bisect import bisect_left, bisect_right
@@ -26,7 +26,10 @@ Digests = tuple[tuple[str, bytes], ...]
 
 
 class _Columns(NamedTuple):
-    """A table as it was last time: three columns, which cost less than a map would."""
+    """A table's keys, records and record digests from one run, in the table's order.
+
+    Three columns cost less than a map would. Each digest takes `SHA_BYTES` of `digests`.
+    """
 
     keys: list[Any]
     records: list[Any]
@@ -41,11 +44,12 @@ class Digester:
         self._version = 0
 
     def steps(self, state: State) -> Generator[None, None, Digests]:
-        """Return the digests of all tables, yielding between steps.
+        """Return the digests of all tables, yielding wherever the caller may pause.
 
-        The state must not change meanwhile: pass a `shallow_copy`. The first name stands
-        for the records' fields in the state's version: digests with other names, as from a
-        server of an older release, are not comparable.
+        The state must not change meanwhile: pass a `shallow_copy`. The first pair is no table:
+        its name, `form-…`, is a hash of how many fields the records have in the state's
+        version. Results whose names differ, as from a server of an older release, are not
+        comparable.
         """
         version = max(state.version, LAYOUT_VERSION_MIN)
         if version != self._version:
@@ -60,6 +64,7 @@ class Digester:
     def _table_steps(
         self, table: Table[Any, Any], state: State
     ) -> Generator[None, None, bytes]:
+        """Return one table's digest, and remember its records' digests for the next run."""
         before = self._remembered.pop(table.name, _Columns([], [], bytearray()))
         now = _Columns([], [], bytearray())
         whole = sha256(MSGPACK.encode(state.indexes.get(table.name, 0)))
@@ -85,10 +90,10 @@ class Digester:
 def _span(
     before: list[Any], keys: list[Any], position: int, *, is_sorted: bool
 ) -> range:
-    """Return the range of the last run's keys in which these keys may be.
+    """Return the positions in `before`, the last run's keys, at which `keys` may be found.
 
-    `position` is the end of the previous range, -1 at first. An unsorted table is a queue:
-    if its first key is new, all are.
+    `position` is the end of the previous range, -1 at first. An unsorted table is a queue: if
+    its first key is new, all of its keys are.
     """
     if is_sorted:
         start = bisect_left(before, keys[0], max(position, 0))
@@ -103,7 +108,7 @@ def _span(
 def _digests(
     before: _Columns, span: range, keys: list[Any], records: list[Any], version: int
 ) -> bytes:
-    """Return the records' digests, reusing those of unchanged records."""
+    """Return the records' digests, joined; those of unchanged records are copied from `before`."""
     start, stop = span.start, span.stop
     if keys == before.keys[start:stop] and all(
         map(is_, records, before.records[start:stop])

@@ -62,7 +62,7 @@ def drain_event(
 def decide_set_drain(
     state: State, command: SetDrain, index: int
 ) -> list[Event] | Refused:
-    """Start, change or stop a drain; each writes the node, even if nothing differs."""
+    """Start, change or stop a drain. The node is written even if its drain stays the same."""
     node = state.node(command.key)
     if node is None:
         return Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
@@ -93,19 +93,20 @@ def decide_set_drain(
 
 
 def _owner_of(command: SetDrain) -> str:
-    """Return the built-in owner under which a held node keeps this drain.
+    """Return the built-in owner of the hold that stores this drain, on a node that has holds.
 
-    An agent that drains its node as it shuts down, say for a reboot under a hold, must not
-    keep the node closed after that hold.
+    An agent's own drain gets the owner `agent`, whose hold goes when the drain is over.
+    Otherwise an agent that drains its node as it shuts down, say for a reboot under a hold,
+    would keep the node ineligible after that hold.
     """
     return AGENT if command.accessor_id.startswith(AGENT_PREFIX) else ELIGIBILITY
 
 
 def inherits_start_first(node: Node, command: SetDrain | SetHold) -> bool:
-    """Say whether the command's drain starts first only because the one it replaces does.
+    """Say whether the command's drain takes over `start_first` from the drain that it replaces.
 
-    A command replaces only its own owner's drain. The wish of another owner ends with that
-    owner's hold, so it must not be copied.
+    That needs `keeps_start_first`, and only the drain of the command's own owner counts.
+    Another owner's `start_first` must end with that owner's hold, so it is not copied.
     """
     if not command.keeps_start_first:
         return False
@@ -125,7 +126,7 @@ def started(
     index: int,
     details: dict[str, str] | None = None,
 ) -> Node:
-    """Return the node with a drain that begins, or that replaces the one under way."""
+    """Return the node, ineligible and draining by `strategy`, which replaces any running drain."""
     message = CHANGED if node.is_draining else STARTED
     if strategy.start_first:
         details = dict(sorted({**(details or {}), "start_first": "true"}.items()))
@@ -148,14 +149,17 @@ def reason_key(command: SetDrain) -> str:
 
 
 def _meta_with_reason(node: Node, command: SetDrain) -> dict[str, str]:
-    """Add the reason to the meta that was sent, or else to that of the running drain."""
+    """Return the command's meta, or else the running drain's, with the command's reason added."""
     kept = node.last_drain.meta if node.is_draining and node.last_drain else None
     meta = (command.meta or kept or {}) | {reason_key(command): command.reason}
     return dict(sorted(meta.items()))
 
 
 def strategy_from(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy:
-    """Count the deadline from now, and keep the start of a drain that goes on."""
+    """Return the strategy to store, with its `force_deadline` counted from `at_ns`.
+
+    If the node is draining already, `started_at` stays that of the running drain.
+    """
     started_at = Timestamp(at_ns)
     if node.drain_strategy is not None:
         started_at = node.drain_strategy.started_at
@@ -174,6 +178,7 @@ def _whole_seconds(at_ns: int) -> Timestamp:
 
 
 def _draining(node: Node, command: SetDrain) -> LastDrain:
+    """Return the node's `LastDrain` after a command that starts or changes a drain."""
     now = _whole_seconds(command.at_ns)
     if node.is_draining and node.last_drain is not None:
         return replace(
@@ -198,7 +203,7 @@ def _decide_stop(
     index: int,
     details: dict[str, str] | None,
 ) -> list[Event]:
-    """Stop the drain, whoever asked for it; holds go on keeping the node closed."""
+    """Stop the node's drain, even one that holds asked for; the holds keep the node ineligible."""
     updated = stopped(without_drains(node), command, index, details)
     is_opened = command.mark_eligible and node.scheduling_eligibility != ELIGIBLE
     if is_opened:
@@ -248,7 +253,7 @@ def stopped(
 def decide_complete_drains(
     state: State, command: CompleteDrains, index: int
 ) -> list[Event]:
-    """End drains, unless the node has changed since it was looked at."""
+    """Mark drains as complete, but skip a node that has changed since the leader read it."""
     decided: list[Event] = []
     for drain in {drain.key: drain for drain in command.drains}.values():
         node = state.node(drain.key)
@@ -267,6 +272,7 @@ def decide_complete_drains(
 def _completed(
     node: Node, event: NodeEvent, command: CompleteDrains, index: int
 ) -> Node:
+    """Return the node with its drain ended as complete; it stays ineligible."""
     last_drain = node.last_drain
     if last_drain is not None:
         now = _whole_seconds(command.at_ns)

@@ -1,4 +1,7 @@
-"""Erasing a job's past. The state only says that it is to go; each server's history does it."""
+"""Erasing a job's past from the history.
+
+The state only records the request. Each server then erases from its own history.
+"""
 
 from collections.abc import Iterator
 
@@ -16,7 +19,11 @@ from nodestate.model.text import quoted
 def decide_erase_job(
     state: State, command: EraseJob, index: int
 ) -> list[Event] | Refused:
-    """Refuse while the state has some of that past, which would enter the history later."""
+    """Record that the past of a job and its children is to be erased from the history.
+
+    Refused while the state still has an earlier version of the job, or any version of a child:
+    those would enter the history again after the erasure.
+    """
     namespace, job_id = command.key
     if left := next(_left_of(state, command.key), ""):
         return Refused(
@@ -35,9 +42,9 @@ def decide_erase_job(
 
 
 def _left_of(state: State, key: JobKey) -> Iterator[str]:
-    """Yield the versions of a job and of its children, but the job's present one.
+    """Yield a description of each stored version of a job and its children, but the current one.
 
-    An allocation keeps its version in the state, so this also finds those.
+    An allocation keeps its job version in the state, so leftover allocations are found too.
     """
     job = state.job(key)
     present = None if job is None else version_key(job)
@@ -53,7 +60,10 @@ def _left_of(state: State, key: JobKey) -> Iterator[str]:
 
 
 def last_erasure_index(state: State) -> int:
-    """Return the index of the newest erasure, 0 without one; a restore moves the table's."""
+    """Return the index of the newest erasure, 0 if there is none.
+
+    The table's own index would not do, because a restore moves it too.
+    """
     return max((one.modify_index for one in state.erasures.values()), default=0)
 
 

@@ -1,9 +1,9 @@
-"""Holds off an agent that comes from another cluster, and knows a higher index than our log.
+"""Keeps work from an agent that comes from another cluster, with a higher index than our log.
 
-Nomad's agent ignores a list of allocations that is not above the index that it knows. So it
-would start nothing here, and kill its old tasks at whatever moment our log passed that index.
-The node's record keeps the index, so that every server refuses the agent for as long as it
-asks with it.
+Nomad's agent ignores a list of allocations unless the list's index is above the last one that
+the agent saw. So it would start nothing here, and kill its old tasks at whatever moment our log
+passed that index. The node's record stores the foreign index, so that every server refuses the
+agent for as long as it sends that index.
 """
 
 from typing import Final
@@ -46,7 +46,10 @@ NEVER_STARTED: Final = "alloc is lost since its node's agent comes from another 
 def decide_set_foreign_index(
     state: State, command: SetForeignIndex, index: int
 ) -> list[Event] | Refused:
-    """Close the node and give up what waits to start there; 0 only removes the mark."""
+    """Store the foreign index, make the node ineligible, and mark its pending allocations lost.
+
+    A `foreign_index` of 0 only removes the stored index; the node stays ineligible.
+    """
     key, at_ns = command.key, command.at_ns
     refused = refuse_unknown(state, command)
     refused = refused or refuse_agent(state, key, command.secret_sha256)
@@ -66,7 +69,7 @@ def decide_set_foreign_index(
         return [NodeEventsAdded(key, marked, previous=availability(node))]
     closed = replace(marked, scheduling_eligibility=INELIGIBLE)
     if hold_of(node, ELIGIBILITY) is None:
-        # The node must stay closed when its holds go.
+        # If the node has holds, it must stay ineligible when they are released.
         hold = Hold(owner=ELIGIBILITY, reason=HELD_OFF, since=event.timestamp)
         closed = with_hold(closed, hold)
     events: list[Event] = [

@@ -1,5 +1,6 @@
-"""Holds on nodes, and the two ways in which one ends: a release, or its time.
+"""Holds on nodes: placing them, releasing them, and ending them when their time is over.
 
+A hold keeps a node ineligible ("closed") in the name of an owner, and may drain it.
 `model/holds.py` has the rules, and `purges` says when holds prevent a purge.
 """
 
@@ -68,7 +69,7 @@ _CLOSINGS: Final = frozenset(
 def decide_set_hold(
     state: State, command: SetHold, index: int
 ) -> list[Event] | Refused:
-    """Place a hold, or replace its owner's; the same hold again changes nothing."""
+    """Place a hold, or replace the one that its owner has; an equal hold changes nothing."""
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE
@@ -89,7 +90,8 @@ def decide_set_hold(
     if hold == known:
         return []
     if known is not None and replace(hold, meta=known.meta) == known:
-        # A tool's notes would push all else out of the node's ten events.
+        # Only `meta` has changed, which gets no node event: a tool that keeps its notes there
+        # would push everything else out of the node's ten events.
         noted = replace(with_hold(node, hold), modify_index=index)
         return [NodeEligibilityUpdated(command.key, noted, previous=availability(node))]
     others = [one for one in _holders(node) if one.owner != hold.owner]
@@ -115,7 +117,10 @@ def _refuse_hold(node: Node, command: SetHold) -> Refused | None:
 
 
 def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy | None:
-    """Return the hold's drain; renewing a hold does not put off its drain's deadline."""
+    """Return the drain that the command's hold asks for, if any; `known` is the hold before.
+
+    Renewing a hold with the same `deadline` does not put off the time of that deadline.
+    """
     asked, running = command.drain, None if known is None else known.drain
     if asked is None:
         return None
@@ -131,10 +136,15 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
 
 
 def _holders(node: Node) -> Sequence[Hold]:
-    """Return all who keep the node closed, also where only its eligibility says so."""
+    """Return the node's holds; for an ineligible node without any, a hold that stands for that.
+
+    This hold has the owner `eligibility`, and is made from the last node event that closed the
+    node. It keeps the node ineligible when a hold that is placed now is released.
+    """
     if node.holds or node.scheduling_eligibility == ELIGIBLE:
         return node.holds or ()
-    # The drain of an earlier hold is not why the node is closed.
+    # Skip the events of entries that changed a hold: a drain that an earlier hold started is
+    # not why the node is closed now.
     of_holds = {one.create_index for one in node.events if one.message in _OF_HOLDS}
     closings = (
         one
@@ -158,7 +168,7 @@ def _holders(node: Node) -> Sequence[Hold]:
 def decide_release_hold(
     state: State, command: ReleaseHold, index: int
 ) -> list[Event] | Refused:
-    """Remove an owner's hold; one that has ended or never was is not an error."""
+    """Remove an owner's hold at a caller's request. It is no error if the owner has none."""
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE
@@ -172,7 +182,7 @@ def decide_release_hold(
 
 
 def decide_without_hold(state: State, command: ReleaseHold, index: int) -> list[Event]:
-    """Remove a hold that the node has."""
+    """Remove the owner's hold, which must exist, and stop the repair job that belongs to it."""
     node = state.nodes[command.key]
     hold = hold_of(node, command.owner)
     assert hold is not None
@@ -187,7 +197,7 @@ def decide_without_hold(state: State, command: ReleaseHold, index: int) -> list[
 
 @decides(EndHolds)
 def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]:
-    """Remove the holds whose end has come; one that was renewed meanwhile stays."""
+    """Remove the nodes' holds whose `until` has passed; a hold that was renewed meanwhile stays."""
     cause = Cause(index, command.at_ns, command.seed)
     decided: list[Event] = []
     stops: list[Event] = []
@@ -212,6 +222,7 @@ def decide_end_holds(state: State, command: EndHolds, index: int) -> list[Event]
 def decide_stop_repairs(
     state: State, key: NodeKey, ended: Sequence[Hold], cause: Cause
 ) -> list[Event]:
+    """Stop the repair jobs that node rules have dispatched under these ending holds."""
     cases = (case_of_hold(state, key, one.owner) for one in ended)
     return [event for one in cases for event in decide_stop_repair(state, one, cause)]
 
@@ -223,7 +234,11 @@ def _decide_holds(
     holds: Sequence[Hold],
     events: Sequence[NodeEvent],
 ) -> list[Event]:
-    """Write the node with these holds, and the eligibility and drain that follow from them."""
+    """Return the one event that gives the node exactly these holds, and adds the node events.
+
+    The node's eligibility and drain are set to what the holds ask for. `events` must not be
+    empty, since the entry's index is read from the first.
+    """
     index = events[0].create_index
     updated = replace(
         with_holds(node, holds),
@@ -254,7 +269,11 @@ def _decide_holds(
 
 
 def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[Event]:
-    """Add what follows for the nodes that open, or whose drain is cancelled or changed."""
+    """Return the events of nodes, followed by the changed moves and evaluations that they cause.
+
+    A node gets evaluations if it is eligible now, if its new drain cancels or changes moves of
+    allocations, or if its work no longer waits for it to return from a shutdown.
+    """
     following: list[Event] = []
     for event in decided:
         assert isinstance(event, NodeEligibilityUpdated | NodeDrainUpdated)
@@ -275,6 +294,7 @@ def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[
 def _details(
     state: State, command: SetHold | ReleaseHold, hold: Hold
 ) -> dict[str, str]:
+    """Return the details of a hold's node event, without the empty ones."""
     details = {
         "owner": hold.owner,
         "reason": command.reason,
@@ -285,5 +305,6 @@ def _details(
 
 
 def _until(hold: Hold) -> dict[str, str]:
+    """Return the hold's end as a detail of a node event; empty if the hold has no end."""
     until = format_rfc3339(hold.until.ns)
     return {"until": until} if until else {}

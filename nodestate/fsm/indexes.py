@@ -33,7 +33,7 @@ class GroupIndex(Generic[K, M]):
         self._is_copy = False
 
     def copy(self) -> Self:
-        """Return an index that stays as this one is now."""
+        """Return a read-only copy, which later changes of this index do not affect."""
         copy: Self = self.fork()
         copy._is_copy = True
         return copy
@@ -46,7 +46,10 @@ class GroupIndex(Generic[K, M]):
         return fork
 
     def group(self, key: K) -> Iterable[M]:
-        """Return the members under a key, the oldest first; do not keep it."""
+        """Return the members under a key, the oldest first.
+
+        The result is not a copy: do not keep it while the index changes.
+        """
         return self._groups.get(key, ())
 
     def count(self, key: K) -> int:
@@ -57,7 +60,7 @@ class GroupIndex(Generic[K, M]):
         return {key: len(members) for key, members in self._groups.items()}
 
     def add(self, key: K, member: M) -> None:
-        """Enter a member; one that is there stays where it is."""
+        """Add a member to a key's group; a member that is there already keeps its position."""
         (self._owned.get(key) or self._own(key))[member] = None
 
     def add_all(self, pairs: Iterable[tuple[K, M]]) -> None:
@@ -66,7 +69,7 @@ class GroupIndex(Generic[K, M]):
             (owned.get(key) or self._own(key))[member] = None
 
     def discard(self, key: K, member: M) -> None:
-        """Take a member out, if it is there; no empty group stays behind."""
+        """Remove a member from a key's group, if it is there; an empty group is removed too."""
         group = self._groups.get(key)
         if group is None or member not in group:
             return
@@ -77,6 +80,7 @@ class GroupIndex(Generic[K, M]):
             del self._own(key)[member]
 
     def _own(self, key: K) -> dict[M, None]:
+        """Return the key's group for writing; create it, or copy it if a copy may share it."""
         assert not self._is_copy, "a copy is only for reading"
         if key not in self._owned:
             self._groups[key] = self._owned[key] = dict(self._groups.get(key, ()))
@@ -90,12 +94,12 @@ class GroupIndex(Generic[K, M]):
     __hash__ = None  # type: ignore[assignment]  # it changes
 
     def as_sets(self) -> dict[K, frozenset[M]]:
-        """Return all groups, to compare two indexes by."""
+        """Return each group as a set, so that two indexes can be compared regardless of order."""
         return {key: frozenset(group) for key, group in self._groups.items()}
 
 
 class Sorted(Index[list[K]]):
-    """A table's keys in ascending order. Without it, whoever needs an order sorts."""
+    """A table's keys in ascending order, so that readers and snapshots need not sort them."""
 
     def __init__(self, table: Table[K, Any]) -> None:
         super().__init__(table)
@@ -118,9 +122,9 @@ class Sorted(Index[list[K]]):
 
 
 class SortedInChunks(Index[Sequence[K]]):
-    """`Sorted` for a table of millions, where an insertion would move megabytes of a list.
+    """Like `Sorted`, for millions of keys, where an insertion would move megabytes of a list.
 
-    Reading by position costs more than in a list: read slices.
+    Reading by position costs more than in a list, so read slices.
     """
 
     def __init__(self, table: Table[K, Any]) -> None:
@@ -191,7 +195,10 @@ class SortedBy(Index[list[tuple[Any, ...]]]):
 
 
 class ByEnd(Index[list[tuple[int, K]]]):
-    """The end and the key of each record that has an end, the earliest first."""
+    """Pairs of a record's end time and its key, the earliest first.
+
+    `end_of` returns a record's end time, or 0 to leave the record out.
+    """
 
     def __init__(self, table: Table[K, R], end_of: Callable[[R], int]) -> None:
         super().__init__(table)
@@ -263,7 +270,10 @@ class Grouped(Index[GroupIndex[V, K]]):
 
 
 class SomeGrouped(Grouped[V | None, K]):
-    """The same, without the records whose value is `None`: most of a large table."""
+    """Like `Grouped`, but leaves out the records whose value is `None`.
+
+    Use it where those are most of a large table.
+    """
 
     @override
     def update(
@@ -281,10 +291,10 @@ class SomeGrouped(Grouped[V | None, K]):
 
 
 class Unique(Index[dict[V, K]]):
-    """A table's keys by a value that no two records share.
+    """Maps a value that no two records of a table share to the key of its record.
 
-    `decide_*` must refuse a second record with a value. `duplicate` gives the error's text if
-    a snapshot has one.
+    The `decide_*` functions must refuse a second record with the same value. If a snapshot has
+    one, `duplicate` returns the text of the `SnapshotError`.
     """
 
     def __init__(
@@ -318,8 +328,8 @@ class Unique(Index[dict[V, K]]):
 class ByAge(Index[deque[K]]):
     """A table's keys, oldest first; only the oldest record may be removed.
 
-    The `dict` has this order too, but one that loses its first record again and again takes
-    longer and longer to find the next.
+    The table's `dict` has this order too. But a `dict` whose first item is removed again and
+    again takes longer and longer to find its new first item.
     """
 
     def __init__(self, table: Table[K, Any]) -> None:

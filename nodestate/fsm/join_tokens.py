@@ -40,7 +40,11 @@ NODE_EXISTS: Final = Refused(
 def decide_create_join_token(
     state: State, command: CreateJoinToken, index: int
 ) -> list[Event] | Refused:
-    """Also drop the expired tokens, and in a full table those that are used up."""
+    """Store a new join token, and delete the expired ones.
+
+    If the table is full, the used-up tokens are deleted too; if that frees nothing, the command
+    is refused.
+    """
     if command.token.id in state.join_tokens:
         return DUPLICATE  # writing it again would give its uses back
     is_full = len(state.join_tokens) >= JOIN_TOKENS_MAX
@@ -64,13 +68,17 @@ def decide_delete_join_token(
 
 
 def _token_of(state: State, registration: Registration) -> JoinToken | None:
+    """Return the join token whose secret the registration shows, `None` if there is none."""
     shown = registration.join_sha256
     token = state.join_tokens.get(join_token_id(shown))
     return token if token and compare_digest(token.secret_sha256, shown) else None
 
 
 def refuse_join(state: State, registration: Registration, at_ns: int) -> Refused | None:
-    """Judge the token first, so that only its holder learns whether a node exists."""
+    """Refuse a registration whose join token is not valid, or whose node exists already.
+
+    The token is checked first, so that only its holder learns whether a node exists.
+    """
     token = _token_of(state, registration)
     if token is None:
         return UNKNOWN
@@ -82,7 +90,10 @@ def refuse_join(state: State, registration: Registration, at_ns: int) -> Refused
 
 
 def bound_pool(state: State, registration: Registration) -> str:
-    """Return the only pool that a node's join token allows it, now and later; else ""."""
+    """Return the only pool that the node's join token allows, or `""` if any pool is allowed.
+
+    For a node that exists, the pool is the one that was recorded when it joined.
+    """
     if registration.key in state.nodes:
         return admission_of(state, registration.key).node_pool
     token = _token_of(state, registration)
@@ -90,6 +101,7 @@ def bound_pool(state: State, registration: Registration) -> str:
 
 
 def refuse_other_pool(state: State, registration: Registration) -> Refused | None:
+    """Refuse a registration in another pool than the node's join token allows."""
     pool = bound_pool(state, registration)
     if pool in {"", registration.node.node_pool}:
         return None

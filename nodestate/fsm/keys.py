@@ -1,6 +1,7 @@
-"""The keys that blocking reads wait for, and which of them an event touches.
+"""Watch keys: what blocking reads wait for, and which of them an event touches.
 
-A key names a table, one record of it, or what belongs to something: a job's allocations.
+A watch key names a table, one record of it, or the records that belong to something, such as a
+job's allocations.
 """
 
 from typing import Final
@@ -77,7 +78,8 @@ def namespace_services_key(namespace: str) -> WatchKey:
 def service_names_key(namespace: str) -> WatchKey:
     """Return the key of the names and tags of a namespace's services, or for `*` of all.
 
-    No event tells whether those change: `calls.changes` touches this key.
+    An event does not show whether those change, so `keys_of` never returns this key.
+    `calls.changes` wakes its waiters instead.
     """
     return (_SERVICE_NAMES, namespace)
 
@@ -93,7 +95,7 @@ def allocation_services_key(id_: str) -> WatchKey:
 
 
 def instance_keys(instance: ServiceInstance) -> tuple[WatchKey, ...]:
-    """Return the keys of the reads that an instance concerns, except its table's."""
+    """Return the keys that a change of a service instance touches, except the table's own key."""
     return (
         service_key(instance.namespace, instance.service_name),
         namespace_services_key(instance.namespace),
@@ -103,7 +105,10 @@ def instance_keys(instance: ServiceInstance) -> tuple[WatchKey, ...]:
 
 
 def keys_of(event: Event) -> tuple[WatchKey, ...]:
-    """Return the keys that an event touches; a restore, which changes all, has none."""
+    """Return the watch keys that an event touches.
+
+    A restore has none here: `machine` wakes every waiter for it.
+    """
     if isinstance(event, NodeChanged):
         return (event.table,), (event.table, event.key)
     if isinstance(event, StateRestored):
@@ -115,7 +120,7 @@ def keys_of(event: Event) -> tuple[WatchKey, ...]:
 
 
 def _owner_keys(event: Event) -> tuple[WatchKey, ...]:
-    """Return the keys of what the event's record belongs to."""
+    """Return the keys of the lists that the event's record is in, such as its job's allocations."""
     if isinstance(event, AllocationChanged):
         allocation = event.allocation
         return (

@@ -1,4 +1,7 @@
-"""Locks on variables. No time is compared here: the leader says when one has expired."""
+"""Locks on variables. A held lock is stored as a `Lease`, apart from its variable.
+
+No time is compared here: the leader proposes `ExpireLocks` when a lock has expired.
+"""
 
 from msgspec.structs import replace
 
@@ -23,7 +26,7 @@ from nodestate.model.variable import Lease, VariableKey, VariableLock
 
 
 def held_lease(state: State, key: VariableKey, lock_sha256: bytes) -> Lease | None:
-    """Return a variable's lease, if it is held with the id that has this digest."""
+    """Return the variable's lease if `lock_sha256` is the digest of its lock id, else `None`."""
     lease = state.leases.get(key)
     return lease if lease and lock_sha256 and lease.id_sha256 == lock_sha256 else None
 
@@ -32,13 +35,15 @@ def held_lease(state: State, key: VariableKey, lock_sha256: bytes) -> Lease | No
 def decide_acquire_lock(
     state: State, command: AcquireLock, index: int
 ) -> list[Event] | Refused:
+    """Write the variable and lock it; refused if anybody holds its lock, even the caller."""
     namespace, path = key = command.variable.key
     if refused := refuse_other_holder(state, key, b""):
         return refused
     lock = VariableLock(
         ttl_ns=command.ttl_ns,
         delay_ns=command.delay_ns,
-        # The index alone would go back after a restore into a shorter log.
+        # This is the lock's fencing number. The log's index alone would go back after a restore
+        # into a shorter log.
         index=index + state.agent_index_offset,
     )
     written = decide_write(state, command, lock, index)
@@ -76,6 +81,7 @@ def decide_release_lock(
 def decide_revoke_lock(
     state: State, command: RevokeLock, index: int
 ) -> list[Event] | Refused:
+    """Take a lock from its holder: at once if forced, else by letting it expire without renewal."""
     lease = state.leases.get(command.key)
     if lease is None:
         return Refused(RefusalCode.CONFLICT, NOT_LOCKED)
@@ -86,13 +92,15 @@ def decide_revoke_lock(
         return _ended(state, lease, command.at_ns, index)
     # The leader goes on counting from the last renewal, as the holder does.
     events: list[Event] = [LeaseGranted(replace(lease, id_sha256=b""))]
-    if known := state.variables.get(lease.key):  # the history shows who asked
+    # Write the variable too, so that the history shows who revoked the lock.
+    if known := state.variables.get(lease.key):
         events.append(with_lock(known, lease.lock, command.at_ns, index))
     return events
 
 
 @decides(ExpireLocks)
 def decide_expire_locks(state: State, command: ExpireLocks, index: int) -> list[Event]:
+    """Free the listed locks, except those that were renewed after the leader found them expired."""
     events: list[Event] = []
     for key, renew_index in dict(command.renewals).items():
         lease = state.leases.get(key)
@@ -102,23 +110,28 @@ def decide_expire_locks(state: State, command: ExpireLocks, index: int) -> list[
 
 
 def _ended(state: State, lease: Lease, at_ns: int, index: int) -> list[Event]:
+    """Return the events that end a lease and take the lock off its variable."""
     known = state.variables.get(lease.key)
-    if known is None:  # a restore has taken it
+    if known is None:  # a restore has removed the variable
         return [LeaseEnded(lease)]
     return [with_lock(known, None, at_ns, index), LeaseEnded(lease)]
 
 
 def disown_leases(restored: State, index: int) -> None:
-    """Let the locks of a snapshot run out: none is free at once, and none can be renewed.
+    """Make the locks in a restored state impossible to renew, so that they expire in their time.
 
-    A holder may still be at work, or may have been followed by one with a higher number.
+    They are not freed at once, because a holder may still be at work. They cannot be renewed,
+    because a lock may since have gone to another holder, with a higher fencing number.
     """
     for lease in list(restored.leases.values()):
         restored.put(State.leases, replace(lease, id_sha256=b"", renew_index=index))
 
 
 def keep_leases(state: State, restored: State, index: int) -> None:
-    """Carry the locks that are held now over a restore, even those without a variable."""
+    """Copy the locks that are held now into a restored state, even if it lacks their variables.
+
+    The snapshot's other locks are left to expire (`disown_leases`).
+    """
     disown_leases(restored, index)
     for key, lease in state.leases.items():
         restored.put(State.leases, lease)

@@ -1,7 +1,8 @@
-"""`apply`: the only way in which the state changes; and `check`, its dry run.
+"""`apply`, the only way in which the state changes, and `check`, its dry run.
 
-Both go through `_decide`, which finds a command's rule in `rules.DECIDE`. Only a batch of
-registrations and the steps of a restore have their own ways: they write between decisions.
+Both go through `_decide`, which finds a command's rule in `rules.DECIDE`. A batch of
+registrations and the steps of a restore are the exceptions: they write between decisions, so
+they have functions of their own.
 """
 
 from collections.abc import Generator, Iterator, Sequence
@@ -71,15 +72,18 @@ from nodestate.model.versions import PERMITS_VERSION
 EVERYTHING: Final[WatchKey] = ()
 """The watch key of a restore: it wakes every waiter."""
 SLICED_EVENTS_MIN: Final = 64
-"""With fewer events, an entry is applied in a few milliseconds."""
+"""From this many events on, `decide_ahead` lets its caller pause. An entry with fewer is
+applied in a few milliseconds."""
 
 Decided = Decision | Event | Refused
+"""What `_decide` returns. A bare `Event` is the change of one node and nothing else."""
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """What an entry did: the proposer's outcome, what followed, which keys it touched.
+    """The result of an entry: the proposer's outcome, the events, and the watch keys they touch.
 
-    `is_repeat` says that the command was passed over, because of an earlier request.
+    `is_repeat` says that the command was not applied, because its request was a repeat, was
+    stale, or had an idempotency key that is in use.
     """
 
     outcome: Outcome
@@ -95,10 +99,10 @@ def apply(
     request: Request | None = None,
     decided: Decided | None = None,
 ) -> Applied:
-    """Apply one entry. Total: every command in every state has an outcome.
+    """Apply one entry. This must not raise: every command has an outcome in every state.
 
-    A `request` that was applied before is not applied again: its first outcome comes
-    back, and nothing changes. `decided` is what `decide_ahead` returned for this entry.
+    A `request` that was applied before is not applied again: its first outcome comes back, and
+    nothing changes. `decided` is what `decide_ahead` returned for this entry.
     """
     if state.restore is not None:
         restores.drop_if_late(state, index)
@@ -108,7 +112,7 @@ def apply(
     if known is not None:
         return Applied(known, (), (), is_repeat=True)
     if command.permit is not None and acl.is_outdated(state, command):
-        # Whoever asks it again, with a permit of now, asks for the first time.
+        # The idempotency key is not stored, so a retry with a fresh permit counts as new.
         applied = Applied(acl.OUTDATED, (), ())
     elif request.idempotency is None:
         applied = _apply_command(state, index, command, decided)
@@ -123,9 +127,11 @@ def decide_ahead(
 ) -> Generator[None, None, Decided | None]:
     """Do the part of `apply` that writes nothing; yield where the caller may pause.
 
-    The result holds only if no other entry is applied before this one.
+    Return what to pass to `apply` as `decided`, or `None` if the command cannot be decided
+    ahead. The result is valid only if no other entry is applied before this one.
     """
-    # `apply` may drop a late restore before it decides, and a rule may ask for the restore.
+    # Not during a restore: `apply` may drop a late restore before it decides, and some rules
+    # depend on whether a restore is under way.
     if type(command) not in DECIDE or state.is_restoring:
         return None
     decided = _decide(state, index, command)
@@ -139,10 +145,10 @@ def decide_ahead(
 
 
 def check(state: State, command: Command) -> Refused | None:
-    """Return why a command must not enter the log: some server may not know it yet.
+    """Return a refusal if the command must not enter the log, as some server may not know it yet.
 
-    It is also decided here, without writing: an exception out of that would have stopped
-    every server.
+    The command is also decided as a dry run, whose result is ignored. If its rule raises, it
+    does so here, and not in `apply`, where the exception would stop every server.
     """
     refused = settings.refuse_unknown(state, command)
     if refused is not None:
@@ -163,9 +169,10 @@ def check(state: State, command: Command) -> Refused | None:
 
 
 def _decide(state: State, index: int, command: Command) -> Decided:
-    """Run the command's rule, and add the events that follow from the rule's.
+    """Run the command's rule, and add the events that follow from the rule's own events.
 
-    Most entries change one node and nothing else: their one event comes back bare.
+    Most entries change one node and nothing else. For those, the single event is returned
+    without a `Decision` around it.
     """
     decided = DECIDE[type(command)](state, command, index)
     if isinstance(decided, Refused):
@@ -182,8 +189,8 @@ def _decide(state: State, index: int, command: Command) -> Decided:
         and isinstance(event := decided[0], NodeChanged)
         and not (state.services and services.is_affected(state, event))
     ):
-        # Not only a shortcut: by every released rule, the instances on a disconnected
-        # node keep their health when a heartbeat makes the node `initializing`.
+        # This is more than a shortcut, and must stay. In every release, the service instances
+        # on a disconnected node keep their health when a heartbeat makes it `initializing`.
         return event
     return Decision(_with_consequences(state, index, command.at_ns, decided))
 
@@ -191,7 +198,11 @@ def _decide(state: State, index: int, command: Command) -> Decided:
 def _decide_registrations(
     state: State, index: int, command: RegisterNodes
 ) -> Iterator[tuple[Registration, list[Event] | Refused]]:
-    """Decide each registration only when asked for it, so that it sees those written before."""
+    """Yield each registration with its events or its refusal.
+
+    Each is decided only when the caller asks for it, so that it sees the registrations that the
+    caller has written before.
+    """
     cause = Cause(index, command.at_ns, command.seed)
     for registration in command.registrations:
         decided = nodes.decide_register(state, registration, cause)
@@ -203,7 +214,7 @@ def _decide_registrations(
 def _with_consequences(
     state: State, index: int, at_ns: int, decided: Sequence[Event]
 ) -> list[Event]:
-    """Add what follows from events for waits, for the summaries of jobs, and for services."""
+    """Return the events, plus the changes they cause in waits, job summaries and services."""
     decided = with_waits(state, decided, index, at_ns)
     events = [*decided, *decide_job_summaries(state, decided, index)]
     if state.services:
@@ -235,6 +246,7 @@ def _apply_under_key(
 def _apply_command(
     state: State, index: int, command: Command, decided: Decided | None
 ) -> Applied:
+    """Decide a command, unless `decided` is given, and write its events; no deduplication."""
     if type(command) not in DECIDE:
         if isinstance(command, RegisterNodes):
             return _apply_registrations(state, index, command)
@@ -260,7 +272,7 @@ def _apply_command(
 
 
 def _apply_registrations(state: State, index: int, command: RegisterNodes) -> Applied:
-    """Accept or refuse each on its own, as if they had come one after the other."""
+    """Accept or refuse each registration of a batch as if they had come one after the other."""
     results: list[RegistrationResult] = []
     events: list[Event] = []
     keys: list[WatchKey] = []
@@ -284,7 +296,7 @@ def _apply_registrations(state: State, index: int, command: RegisterNodes) -> Ap
 
 
 def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
-    """Take a step of a restore; only the last one changes what can be read."""
+    """Apply one step of a restore; only `FinishRestore` changes what can be read."""
     refused = restores.decide_step(state, command)
     if refused is None:
         refused = restores.evolve_step(state, command, index)
@@ -297,7 +309,7 @@ def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
 
 
 def _share(events: Sequence[Event]) -> bool:
-    """Let new allocations share their equal parts; say whether there are any."""
+    """Save memory by sharing the equal parts of newly placed allocations; say if there are any."""
     placed = [one.allocation for one in events if type(one) is AllocationPlaced]
     for allocation in placed:
         share_placed(allocation)
@@ -310,8 +322,8 @@ def _evolve(state: State, index: int, events: Sequence[Event]) -> list[WatchKey]
     for event in events:
         assert not isinstance(event, StateRestored)
         if isinstance(event, AllocationUpdated):
-            # A later evaluation may take it over: who waits for the earlier one's
-            # allocations has one less.
+            # The update may move the allocation to a later evaluation. Wake the readers of the
+            # earlier evaluation's allocations, whose list then loses it.
             earlier_id = state.allocations[event.allocation.id].eval_id
             keys.append(evaluation_allocations_key(earlier_id))
         state.indexes[event.table] = index
@@ -323,7 +335,7 @@ def _evolve(state: State, index: int, events: Sequence[Event]) -> list[WatchKey]
 def _accepted(
     state: State, index: int, decision: Decision, keys: list[WatchKey]
 ) -> Applied:
-    """Return what the proposer, the stream and the watchers are told of written events."""
+    """Return the `Applied` for events that have been written, with its outcome filled in."""
     events = tuple(decision.events)
     outcome = replace(
         decision.told,

@@ -1,7 +1,7 @@
 """Namespaces: written and deleted by operators, or created by the first job that names one.
 
 Before `NAMESPACES_VERSION` there are no records: a namespace exists while a job is in it.
-The entry that raises the version gives each of those a record.
+The entry that raises the version creates a record for each such namespace.
 """
 
 from bisect import bisect_left
@@ -58,7 +58,10 @@ def decide_upsert_namespace(
 def decide_delete_namespace(
     state: State, command: DeleteNamespace, _: int
 ) -> list[Event] | Refused:
-    """Delete a namespace without variables and live jobs; dead jobs stay until they are collected."""
+    """Delete a namespace, unless it has variables or jobs that are not dead.
+
+    Its dead jobs stay until garbage collection removes them.
+    """
     if state.version < NAMESPACES_VERSION:
         return _NOT_YET
     if command.name == DEFAULT_NAMESPACE:
@@ -96,7 +99,11 @@ def has_namespace(state: State, job: Job) -> bool:
 
 
 def namespace_fault(state: State, job: Job, *, may_create: bool) -> str:
-    """Return why a job's namespace does not take the job, in Nomad's words, or `""`."""
+    """Return why the job is not allowed in its namespace, in Nomad's words; `""` if it is.
+
+    The namespace may forbid a task driver or a network mode. A missing namespace is a fault
+    unless `may_create`.
+    """
     namespace = state.namespaces.get(job.namespace)
     if namespace is None:
         text = f'job {quoted(job.id)} is in nonexistent namespace "{job.namespace}"'
@@ -131,7 +138,10 @@ def _network_modes(job: Job) -> Iterator[str]:
 def decide_namespace_of_job(
     state: State, job: Job, index: int, *, may_create: bool
 ) -> list[Event] | Refused:
-    """Refuse a job that its namespace does not take; create a namespace that is missing."""
+    """Refuse a job that its namespace does not allow.
+
+    If the namespace is missing, create it if `may_create`, and otherwise refuse the job.
+    """
     if fault := namespace_fault(state, job, may_create=may_create):
         return Refused(RefusalCode.INVALID, listed([fault]))
     if has_namespace(state, job):

@@ -1,8 +1,8 @@
-"""The one form in which a node is stored, however its agent wrote it.
+"""The canonical form in which a node is stored, whatever form its agent sent.
 
-Maps that are empty are unset, a drain is closed to placements and has a strategy, and texts
-that many nodes have in common are kept once: thousands of nodes repeat the same attributes,
-and those are most of what a node weighs.
+Empty maps become `None`, and a draining node is ineligible and has a drain strategy. Strings
+that many nodes have in common are interned: thousands of nodes repeat the same attributes,
+which take most of a node's memory.
 """
 
 from sys import intern
@@ -22,7 +22,7 @@ from nodestate.model.node import (
 )
 
 FLAG_ONLY_DRAIN: Final = DrainStrategy(deadline=-1_000_000_000)
-"""What a drain flag without a strategy means: forced, as old agents had it."""
+"""The strategy of a node that sets `drain` without one, as old agents did: a forced drain."""
 
 
 def canonical(node: Node) -> Node:

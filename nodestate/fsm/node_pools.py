@@ -1,7 +1,7 @@
-"""Node pools: written and removed by operators, or made by the first node in one.
+"""Node pools: written and removed by operators, or created by the first node that names one.
 
-The built-in pools are in no table, and nothing is decided about them. Before the state's
-version has pools, a node's pool is only a word, and all jobs are for all nodes.
+The built-in pools are not stored, and cannot be changed. Before `NODE_POOLS_VERSION`, a node's
+pool has no effect, and every job may run on every node.
 """
 
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from nodestate.model.versions import NODE_POOLS_VERSION
 
 
 def has_pools(state: State) -> bool:
-    """Say whether there are node pools by the rules of the state's version."""
+    """Say whether the state's version supports node pools."""
     return state.version >= NODE_POOLS_VERSION
 
 
@@ -87,7 +87,10 @@ def decide_pool_of_node(state: State, node: Node, index: int) -> list[Event]:
 
 
 def place_in_pool(state: State, job: Job) -> Job | Refused:
-    """Return the job as it may be registered: in a pool that is there."""
+    """Return the job to register, or a refusal if its node pool does not exist.
+
+    Before `NODE_POOLS_VERSION`, the job is put into the pool `all`.
+    """
     if not has_pools(state):
         return replace(job, node_pool=ALL_POOLS)
     if state.node_pool(job.node_pool) is None:

@@ -1,7 +1,9 @@
 """Node rules: written by operators, and carried out by the leader one step at a time.
 
-The leader reads filters, measures time and finds room. Here each step is checked against the state as it is
-when the entry is applied, so that no race and no former leader exceeds a budget.
+The leader evaluates filters, measures time and looks for room, and then proposes a step. Here
+each step is checked again when its entry is applied, so that neither a race nor a former leader
+can exceed a budget. A rule closes a node by placing a hold on it, and a case (`RuleCase`)
+records what one rule has done to one node.
 """
 
 from collections.abc import Sequence
@@ -64,7 +66,7 @@ from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import LIVE_BUDGETS_VERSION, REPAIRS_VERSION
 
 GONE: Final = "down for a day"
-"""The reason of the release of a node that is not expected back."""
+"""The reason that the leader gives when it releases a node that is not expected back."""
 NOT_FOUND: Final = Refused(RefusalCode.NOT_FOUND, "node rule not found")
 CHANGED: Final = Refused(RefusalCode.CONFLICT, "the node rule has changed")
 OUTDATED: Final = Refused(RefusalCode.CONFLICT, "the step is no longer due")
@@ -77,7 +79,7 @@ TOO_MANY: Final = Refused(
 def decide_upsert_node_rule(
     state: State, command: UpsertNodeRule, index: int
 ) -> list[Event] | Refused:
-    """Create or replace a rule. Applying a file again does not resume a suspended rule."""
+    """Create or replace a rule. Replacing a suspended rule does not resume it."""
     known = state.node_rules.get(command.rule.name)
     if command.cas_index not in (None, known.modify_index if known else 0):
         return CHANGED
@@ -93,7 +95,8 @@ def decide_upsert_node_rule(
     )
     if rule == known:
         return []
-    if rule.standing is Standing.RESUMED:  # the person's word was about another rule
+    # A person resumed the rule as it was. That does not carry over to the changed rule.
+    if rule.standing is Standing.RESUMED:
         rule = replace(rule, standing=Standing.ACTIVE, standing_description="")
     return [NodeRuleUpserted(replace(rule, modify_index=index))]
 
@@ -153,9 +156,10 @@ def decide_set_overall_budget(
 def decide_take_rule_step(
     state: State, command: TakeRuleStep, index: int
 ) -> list[Event] | Refused:
-    """Take a step if the rule and the cause are still those that the leader has judged.
+    """Take a rule's step on a node, or refuse it if what the leader based it on has changed.
 
-    Other changes of the node do not count: a stream of them would starve its step.
+    That is the rule, the node's computed class, and the status of its condition. Other changes
+    of the node are ignored: a steady stream of them would keep the step from ever being taken.
     """
     rule = state.node_rules.get(command.rule)
     if rule is None or rule.modify_index != command.rule_index:
@@ -168,7 +172,7 @@ def decide_take_rule_step(
     if node is None or is_barred or is_closed == (command.step is Step.CLOSE):
         return OUTDATED
     if command.computed_class != node.computed_class:
-        return OUTDATED  # the filter may say something else now
+        return OUTDATED  # the rule's filter may no longer match the node
     # A dispatch is due whatever the condition says: the drain may have cured the node.
     if command.step is not Step.DISPATCH and command.cause != cause_of(rule, node):
         return OUTDATED
@@ -190,6 +194,10 @@ def _open(
     case: RuleCase,
     index: int,
 ) -> list[Event] | Refused:
+    """Release the rule's hold on the node, unless the case has changed since the leader read it.
+
+    Also refused while a repair runs, or if a node that was given up as down has come back.
+    """
     if command.case_index != case.modify_index:
         return OUTDATED
     is_back = command.reason == GONE and node.status is not NodeStatus.DOWN
@@ -208,6 +216,7 @@ def _close(
     known: RuleCase | None,
     index: int,
 ) -> list[Event] | Refused:
+    """Place the rule's hold on an unhealthy node if the budgets allow it, and write its case."""
     condition = ailment_of(rule, node, known)
     if condition is None or command.group != rule.budget.group_of(node):
         return OUTDATED
@@ -215,8 +224,9 @@ def _close(
         return OUTDATED
     matching_count = fleet_size(state)
     if needs_census(rule):
-        # Nodes may have left the filter or the group since the leader counted. Then the
-        # share is one node, until the leader has counted again.
+        # Nodes may have left the filter or the group since the leader counted them. If the
+        # checksum differs, count 0: the percentage then allows one node, until the leader has
+        # counted again.
         seen = command.census
         is_true = seen is not None and seen == census_of(state, seen.create_index_max)
         matching_count = command.matching_count if is_true else 0
@@ -248,6 +258,7 @@ def _drain(
     case: RuleCase,
     index: int,
 ) -> list[Event] | Refused:
+    """Add the rule's drain to its hold, or for `POSTPONE` record why the drain has to wait."""
     hold = hold_of(node, rule.owner)
     if case.is_drained or hold is None:
         return OUTDATED
@@ -275,6 +286,7 @@ def _dispatch(
     case: RuleCase,
     index: int,
 ) -> list[Event] | Refused:
+    """Dispatch the rule's repair job, once for each hold; if the rule drains, after the drain."""
     is_early = rule.action is Action.DRAIN and (node.is_draining or not case.is_drained)
     if case.dispatched_job_id or rule.dispatch is None or is_early:
         return OUTDATED
@@ -287,7 +299,10 @@ def _dispatch(
 def dispatch_for(
     state: State, rule: NodeRule, node: Node, at_ns: int, seed: bytes
 ) -> DispatchJob:
-    """Return the dispatch of a rule's job, with those of the meta keys that the job declares."""
+    """Return the command that dispatches the rule's repair job for a node.
+
+    Its meta describes the node and the condition, but only with keys that the job declares.
+    """
     assert rule.dispatch is not None
     key = JobKey((rule.dispatch.namespace, rule.dispatch.job_id))
     job, hold = state.job(key), hold_of(node, rule.owner)
@@ -338,6 +353,7 @@ def _release(
 
 
 def _with(case: RuleCase, decided: Sequence[Event] | Refused) -> list[Event] | Refused:
+    """Return the events followed by the write of the case; a refusal is passed on."""
     if isinstance(decided, Refused):
         return decided
     return [*decided, RuleCaseUpserted(case)]

@@ -1,6 +1,7 @@
 """Nodes: registration, status, history, eligibility and evaluation.
 
-`decide_*` reads and says what follows, with the finished records; `evolve_*` writes them.
+`decide_*` reads the state and returns events with the finished records; `evolve_*` writes them.
+A node is silent if it is down or disconnected.
 """
 
 from hmac import compare_digest
@@ -100,24 +101,29 @@ def add_node_events(node: Node, *events: NodeEvent) -> tuple[NodeEvent, ...]:
 
 
 def without_suspicions(node: Node) -> Node:
-    """Drop the events of a suspicion that is outdated: the ten events also count flapping."""
+    """Return the node without its node events about the condition `unreachable`.
+
+    A node keeps only ten events, and flapping is counted from them, so outdated suspicions must
+    not push the others out.
+    """
     earlier = f"Condition {UNREACHABLE} is "
     kept = (one for one in node.events if not one.message.startswith(earlier))
     return replace(node, events=tuple(kept))
 
 
 def availability(node: Node) -> Availability:
-    """Return what an event keeps of the record that it replaces."""
+    """Return the node's status, eligibility and drain flag, for the `previous` of an event."""
     return Availability(node.status, node.scheduling_eligibility, node.drain)
 
 
 def reason_details(
     state: State, command: SetEligibility | SetDrain
 ) -> dict[str, str] | None:
-    """Return the details of a node event: why, and who asked. `None` without a reason.
+    """Return the command's reason and who asked, as the details of a node event.
 
-    Servers of state version 3 ignore the reason, so no record has it while there may be
-    one. The change itself is not refused: nodes are drained during upgrades, too.
+    Return `None` without a reason, and also before `DEPLOYMENTS_VERSION`: servers of state
+    version 3 ignore the reason, so the replicas would differ. The command is not refused for
+    that, because nodes are drained during upgrades too.
     """
     if not command.reason or state.version < DEPLOYMENTS_VERSION:
         return None
@@ -126,12 +132,12 @@ def reason_details(
         details["actor"] = command.asked_by
     if name := actor_name(state, command.asked_by):
         details["actor_name"] = name
-    # Sorted, as a server has it that has read the record from a snapshot.
+    # Sorted, so that the order is the same as on a server that loaded the node from a snapshot.
     return dict(sorted(details.items()))
 
 
 def actor_name(state: State, asked_by: str) -> str:
-    """Return the name of the token that asked, if there is one."""
+    """Return the name of the ACL token with the accessor `asked_by`, `""` if there is none."""
     token = state.acl_tokens.get(asked_by)
     return "" if token is None else token.name
 
@@ -150,7 +156,7 @@ def new_hold(
 
 
 def refuse_changed(node: Node, cas_index: int | None) -> Refused | None:
-    """Refuse a write that was meant for another record than the node has now."""
+    """Refuse a check-and-set write whose `cas_index` is not the node's `modify_index`."""
     if cas_index is None or cas_index == node.modify_index:
         return None
     return Refused(RefusalCode.CONFLICT, NODE_CHANGED)
@@ -175,7 +181,7 @@ def cluster_event(
 def decide_register(
     state: State, registration: Registration, cause: Cause
 ) -> list[Event] | Refused:
-    """Register a node; a known one keeps the fields that servers own."""
+    """Register a node. A node that exists keeps the fields that servers own, such as its drain."""
     refused = refuse_registration(state, registration, cause.at_ns)
     if refused is not None:
         return refused
@@ -216,7 +222,11 @@ def decide_register(
 def _decide_return(
     state: State, key: NodeKey, status: NodeStatus, cause: Cause
 ) -> list[Event]:
-    """Get the services of a down or purged node back, if it returns before its work is lost."""
+    """Make the agent of a node that was down or purged register its services again.
+
+    This concerns the allocations that are still live, because the node is back before they were
+    marked lost. Nothing happens if the new `status` is `down`.
+    """
     if status is NodeStatus.DOWN or state.version < SERVICES_VERSION:
         return []
     return decide_register_again(state, state.allocations_on(key), cause.entry_index)
@@ -225,10 +235,10 @@ def _decide_return(
 def refuse_registration(
     state: State, registration: Registration, at_ns: int
 ) -> Refused | None:
-    """Refuse a new node that the caller may not add, and a known one with another secret.
+    """Refuse a new node that the caller may not add, a wrong secret, or a forbidden node pool.
 
-    A known node's own secret makes its join token irrelevant: neither a retry nor a
-    restart uses the token again, or fails because the token has ended.
+    The join token is ignored if the node exists and shows its own secret. So a retry or a
+    restart neither uses the token again, nor fails because the token has expired.
     """
     is_new = state.node(registration.key) is None
     secret = state.node_secrets.get(registration.key)
@@ -256,6 +266,7 @@ def _first_registered(sent: Node, cause: Cause) -> Node:
 
 
 def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
+    """Return the node that the agent sent, with the fields that servers own taken from `known`."""
     at_s = cause.at_ns // NANOSECONDS
     events = known.events
     if known.is_silent and not sent.is_silent:
@@ -279,7 +290,12 @@ def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
 
 
 def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
-    """Return the node as its agent has written it: reached again, or down for certain."""
+    """Return `node`, the new record, without the marks of silence that its new status outdates.
+
+    If the new status is down or disconnected, an earlier `doubted_until` is cleared, so that
+    the node's work is no longer waited for. If the old record `known` was silent and the node
+    is back, its condition `unreachable` becomes healthy.
+    """
     if node.is_silent:
         return replace(node, doubted_until=UNSET)
     if known.is_silent and node.is_unreachable and state.version >= LIVENESS_VERSION:
@@ -295,6 +311,7 @@ def _matches_differently(known: Node, node: Node) -> bool:
 
 
 def _chosen_by(node: Node) -> tuple[object, ...]:
+    """Return the node's fields that a job's constraints can match on, except its drivers."""
     resources = node.node_resources
     return (
         node.name,
@@ -315,7 +332,10 @@ def _usable_drivers(node: Node) -> set[str]:
 
 
 def calls_for_evaluations(before: NodeStatus, after: NodeStatus) -> bool:
-    """Say whether a change of status concerns a scheduler; a new node was initializing."""
+    """Say whether a change of a node's status needs evaluations.
+
+    For a new node, pass `initializing` as `before`. `down` needs them even if it is repeated.
+    """
     if after is NodeStatus.INITIALIZING:
         return False
     return before is not after or after is NodeStatus.DOWN
@@ -335,7 +355,10 @@ def evolve_node_registered(state: State, event: NodeRegistered) -> None:
 def decide_update_status(
     state: State, command: UpdateNodeStatus, index: int
 ) -> list[Event] | Refused:
-    """Set the status; one that stays changes nothing, though `down` wakes schedulers."""
+    """Set the status that the node's agent reports.
+
+    An unchanged status leaves the node as it is, but a repeated `down` creates evaluations.
+    """
     refused = refuse_agent(state, command.key, command.secret_sha256)
     if refused is not None:
         return refused
@@ -352,12 +375,19 @@ def _decide_status(
     *events: NodeEvent,
     doubted_until: Timestamp | UnsetType = UNSET,
 ) -> list[Event]:
+    """Set a node's status, and return that event with the evaluations and updates that follow.
+
+    `events` are added to the node's history; only a missed heartbeat passes one.
+    `doubted_until` is the time until which the work of a node that falls silent is waited for.
+    """
     node = state.nodes[key]
     if node.status is status:
         if status is not NodeStatus.DOWN:
             return []
         return [*decide_node_evaluations(state, key, node, cause, node_modify_index=0)]
-    if events and state.is_suspected(key):  # the missed heartbeat says it all
+    # The event of the missed heartbeat replaces that of the suspicion, because programs expect
+    # it at the place in the list that it has in Nomad.
+    if events and state.is_suspected(key):
         node = without_suspicions(node)
     if node.is_silent and status is not NodeStatus.DOWN:
         back = cluster_event(BACK_BY_HEARTBEAT, cause.at_ns, cause.entry_index)
@@ -394,7 +424,11 @@ def _decide_status(
 def decide_miss_heartbeats(
     state: State, command: MissHeartbeats, index: int
 ) -> list[Event]:
-    """Mark nodes down or disconnected; one that is gone or silent already is passed over."""
+    """Mark nodes down or disconnected; skip those that are purged or silent already.
+
+    `doubt_ns` is set if most nodes fell silent together, so that the network is the suspect.
+    The nodes then get `doubted_until`, and their work is waited for until that time.
+    """
     cause = Cause(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
     until_ns = min(command.at_ns + command.doubt_ns, TIME_NS_MAX)
@@ -410,6 +444,8 @@ def decide_miss_heartbeats(
                 state, key, status, cause, missed, doubted_until=until
             )
             decided += on_node
+    # A node that came back just before this entry is marked too. Without the mark it would be
+    # given the work of all the nodes that are still away.
     if is_doubted and (back := _last_returned(state, set(command.keys))):
         node = state.nodes[back]
         marked = replace(node, doubted_until=until, modify_index=index)
@@ -418,7 +454,11 @@ def decide_miss_heartbeats(
 
 
 def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:
-    """Return the last node that shared the cut, but was heard before its TTL ran out."""
+    """Return the node that was last heard again since the nodes in `cut` became unreachable.
+
+    Such a node was cut off with them, but came back before its heartbeat TTL ran out. `None` if
+    there is no such node.
+    """
     suspected_ns = (state.nodes[x].verdict_ns for x in cut if state.is_suspected(x))
     cut_ns = min(suspected_ns, default=TIME_NS_MAX)
     heard = [
@@ -437,7 +477,7 @@ def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:
 def decide_emit_events(
     state: State, command: EmitNodeEvents, index: int
 ) -> list[Event] | Refused:
-    """Add what the agent says to the node's history; this moves its ModifyIndex."""
+    """Add the agent's node events to the node's history; this moves its `modify_index`."""
     refused = refuse_agent(state, command.key, command.secret_sha256)
     if refused is not None:
         return refused
@@ -453,7 +493,7 @@ def decide_emit_events(
 
 
 def refuse_agent(state: State, key: NodeKey, secret_sha256: bytes) -> Refused | None:
-    """Refuse whoever has not shown the node's secret."""
+    """Refuse an agent's command if the node is unknown, or the secret is not the node's."""
     if state.node(key) is None:
         return UNKNOWN_NODE
     if not compare_digest(state.node_secrets.get(key, b""), secret_sha256):
@@ -468,7 +508,10 @@ def refuse_agent(state: State, key: NodeKey, secret_sha256: bytes) -> Refused | 
 def decide_set_eligibility(
     state: State, command: SetEligibility, index: int
 ) -> list[Event] | Refused:
-    """Refuse to reopen a node that is held or drains: what closed it must end first."""
+    """Make a node eligible or ineligible.
+
+    A node that has holds or is draining cannot be made eligible until those have ended.
+    """
     node, wanted = state.nodes.get(command.key), command.eligibility
     if node is None:
         return UNKNOWN_NODE
@@ -482,7 +525,8 @@ def decide_set_eligibility(
     if is_opening and node.drain_strategy is not None:
         return Refused(RefusalCode.CONFLICT, ELIGIBLE_WHILE_DRAINING)
     if node.holds and hold_of(node, ELIGIBILITY) is None:
-        # It is closed already, but now stays so when its holds go.
+        # The node is ineligible already. This hold keeps it so when the other holds are
+        # released.
         node = with_hold(node, new_hold(state, command, ELIGIBILITY))
     elif node.scheduling_eligibility == wanted:
         return []
@@ -516,7 +560,7 @@ def decide_set_eligibility(
 def decide_evaluate(
     state: State, command: EvaluateNode, index: int
 ) -> list[EvaluationCreated] | Refused:
-    """Wake the schedulers for whatever concerns the node, which stays as it is."""
+    """Create evaluations for the jobs that concern the node, without changing the node."""
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE

@@ -1,7 +1,7 @@
-"""One-time tokens: made by a token's holder, and removed by the entry that uses them.
+"""One-time tokens: created by an ACL token's holder, and removed by the entry that uses them.
 
-A token has at most one, as in Nomad, which bounds their number. They also go with their
-token and when they have expired (`fsm/acl.py`), and with a restore.
+An ACL token has at most one, as in Nomad, which bounds their number. A one-time token is also
+removed when it expires or its ACL token is deleted (`fsm/acl.py`), and by a restore.
 """
 
 from typing import Final
@@ -15,7 +15,7 @@ from nodestate.model.event import Event, OneTimeTokenCreated, OneTimeTokenRemove
 from nodestate.model.outcome import RefusalCode, Refused
 
 DENIED: Final = Refused(RefusalCode.FORBIDDEN, "Permission denied")
-"""Nomad's text; it does not tell what is unknown from what is used or has expired."""
+"""Nomad's text, which does not reveal whether a token is unknown, used or expired."""
 
 
 @decides(CreateOneTimeToken)
@@ -50,6 +50,6 @@ def evolve_one_time_token_removed(state: State, event: OneTimeTokenRemoved) -> N
 
 
 def void_one_time_tokens(state: State) -> None:
-    """Remove all, for a restore or an import."""
+    """Remove all one-time tokens, for a restore or an import."""
     for accessor_id in list(state.one_time_tokens):
         state.remove(State.one_time_tokens, accessor_id)

@@ -36,11 +36,14 @@ PARTS_MAX: Final = 1 << 14
 """With more parts than this, the dictionary is reset before the next piece."""
 
 _Ref = Annotated[int, msgspec.Meta(ge=0)]
-"""The number of a part of one kind, from 1 in the order of their writing; 0 is none."""
+"""The number of a part. The parts of each kind count from 1 as they are written; 0 is `None`."""
 
 
 class _Parts(msgspec.Struct, array_like=True, gc=False):
-    """Parts by kind; a frame is a node without the fields that `_Packed` has."""
+    """The shared parts that are new in a piece, by kind.
+
+    A frame is a node in which the fields that `_Packed` has are reset to their defaults.
+    """
 
     frames: list[Node]
     texts: list[dict[str, str]]
@@ -53,11 +56,11 @@ class _Parts(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Packed(msgspec.Struct, array_like=True, gc=False):
-    """A node: what is its own, and the numbers of its parts.
+    """A node in a snapshot: the values that only it has, and the numbers of its shared parts.
 
-    `unique` are the attributes that say nothing about other nodes, `driver_times` the
-    drivers' update times in the order of their names, `networks` those of the resources,
-    and an event is its part, its time and its index.
+    `unique` has the attributes that begin with `unique.`, `driver_times` the drivers' update
+    times in the order of their names, and `networks` the networks of `node_resources`. Each of
+    `events` is the number of its part, its time and its index.
     """
 
     key: NodeKey
@@ -100,7 +103,7 @@ _NOT_OF_FRAME: Final = {*_Packed.__struct_fields__, "attributes", "events"}
 
 
 def _key_function(kind: type[msgspec.Struct], *without: str) -> Callable[[Any], Any]:
-    """Return a function that makes a lookup key of a record's other fields."""
+    """Return a function that makes a lookup key of a record's fields, except those named."""
     return attrgetter(*(name for name in kind.__struct_fields__ if name not in without))
 
 
@@ -116,10 +119,10 @@ _FRAME_BLANKS: Final = {
 
 
 class NodePacker:
-    """Writes the nodes of one snapshot, in pieces.
+    """Encodes the nodes of one snapshot, in pieces.
 
-    Parts are numbered by their encoded bytes. Encoding each one would be most of the work,
-    so they are first looked up by a tuple of their fields.
+    Two parts get the same number if they encode to the same bytes. Encoding every part would be
+    most of the work, so a part is first looked up by a tuple of its fields.
     """
 
     def __init__(self) -> None:
@@ -138,7 +141,7 @@ class NodePacker:
         return self.take()
 
     def add(self, item: tuple[NodeKey, Node]) -> int:
-        """Put a node into the next piece, and return how many bytes that has by now."""
+        """Add a node to the next piece, and return the size of that piece so far, in bytes."""
         if not self._nodes:
             self._is_fresh = sum(map(len, self._by_key.values())) > PARTS_MAX
             if self._is_fresh:
@@ -149,6 +152,7 @@ class NodePacker:
         return self._byte_count
 
     def take(self) -> bytes:
+        """Return the encoded piece with the nodes added so far, and begin the next piece."""
         parts = tuple(self._new.values())
         piece = MSGPACK.encode((self._is_fresh, parts, self._nodes))
         self._new = {kind: [] for kind in _KINDS}
@@ -196,6 +200,7 @@ class NodePacker:
     def _attributes(
         self, attributes: dict[str, str] | None
     ) -> tuple[int, dict[str, str] | None]:
+        """Return the part number of the shareable attributes, and the map of `unique.` ones."""
         if attributes is None:
             return 0, None
         common = [
@@ -218,6 +223,7 @@ class NodePacker:
         return self._ref("texts", tuple(texts.items()), lambda: texts)
 
     def _drivers(self, drivers: dict[str, Driver] | None) -> tuple[int, list[int]]:
+        """Return the part number of the drivers without their update times, and those times."""
         if drivers is None:
             return 0, []
         lookup_key = tuple(
@@ -232,6 +238,7 @@ class NodePacker:
     def _resources(
         self, resources: NodeResources | None
     ) -> tuple[int, list[NetworkResource] | None]:
+        """Return the part number of the resources without their networks, and those networks."""
         if resources is None:
             return 0, None
         ref = self._ref(
@@ -250,20 +257,22 @@ class NodePacker:
         return ref, event.timestamp.ns, event.create_index
 
     def _plain(self, kind: str, part: Any) -> int:
+        """Return the number of a part that is shared as a whole, 0 for `None`."""
         return 0 if part is None else self._ref(kind, part, lambda: part)
 
     def _ref(self, kind: str, lookup_key: Any, make: Callable[[], Any]) -> int:
-        """Return the part's number; give it one, and write it, if it is new."""
+        """Return the number of the part with this lookup key; for a new key, `make` builds it."""
         by_key = self._by_key[kind]
         try:
             number = by_key.get(lookup_key)
-        except TypeError:  # there is a map or a list in it, which no table can look up
+        except TypeError:  # the key contains a map or a list, and so is not hashable
             return self._number(kind, make())
         if number is None:
             number = by_key[lookup_key] = self._number(kind, make())
         return number
 
     def _number(self, kind: str, part: Any) -> int:
+        """Return the number of a part by its bytes; a new part is added to the next piece."""
         content = MSGPACK.encode(part)
         known = self._known[kind]
         number = known.get(content)
@@ -284,7 +293,8 @@ class NodeUnpacker:
     def decode(self, content: msgspec.Raw) -> list[tuple[NodeKey, Node]]:
         """Return the nodes of the next piece.
 
-        Raises `SnapshotError` if one lacks a part, and msgspec's errors.
+        Raises `SnapshotError` if a node refers to a part that is missing, and msgspec's errors
+        if the piece cannot be decoded.
         """
         piece = _NODES_DECODER.decode(content)
         if piece.is_fresh:
@@ -300,6 +310,7 @@ class NodeUnpacker:
         self._known = {kind: [None] for kind in _KINDS}
 
     def _learn(self, new: _Parts) -> None:
+        """Add a piece's new parts to the dictionary, with their strings interned."""
         known = self._known
         known["frames"] += map(_shared_frame, new.frames)
         known["texts"] += map(shared_texts, new.texts)
@@ -359,13 +370,14 @@ def _shared_frame(frame: Node) -> Node:
 def _joined(
     common: dict[str, str] | None, unique: dict[str, str] | None
 ) -> dict[str, str] | None:
-    """Merge the attributes, sorted by key like every decoded map."""
+    """Return a node's shared and `unique.` attributes in one map, sorted like every decoded map."""
     if unique is None:
         return common
     own = {intern(key): text for key, text in unique.items()}
     if common is None:
         return own
     attributes = common | own
+    # Both maps are sorted, so a sort is needed only if a shared key comes after `unique.`.
     if next(reversed(common)) > UNIQUE_PREFIX:
         return dict(sorted(attributes.items()))
     return attributes

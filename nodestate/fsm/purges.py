@@ -1,4 +1,4 @@
-"""The purge of nodes: when holds prevent it, and what goes with a node."""
+"""Purging nodes: when holds prevent a purge, and what is removed together with a node."""
 
 from nodestate.fsm.cases import case_of_hold
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
@@ -18,7 +18,11 @@ from nodestate.model.versions import LIVE_BUDGETS_VERSION
 def decide_purge(
     state: State, command: PurgeNodes, index: int
 ) -> list[Event] | Refused:
-    """Remove all of the nodes or none; their allocations stay, and are looked at."""
+    """Remove all of the nodes, or none if any is unknown, has changed, or is kept by holds.
+
+    Their allocations stay in the state, and their jobs get evaluations. A node that is down can
+    be purged if only node rules hold it.
+    """
     cause = Cause(index, command.at_ns, command.seed)
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
@@ -34,7 +38,7 @@ def decide_purge(
             and all(case_of_hold(state, key, one.owner) for one in holds)
         )
         if is_pinned(node, state.version) and not do_holds_yield:
-            # Its agent would register it again, open and without its holds.
+            # The node's agent would register it again, eligible and without its holds.
             return refuse_held(node)
         decided.append(NodePurged(key, node))
         decided += decide_node_evaluations(
@@ -46,7 +50,7 @@ def decide_purge(
 
 @evolves(NodePurged)
 def evolve_node_purged(state: State, event: NodePurged) -> None:
-    """Remove the record, its secret and its admission; only the index of `nodes` moves."""
+    """Remove the node, its secret and its admission. Only the table index of `nodes` moves."""
     state.remove(State.nodes, event.key)
     state.remove(State.node_secrets, event.key)
     state.remove(State.admissions, event.key)

@@ -1,4 +1,7 @@
-"""The job that a rule has dispatched for a held node: it ends no later than the hold."""
+"""Repairs: the jobs that node rules dispatch for held nodes.
+
+A repair ends no later than the rule's hold on the node.
+"""
 
 from msgspec.structs import replace
 
@@ -15,8 +18,12 @@ from nodestate.model.versions import REPAIRS_VERSION
 
 
 def repair_jobs(state: State, case: RuleCase) -> list[Job]:
-    """Return the dispatched job, with its live launches if it is periodic."""
-    # The rule may name another namespace by now. The id has a random part.
+    """Return the job that was dispatched for the case, and its live children if it is periodic.
+
+    The list is empty if no job was dispatched, or if the job is gone.
+    """
+    # Search all namespaces, because the rule may name another one by now. The job's id has a
+    # random part, so no other job has it.
     for namespace in state.namespace_names if case.dispatched_job_id else ():
         job = state.job(JobKey((namespace, case.dispatched_job_id)))
         if job is not None and job.dispatched:
@@ -37,10 +44,10 @@ def is_repair_placed(state: State, case: RuleCase) -> bool:
 def decide_stop_repair(
     state: State, case: RuleCase | None, cause: Cause
 ) -> list[Event]:
-    """Stop the repair of a hold that ends; a job that is dead keeps its outcome.
+    """Stop the repair job of a case whose hold ends; a job that is dead already is left as it is.
 
-    The allocations are stopped here too: while a busy or paused scheduler got to them, their
-    tasks could start or restart.
+    The job's allocations are stopped in this entry too. If that were left to a busy or paused
+    scheduler, their tasks could start or restart meanwhile.
     """
     if case is None or state.version < REPAIRS_VERSION:
         return []

@@ -12,9 +12,9 @@ from nodestate.model.outcome import KeptKey, KeyId, Remembered, Session, Session
 
 
 class SessionTable(Table[SessionId, Session]):
-    """Sessions are changed in place, because every entry adds to one; `on_change` is not called.
+    """The servers' sessions. Every entry changes a session in place, without calling `on_change`.
 
-    A snapshot has them without their outcomes, of which there may be many.
+    Snapshots have a session's outcomes in `OutcomeTable` instead, since there may be many.
     """
 
     @property
@@ -40,7 +40,10 @@ class SessionTable(Table[SessionId, Session]):
 
 
 class OutcomeTable(Table[tuple[str, str, int], Remembered]):
-    """The outcomes inside the sessions, as snapshots and digests see them; its `dict` is empty."""
+    """Presents the outcomes inside the sessions as a table, for snapshots and digests.
+
+    The table's own `dict` stays empty. A key is the server's id, its boot id and the sequence.
+    """
 
     @property
     @override
@@ -70,7 +73,7 @@ class OutcomeTable(Table[tuple[str, str, int], Remembered]):
 
 
 class IdempotencyKeyTable(Table[KeyId, KeptKey]):
-    """A queue: snapshots and digests have the keys by age."""
+    """The idempotency keys, as a queue: snapshots and digests list them by age, not by key."""
 
     is_sorted: ClassVar[bool] = False
 

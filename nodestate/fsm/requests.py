@@ -1,8 +1,12 @@
 """Deduplication: a repeated request gets its first outcome and is not applied again.
 
-`sessions` (Raft thesis, section 6.3) holds each server's proposals while it may retry them;
-a proposal that may have been forgotten is refused. `idempotency_keys` holds callers' keys
-until `KEYS_MAX` newer ones have come, or the leader expires them (`KeyExpiry`).
+The table `sessions` (Raft thesis, section 6.3) has the outcomes of each server's proposals for
+as long as the server may retry them. A request's floor is the lowest sequence number that its
+server still waits for. Outcomes below it are forgotten, and a proposal whose outcome may have
+been forgotten is refused as stale.
+
+The table `idempotency_keys` has callers' keys until `KEYS_MAX` newer ones have come, or the
+leader expires them (`KeyExpiry`).
 """
 
 from typing import Final
@@ -73,7 +77,7 @@ def decide_request(state: State, request: Request) -> Outcome | None:
 def evolve_request_answered(
     state: State, request: Request, outcome: Outcome, index: int
 ) -> None:
-    """Store a new request's outcome, and drop those below its floor."""
+    """Store a new request's outcome, and drop the session's outcomes below the request's floor."""
     origin = request.origin
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:
@@ -84,12 +88,13 @@ def evolve_request_answered(
     session.last_index = index
     session.outcomes[origin.sequence] = Remembered(index, outcome)
     if len(session.outcomes) > OUTCOMES_MAX:
-        # Many at once, so as not to sort for every entry.
+        # Drop an eighth at once, so that not every entry has to sort the outcomes.
         oldest = sorted(session.outcomes)[: OUTCOMES_MAX // 8]
         _forget_below(session, oldest[-1] + 1)
 
 
 def _forget_below(session: Session, floor: int) -> None:
+    """Raise the session's floor, and drop its outcomes with a lower sequence number."""
     outcomes = session.outcomes
     if floor - session.floor <= len(outcomes):
         for sequence in range(session.floor, floor):
@@ -101,7 +106,10 @@ def _forget_below(session: Session, floor: int) -> None:
 
 
 def _forget_sessions(state: State, index: int) -> None:
-    """Make room for one more session, if there are any that are old enough."""
+    """Drop the least recently used sessions until there is room for one more.
+
+    A session that was used within `SESSION_ENTRIES_MIN` entries is never dropped.
+    """
     sessions = state.sessions
     while len(sessions) >= SESSIONS_MAX:
         oldest = min(sessions, key=lambda id_: sessions[id_].last_index)
@@ -114,9 +122,9 @@ def _forget_sessions(state: State, index: int) -> None:
 
 
 def decide_key(state: State, key: IdempotencyKey, command: Command) -> Outcome | None:
-    """Return the key's first outcome, or a refusal if the request differs.
+    """Return the outcome stored under an idempotency key, `None` if the key is new or expired.
 
-    `None` if the key is new or has expired.
+    If the key was used for a different request, return a refusal.
     """
     kept = state.idempotency_keys.get((command.asked_by, key.key))
     if kept is None or _is_expired(state, kept, _log_time_ns(state, command)):
@@ -127,10 +135,11 @@ def decide_key(state: State, key: IdempotencyKey, command: Command) -> Outcome |
 
 
 def uses_up_key(command: Command, outcome: Outcome) -> bool:
-    """Say whether the key is stored: not for an agent with a wrong secret.
+    """Say whether the outcome is to be stored under the request's idempotency key.
 
-    Agents' endpoints need no token, so anybody could otherwise push out others' keys.
-    Nor is it stored for a write under a retired root key, which its server repeats.
+    It is not if an agent's command was refused entirely: agents' endpoints need no token, so
+    anybody could otherwise push out others' keys. Nor is it if a write was refused for a
+    retired root key, because the server then repeats that write.
     """
     if not command.is_of_agent:
         return not (isinstance(outcome, Refused) and outcome.reason == KEY_NOT_ACTIVE)
@@ -167,12 +176,13 @@ def latest_key(state: State) -> KeptKey | None:
 
 
 def _log_time_ns(state: State, command: Command) -> int:
-    """Return the latest timestamp of any request with a key, this one included."""
+    """Return the latest timestamp of any request with an idempotency key, this one included."""
     latest = latest_key(state)
     return command.at_ns if latest is None else max(command.at_ns, latest.at_ns)
 
 
 def _is_expired(state: State, kept: KeptKey, at_ns: int) -> bool:
+    """Say whether a key has expired: by the leader's mark, or in old state versions by its age."""
     version = state.settings.get(StateVersion.kind)
     if isinstance(version, StateVersion) and version.number >= DEPLOYMENTS_VERSION:
         # Not by `at_ns`: one server whose clock is a day ahead would expire every key.
@@ -189,7 +199,7 @@ def expired_keys_index(state: State) -> int:
 def decide_expire_keys(
     state: State, up_to_index: int, index: int
 ) -> list[SettingUpdated]:
-    """Mark keys as expired; the next write with a new key drops them."""
+    """Mark the keys stored up to an index as expired; the next write with a new key drops them."""
     if state.version < DEPLOYMENTS_VERSION or up_to_index <= expired_keys_index(state):
         return []
     known = state.settings[StateVersion.kind]

@@ -1,7 +1,9 @@
 """Restoring a snapshot through the log, so that all servers do it or none.
 
 The pieces arrive as entries and are staged beside the state; the last entry swaps the
-tables. Sessions and idempotency keys stay, since they belong to the log.
+tables. Sessions and idempotency keys stay, since they belong to the log. The indexes in
+restored records are capped at an index of this log, because the snapshot may come from a
+longer one.
 
 A staged restore is in no snapshot, so the log cannot be compacted until it ends. All
 servers must run the same release meanwhile, or one may refuse what the others accept.
@@ -76,20 +78,25 @@ def drop_if_late(state: State, index: int) -> None:
 
 
 def refuse_newer(state: State, command: Restoring) -> Refused | None:
-    """Keep a snapshot out of the log that old servers would refuse and new ones restore."""
+    """Refuse the first piece of a snapshot whose state version is higher than the cluster's.
+
+    Such a piece must not enter the log during an upgrade: old servers would refuse the
+    snapshot, and new ones would restore it.
+    """
     is_too_new = (
         isinstance(command, AddRestorePiece)
         and command.number == 0
-        # Below the first release's version no old server holds the state back.
+        # Every release knows `PERMITS_VERSION`, so a lower version is no sign of an old server.
         and PERMITS_VERSION <= state.version < version_of_head(command.piece)
-        # What no server can read is refused by all alike, with a better reason.
+        # At the latest version, all servers refuse a newer snapshot alike when they load it,
+        # and give a better reason.
         and state.version < LATEST_VERSION
     )
     return Refused(RefusalCode.CONFLICT, TOO_NEW) if is_too_new else None
 
 
 def decide_step(state: State, command: Restoring) -> Refused | None:
-    """Return the refusal of a step that cannot come next, else `None`."""
+    """Return a refusal if this step of a restore is invalid or out of order, else `None`."""
     match command:
         case BeginRestore():
             return _decide_begin(state, command)
@@ -157,7 +164,8 @@ def _add_piece(state: State, command: AddRestorePiece, index: int) -> None:
     """Load a piece; `SnapshotError` if it is invalid."""
     restore = _find(state, command.restore_id)
     assert restore is not None
-    # One cap for all pieces: with its own for each, a later piece's old records would be newer.
+    # Cap the indexes of all pieces at the same index. If each piece had its own entry's index
+    # as the cap, the records of later pieces would look newer than those of earlier ones.
     is_one_cap = state.version >= TRUE_COUNTS_VERSION
     index_max = restore.begun_index if is_one_cap else index
     restore.loader.feed(command.piece, index_max=index_max)
@@ -180,7 +188,10 @@ def _decide_finish(state: State, command: FinishRestore) -> Refused | None:
 
 
 def _finish(state: State, command: FinishRestore, index: int) -> None:
-    """Swap the tables: `SnapshotError` if the pieces are not a whole state."""
+    """Replace the state's tables with the restored ones, and carry over what must survive.
+
+    Raises `SnapshotError` if the pieces are not a whole state.
+    """
     restore = _find(state, command.restore_id)
     assert restore is not None
     restored = restore.loader.finish()
@@ -190,39 +201,46 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     if version >= DEPLOYMENTS_VERSION:
         offsets = [state.agent_index_offset, restored.agent_index_offset]
         if restored.version >= LOCKS_VERSION:
-            # Above all of the snapshot's fencing numbers, whatever the clock says.
+            # New locks must get higher fencing numbers than all in the snapshot, whatever the
+            # clock says.
             offsets.append(restored.agent_index_offset + restored.indexes[VARIABLES])
         restored.settings[StateVersion.kind] = replace(
             restored.settings.get(StateVersion.kind, StateVersion(create_index=index)),
             agent_index_offset=max(command.at_ns // 1000, *offsets),
-            # The keys stay, and the snapshot's indexes may be another cluster's.
+            # The idempotency keys are not restored, so their expiry mark stays too: the
+            # snapshot's mark may be an index of another cluster's log.
             expired_keys_index=expired_keys_index(state) or UNSET,
             restore_index=index if version >= RECONNECTS_VERSION else UNSET,
         )
     if state.version >= RESTORED_EARLY_JOBS_VERSION:
         _note_early_jobs(restored, restore.loader.saved_version)
     if restored.version >= TRUE_COUNTS_VERSION:
-        # The cap may have made a purged parent's children as old as its successor.
+        # Count children again: the cap on indexes may have made the children of a purged job as
+        # old as the new job with the same id.
         for event in decide_children_recounted(restored, index):
             restored.put(State.job_summaries, event.summary)
     keep_removals(state, restored)
     keep_leases(state, restored, index)
-    void_one_time_tokens(state)  # their tokens are being replaced
+    void_one_time_tokens(state)  # their ACL tokens are being replaced
     state.replace_tables(restored)
-    # An old server has no index to move for the tables that it does not know.
+    # Move every table's index, except those of tables from a later state version: an old server
+    # does not have these tables, and the replicas would differ.
     unknown = {table.name for table in state.tables if table.since > version}
     state.indexes.update({name: index for name in state.indexes if name not in unknown})
     state.restore = None
 
 
 def _note_early_jobs(restored: State, saved: StateVersion) -> None:
-    """Note the jobs that 0.3.0 stored, as the snapshot's own indexes tell them.
+    """Record in `early_jobs` which restored jobs were stored by release 0.3.0 or earlier.
 
-    The restore has capped `later_fields_index`, but no job's indexes, which are keys. In a
-    cluster with a shorter log, every restored job would thus look newer than version 7.
+    Normally a job's indexes are compared with `later_fields_index` to tell that. But the
+    restore has capped `later_fields_index`, and not the jobs' indexes, which are keys. In a
+    cluster with a shorter log, every restored job would thus look newer than state version 7.
+    So the comparison is made here, with the uncapped indexes in `saved`.
 
-    The state has the snapshot's version until the leader raises it again. Snapshots keep the
-    note meanwhile, because `layout_of` leaves out only newer fields that have their default.
+    The state has the snapshot's version until the leader raises it again. Snapshots keep
+    `early_jobs` meanwhile, because `layout_of` leaves out only newer fields that have their
+    default.
     """
     are_all_early = 0 < saved.number < LATER_FIELDS_VERSION
 
@@ -253,9 +271,10 @@ def _note_early_jobs(restored: State, saved: StateVersion) -> None:
 
 
 def _keep_bootstrap(state: State, restored: State, index: int) -> None:
-    """Keep ACLs bootstrapped if either state was.
+    """Keep ACLs bootstrapped if they were in the current state or in the restored one.
 
-    The record gets a new index, or an old reset file would become valid again.
+    The bootstrap's record gets a new index. Otherwise an old reset file, which names that
+    index, would become valid again.
     """
     tables = restored.acl_bootstrap, state.acl_bootstrap
     known = next((one[BOOTSTRAP_KEY] for one in tables if BOOTSTRAP_KEY in one), None)

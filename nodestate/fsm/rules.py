@@ -11,11 +11,11 @@ from nodestate.model.outcome import Accepted, Refused
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
-    """What a rule returns in place of bare events, if its proposer is to be told more."""
+    """What a `decide_*` function returns if a plain list of events does not say enough."""
 
     events: Sequence[Event]
     told: Accepted = Accepted()
-    """The command's own fields of the outcome; `machine` fills in those that all have."""
+    """The fields of the outcome that are special to the command; `machine` fills in the others."""
     is_silent: bool = False
     """The events are written, but no index moves, and no watcher or history is told."""
 

@@ -1,4 +1,7 @@
-"""Writes on the status of a job or node why the leader has set it aside."""
+"""Shows in the status description of a job or node why the leader has set it aside.
+
+A service of the leader sets a record aside when working on it raises an exception.
+"""
 
 from msgspec.structs import replace
 
@@ -14,7 +17,11 @@ from nodestate.model.set_aside import described
 def decide_explain_status(
     state: State, command: ExplainStatus, index: int
 ) -> list[Event]:
-    """Change the description alone: nothing else of a record that raises is read."""
+    """Write the command's reasons into the `status_description` of its job or node.
+
+    As little as possible is read of the record: it has made the leader's code raise, and an
+    exception here would stop every server.
+    """
     if command.job_key is not None and (job := state.job(command.job_key)):
         text = described(job.status_description, command.reasons)
         if text != job.status_description:

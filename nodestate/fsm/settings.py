@@ -42,7 +42,7 @@ _NOT_YET: Final = Refused(RefusalCode.CONFLICT, NOT_YET)
 
 
 def refuse_unknown(state: State, command: Command) -> Refused | None:
-    """Refuse a command that some server may not know yet, or not all that is in it."""
+    """Refuse a command that needs a higher state version: some server may not know it yet."""
     is_known = (
         state.version >= LATEST_VERSION or state.version >= command.version_needed
     )
@@ -51,6 +51,7 @@ def refuse_unknown(state: State, command: Command) -> Refused | None:
 
 @decides(AskOfMember)
 def decide_ask_of_member(state: State, command: AskOfMember, index: int) -> list[Event]:
+    """Change nothing: the entry only shows the history who asked for a change of the members."""
     del state, command, index
     return []
 
@@ -59,7 +60,10 @@ def decide_ask_of_member(state: State, command: AskOfMember, index: int) -> list
 def decide_raise_version(
     state: State, command: RaiseVersion, index: int
 ) -> list[Event]:
-    """Raise the version, never lower it, and create the records that it needs."""
+    """Raise the state's version, and write the records that each version on the way needs.
+
+    A version that is not higher than the current one changes nothing.
+    """
     before = state.version
     if command.version <= before:
         return []
@@ -82,7 +86,8 @@ def decide_raise_version(
         allocations = map(state.allocations.__getitem__, state.allocation_ids)
         events += decide_register_again(state, allocations, index)
     elif before < SERVICE_HEALTH_VERSION <= command.version:
-        # The health that upgraded agents have reported so far was dropped.
+        # Until now the state has dropped the health of services that upgraded agents reported.
+        # Make those agents register their services again.
         for key in state.node_keys:
             features = (state.nodes[key].attributes or {}).get("nodestate.features", "")
             if "consul_services" in features.split(","):
@@ -95,10 +100,11 @@ def decide_raise_version(
 
 
 def _namespaces_ahead(state: State, index: int) -> list[NamespaceUpserted]:
-    """Cap the indexes that namespaces got from jobs of another cluster's log.
+    """Rewrite the namespaces whose `create_index` is ahead of this log, with a lower index.
 
-    A namespace must not be younger than the work that was restored with it, or its readers
-    would not be told of that work (`acl.namespace_ages`).
+    They got that index from jobs that were restored from another cluster's log. A namespace
+    must not look younger than the work that was restored with it, or its readers would not be
+    told of that work (`acl.namespace_ages`).
     """
     return [
         NamespaceUpserted(as_stored(one, restore_index(state) or index, index))
@@ -108,6 +114,7 @@ def _namespaces_ahead(state: State, index: int) -> list[NamespaceUpserted]:
 
 
 def _pools_in_use(state: State, index: int) -> list[NodePoolUpserted]:
+    """Create a record for each pool that a node is in, except the built-in pools."""
     names = {node.node_pool for node in state.nodes.values()}.difference(BUILT_IN_POOLS)
     return [
         NodePoolUpserted(NodePool(name=name, create_index=index, modify_index=index))

@@ -1,8 +1,9 @@
-"""Sharing the equal parts of allocations, which would else take three quarters of their memory.
+"""Sharing the equal parts of allocations, which otherwise take three quarters of their memory.
 
-Each allocation is decoded on its own, with its own copy of names, resources and scores. Here
-a record's parts are replaced, in place, by equal ones that were seen lately. No value changes,
-so it does not matter what a server happens to remember. Parts are never changed afterwards.
+Each allocation is decoded on its own, with its own copy of names, resources and scores. Here a
+record's parts are replaced, in place, by equal objects from caches of recent parts. No value
+changes, so it does not matter that the caches differ between servers. A shared part must never
+be changed afterwards.
 """
 
 from collections import deque
@@ -18,15 +19,16 @@ from nodestate.model.allocation import Allocation, DesiredTransition, NodeScore
 T = TypeVar("T")
 
 ATOMS_MAX: Final = 1 << 16
-"""Texts and integers that are remembered: a few for each node of a large fleet."""
+"""How many strings and integers ("atoms") are cached: a few for each node of a large fleet."""
 NODES_MAX: Final = 1 << 14
-"""Nodes whose last score is remembered."""
+"""For how many nodes the last score is cached."""
 PARTS_MAX: Final = 1 << 13
 PART_BYTES_MAX: Final = 1 << 10
-"""A longer part is not remembered: that bounds the memory that outlives allocations."""
+"""A part with a longer encoding is not cached, which bounds the memory that the cache holds."""
 
 _atoms: Final[dict[Any, Any]] = {}
-# By their encoding, which tells 0.0 from -0.0 and 1 from 1.0, as a digest does.
+# These two are keyed by a part's encoding. Unlike `==`, it tells 0.0 from -0.0 and 1 from 1.0,
+# as a digest does.
 _parts: Final[dict[bytes, Any]] = {}
 _scores: Final[dict[bytes, NodeScore]] = {}
 _last_scores: Final[dict[str, NodeScore]] = {}
@@ -57,7 +59,8 @@ _COUNT_FIELDS: Final = (
     "class_exhausted",
     "dimension_exhausted",
 )
-"""In a fleet that fills up, nearly every search has met some nodes without room."""
+"""The maps of counts in an allocation's metrics. They are worth sharing: in a fleet that fills
+up, nearly every placement has met some nodes without room."""
 _NO_TRANSITION: Final = DesiredTransition()
 
 
@@ -65,11 +68,13 @@ def share_loaded(allocation: Allocation) -> None:
     """Share all parts of an allocation from a snapshot."""
     own = _atoms_of(allocation)
     shared = map(_atoms.setdefault, own, own)
-    # A loop without Python's bytecode: a restart runs it for each allocation.
+    # This sets each field to its shared value. The empty `deque` runs the loop in C, which
+    # matters because a restart runs it for each allocation.
     deque(map(force_setattr, repeat(allocation), _ATOM_FIELDS, shared), maxlen=0)
     if allocation.desired_transition == _NO_TRANSITION:
         force_setattr(allocation, "desired_transition", _NO_TRANSITION)
-    # Only the parts of scores: in the order of ids, a node's equal scores are far apart.
+    # Share only the fields of each score, not whole scores as `_last_of` does: a snapshot has
+    # allocations in the order of their ids, so a node's equal scores are far apart.
     atom = _atoms.setdefault
     for score in _share_planned(allocation):
         known = _scores.setdefault(_encode((score.norm_score, score.scores)), score)
@@ -81,13 +86,16 @@ def share_loaded(allocation: Allocation) -> None:
 
 
 def share_placed(allocation: Allocation) -> None:
-    """Share what a new allocation has from its plan; the rest is its job's and its node's."""
+    """Share the parts that a new allocation has from its plan.
+
+    The other parts are those of its job and its node, and so are shared already.
+    """
     if scores := _share_planned(allocation):
         force_setattr(allocation.metrics, "score_meta_data", _last_of(scores))  # type: ignore[arg-type]  # it has the scores
 
 
 def _share_planned(allocation: Allocation) -> tuple[NodeScore, ...]:
-    """Share what it has from its plan, but for the scores; return those."""
+    """Share what an allocation has from its plan, except its node scores; return the scores."""
     if len(_atoms) > ATOMS_MAX:
         _atoms.clear()
     if len(_scores) > PARTS_MAX:
@@ -111,7 +119,11 @@ def _share_planned(allocation: Allocation) -> tuple[NodeScore, ...]:
 
 
 def _last_of(scores: tuple[NodeScore, ...]) -> tuple[NodeScore, ...]:
-    """Take each node's last score if it is equal, as it is until the node gets more work."""
+    """Return the scores, each replaced by its node's last cached score if the two are equal.
+
+    A node's score stays equal until the node gets more work. A score that differs is cached in
+    place of the last one.
+    """
     if len(_last_scores) > NODES_MAX:
         _last_scores.clear()
     shared = []
@@ -131,7 +143,7 @@ def _last_of(scores: tuple[NodeScore, ...]) -> tuple[NodeScore, ...]:
 
 
 def share_task_states(allocation: Allocation) -> None:
-    """Share the texts of its tasks' events; their times are each event's own."""
+    """Share the texts in an allocation's task states and task events; times are not shared."""
     for task in (allocation.task_states or {}).values():
         force_setattr(task, "state", _part(task.state))
         for event in task.events or ():
@@ -142,7 +154,7 @@ def share_task_states(allocation: Allocation) -> None:
 
 
 def _part(own: T) -> T:
-    """Return the equal part that is remembered, or remember this one."""
+    """Return the cached object that equals `own`; if there is none, cache `own` and return it."""
     key = _encode(own)
     known: T | None = _parts.get(key)
     if known is not None and type(known) is type(own):

@@ -39,10 +39,11 @@ NEWER: Final = "it was written by a newer version of nodestate"
 
 
 class _Head(msgspec.Struct, frozen=True, kw_only=True):
-    """The first piece.
+    """The first piece of a snapshot.
 
-    `counts` has the number of records by table, and `fields` the number of fields by
-    kind of record: fields are only ever added. `state_version` is there from version 5 on.
+    `version` is the format of the pieces, and `indexes` has the tables' indexes. `counts` has
+    the number of records by table, and `fields` the number of fields by class of record: fields
+    are only ever added. `state_version` is there from state version 5 on.
     """
 
     version: int
@@ -117,7 +118,10 @@ def record_fields(tables: tuple[Table[Any, Any], ...], version: int) -> dict[str
 
 
 def version_of_head(piece: bytes) -> int:
-    """Return the lowest state version that can read the snapshot with this first piece."""
+    """Return the lowest state version that can read the snapshot with this first piece.
+
+    Return 0 if the piece cannot be decoded.
+    """
     try:
         head = _HEAD.decode(piece)
     except (msgspec.MsgspecError, ValueError, RecursionError):
@@ -149,13 +153,14 @@ class _ItemWriter:
         self._byte_count = 0
 
     def add(self, item: Item) -> int:
-        """Put it into the next piece, and return how many bytes that has by now."""
+        """Add a key and record to the next piece, and return the piece's size so far, in bytes."""
         encoded = MSGPACK.encode(item)
         self._items.append(msgspec.Raw(encoded))
         self._byte_count += len(encoded)
         return self._byte_count
 
     def take(self) -> bytes:
+        """Return the encoded piece with the items added so far, and begin the next piece."""
         piece = MSGPACK.encode(self._items)
         self._items, self._byte_count = [], 0
         return piece
@@ -168,7 +173,7 @@ class StateLoader:
         self._state = kind()
         self._by_name = {table.name: table for table in kind.tables}
         self._head: _Head | None = None
-        self._rest = list(kind.tables)  # from the table of the last piece on
+        self._rest = list(kind.tables)  # the last piece's table, and those after it
         self._last_key: Any = None
         self._nodes = NodeUnpacker()
         self.byte_count = 0
@@ -193,7 +198,7 @@ class StateLoader:
             raise SnapshotError(f"a piece cannot be read: {error}") from error
 
     def finish(self) -> State:
-        """Return the state, if nothing is missing."""
+        """Return the state; `SnapshotError` if records are missing, or its version is too new."""
         if self._head is None:
             raise SnapshotError("there are no pieces")
         for table in self._state.tables:
@@ -211,6 +216,7 @@ class StateLoader:
         return self._state
 
     def _begin(self, head: _Head) -> None:
+        """Take in the head; `SnapshotError` if it names an unknown format, field or table."""
         if head.version != PIECES_VERSION:
             raise SnapshotError(
                 f"its state has format {head.version}, this server reads {PIECES_VERSION}"
@@ -263,7 +269,7 @@ def _capped(record: Any, index_max: int) -> Any:
         if getattr(record, name, 0) > index_max
     }
     if isinstance(record, Job):
-        # It is part of the key of the job's versions.
+        # A job's `create_index` is part of the key of its versions, so it must not change.
         changed.pop("create_index", None)
     if isinstance(record, Node):
         events = tuple(_capped(event, index_max) for event in record.events)

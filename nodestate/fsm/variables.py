@@ -1,4 +1,7 @@
-"""Variables. They arrive encrypted, so every replica stores the same bytes and needs no key."""
+"""Variables, and the records of the root keys that encrypt them.
+
+Variables arrive encrypted, so every replica stores the same bytes and needs no key.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -60,9 +63,9 @@ def keys_under(state: State, namespace: str, prefix: str) -> list[VariableKey]:
 
 
 def newest_root_key(state: State) -> RootKey | None:
-    """Return the active key: the one that was taken into use last, if there is any."""
+    """Return the active root key, which is the newest one; `None` if there is no key."""
     keys = state.root_keys.values()
-    # A restore may give several the same index.
+    # A restore may give several keys the same index; their times and ids then decide.
     return max(
         keys,
         key=lambda one: (one.create_index, one.create_time, one.key_id),
@@ -84,9 +87,10 @@ def decide_put_variable(
 def refuse_other_holder(
     state: State, key: VariableKey, lock_sha256: bytes
 ) -> Refused | None:
-    """Refuse a change unless it names the variable's lock, or there is neither.
+    """Refuse a change of a variable unless the caller shows the id of the lock that is held.
 
-    A holder that has lost its lock must not write, even if nobody else has the lock.
+    An empty `lock_sha256` is accepted only if the variable is not locked. A holder that has
+    lost its lock is refused even if nobody else has the lock.
     """
     lease = state.leases.get(key)
     if not lock_sha256:
@@ -100,13 +104,14 @@ def decide_write(
     lock: VariableLock | None,
     index: int,
 ) -> list[Event] | Refused:
-    """Create or replace a variable, and record its key if that is new."""
+    """Create or replace a variable, with `lock` on it, and record its root key if that is new."""
     sent, at_ns = command.variable, command.at_ns
     if sent.namespace not in state.namespaces:
         text = f'namespace "{sent.namespace}" does not exist'
         return Refused(RefusalCode.NOT_FOUND, text)
     if state.version >= ROTATIONS_VERSION and is_retired(state, sent.key_id):
-        # The server that encrypted it had not seen the rotation, and encrypts it again.
+        # The server that encrypted the variable had not seen the rotation yet. On this refusal
+        # it encrypts the variable again.
         return _NOT_ACTIVE
     known = state.variables.get(sent.key)
     if _has_changed(known, command.cas_index):
@@ -130,6 +135,7 @@ def decide_write(
 def with_lock(
     known: Variable, lock: VariableLock | None, at_ns: int, index: int
 ) -> VariableUpserted:
+    """Return the event that sets or removes a variable's lock, and leaves its items as they are."""
     changed = replace(known, lock=lock, modify_index=index, modify_time=at_ns)
     return VariableUpserted(changed)
 
@@ -154,13 +160,18 @@ def decide_delete_variable(
 def decide_rotate_root_key(
     state: State, command: RotateRootKey, index: int
 ) -> list[Event] | Refused:
+    """Make the command's root key the active one; refused if that key is retired.
+
+    With `is_full`, each old key that still has variables is marked for rekeying.
+    """
     active = newest_root_key(state)
     if is_retired(state, command.key_id):
         return _NOT_ACTIVE
     events: list[Event] = []
     for key_id, key in sorted(state.root_keys.items()):
         if key_id == command.key_id:
-            # Another server has found it in its file, for the cluster's first variable.
+            # The new key is in the state already: another server found it in its key file, and
+            # used it for the cluster's first variable.
             continue
         changed = key
         if state.variables_by_root_key.count(key_id):
@@ -178,6 +189,10 @@ def decide_rotate_root_key(
 def decide_rekey_variables(
     state: State, command: RekeyVariables, index: int
 ) -> list[Event] | Refused:
+    """Store variables that were encrypted again with the active root key.
+
+    A variable that has changed since it was read for that is skipped.
+    """
     active = newest_root_key(state)
     if active is None or active.key_id != command.key_id:
         return _NOT_ACTIVE
@@ -185,7 +200,8 @@ def decide_rekey_variables(
     replaced: dict[VariableKey, Variable] = {}
     for one in command.variables:
         known = state.variables.get(one.key)
-        # Not by `modify_index`: after a restore other items may have the same index.
+        # Compare the ciphertext, not `modify_index`: after a restore, a variable may have other
+        # items at the same index.
         if known and sha256(known.ciphertext).digest() == one.replaced_sha256:
             replaced[one.key] = known
             rekeyed = replace(known, key_id=command.key_id, ciphertext=one.ciphertext)
@@ -213,7 +229,10 @@ def decide_remove_root_key(
 
 
 def keep_removals(state: State, restored: State) -> None:
-    """Let a restore lift the removal of only those keys that its snapshot names."""
+    """Copy the records of removed root keys into a restored state, so that they stay removed.
+
+    The exception is a key that the snapshot has in `root_keys`: the restore brings it back.
+    """
     if restored.version >= ROTATIONS_VERSION:
         for key_id, key in sorted(state.removed_root_keys.items()):
             if key_id not in restored.root_keys:
@@ -229,8 +248,10 @@ def is_retired(state: State, key_id: str) -> bool:
 
 
 def _added(state: State, key_id: str, at_ns: int, index: int) -> RootKeyAdded:
+    """Return the event that records a new root key, which becomes the active one."""
     if state.version >= ROTATIONS_VERSION and (active := newest_root_key(state)):
-        # After a restore the times alone may tell the active key, and clocks go back.
+        # Keep the times ascending even if the clock went back: after a restore the keys may
+        # have the same index, and then the time decides which key is active.
         at_ns = max(at_ns, active.create_time + 1)
     return RootKeyAdded(
         RootKey(
@@ -242,7 +263,10 @@ def _added(state: State, key_id: str, at_ns: int, index: int) -> RootKeyAdded:
 def _released(
     state: State, replaced: Iterable[Variable], at_ns: int, index: int
 ) -> list[Event]:
-    """Note the time on each retired key that loses its last variable with these."""
+    """Return the events that mark retired root keys as unused, as they lose their last variables.
+
+    `replaced` has the old records of the variables that this entry overwrites or deletes.
+    """
     if state.version < ROTATIONS_VERSION:
         return []
     return [
@@ -262,6 +286,10 @@ def _released(
 
 
 def _has_changed(known: Variable | None, cas_index: int | None) -> bool:
+    """Say whether a check-and-set fails.
+
+    A `cas_index` of 0 expects that the variable does not exist, and `None` asks for no check.
+    """
     return cas_index not in {None, 0 if known is None else known.modify_index}
 
 
