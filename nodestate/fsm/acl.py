@@ -342,8 +342,8 @@ def _written_role(state: State, write: RoleWrite, index: int) -> ACLRole | Refus
         return invalid(f"cannot find role {role.id}")
     if known is not None and write.is_new:
         return Refused(RefusalCode.CONFLICT, f"role {role.id} already exists")
-    namesake = state.acl_role_named(role.name)
-    if namesake is not None and namesake.id != role.id:
+    same_name = state.acl_role_named(role.name)
+    if same_name is not None and same_name.id != role.id:
         return invalid(f"role with name {role.name} already exists")
     names = tuple(dict.fromkeys(link.name for link in role.policies))
     for name in names:
@@ -449,12 +449,13 @@ def permit_of(state: State, accessor_id: str) -> Permit:
         return Permit(token_index, 0)
     if token is None and accessor_id.startswith(TASK_PREFIX):
         allocation = state.allocations.get(accessor_id.removeprefix(TASK_PREFIX))
-        if allocation is not None and not (
-            allocation.is_client_terminal
-            if state.version >= ADMISSIONS_VERSION
-            else allocation.is_terminal
-        ):
-            token_index = allocation.create_index
+        if allocation is not None:
+            if state.version >= ADMISSIONS_VERSION:
+                has_ended = allocation.is_client_terminal
+            else:
+                has_ended = allocation.is_terminal
+            if not has_ended:
+                token_index = allocation.create_index
     indexes = state.indexes
     return Permit(token_index, max(indexes[ACL_POLICIES], indexes[ACL_ROLES]))
 

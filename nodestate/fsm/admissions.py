@@ -92,14 +92,15 @@ def decide_http_admissions(state: State) -> list[Event]:
     has the attribute `nodestate.version`. A node can set that attribute itself. That is safe,
     because it is read only this once, and the mark only takes trust away.
     """
-    return [
-        AdmissionUpdated(key, replace(one, is_over_http=True))
-        for key in state.node_keys
-        if (one := admission_of(state, key)).is_agent
-        and (
-            one.node_pool or "nodestate.version" in (state.nodes[key].attributes or ())
-        )
-    ]
+    events: list[Event] = []
+    for key in state.node_keys:
+        admission = admission_of(state, key)
+        if not admission.is_agent:
+            continue
+        attributes = state.nodes[key].attributes or ()
+        if admission.node_pool or "nodestate.version" in attributes:
+            events.append(AdmissionUpdated(key, replace(admission, is_over_http=True)))
+    return events
 
 
 @evolves(AdmissionUpdated)

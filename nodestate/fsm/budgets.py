@@ -17,7 +17,8 @@ from nodestate.model.node_rule import OWNER_PREFIX, Budget, NodeRule, RuleCase
 
 def _row_of(node: Node) -> tuple[int, int]:
     """Return the node's row in `BudgetCounts.alive`."""
-    return node.create_index, crc32(f"{node.computed_class}/{node.name}".encode()) + 1
+    node_hash = crc32(f"{node.computed_class}/{node.name}".encode()) + 1
+    return node.create_index, node_hash
 
 
 @dataclass
@@ -57,7 +58,8 @@ class BudgetCounts:
         if create_index_max is None:
             create_index_max = self.alive[-1][0] if self.alive else 0
         newer = self.alive[bisect_left(self.alive, (create_index_max + 1, 0)) :]
-        return Census(create_index_max, self.checksum - sum(part for _, part in newer))
+        newer_checksum = sum(node_hash for _, node_hash in newer)
+        return Census(create_index_max, self.checksum - newer_checksum)
 
     def put_node(self, key: NodeKey, before: Node | None, after: Node | None) -> None:
         """Update the counts for a node that was added, changed or removed."""
@@ -70,11 +72,12 @@ class BudgetCounts:
             or before.create_index != after.create_index
         ):
             if before is not None and not before.is_silent:
-                _, part = self.alive.pop(bisect_left(self.alive, _row_of(before)))
-                self.checksum -= part
+                _, node_hash = self.alive.pop(bisect_left(self.alive, _row_of(before)))
+                self.checksum -= node_hash
             if after is not None and not after.is_silent:
-                insort(self.alive, row := _row_of(after))
-                self.checksum += row[1]
+                create_index, node_hash = _row_of(after)
+                insort(self.alive, (create_index, node_hash))
+                self.checksum += node_hash
         if key in self._nodes:
             self._count(key, -1)
             del self._nodes[key]

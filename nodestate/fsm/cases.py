@@ -68,9 +68,12 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
     condition = node.condition(rule.condition)
     if condition is None or condition.status is not ConditionStatus.UNHEALTHY:
         return None
-    if case is not None and case.excused_since == condition.since != NO_TIME:
-        return None
-    return condition
+    is_excused = (
+        case is not None
+        and case.excused_since == condition.since
+        and condition.since != NO_TIME
+    )
+    return None if is_excused else condition
 
 
 def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
@@ -86,10 +89,10 @@ def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
     condition = node.condition(rule.condition)
     if node.status is not NodeStatus.DOWN or condition is None:
         return False
+    if rule.dispatch is None:
+        return True
     closings = case.closed_at if case else ()
-    return rule.dispatch is None or any(
-        one.ns >= condition.since.ns for one in closings
-    )
+    return any(closed_at.ns >= condition.since.ns for closed_at in closings)
 
 
 def fleet_size(state: State) -> int:
@@ -137,12 +140,14 @@ class Spending:
     """
 
     def __init__(self, state: State, rule: NodeRule) -> None:
-        self._rule, self._counts = rule, state.budget_counts
-        self._counts_silent = state.version >= LIVE_BUDGETS_VERSION
+        self._rule = rule
+        self._counts = state.budget_counts
+        self._includes_silent = state.version >= LIVE_BUDGETS_VERSION
         self._spent = Counter[str]()
         self._closed_count = len(self._counts.held_keys)
-        overall, node_count = state.rule_budgets.get(OVERALL), fleet_size(state)
-        if self._counts_silent:
+        overall = state.rule_budgets.get(OVERALL)
+        node_count = fleet_size(state)
+        if self._includes_silent:
             node_count += len(self._counts.held_silent_keys)
         self._overall_max = overall and overall.budget.allowed(node_count)
 
@@ -152,9 +157,11 @@ class Spending:
         `matching_count` is how many nodes are alive, match the rule, and are in this node's
         group.
         """
-        name, budget, counts = self._rule.name, self._rule.budget, self._counts
+        name = self._rule.name
+        budget = self._rule.budget
+        counts = self._counts
         group = budget.group_of(node)
-        if self._counts_silent:
+        if self._includes_silent:
             matching_count += counts.held_silent[name, group]
         allowed = budget.allowed(matching_count)
         if counts.held[name, group] + self._spent[group] >= allowed:
@@ -164,7 +171,8 @@ class Spending:
         if is_new and self._overall_max and self._closed_count >= self._overall_max:
             return f"the budget of {self._overall_max} over all rules is used up"
         self._spent[group] += 1
-        self._closed_count += is_new
+        if is_new:
+            self._closed_count += 1
         return ""
 
 

@@ -62,8 +62,10 @@ def decide_set_conditions(
     if node is None:
         return UNKNOWN_NODE
     secret = command.secret_sha256
-    if secret is not None and (refused := refuse_agent(state, command.key, secret)):
-        return refused
+    if secret is not None:
+        refused = refuse_agent(state, command.key, secret)
+        if refused:
+            return refused
     if not all(0 <= report.ttl <= TTL_NS_MAX for report in command.reports):
         # With a larger TTL, the condition's end might be too large for a snapshot to encode.
         return BAD_TTL
@@ -77,10 +79,11 @@ def decide_set_conditions(
         known = conditions.pop(report.name, None)
         if known and spares_protected and _is_protected(state, known):
             return PROTECTED
-        if (known and is_overruled(state, node, report.name)) or (
-            known and command.spares_other_sources and known.source != report.source
+        if known and (
+            is_overruled(state, node, report.name)
+            or (command.spares_other_sources and known.source != report.source)
         ):
-            conditions[report.name] = known
+            conditions[report.name] = known  # the report is ignored
         elif report.alerts is not None:
             if alerted := _alerted(known, report, command.at_ns):
                 conditions[report.name] = alerted
@@ -88,15 +91,21 @@ def decide_set_conditions(
             conditions[report.name] = _reported(known, report, command.at_ns)
     # The servers write their condition `unreachable` even if the node has no room for it, so it
     # does not count against the limit.
-    is_beyond = state.version >= LIVENESS_VERSION and UNREACHABLE in conditions
-    is_beyond = is_beyond and conditions[UNREACHABLE].source == SERVERS_SOURCE
-    while len(conditions) > CONDITIONS_MAX + is_beyond:
+    count_max = CONDITIONS_MAX
+    if (
+        state.version >= LIVENESS_VERSION
+        and UNREACHABLE in conditions
+        and conditions[UNREACHABLE].source == SERVERS_SOURCE
+    ):
+        count_max += 1
+    while len(conditions) > count_max:
         # Nobody clears a condition whose alerts are all resolved. Drop the oldest such
         # condition, so that it does not keep a new one out.
         resolved = [(c.since.ns, c.name) for c in conditions.values() if c.alerts == {}]
         if spares_protected or not resolved:
             return TOO_MANY
-        del conditions[min(resolved)[1]]
+        _, oldest_name = min(resolved)
+        del conditions[oldest_name]
     return decide_written(command.key, node, conditions, command.at_ns, index)
 
 
@@ -173,13 +182,13 @@ def _alerted(
     groups = groups | dict.fromkeys(report.alerts or (), report.alert_group)
     alert_groups = {key: groups[key] for key in alerts if groups.get(key)} or UNSET
     if alerts == before:
-        return known and replace(known, alert_groups=alert_groups)
+        return None if known is None else replace(known, alert_groups=alert_groups)
     message = min(alerts.values(), default="")
     if len(alerts) > 1:
         message += f" (and {len(alerts) - 1} more)"
-    whole = replace(report, healthy=not alerts, message=message)
+    summary = replace(report, healthy=not alerts, message=message)
     return replace(
-        _reported(known, whole, at_ns), alerts=alerts, alert_groups=alert_groups
+        _reported(known, summary, at_ns), alerts=alerts, alert_groups=alert_groups
     )
 
 
@@ -218,7 +227,8 @@ def decide_written(
     # Only a change of status gets a node event; a new condition gets one unless it is healthy.
     # A node keeps ten events, and changing messages would soon push out all others.
     for name in sorted(known.keys() | conditions.keys()):
-        before, after = known.get(name), conditions.get(name)
+        before = known.get(name)
+        after = conditions.get(name)
         status = after.status if after else "cleared"
         if status == (before.status if before else ConditionStatus.HEALTHY):
             continue
@@ -226,7 +236,7 @@ def decide_written(
         event = NodeEvent(
             message=f"Condition {name} is {status}",
             subsystem=SUBSYSTEM,
-            details={word: text for word, text in details.items() if text} or None,
+            details={label: text for label, text in details.items() if text} or None,
             timestamp=Timestamp(at_ns),
             create_index=index,
         )

@@ -53,7 +53,8 @@ class Digester:
         """
         version = max(state.version, LAYOUT_VERSION_MIN)
         if version != self._version:
-            self._remembered, self._version = {}, version
+            self._remembered = {}
+            self._version = version
         form = sha256(MSGPACK.encode(record_fields(state.tables, version))).hexdigest()
         digests: list[tuple[str, bytes]] = [(f"form-{form[:16]}", b"")]
         for table in state.tables_of(version):

@@ -136,7 +136,7 @@ def started(
         drain=True,
         drain_strategy=strategy,
         scheduling_eligibility=INELIGIBLE,
-        last_drain=_draining(node, command),
+        last_drain=_last_drain_of(node, command),
         status_updated_at=command.at_ns // NANOSECONDS,
         events=add_node_events(node, event),
         modify_index=index,
@@ -177,7 +177,7 @@ def _whole_seconds(at_ns: int) -> Timestamp:
     return Timestamp(at_ns // NANOSECONDS * NANOSECONDS)
 
 
-def _draining(node: Node, command: SetDrain) -> LastDrain:
+def _last_drain_of(node: Node, command: SetDrain) -> LastDrain:
     """Return the node's `LastDrain` after a command that starts or changes a drain."""
     now = _whole_seconds(command.at_ns)
     if node.is_draining and node.last_drain is not None:
@@ -255,7 +255,8 @@ def decide_complete_drains(
 ) -> list[Event]:
     """Mark drains as complete, but skip a node that has changed since the leader read it."""
     decided: list[Event] = []
-    for drain in {drain.key: drain for drain in command.drains}.values():
+    drains_by_node = {drain.key: drain for drain in command.drains}
+    for drain in drains_by_node.values():
         node = state.node(drain.key)
         if node is None or not node.is_draining:
             continue

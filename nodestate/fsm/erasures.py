@@ -25,7 +25,7 @@ def decide_erase_job(
     those would enter the history again after the erasure.
     """
     namespace, job_id = command.key
-    if left := next(_left_of(state, command.key), ""):
+    if left := next(_leftover_versions(state, command.key), ""):
         return Refused(
             RefusalCode.CONFLICT,
             f"the state still has {left}: purge the job, let its allocations and children"
@@ -41,20 +41,22 @@ def decide_erase_job(
     return [JobErased(erasure)]
 
 
-def _left_of(state: State, key: JobKey) -> Iterator[str]:
+def _leftover_versions(state: State, key: JobKey) -> Iterator[str]:
     """Yield a description of each stored version of a job and its children, but the current one.
 
     An allocation keeps its job version in the state, so leftover allocations are found too.
     """
     job = state.job(key)
     present = None if job is None else version_key(job)
-    for one in sorted(
+    namespace, job_id = key
+    versions = sorted(
         one
         for one in state.job_versions
-        if one.namespace == key[0]
-        and one.job_id.startswith(key[1])
-        and key[1] in lineage(one.job_id)
-    ):
+        if one.namespace == namespace
+        and one.job_id.startswith(job_id)
+        and job_id in lineage(one.job_id)
+    )
+    for one in versions:
         if one != present:
             yield f"version {one.version} of job {quoted(one.job_id)}"
 

@@ -50,7 +50,8 @@ def decide_set_foreign_index(
 
     A `foreign_index` of 0 only removes the stored index; the node stays ineligible.
     """
-    key, at_ns = command.key, command.at_ns
+    key = command.key
+    at_ns = command.at_ns
     refused = refuse_unknown(state, command)
     refused = refused or refuse_agent(state, key, command.secret_sha256)
     if refused is not None:

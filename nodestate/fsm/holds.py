@@ -59,8 +59,8 @@ PLACED: Final = "Node hold placed"
 CHANGED: Final = "Node hold updated"
 RELEASED: Final = "Node hold released"
 ENDED: Final = "Node hold ended"
-_OF_HOLDS: Final = frozenset({PLACED, CHANGED, RELEASED, ENDED})
-_CLOSINGS: Final = frozenset(
+_HOLD_MESSAGES: Final = frozenset({PLACED, CHANGED, RELEASED, ENDED})
+_CLOSING_MESSAGES: Final = frozenset(
     {MARKED_INELIGIBLE, HELD_OFF, drains.STARTED, drains.CHANGED}
 )
 
@@ -121,7 +121,8 @@ def _drain_of(node: Node, known: Hold | None, command: SetHold) -> DrainStrategy
 
     Renewing a hold with the same `deadline` does not put off the time of that deadline.
     """
-    asked, running = command.drain, None if known is None else known.drain
+    asked = command.drain
+    running = None if known is None else known.drain
     if asked is None:
         return None
     if drains.inherits_start_first(node, command):
@@ -145,11 +146,13 @@ def _holders(node: Node) -> Sequence[Hold]:
         return node.holds or ()
     # Skip the events of entries that changed a hold: a drain that an earlier hold started is
     # not why the node is closed now.
-    of_holds = {one.create_index for one in node.events if one.message in _OF_HOLDS}
+    hold_indexes = {
+        one.create_index for one in node.events if one.message in _HOLD_MESSAGES
+    }
     closings = (
         one
         for one in reversed(node.events)
-        if one.message in _CLOSINGS and one.create_index not in of_holds
+        if one.message in _CLOSING_MESSAGES and one.create_index not in hold_indexes
     )
     closing = next(closings, NodeEvent())
     details = closing.details or {}
@@ -251,13 +254,12 @@ def _decide_holds(
     if strategy == node.drain_strategy:
         return [NodeEligibilityUpdated(key, updated, previous=availability(node))]
     reason = command.reason if isinstance(command, SetHold) and command.drain else ""
+    accessor_id = "" if isinstance(command, EndHolds) else f"token:{command.asked_by}"
     as_drain = SetDrain(
         at_ns=command.at_ns,
         key=key,
         strategy=strategy,
-        accessor_id=""
-        if isinstance(command, EndHolds)
-        else f"token:{command.asked_by}",
+        accessor_id=accessor_id,
         meta={"message": reason} if reason else None,
         seed=command.seed,
     )
@@ -282,8 +284,8 @@ def _with_evaluations(state: State, decided: list[Event], cause: Cause) -> list[
             moves = decide_cancelled_moves(state, key, cause)
         else:
             moves = decide_changed_moves(state, key, node.drain_strategy, cause)
-        is_given_up = is_awaited(state.nodes[key]) and not is_awaited(node)
-        if node.scheduling_eligibility == ELIGIBLE or moves or is_given_up:
+        has_wait_ended = is_awaited(state.nodes[key]) and not is_awaited(node)
+        if node.scheduling_eligibility == ELIGIBLE or moves or has_wait_ended:
             following += moves
             following += decide_node_evaluations(
                 state, key, node, cause, node_modify_index=cause.entry_index

@@ -212,10 +212,14 @@ class ByEnd(Index[list[tuple[int, K]]]):
     def update(
         self, value: list[tuple[int, Any]], key: Any, before: Any, after: Any
     ) -> None:
-        if value and before is not None and (known := self._end_of(before)):
-            del value[bisect_left(value, (known, key))]
-        if after is not None and (end := self._end_of(after)):
-            insort(value, (end, key))
+        if value and before is not None:
+            old_end = self._end_of(before)
+            if old_end:
+                del value[bisect_left(value, (old_end, key))]
+        if after is not None:
+            new_end = self._end_of(after)
+            if new_end:
+                insort(value, (new_end, key))
 
 
 class Subset(Index[dict[K, None]]):
@@ -279,10 +283,14 @@ class SomeGrouped(Grouped[V | None, K]):
     def update(
         self, value: GroupIndex[V | None, K], key: Any, before: Any, after: Any
     ) -> None:
-        if before is not None and (known := self._group_of(before)) is not None:
-            value.discard(known, key)
-        if after is not None and (group := self._group_of(after)) is not None:
-            value.add(group, key)
+        if before is not None:
+            old_group = self._group_of(before)
+            if old_group is not None:
+                value.discard(old_group, key)
+        if after is not None:
+            new_group = self._group_of(after)
+            if new_group is not None:
+                value.add(new_group, key)
 
     @override
     def load(self, value: GroupIndex[V | None, K], items: list[Item]) -> None:

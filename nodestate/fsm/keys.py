@@ -113,7 +113,8 @@ def keys_of(event: Event) -> tuple[WatchKey, ...]:
         return (event.table,), (event.table, event.key)
     if isinstance(event, StateRestored):
         return ()
-    table, record_id = event.table, event.record_id
+    table = event.table
+    record_id = event.record_id
     if record_id is None:
         return (table,), *_owner_keys(event)
     return (table,), (table, record_id), *_owner_keys(event)

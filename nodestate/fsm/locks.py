@@ -36,7 +36,8 @@ def decide_acquire_lock(
     state: State, command: AcquireLock, index: int
 ) -> list[Event] | Refused:
     """Write the variable and lock it; refused if anybody holds its lock, even the caller."""
-    namespace, path = key = command.variable.key
+    key = command.variable.key
+    namespace, path = key
     if refused := refuse_other_holder(state, key, b""):
         return refused
     lock = VariableLock(

@@ -139,7 +139,8 @@ def decide_ahead(
         is_long = len(decided.events) >= SLICED_EVENTS_MIN
         if is_long:
             yield
-        if _share(decided.events) and is_long:
+        has_placed = _share_new_allocations(decided.events)
+        if has_placed and is_long:
             yield
     return decided
 
@@ -184,14 +185,14 @@ def _decide(state: State, index: int, command: Command) -> Decided:
         )
     if state.active_deployment_ids:
         decided = deployments.with_departures(state, decided, index, command.at_ns)
-    if (
-        len(decided) == 1
-        and isinstance(event := decided[0], NodeChanged)
-        and not (state.services and services.is_affected(state, event))
-    ):
-        # This is more than a shortcut, and must stay. In every release, the service instances
-        # on a disconnected node keep their health when a heartbeat makes it `initializing`.
-        return event
+    if len(decided) == 1 and isinstance(decided[0], NodeChanged):
+        event = decided[0]
+        affects_services = state.services and services.is_affected(state, event)
+        if not affects_services:
+            # This is more than a shortcut, and must stay. In every release, the service
+            # instances on a disconnected node keep their health when a heartbeat makes the
+            # node `initializing`.
+            return event
     return Decision(_with_consequences(state, index, command.at_ns, decided))
 
 
@@ -255,10 +256,10 @@ def _apply_command(
     if decided is None:
         decided = _decide(state, index, command)
         if isinstance(decided, Decision):
-            _share(decided.events)
+            _share_new_allocations(decided.events)
     if isinstance(decided, Refused):
         return Applied(decided, (), ())
-    if not isinstance(decided, Decision):
+    if not isinstance(decided, Decision):  # the single event of one node
         state.indexes[NODES] = index
         EVOLVE[type(decided)](state, decided)
         node_count = len(state.nodes)
@@ -308,7 +309,7 @@ def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
     return Applied(outcome, (), ())
 
 
-def _share(events: Sequence[Event]) -> bool:
+def _share_new_allocations(events: Sequence[Event]) -> bool:
     """Save memory by sharing the equal parts of newly placed allocations; say if there are any."""
     placed = [one.allocation for one in events if type(one) is AllocationPlaced]
     for allocation in placed:

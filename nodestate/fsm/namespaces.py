@@ -85,7 +85,8 @@ def decide_delete_namespace(
 def _jobs_in(state: State, namespace: Namespace) -> Iterator[Job]:
     keys = state.job_keys
     for position in range(bisect_left(keys, JobKey((namespace.name, ""))), len(keys)):
-        if keys[position][0] != namespace.name:
+        job_namespace, _ = keys[position]
+        if job_namespace != namespace.name:
             return
         yield state.jobs[keys[position]]
 
@@ -129,10 +130,11 @@ def namespace_fault(state: State, job: Job, *, may_create: bool) -> str:
 def _network_modes(job: Job) -> Iterator[str]:
     """Yield the mode of each group's networks, or else of the networks of its tasks."""
     for group in job.task_groups:
-        of_tasks = (
+        task_networks = (
             one for task in group.tasks for one in task.resources.networks or ()
         )
-        yield from (one.mode or "host" for one in group.networks or of_tasks)
+        for network in group.networks or task_networks:
+            yield network.mode or "host"
 
 
 def decide_namespace_of_job(

@@ -130,8 +130,10 @@ def decide_set_rule_standing(
         return NOT_FOUND
     if command.cas_index not in (None, rule.modify_index):
         return CHANGED
-    is_acting = (rule.standing, command.standing) == (Standing.ACTIVE, Standing.RESUMED)
-    if is_acting or rule.standing is command.standing:
+    resumes_active_rule = (
+        rule.standing == Standing.ACTIVE and command.standing == Standing.RESUMED
+    )
+    if resumes_active_rule or rule.standing is command.standing:
         return []
     changed = replace(
         rule,
@@ -165,11 +167,13 @@ def decide_take_rule_step(
     if rule is None or rule.modify_index != command.rule_index:
         return CHANGED
     case = state.rule_cases.get(case_key(rule.name, command.key))
-    node, is_closed = state.node(command.key), is_held(state, case)
+    node = state.node(command.key)
+    is_closed = is_held(state, case)
     if command.step is Step.FORGET:
         return OUTDATED if case is None or is_closed else [RuleCaseRemoved(case)]
     is_barred = rule.standing is Standing.SUSPENDED and command.step is not Step.RELEASE
-    if node is None or is_barred or is_closed == (command.step is Step.CLOSE):
+    needs_hold = command.step is not Step.CLOSE
+    if node is None or is_barred or is_closed != needs_hold:
         return OUTDATED
     if command.computed_class != node.computed_class:
         return OUTDATED  # the rule's filter may no longer match the node
@@ -228,13 +232,17 @@ def _close(
         # checksum differs, count 0: the percentage then allows one node, until the leader has
         # counted again.
         seen = command.census
-        is_true = seen is not None and seen == census_of(state, seen.create_index_max)
-        matching_count = command.matching_count if is_true else 0
+        if seen is not None and seen == census_of(state, seen.create_index_max):
+            matching_count = command.matching_count
+        else:
+            matching_count = 0
     if reason := Spending(state, rule).spend(command.key, node, matching_count):
         return Refused(RefusalCode.CONFLICT, reason)
-    relapses, earlier = rule.relapses, known.closed_at if known else ()
+    relapses = rule.relapses
+    earlier = known.closed_at if known else ()
     recent = (one for one in earlier if one.ns > command.at_ns - relapses.within)
-    closed_at = (*recent, Timestamp(command.at_ns))[-max(relapses.count, 1) :]
+    kept_count = max(relapses.count, 1)
+    closed_at = (*recent, Timestamp(command.at_ns))[-kept_count:]
     case = RuleCase(
         rule=rule.name,
         node_key=command.key,
@@ -247,7 +255,7 @@ def _close(
     if state.version >= LIVE_BUDGETS_VERSION:
         case = replace(case, per=rule.budget.per, group=command.group)
     reason = condition.message or f"{condition.name} is unhealthy"
-    return _with(case, decide_set_hold(state, _hold(command, rule, reason), index))
+    return _with_case(case, decide_set_hold(state, _hold(command, rule, reason), index))
 
 
 def _drain(
@@ -267,7 +275,7 @@ def _drain(
         return [] if case.postponed == command.reason else [RuleCaseUpserted(noted)]
     asked = replace(_hold(command, rule, hold.reason), drain=strategy_of(rule))
     case = replace(case, is_drained=True, postponed="", modify_index=index)
-    return _with(case, decide_set_hold(state, asked, index))
+    return _with_case(case, decide_set_hold(state, asked, index))
 
 
 def strategy_of(rule: NodeRule) -> DrainStrategy:
@@ -293,7 +301,7 @@ def _dispatch(
     asked = dispatch_for(state, rule, node, command.at_ns, command.seed)
     case = replace(case, dispatched_job_id=asked.child_id, modify_index=index)
     decided = decide_dispatch_job(state, asked, index)
-    return decided if isinstance(decided, Refused) else _with(case, decided.events)
+    return decided if isinstance(decided, Refused) else _with_case(case, decided.events)
 
 
 def dispatch_for(
@@ -305,11 +313,12 @@ def dispatch_for(
     """
     assert rule.dispatch is not None
     key = JobKey((rule.dispatch.namespace, rule.dispatch.job_id))
-    job, hold = state.job(key), hold_of(node, rule.owner)
-    block = job and job.parameterized_job
-    taken = (
-        (*(block.meta_required or ()), *(block.meta_optional or ())) if block else ()
-    )
+    job = state.job(key)
+    hold = hold_of(node, rule.owner)
+    block = job.parameterized_job if job else None
+    declared_keys: tuple[str, ...] = ()
+    if block:
+        declared_keys = (*(block.meta_required or ()), *(block.meta_optional or ()))
     meta = {
         "condition": rule.condition,
         "message": "" if hold is None else hold.reason,
@@ -317,13 +326,14 @@ def dispatch_for(
         "node_name": node.name,
         "rule": rule.name,
     }
+    suffix = f"{at_ns // NANOSECONDS}-{seed[-4:].hex()}"
     return DispatchJob(
         at_ns=at_ns,
         asked_by=SERVER,
         key=key,
-        child_id=f"{key[1]}{DISPATCH_INFIX}{at_ns // NANOSECONDS}-{seed[-4:].hex()}",
+        child_id=f"{rule.dispatch.job_id}{DISPATCH_INFIX}{suffix}",
         payload=b"",
-        meta={name: text for name, text in meta.items() if name in taken},
+        meta={name: text for name, text in meta.items() if name in declared_keys},
         seed=seed,
     )
 
@@ -352,7 +362,9 @@ def _release(
     )
 
 
-def _with(case: RuleCase, decided: Sequence[Event] | Refused) -> list[Event] | Refused:
+def _with_case(
+    case: RuleCase, decided: Sequence[Event] | Refused
+) -> list[Event] | Refused:
     """Return the events followed by the write of the case; a refusal is passed on."""
     if isinstance(decided, Refused):
         return decided

@@ -190,16 +190,15 @@ def decide_register(
     sent = canonical(registration.node)
     if known is None:
         node = _first_registered(sent, cause)
-        is_of_interest = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
+        needs_evaluations = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
     else:
-        node = _after_silence(
-            state, known, _registered_again(known, sent, cause), cause
-        )
+        node = _registered_again(known, sent, cause)
+        node = _after_silence(state, known, node, cause)
         is_back = registration.is_restart or known.status is not NodeStatus.READY
         if is_back and node.holds and node.status is NodeStatus.READY:
             node = marked_ready(node, cause.entry_index)
-        is_of_interest = calls_for_evaluations(known.status, node.status)
-        is_of_interest = is_of_interest or _matches_differently(known, node)
+        needs_evaluations = calls_for_evaluations(known.status, node.status)
+        needs_evaluations = needs_evaluations or _matches_differently(known, node)
     previous = None if known is None else availability(known)
     events: list[Event] = [
         NodeRegistered(key, node, registration.secret_sha256, previous=previous),
@@ -209,7 +208,7 @@ def decide_register(
         events += decide_join(state, registration, cause.entry_index)
     elif registration.is_agent:
         events += decide_admit(state, key, is_over_http=registration.is_over_http)
-    if is_of_interest:
+    if needs_evaluations:
         events += decide_node_evaluations(
             state, key, node, cause, node_modify_index=cause.entry_index
         )
@@ -242,13 +241,13 @@ def refuse_registration(
     """
     is_new = state.node(registration.key) is None
     secret = state.node_secrets.get(registration.key)
-    is_other = secret and not compare_digest(secret, registration.secret_sha256)
-    if registration.join_sha256 and (is_new or is_other):
+    has_other_secret = secret and not compare_digest(secret, registration.secret_sha256)
+    if registration.join_sha256 and (is_new or has_other_secret):
         if refused := refuse_join(state, registration, at_ns):
             return refused
     elif registration.is_known and is_new:
         return NOT_PERMITTED
-    elif is_other:
+    elif has_other_secret:
         return SECRET_MISMATCH
     return refuse_other_pool(state, registration)
 
@@ -305,12 +304,12 @@ def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
 
 def _matches_differently(known: Node, node: Node) -> bool:
     """Say whether a field that constraints match on has changed; resources do not count."""
-    if _chosen_by(known) != _chosen_by(node):
+    if _constraint_fields(known) != _constraint_fields(node):
         return True
     return _usable_drivers(known) != _usable_drivers(node)
 
 
-def _chosen_by(node: Node) -> tuple[object, ...]:
+def _constraint_fields(node: Node) -> tuple[object, ...]:
     """Return the node's fields that a job's constraints can match on, except its drivers."""
     resources = node.node_resources
     return (
@@ -446,10 +445,12 @@ def decide_miss_heartbeats(
             decided += on_node
     # A node that came back just before this entry is marked too. Without the mark it would be
     # given the work of all the nodes that are still away.
-    if is_doubted and (back := _last_returned(state, set(command.keys))):
-        node = state.nodes[back]
+    returned_key = _last_returned(state, set(command.keys)) if is_doubted else None
+    if returned_key:
+        node = state.nodes[returned_key]
         marked = replace(node, doubted_until=until, modify_index=index)
-        decided.append(NodeConditionsUpdated(back, marked, previous=availability(node)))
+        previous = availability(node)
+        decided.append(NodeConditionsUpdated(returned_key, marked, previous=previous))
     return decided
 
 
@@ -459,7 +460,10 @@ def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:
     Such a node was cut off with them, but came back before its heartbeat TTL ran out. `None` if
     there is no such node.
     """
-    suspected_ns = (state.nodes[x].verdict_ns for x in cut if state.is_suspected(x))
+    # `verdict_ns` is when a node last became unreachable, or was heard again.
+    suspected_ns = (
+        state.nodes[key].verdict_ns for key in cut if state.is_suspected(key)
+    )
     cut_ns = min(suspected_ns, default=TIME_NS_MAX)
     heard = [
         (node.verdict_ns, key)
@@ -467,7 +471,10 @@ def _last_returned(state: State, cut: set[NodeKey]) -> NodeKey | None:
         if node.verdict_ns >= cut_ns
         and not (key in cut or node.is_silent or node.is_unreachable)
     ]
-    return max(heard)[1] if heard else None
+    if not heard:
+        return None
+    _, last_key = max(heard)
+    return last_key
 
 
 # History
@@ -512,7 +519,8 @@ def decide_set_eligibility(
 
     A node that has holds or is draining cannot be made eligible until those have ended.
     """
-    node, wanted = state.nodes.get(command.key), command.eligibility
+    node = state.nodes.get(command.key)
+    wanted = command.eligibility
     if node is None:
         return UNKNOWN_NODE
     is_opening = wanted == ELIGIBLE

@@ -156,7 +156,8 @@ class NodePacker:
         parts = tuple(self._new.values())
         piece = MSGPACK.encode((self._is_fresh, parts, self._nodes))
         self._new = {kind: [] for kind in _KINDS}
-        self._nodes, self._byte_count = [], 0
+        self._nodes = []
+        self._byte_count = 0
         return piece
 
     def _reset(self) -> None:
@@ -204,9 +205,9 @@ class NodePacker:
         if attributes is None:
             return 0, None
         common = [
-            item
-            for item in attributes.items()
-            if item[0][:_PREFIX_LENGTH] != UNIQUE_PREFIX
+            (key, text)
+            for key, text in attributes.items()
+            if key[:_PREFIX_LENGTH] != UNIQUE_PREFIX
         ]
         ref = self._ref("texts", tuple(common), lambda: dict(common)) if common else 0
         if len(common) == len(attributes):
@@ -323,7 +324,8 @@ class NodeUnpacker:
 
     def _unpack(self, packed: _Packed) -> Node:
         known = self._known
-        texts, events = known["texts"], known["events"]
+        texts = known["texts"]
+        events = known["events"]
         resources = known["resources"][packed.node_resources]
         if packed.networks is not None:
             resources = replace(resources, networks=packed.networks)

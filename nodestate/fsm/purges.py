@@ -31,13 +31,13 @@ def decide_purge(
             return UNKNOWN_NODE
         if (refused := refuse_changed(node, command.cas_index)) is not None:
             return refused
-        holds = [x for x in placed_holds(node.holds or ()) if x.owner != SHUTDOWN]
-        do_holds_yield = (
+        holds = [one for one in placed_holds(node.holds or ()) if one.owner != SHUTDOWN]
+        is_down_and_held_only_by_rules = (
             state.version >= LIVE_BUDGETS_VERSION
             and node.status is NodeStatus.DOWN
             and all(case_of_hold(state, key, one.owner) for one in holds)
         )
-        if is_pinned(node, state.version) and not do_holds_yield:
+        if is_pinned(node, state.version) and not is_down_and_held_only_by_rules:
             # The node's agent would register it again, eligible and without its holds.
             return refuse_held(node)
         decided.append(NodePurged(key, node))

@@ -22,9 +22,11 @@ def repair_jobs(state: State, case: RuleCase) -> list[Job]:
 
     The list is empty if no job was dispatched, or if the job is gone.
     """
+    if not case.dispatched_job_id:
+        return []
     # Search all namespaces, because the rule may name another one by now. The job's id has a
     # random part, so no other job has it.
-    for namespace in state.namespace_names if case.dispatched_job_id else ():
+    for namespace in state.namespace_names:
         job = state.job(JobKey((namespace, case.dispatched_job_id)))
         if job is not None and job.dispatched:
             launches = sorted(state.live_children.group(job.key))

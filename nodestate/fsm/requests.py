@@ -64,7 +64,7 @@ def decide_request(state: State, request: Request) -> Outcome | None:
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:
         # A floor above 1 means that the session existed and was dropped.
-        is_new = request.floor == 1 <= origin.sequence
+        is_new = request.floor == 1 and origin.sequence >= 1
         return None if is_new else _STALE
     remembered = session.outcomes.get(origin.sequence)
     if remembered is not None:
@@ -82,7 +82,8 @@ def evolve_request_answered(
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:
         _forget_sessions(state, index)
-        session = state.sessions[origin.server_id, origin.boot_id] = Session()
+        session = Session()
+        state.sessions[origin.server_id, origin.boot_id] = session
     if request.floor > session.floor:
         _forget_below(session, request.floor)
     session.last_index = index
@@ -156,7 +157,9 @@ def evolve_key_used(
 ) -> None:
     """Store a new key's outcome, and drop expired and surplus keys."""
     at_ns = _log_time_ns(state, command)
-    total = 1 if (latest := latest_key(state)) is None else latest.total + 1
+    latest = latest_key(state)
+    # `total` is the running sum of the weights of all keys so far (see `KEYS_MAX`).
+    total = 1 if latest is None else latest.total + 1
     if isinstance(outcome, Accepted):
         total += len(outcome.registrations) + len(outcome.eval_ids)
     while state.idempotency_order:

@@ -276,8 +276,9 @@ def _keep_bootstrap(state: State, restored: State, index: int) -> None:
     The bootstrap's record gets a new index. Otherwise an old reset file, which names that
     index, would become valid again.
     """
-    tables = restored.acl_bootstrap, state.acl_bootstrap
-    known = next((one[BOOTSTRAP_KEY] for one in tables if BOOTSTRAP_KEY in one), None)
+    known = restored.acl_bootstrap.get(BOOTSTRAP_KEY)
+    if known is None:
+        known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is not None:
         restored.acl_bootstrap[BOOTSTRAP_KEY] = replace(known, modify_index=index)
 

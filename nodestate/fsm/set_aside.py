@@ -22,12 +22,16 @@ def decide_explain_status(
     As little as possible is read of the record: it has made the leader's code raise, and an
     exception here would stop every server.
     """
-    if command.job_key is not None and (job := state.job(command.job_key)):
+    job = None if command.job_key is None else state.job(command.job_key)
+    if job is not None:
         text = described(job.status_description, command.reasons)
         if text != job.status_description:
             job = replace(job, status_description=text, modify_index=index)
             return [JobStatusExplained(job)]
-    if command.node_key is not None and (node := state.node(command.node_key)):
+    if command.node_key is None:
+        return []
+    node = state.node(command.node_key)
+    if node is not None:
         text = described(node.status_description, command.reasons)
         if text != node.status_description:
             written = replace(node, status_description=text, modify_index=index)

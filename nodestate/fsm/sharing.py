@@ -73,7 +73,7 @@ def share_loaded(allocation: Allocation) -> None:
     deque(map(force_setattr, repeat(allocation), _ATOM_FIELDS, shared), maxlen=0)
     if allocation.desired_transition == _NO_TRANSITION:
         force_setattr(allocation, "desired_transition", _NO_TRANSITION)
-    # Share only the fields of each score, not whole scores as `_last_of` does: a snapshot has
+    # Share only the fields of each score, not whole scores as `_shared_scores` does: a snapshot has
     # allocations in the order of their ids, so a node's equal scores are far apart.
     atom = _atoms.setdefault
     for score in _share_planned(allocation):
@@ -91,7 +91,7 @@ def share_placed(allocation: Allocation) -> None:
     The other parts are those of its job and its node, and so are shared already.
     """
     if scores := _share_planned(allocation):
-        force_setattr(allocation.metrics, "score_meta_data", _last_of(scores))  # type: ignore[arg-type]  # it has the scores
+        force_setattr(allocation.metrics, "score_meta_data", _shared_scores(scores))  # type: ignore[arg-type]  # it has the scores
 
 
 def _share_planned(allocation: Allocation) -> tuple[NodeScore, ...]:
@@ -101,7 +101,8 @@ def _share_planned(allocation: Allocation) -> tuple[NodeScore, ...]:
     if len(_scores) > PARTS_MAX:
         _scores.clear()
     atom = _atoms.setdefault
-    key, group = allocation.node_key, allocation.task_group
+    key = allocation.node_key
+    group = allocation.task_group
     force_setattr(allocation, "node_key", atom(key, key))
     force_setattr(allocation, "task_group", atom(group, group))
     resources = allocation.allocated_resources
@@ -118,7 +119,7 @@ def _share_planned(allocation: Allocation) -> tuple[NodeScore, ...]:
     return metrics.score_meta_data or ()
 
 
-def _last_of(scores: tuple[NodeScore, ...]) -> tuple[NodeScore, ...]:
+def _shared_scores(scores: tuple[NodeScore, ...]) -> tuple[NodeScore, ...]:
     """Return the scores, each replaced by its node's last cached score if the two are equal.
 
     A node's score stays equal until the node gets more work. A score that differs is cached in
@@ -130,7 +131,8 @@ def _last_of(scores: tuple[NodeScore, ...]) -> tuple[NodeScore, ...]:
     for score in scores:
         node_id = score.node_id
         known = _scores.setdefault(_encode((score.norm_score, score.scores)), score)
-        parts, mean = known.scores, known.norm_score
+        parts = known.scores
+        mean = known.norm_score
         last = _last_scores.get(node_id)
         if last is None or last.scores is not parts or last.norm_score is not mean:
             force_setattr(score, "scores", parts)

@@ -162,7 +162,8 @@ class _ItemWriter:
     def take(self) -> bytes:
         """Return the encoded piece with the items added so far, and begin the next piece."""
         piece = MSGPACK.encode(self._items)
-        self._items, self._byte_count = [], 0
+        self._items = []
+        self._byte_count = 0
         return piece
 
 

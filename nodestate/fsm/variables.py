@@ -57,7 +57,9 @@ NOT_HELD: Final = Refused(RefusalCode.CONFLICT, LOCK_NOT_HELD)
 
 def keys_under(state: State, namespace: str, prefix: str) -> list[VariableKey]:
     """Return the sorted keys of a namespace's variables whose path has the prefix."""
-    keys, begin = state.variable_keys, (namespace, prefix)
+    keys = state.variable_keys
+    begin = (namespace, prefix)
+    # With each path cut to the prefix's length, all keys under the prefix equal `begin`.
     end = bisect_right(keys, begin, key=lambda key: (key[0], key[1][: len(prefix)]))
     return keys[bisect_left(keys, begin) : end]
 
@@ -105,7 +107,8 @@ def decide_write(
     index: int,
 ) -> list[Event] | Refused:
     """Create or replace a variable, with `lock` on it, and record its root key if that is new."""
-    sent, at_ns = command.variable, command.at_ns
+    sent = command.variable
+    at_ns = command.at_ns
     if sent.namespace not in state.namespaces:
         text = f'namespace "{sent.namespace}" does not exist'
         return Refused(RefusalCode.NOT_FOUND, text)
@@ -128,8 +131,8 @@ def decide_write(
     )
     events: list[Event] = [VariableUpserted(variable)]
     if sent.key_id not in state.root_keys:
-        events.append(_added(state, sent.key_id, at_ns, index))
-    return events + _released(state, [known] if known else [], at_ns, index)
+        events.append(_root_key_added(state, sent.key_id, at_ns, index))
+    return events + _mark_unused_keys(state, [known] if known else [], at_ns, index)
 
 
 def with_lock(
@@ -146,14 +149,15 @@ def decide_delete_variable(
 ) -> list[Event] | Refused:
     if refused := refuse_other_holder(state, command.key, command.lock_sha256):
         return refused
-    known, lease = state.variables.get(command.key), state.leases.get(command.key)
+    known = state.variables.get(command.key)
+    lease = state.leases.get(command.key)
     if _has_changed(known, command.cas_index):
         return _CONFLICT
     events: list[Event] = [LeaseEnded(lease)] if lease else []
     if known is None:
         return events
     events.append(VariableDeleted(replace(known, lock=None)))
-    return events + _released(state, [known], command.at_ns, index)
+    return events + _mark_unused_keys(state, [known], command.at_ns, index)
 
 
 @decides(RotateRootKey)
@@ -182,7 +186,7 @@ def decide_rotate_root_key(
             events.append(RootKeyUpdated(replace(changed, modify_index=index)))
     if known := state.root_keys.get(command.key_id):
         return [*events, RootKeyUpdated(replace(known, modify_index=index))]
-    return [*events, _added(state, command.key_id, command.at_ns, index)]
+    return [*events, _root_key_added(state, command.key_id, command.at_ns, index)]
 
 
 @decides(RekeyVariables)
@@ -206,7 +210,7 @@ def decide_rekey_variables(
             replaced[one.key] = known
             rekeyed = replace(known, key_id=command.key_id, ciphertext=one.ciphertext)
             events.append(VariableRekeyed(rekeyed))
-    return events + _released(state, replaced.values(), command.at_ns, index)
+    return events + _mark_unused_keys(state, replaced.values(), command.at_ns, index)
 
 
 @decides(RemoveRootKey)
@@ -247,9 +251,10 @@ def is_retired(state: State, key_id: str) -> bool:
     return key is not newest_root_key(state)
 
 
-def _added(state: State, key_id: str, at_ns: int, index: int) -> RootKeyAdded:
+def _root_key_added(state: State, key_id: str, at_ns: int, index: int) -> RootKeyAdded:
     """Return the event that records a new root key, which becomes the active one."""
-    if state.version >= ROTATIONS_VERSION and (active := newest_root_key(state)):
+    active = newest_root_key(state) if state.version >= ROTATIONS_VERSION else None
+    if active is not None:
         # Keep the times ascending even if the clock went back: after a restore the keys may
         # have the same index, and then the time decides which key is active.
         at_ns = max(at_ns, active.create_time + 1)
@@ -260,7 +265,7 @@ def _added(state: State, key_id: str, at_ns: int, index: int) -> RootKeyAdded:
     )
 
 
-def _released(
+def _mark_unused_keys(
     state: State, replaced: Iterable[Variable], at_ns: int, index: int
 ) -> list[Event]:
     """Return the events that mark retired root keys as unused, as they lose their last variables.
@@ -269,20 +274,19 @@ def _released(
     """
     if state.version < ROTATIONS_VERSION:
         return []
-    return [
-        RootKeyUpdated(
-            replace(
+    events: list[Event] = []
+    lost_counts = Counter(one.key_id for one in replaced)
+    for key_id, lost_count in sorted(lost_counts.items()):
+        loses_all = lost_count == state.variables_by_root_key.count(key_id)
+        if loses_all and key_id in state.root_keys and is_retired(state, key_id):
+            unused = replace(
                 state.root_keys[key_id],
                 is_rekeying=False,
                 used_until_time=at_ns,
                 modify_index=index,
             )
-        )
-        for key_id, count in sorted(Counter(one.key_id for one in replaced).items())
-        if count == state.variables_by_root_key.count(key_id)
-        and key_id in state.root_keys
-        and is_retired(state, key_id)
-    ]
+            events.append(RootKeyUpdated(unused))
+    return events
 
 
 def _has_changed(known: Variable | None, cas_index: int | None) -> bool:
