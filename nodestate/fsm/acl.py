@@ -436,8 +436,10 @@ def knows_permit(state: State, accessor_id: str) -> bool:
 def permit_of(state: State, accessor_id: str) -> Permit:
     """Return the current ACL indexes that a caller's permissions depend on.
 
-    Management tokens and agents do not depend on policies. An agent's permit holds until
-    its node is purged, and a task's until its allocation has ended.
+    The first is the token's `modify_index`, and the second the last change of policies or
+    roles; that is 0 for management tokens and agents, which do not depend on policies. An agent
+    has its node's `create_index` in place of a token's index, and a task has its allocation's.
+    So their permits hold until the node is purged or the allocation has ended.
     """
     if accessor_id.startswith(AGENT_PREFIX):
         return Permit(

@@ -26,7 +26,7 @@ FLAG_ONLY_DRAIN: Final = DrainStrategy(deadline=-1_000_000_000)
 
 
 def canonical(node: Node) -> Node:
-    """Return the node as it is stored; doing so twice changes nothing more."""
+    """Return the node in its canonical form; a node that is in that form comes back equal."""
     strategy = node.drain_strategy
     if strategy is None and node.drain:
         strategy = FLAG_ONLY_DRAIN

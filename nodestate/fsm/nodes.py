@@ -103,8 +103,8 @@ def add_node_events(node: Node, *events: NodeEvent) -> tuple[NodeEvent, ...]:
 def without_suspicions(node: Node) -> Node:
     """Return the node without its node events about the condition `unreachable`.
 
-    A node keeps only ten events, and flapping is counted from them, so outdated suspicions must
-    not push the others out.
+    A node keeps only ten events. Outdated suspicions must not push out its missed heartbeats,
+    from which the leader finds that the node is flapping.
     """
     earlier = f"Condition {UNREACHABLE} is "
     kept = (one for one in node.events if not one.message.startswith(earlier))
@@ -145,7 +145,7 @@ def actor_name(state: State, asked_by: str) -> str:
 def new_hold(
     state: State, command: SetEligibility | SetDrain | SetHold, owner: str
 ) -> Hold:
-    """Return a hold that begins with the command, and says who asked and why."""
+    """Return a hold for `owner` that begins at the command's time, with its actor and reason."""
     return Hold(
         owner=owner,
         reason=command.reason,

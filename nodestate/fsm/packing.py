@@ -89,7 +89,10 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
 
 
 class _NodesPiece(msgspec.Struct, array_like=True, gc=False):
-    """Some nodes and their new parts; `is_fresh` resets the dictionary first."""
+    """Some nodes, and the parts that no earlier piece has.
+
+    With `is_fresh`, the reader forgets all earlier parts before it reads this piece.
+    """
 
     is_fresh: bool
     new: _Parts
@@ -135,7 +138,7 @@ class NodePacker:
         self._reset()
 
     def encode(self, items: Iterable[tuple[NodeKey, Node]]) -> bytes:
-        """Return these nodes as the next piece."""
+        """Add these nodes to the next piece, and return that piece encoded."""
         for item in items:
             self.add(item)
         return self.take()

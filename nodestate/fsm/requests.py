@@ -59,7 +59,7 @@ def find_remembered(state: State, origin: Origin) -> Remembered | None:
 
 
 def decide_request(state: State, request: Request) -> Outcome | None:
-    """Return the outcome of a repeated or stale request, `None` for a new one."""
+    """Return the first outcome of a repeated request, a refusal if it is stale, else `None`."""
     origin = request.origin
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:

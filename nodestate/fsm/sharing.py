@@ -73,8 +73,8 @@ def share_loaded(allocation: Allocation) -> None:
     deque(map(force_setattr, repeat(allocation), _ATOM_FIELDS, shared), maxlen=0)
     if allocation.desired_transition == _NO_TRANSITION:
         force_setattr(allocation, "desired_transition", _NO_TRANSITION)
-    # Share only the fields of each score, not whole scores as `_shared_scores` does: a snapshot has
-    # allocations in the order of their ids, so a node's equal scores are far apart.
+    # Share only the fields of each score, not whole scores as `_shared_scores` does. A snapshot
+    # has allocations in the order of their ids, so a node's equal scores are far apart.
     atom = _atoms.setdefault
     for score in _share_planned(allocation):
         known = _scores.setdefault(_encode((score.norm_score, score.scores)), score)

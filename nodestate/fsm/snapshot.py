@@ -73,7 +73,7 @@ _PIECE: Final = msgpack_decoder(_Piece)
 
 
 def encode_pieces(state: State) -> Iterator[bytes]:
-    """Yield the pieces, and `b""` where the caller may pause.
+    """Yield the pieces of a snapshot of the state, and `b""` where the caller may pause.
 
     The state must not change meanwhile: pass a `shallow_copy`.
     """

@@ -244,7 +244,7 @@ def keep_removals(state: State, restored: State) -> None:
 
 
 def is_retired(state: State, key_id: str) -> bool:
-    """Say whether a key was active once, and is no longer."""
+    """Say whether a root key was active once and is no longer; a removed key counts too."""
     key = state.root_keys.get(key_id)
     if key is None:
         return key_id in state.removed_root_keys
