@@ -1,9 +1,9 @@
 """Raft: elections, replication, commit, reads, membership and leadership transfer.
 
-`Engine` gathers the facts, asks `rules` for each decision and carries it out. It runs on
-one event loop and does no I/O itself: what arrives is kept until the next `tick`, and
-journal, connections and snapshots are handed to it. Sections are those of the Raft paper;
-F1 to F23 are faults of the stock PySyncObj, as `tests/replication/README.md` lists them.
+`Engine` gathers the facts, asks `rules` for each decision and carries the decision out. It runs
+on one event loop and does no I/O itself: incoming messages are queued until the next `tick`, and
+the journal, connections and snapshots are handed to it. Section numbers are those of the Raft
+paper. F1 to F23 are faults of the stock PySyncObj, which `tests/replication/README.md` lists.
 """
 
 import math
@@ -51,21 +51,22 @@ from nodestate.storage.records import Entry
 
 NO_LEADER: Final = "No cluster leader"
 UNCOMMITTED_BYTES_MAX: Final = 128 << 20
-"""Proposals are refused while this much is appended and not committed. Without a limit the
-log would grow for as long as the disks of a majority hang."""
+"""Proposals are refused while this many bytes are appended and not committed. Without a limit
+the log would grow for as long as the disks of a majority hang."""
 DISK_TIMEOUTS_MAX: Final = 5
-"""Slow disks put off an election by at most this many of the longest election timeouts."""
+"""A slow disk postpones an election by at most this many times the longest election timeout."""
 APPLY_ENTRIES_MAX: Final = 256
 APPLY_S_MAX: Final = 0.005
-"""One tick applies at most so many entries, for about so long (F23)."""
+"""One tick applies at most `APPLY_ENTRIES_MAX` entries, for about `APPLY_S_MAX` seconds (F23)."""
 COMMIT_HOLD_S_MAX: Final = 0.002
 STREAK_COMMITS_MIN: Final = 8
-"""Once this many commits in a row were each followed by a new entry within
-`COMMIT_HOLD_S_MAX`, the commit index waits that long to travel with the next entry. With one
-client that saves a third of the messages; a single write is announced at once."""
+"""A streak is a run of commits that were each followed by a new entry within
+`COMMIT_HOLD_S_MAX`. Once a streak has this many commits, the leader holds the commit index back
+for up to that time, to send it with the next entry. With one client that saves a third of the
+messages; the commit of a single write is still sent at once."""
 STREAK_ENTRIES_MAX: Final = 2
-"""A commit of more entries ends a streak: followers should apply those while the leader
-answers its clients, and not on the way to storing the next ones."""
+"""A commit of more entries than this ends a streak. Followers should apply so many entries while
+the leader answers its clients, and not when they have the next entries to store."""
 _ROLES: Final = {
     FOLLOWER: Role.FOLLOWER,
     CANDIDATE: Role.CANDIDATE,
@@ -82,10 +83,11 @@ class Timeouts(NamedTuple):
 
 
 class EngineConfig(NamedTuple):
-    """Who a server is and what it knows when it starts.
+    """A server's identity, and what the server knows when it starts.
 
-    `applied_index` is the last entry in the state that it starts with. The log is
-    known to be committed up to `commit_index`.
+    `incarnation` is the random id of the server's data directory. `applied_index` is the last
+    entry in the state that the server starts with. The log is known to be committed up to
+    `commit_index`.
     """
 
     server_id: str
@@ -97,28 +99,30 @@ class EngineConfig(NamedTuple):
 
 
 class Installs(Protocol):
-    """Sends snapshots to followers and installs the leader's; no call waits."""
+    """Sends snapshots to followers, and installs the leader's snapshot. No method blocks."""
 
     def need_snapshot(self, peer_id: str) -> None:
-        """Send one to a follower whose next entry is no longer in the log.
+        """Start sending a snapshot to a follower whose next entry is no longer in the log.
 
-        Does nothing if that is under way.
+        Does nothing if a snapshot is being sent to that follower already.
         """
 
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
-        """Take a piece from the leader of this term."""
+        """Handle a chunk of a snapshot from the leader of the current term."""
 
     def on_snapshot_reply(self, peer_id: str, reply: SnapshotReply) -> None:
-        """Take a follower's answer to a piece."""
+        """Handle a follower's reply to a chunk of a snapshot."""
 
 
 class EnginePorts(NamedTuple):
     """The journal, callbacks and clock that the engine is given.
 
-    `apply` is called with the index and body of each committed entry, once and in order;
-    `wake` asks for a tick soon; `members_changed` is called when another configuration is
-    in effect. Before a large entry is applied, `prepare` is called with it until it returns
-    true: once in a tick, unless this is a follower that is behind.
+    `apply` is called with the index and body of each committed entry, once and in order. `wake`
+    asks for a tick soon. `members_changed` is called when another configuration takes effect.
+
+    Before a large entry is applied, `prepare` is called with the entry until it returns true.
+    That is one call in each tick, except on a follower that is behind, which makes all the calls
+    in one tick.
     """
 
     journal: Journal
@@ -135,7 +139,10 @@ class EnginePorts(NamedTuple):
 
 
 class _ReadRound(NamedTuple):
-    """A round of heartbeats that confirms leadership for all reads that wait for it."""
+    """A ReadIndex round: heartbeats that confirm the leadership for all waiting reads.
+
+    The round succeeds once a majority has answered the message `sequence`, or a later one.
+    """
 
     commit_index: int
     sequence: int
@@ -143,7 +150,7 @@ class _ReadRound(NamedTuple):
 
 
 class _LeadershipTransfer(NamedTuple):
-    """A leadership transfer that is under way."""
+    """A leadership transfer that is under way; `is_asked` is set once TimeoutNow is sent."""
 
     peer_id: str
     give_up_at_s: float
@@ -151,7 +158,7 @@ class _LeadershipTransfer(NamedTuple):
 
 
 class _Awaited(NamedTuple):
-    """A commit index that the leader had at a time, and that is not applied here yet."""
+    """A commit index that the leader had at `at_s`, and that is not applied here yet."""
 
     commit_index: int
     at_s: float
@@ -160,9 +167,10 @@ class _Awaited(NamedTuple):
 class Engine(SyncObjBase):
     """One server's part in Raft.
 
-    PySyncObj keeps role, term, vote, leader, commit and applied index, and has the methods
-    that read and change them: see `pysyncobj` for their names. Its constructor reads every
-    attribute before this one is done, so this class must have no properties.
+    The base class, from PySyncObj, keeps the role, term, vote, leader, commit index and applied
+    index, and has the methods that read and change them: `pysyncobj` lists their names. This
+    class must have no properties, because the base's constructor reads every attribute before
+    `Engine.__init__` has finished.
     """
 
     def __init__(self, config: EngineConfig, ports: EnginePorts) -> None:
@@ -200,8 +208,9 @@ class Engine(SyncObjBase):
         )
         self._heartbeat_due_at_s = 0.0
         self._majority_check_due_at_s = -math.inf
-        # Bytes appended since the entry at the mark was. Counted anew once that one is
-        # committed, so that there is never more than twice the limit.
+        # The bytes appended after the entry at `_uncommitted_mark`. When that entry is committed,
+        # the mark moves to the end of the log and the count restarts at 0. So at most twice
+        # `UNCOMMITTED_BYTES_MAX` is ever uncommitted.
         self._uncommitted_bytes = 0
         self._uncommitted_mark = 0
         self._read: _ReadRound | None = None
@@ -214,11 +223,13 @@ class Engine(SyncObjBase):
         self._leader_heard_at_s: float | None = None
         self._contact = Contact()
         self._contact_term = 0
+        # The index that `is_caught_up` waits for: the commit index in the first message from a
+        # leader, or the first entry of this server's own term if it was elected before that.
         self._contact_commit_index: int | None = None
         # The state here is as new as the leader's was at this time.
         self._current_at_s = -math.inf
         self._awaited: _Awaited | None = None
-        # What this server has committed as leader and not applied; at most one for an entry.
+        # The commits that this server made as leader and has not applied yet, oldest first.
         self._own_commits: deque[_Awaited] = deque()
 
         super().__init__(
@@ -237,6 +248,7 @@ class Engine(SyncObjBase):
         self._read_configurations()
 
     def _load_hard_state(self) -> None:
+        """Load the term and vote from the journal, and set the first election deadline."""
         stored_term = self._log.getCurrentTerm()
         self._term = max(stored_term, self._last_term())
         is_vote_current = stored_term == self._term
@@ -246,10 +258,10 @@ class Engine(SyncObjBase):
             # There is no other leader that an election could disturb.
             self._election_due_at_s = self._clock.monotonic_s()
 
-    # The tick: everything happens here, or is begun by a call of the replica
+    # The tick. All work happens in a tick, or begins with a call from the replica.
 
     def tick(self) -> None:
-        """Handle what has arrived, then do all that is due."""
+        """Handle the queued messages, lead or hold an election, and apply committed entries."""
         while self._inbox:
             self._on_message(*self._inbox.popleft())
         if self._state == LEADER:
@@ -263,7 +275,7 @@ class Engine(SyncObjBase):
             commits.popleft()
 
     def deliver(self, peer_id: str, message: EngineMessage) -> None:
-        """Keep a peer's message for the next tick."""
+        """Queue a peer's message for the next tick."""
         self._inbox.append((peer_id, message))
         self._wake()
 
@@ -296,10 +308,14 @@ class Engine(SyncObjBase):
         self._wake()
 
     def on_durable(self) -> None:
-        """Send what waited for the disk, and count what is durable."""
+        """Handle a sync of the journal: send the messages that waited for it.
+
+        Also asks for a tick if the sync may commit an entry or move an election on.
+        """
         self._outbox.release()
         if self._state == LEADER:
-            # Our disk alone commits nothing; a follower's answer will bring a tick.
+            # With other voters, the leader's sync commits nothing until a follower has the entry
+            # too. If no follower has it yet, the follower's reply will cause the tick.
             is_alone = len(self._configurations.voters()) == 1
             if is_alone or self._followers.has_any_beyond(self._commit_index):
                 self._wake()
@@ -307,26 +323,28 @@ class Engine(SyncObjBase):
             self._wake()
 
     def post(self, peer_id: str, message: EngineMessage) -> None:
-        """Send a message that shows our term or vote, once those are durable (F6)."""
+        """Send a message once this server's current term and vote are durable (F6)."""
         position = self._log.hard_state_position
         self._outbox.post(peer_id, message, position=position)
 
     # Elections (section 5.2)
 
     def _put_off_election(self) -> None:
+        """Restart the election timer with a new random timeout."""
         low, high = self._timeouts.election_s_min, self._timeouts.election_s_max
         timeout_s = low + (high - low) * self._ids.jitter()
         self._election_due_at_s = self._clock.monotonic_s() + timeout_s
 
     def _stand_if_due(self) -> None:
+        """Start a pre-vote if an election is due, unless the term or vote is not durable yet."""
         now = self._clock.monotonic_s()
         voters = self._configurations.voters()
         is_due = now >= self._election_due_at_s or self._first_election.is_due(
             now, voters
         )
         if self._journal.durable_position() < self._log.hard_state_position:
-            # No message reveals our term or vote before they are durable, so another
-            # election before that would be useless.
+            # No vote request leaves before the term and vote are durable, so another election
+            # before then would be useless.
             if self._disk_awaited_since_s is None:
                 self._disk_awaited_since_s = now
             if is_due:
@@ -335,18 +353,21 @@ class Engine(SyncObjBase):
             waited_s = now - self._disk_awaited_since_s
             self._disk_awaited_since_s = None
             if waited_s > self._timeouts.heartbeat_s:
-                # Give the election as much longer as our disk took, and as the others'
-                # may take: with disks slower than an election timeout nobody would ever
-                # win. A disk that hung for long may be fast again, hence the limit.
+                # Extend the election by twice the wait: once for this server's disk, and once for
+                # the voters' disks. Otherwise, with disks slower than an election timeout, no
+                # candidate would ever win. The extension has a limit, because a disk that hung
+                # for long may be fast again.
                 longest_s = DISK_TIMEOUTS_MAX * self._timeouts.election_s_max
                 self._election_due_at_s += min(2 * waited_s, longest_s)
         elif is_due:
             self._stand()
 
     def _stand(self) -> None:
-        """Ask whether we would be elected, before a new term disturbs anyone.
+        """Start a pre-vote: ask whether the voters would elect this server in the next term.
 
-        This is the pre-vote of the Raft thesis, section 9.6 (F18).
+        A pre-vote raises no term, so a server that cannot win deposes no leader (Raft thesis,
+        section 9.6; F18). A server without a vote only forgets its leader, except in the case
+        that `_is_leaving` describes.
         """
         self._put_off_election()
         self._first_election.end()
@@ -360,11 +381,13 @@ class Engine(SyncObjBase):
         self._count_pre_votes()
 
     def _is_leaving(self) -> bool:
-        """Say whether this voter's removal is in its log, and not known to be committed.
+        """Say whether this server still has a vote in the last committed configuration.
 
-        It still stands if a candidate needs its vote, and does not count its own (Raft
-        thesis, 4.2.2). Of two voters it may be the only one with that entry, and would
-        refuse the other for ever.
+        Call only if the server has no vote in the latest configuration: true then means that its
+        removal is in its log, but not known to be committed. Such a server still campaigns after
+        a candidate has asked for its vote, without counting its own (Raft thesis, 4.2.2).
+        Otherwise two voters could be stuck: if only the leaving one has the removal entry, it
+        refuses the other's shorter log for ever.
         """
         _, committed = self._configurations.as_of(self._commit_index)
         return committed.has_vote(self._server_id, self._incarnation)
@@ -375,7 +398,7 @@ class Engine(SyncObjBase):
             self._campaign(is_transfer=True)
 
     def _campaign(self, *, is_transfer: bool) -> None:
-        """Begin a new term as its candidate."""
+        """Begin a new term as a candidate, and ask the voters for their votes."""
         self._put_off_election()
         self._pre_votes = None
         self._leader_id = None
@@ -399,7 +422,11 @@ class Engine(SyncObjBase):
                 self.post(peer_id, request)
 
     def _on_request_vote(self, peer_id: str, message: RequestVote) -> None:
-        """Answer any candidate, also one that is no member as far as this server knows."""
+        """Answer a request for a vote or a pre-vote, even from a server that is no known member.
+
+        A vote request of a later term gets no answer while a leader is heard, unless it is part
+        of a leadership transfer.
+        """
         request = VoteRequest(
             peer_id,
             message.term,
@@ -437,7 +464,8 @@ class Engine(SyncObjBase):
 
     def _on_vote_reply(self, peer_id: str, message: VoteReply) -> None:
         if message.is_granted and message.incarnation not in ("", self._incarnation):
-            # This vote was given to another machine with our server's name.
+            # The vote was for a candidate with this server's id, but another data directory. An
+            # empty incarnation comes from a release that does not send one.
             return
         if message.is_pre_vote and message.is_granted:
             if self._pre_votes is not None and message.term == self._term + 1:
@@ -465,12 +493,12 @@ class Engine(SyncObjBase):
             self._become_leader()
 
     def _has_majority(self, votes: Iterable[str]) -> bool:
-        """Say whether a majority of the voters is among these (F12)."""
+        """Say whether the servers in `votes` include a majority of the voters (F12)."""
         voters = set(self.configuration().voters())
         return len(voters.intersection(votes)) >= rules.quorum_size(len(voters))
 
     def _follow(self, term: int, leader_id: str | None) -> None:
-        """Be a follower in `term`, which may be new; the leader may not be known yet."""
+        """Become a follower in `term`, which may be new. `leader_id` is `None` if unknown."""
         if self._state != FOLLOWER:
             self._set_role(FOLLOWER)
         if term > self._term:
@@ -485,7 +513,10 @@ class Engine(SyncObjBase):
             self._logger.info("leadership lost", term=self._term)
 
     def _follow_leader(self, leader_id: str, term: int) -> None:
-        """Follow the leader that a message came from."""
+        """Follow the leader that a message came from, and restart the election timer.
+
+        Raises JournalError if this server leads in the same term.
+        """
         if self.is_leader() and term == self._term:
             raise JournalError(f"{leader_id} leads in term {term}, as we do")
         self._follow(term, leader_id)
@@ -497,12 +528,13 @@ class Engine(SyncObjBase):
     # The leader: append, send, count, commit (sections 5.3 and 5.4)
 
     def _become_leader(self) -> None:
-        """Probe every follower, and open the term with an entry of its own (F1, F11)."""
+        """Take the lead: probe every follower, and append the term's first entry (F1, F11)."""
         self._set_role(LEADER)
         self._leader_id = self._server_id
         self._disk_awaited_since_s = None
         self._followers.clear()
-        # A member whose removal is committed is gone. Sending to it would bring it back.
+        # Replicate to a removed member only while its removal is uncommitted. After that the
+        # member is gone, and sending to it would bring it back.
         is_change_open = self.configuration_index() > self._commit_index
         self._serve_members(are_leaving_kept=is_change_open)
         self._transfer = None
@@ -517,6 +549,7 @@ class Engine(SyncObjBase):
         self._lead()
 
     def _stop_leading(self) -> None:
+        """Drop the followers and any transfer, and fail the ReadIndex round that is open."""
         # From here on the state is as old as the last contact with a majority.
         there_at_s = self._majority_there_at_s(self._clock.monotonic_s())
         self._contact.at_s = max(self._contact.at_s, there_at_s)
@@ -531,6 +564,11 @@ class Engine(SyncObjBase):
             read.done(None)
 
     def _lead(self) -> None:
+        """Do a leader's work for one tick: commit, send, confirm reads, and move a transfer on.
+
+        Steps down instead if no majority answered within the shortest election timeout
+        (check-quorum).
+        """
         now = self._clock.monotonic_s()
         if now >= self._majority_check_due_at_s:
             self._majority_check_due_at_s = now + self._timeouts.heartbeat_s / 4
@@ -548,11 +586,11 @@ class Engine(SyncObjBase):
         self._hand_over(now)
 
     def propose(self, body: bytes) -> tuple[int, int]:
-        """Append a body to the log and return its index and term.
+        """Append a body to the log, and return its index and term.
 
-        Raises NoLeaderError if this server does not lead or is handing over, TooBusyError
-        if too much is not committed, and RequestError if the body is too large; then
-        nothing was appended.
+        Raises NoLeaderError if this server does not lead or is transferring its leadership,
+        TooBusyError if too many bytes are uncommitted, and RequestError if the body is too large.
+        After any of these errors, nothing was appended.
         """
         if self._state != LEADER or self._transfer is not None:
             raise NoLeaderError(NO_LEADER)
@@ -572,13 +610,16 @@ class Engine(SyncObjBase):
             self._streak_timer.cancel()
             self._streak_timer = None
             self._streak_count += 1
-        # If no follower may be sent more now, an answer or the disk will wake us.
+        # If no follower may be sent entries now, a reply or a sync will cause the next tick.
         if self._followers.may_send(index):
             self._wake()
         return index, term
 
     def await_commit(self, peer_id: str, index: int) -> None:
-        """Tell this follower at once when the entry that it proposed is committed."""
+        """Record that a follower proposed entry `index`, so its commit is sent without delay.
+
+        A client waits on that follower, so a streak must not hold the commit index back.
+        """
         progress = self._followers.get(peer_id)
         if progress is not None:
             progress.awaited_index = index
@@ -593,7 +634,10 @@ class Engine(SyncObjBase):
         self._streak_count = 0
 
     def _send_entries(self) -> None:
-        """Send each follower what it lacks, once, without waiting (F1, F15, F20, F21)."""
+        """Send followers the entries and commit index that they lack (F1, F15, F20, F21).
+
+        Every connected follower gets a message if a heartbeat or a ReadIndex round is due.
+        """
         now = self._clock.monotonic_s()
         is_heartbeat_due = now >= self._heartbeat_due_at_s
         if is_heartbeat_due:
@@ -619,7 +663,10 @@ class Engine(SyncObjBase):
                 self._logger.error("acknowledgement out of bounds", peer=peer_id)
 
     def _advance_commit(self) -> None:
-        """Commit what a majority has durably, if the entry is of our own term (F3)."""
+        """Commit up to the last entry that a majority has durably, if it is of this term (F3).
+
+        A leader that commits its own removal steps down.
+        """
         if self._commit_index == self._journal.last_index():
             return
         before, own = self._commit_index, self._journal.durable_index()
@@ -654,7 +701,10 @@ class Engine(SyncObjBase):
     def _of_voters(
         self, own: float, others: Callable[[Progress], float]
     ) -> list[float]:
-        """Return a value for each voter: `own` if we are one, `others` of the rest."""
+        """Return one value for each voter: `own` for this server, `others(progress)` for a peer.
+
+        A peer that this server does not replicate to has the value 0.
+        """
         values: list[float] = []
         for voter in self._configurations.voters():
             if voter == self._server_id:
@@ -665,12 +715,13 @@ class Engine(SyncObjBase):
         return values
 
     def _majority_there_at_s(self, now: float) -> float:
+        """Return the latest time at which a majority was certainly in contact; see `Contact`."""
         return rules.majority_heard_at_s(
             self._of_voters(now, lambda progress: progress.contact.at_s)
         )
 
     def _on_snapshot_reply(self, peer_id: str, message: SnapshotReply) -> None:
-        """Count the follower as alive (F20), and pass the answer on."""
+        """Count the follower as alive (F20), and pass its reply on to `Installs`."""
         if message.term > self._term:
             self._follow(message.term, None)
             return
@@ -681,7 +732,7 @@ class Engine(SyncObjBase):
         self._installs.on_snapshot_reply(peer_id, message)
 
     def on_installed(self, peer_id: str, index: int) -> None:
-        """Send a follower what comes after the snapshot that it has installed."""
+        """Resume replication to a follower that has installed a snapshot up to entry `index`."""
         progress = self._followers.get(peer_id)
         if progress is not None and index <= self._journal.last_index():
             progress.on_installed(index)
@@ -730,7 +781,11 @@ class Engine(SyncObjBase):
             self._reply(leader_id, message, verified_index=verified_index)
 
     def _store(self, message: AppendEntries) -> None:
-        """Append what is new; cut only at a real conflict, never what is committed (F1)."""
+        """Append the message's entries that the log lacks.
+
+        The log is truncated only from an entry whose term differs from the leader's (F1). Raises
+        JournalError if that entry is committed.
+        """
         last_index = self._journal.last_index()
         position = rules.first_new_entry(
             message.entries,
@@ -766,10 +821,12 @@ class Engine(SyncObjBase):
         verified_index: int | None,
         hint: ConflictHint = ConflictHint(0, 0),  # noqa: B008  immutable
     ) -> None:
-        """Answer with our term and the message's number (F3); `None` is a rejection.
+        """Answer AppendEntries with this server's term and the message's sequence (F3).
 
-        Entries are acknowledged once they are durable (F5). A message without entries asks
-        whether we are alive: that is answered at once, however slow the disk is.
+        `verified_index` is how far the log matches the leader's, or `None` to reject the message.
+        Entries are acknowledged once they are durable (F5). A message without entries is a
+        heartbeat: its reply does not wait for earlier entries to be synced, and acknowledges only
+        those that are durable already.
         """
         position = self._log.hard_state_position
         if verified_index is not None:
@@ -789,20 +846,24 @@ class Engine(SyncObjBase):
         self._outbox.post(leader_id, reply, position=position)
 
     def _note_contact(self, message: AppendEntries) -> None:
-        """Find out when the message was sent at the earliest, and how new the state is.
+        """Update from a leader's message when the leader was last alive, and the state's age.
 
-        The message may have waited for as long as this process stood still. But it was
-        sent after the answer that it says to have got.
+        The time at which the message is read proves nothing: it may have waited in a buffer while
+        this process was frozen. But the leader sent it after receiving this server's reply to the
+        message `heard_sequence`, so the time of that reply counts.
         """
         now, contact = self._clock.monotonic_s(), self._contact
         if message.term != self._contact_term:
             self._contact_term = message.term
             contact.restart()
+        # An earlier release sends no `heard_sequence`, so the time of reading has to do.
         if message.heard_sequence is None:
             contact.at_s = now
         else:
             contact.on_answered(message.heard_sequence)
         contact.on_sent(message.sequence, now)
+        # The leader is not sure that it still leads, or has had no reply from here yet. Its
+        # commit index then proves nothing about the age of the state.
         if message.heard_sequence == 0:
             return
         applied, awaited = self._applied_index, self._awaited
@@ -815,7 +876,10 @@ class Engine(SyncObjBase):
             self._awaited = _Awaited(message.commit_index, contact.at_s)
 
     def _on_snapshot_chunk(self, leader_id: str, message: SnapshotChunk) -> None:
-        """Pass a piece on, if it is this term's leader's; no index moves (F2)."""
+        """Pass a snapshot's chunk on to `Installs`, or reject it if its term is old.
+
+        A chunk moves neither the commit index nor the applied index (F2).
+        """
         if message.term < self._term:
             reply = SnapshotReply(
                 self._term, message.sequence, message.index, 0, is_installed=False
@@ -828,7 +892,10 @@ class Engine(SyncObjBase):
     def adopt_snapshot(
         self, index: int, configuration_index: int, configuration: Configuration
     ) -> None:
-        """Go on from a snapshot that is durable here, with the log reset to it."""
+        """Take the applied index, commit index and members from an installed snapshot.
+
+        Call once the snapshot is durable, and the log has been reset to it.
+        """
         assert index > self._applied_index, (index, self._applied_index)
         self._applied_index = index
         self._commit_index = max(self._commit_index, index)
@@ -855,13 +922,14 @@ class Engine(SyncObjBase):
                 self._wake()
                 return
 
-    # Reads that see all that was acknowledged before (section 8, ReadIndex)
+    # Linearizable reads (section 8, ReadIndex)
 
     def begin_read(self, done: Callable[[int | None], None]) -> None:
-        """Call `done` with the commit index once a majority confirms that we still lead.
+        """Start a ReadIndex round: call `done` once a majority confirms that this server leads.
 
-        Whatever was acknowledged before the call is at or below that index. `done` is
-        given `None` if leadership cannot be confirmed. One round at a time.
+        `done` gets the commit index as of this call, which covers every write acknowledged before
+        the call. It gets `None` if the leadership cannot be confirmed. Only one round may be open
+        at a time.
         """
         assert self._read is None, "one round at a time"
         if not self.is_ready_to_lead():
@@ -874,6 +942,7 @@ class Engine(SyncObjBase):
         self._wake()
 
     def _settle_read(self) -> None:
+        """Finish the open ReadIndex round if a majority has answered it."""
         read = self._read
         if read is None:
             return
@@ -885,11 +954,12 @@ class Engine(SyncObjBase):
     # Members (section 6, and 4.1 of the thesis: one vote at a time)
 
     def propose_members(self, configuration: Configuration) -> tuple[int, int]:
-        """Append who the members are from here on; it is in effect at once (F22).
+        """Append a new configuration, and return its index and term.
 
-        Raises NoLeaderError unless this server leads and has an entry of its own term
-        committed, and RequestError if another change is under way or this one cannot be
-        made in one step.
+        The configuration takes effect at once, before it is committed (F22). Raises NoLeaderError
+        unless this server leads, has applied an entry of its own term, and is not transferring
+        its leadership. Raises RequestError if another change is under way, or if this change is
+        not safe to make in one step.
         """
         if not self.is_ready_to_lead() or self._transfer is not None:
             raise NoLeaderError(NO_LEADER)
@@ -900,17 +970,19 @@ class Engine(SyncObjBase):
         index, term = self._append(body)
         self._configurations.append(index, configuration)
         self._serve_members(are_leaving_kept=True)
-        # Send it to everyone now. A follower that owes an answer would get it with its next
-        # batch, and one that is being removed gets no more once the others have committed.
+        # Send the entry to all followers now. Otherwise a follower with entries in flight would
+        # get it only with its next batch, and a follower that is being removed gets no next batch
+        # once the others have committed the removal.
         self._heartbeat_due_at_s = self._clock.monotonic_s()
         self._wake()
         self._members_changed()
         return index, term
 
     def _serve_members(self, *, are_leaving_kept: bool) -> None:
-        """Replicate to the members of the latest configuration.
+        """Set the followers to the members of the latest configuration.
 
-        Removed members get entries until their removal is committed, so that they learn of it.
+        With `are_leaving_kept`, members that this configuration removes stay followers too. They
+        need entries until their removal is committed, so that they learn of it.
         """
         served = list(self.configuration().members)
         if are_leaving_kept:
@@ -925,10 +997,10 @@ class Engine(SyncObjBase):
         self._followers.set_members(incarnations, self._clock.monotonic_s())
 
     def _resign(self) -> None:
-        """Step down after our own removal, and send TimeoutNow to the best successor."""
+        """Step down after this leader's removal, and send TimeoutNow to the best successor."""
         successor, term = self.best_successor(), self._term
         self._logger.info("leader removed from the cluster", successor=successor)
-        # The others have to learn of the commit from us, before we are gone.
+        # Send the commit index first: the followers must learn that the removal is committed.
         self._end_streak()
         self._send_entries()
         if successor is not None:
@@ -936,12 +1008,13 @@ class Engine(SyncObjBase):
         self._follow(term, None)
 
     def _read_configurations(self) -> None:
-        """Take into effect what the log says of the members."""
+        """Put into effect the log's configuration entries that follow the latest known one."""
         first = max(self.configuration_index(), self._journal.base_index()) + 1
         for index in range(first, self._journal.last_index() + 1):
             self._note_configuration(self._journal.entry(index))
 
     def _note_configuration(self, entry: Entry) -> bool:
+        """Put the entry's configuration into effect; return false if the entry holds none."""
         if entry.body[:1] != entries.CONFIGURATION_MARK:
             return False
         body = entries.decode_body(entry.body)
@@ -950,7 +1023,7 @@ class Engine(SyncObjBase):
         return True
 
     def configuration(self) -> Configuration:
-        """Return the members in effect: those of the last such entry in the log."""
+        """Return the configuration in effect: the last one in the log, committed or not."""
         return self._configurations.latest()
 
     def configuration_index(self) -> int:
@@ -958,24 +1031,25 @@ class Engine(SyncObjBase):
         return self._configurations.latest_index()
 
     def configuration_as_of(self, index: int) -> tuple[int, Configuration]:
-        """Return the members in effect at entry `index`, and the index that set them."""
+        """Return the entry index and content of the configuration in effect at entry `index`."""
         return self._configurations.as_of(index)
 
     def forget_configurations_before(self, index: int) -> None:
-        """Keep no configuration that was superseded before entry `index`."""
+        """Forget the configurations that are older than the one in effect at entry `index`."""
         self._configurations.drop_before(index)
 
     def has_vote(self) -> bool:
-        """Say whether this server, with this data directory, votes and counts."""
+        """Say whether this server, with its present incarnation, is a voter."""
         return self.configuration().has_vote(self._server_id, self._incarnation)
 
     # Leadership transfer (thesis, section 3.10)
 
     def begin_transfer(self, peer_id: str) -> None:
-        """Hand leadership to a voter: send it the whole log, then TimeoutNow.
+        """Start a leadership transfer to a voter: send it the whole log, then TimeoutNow.
 
-        No proposals are taken meanwhile. It succeeds or is given up within the longest
-        election timeout. Raises NoLeaderError or RequestError.
+        Proposals are refused meanwhile. The transfer succeeds or is given up within the longest
+        election timeout. Raises NoLeaderError if this server does not lead, and RequestError if
+        the peer is not another voter.
         """
         if not self.is_leader():
             raise NoLeaderError(NO_LEADER)
@@ -991,6 +1065,7 @@ class Engine(SyncObjBase):
         return self._transfer is not None
 
     def _hand_over(self, now: float) -> None:
+        """Send TimeoutNow once the transfer's target has the whole log; give up at the deadline."""
         transfer = self._transfer
         if transfer is None:
             return
@@ -1012,7 +1087,11 @@ class Engine(SyncObjBase):
             self.campaign_at_once()
 
     def best_successor(self) -> str | None:
-        """Return the voter with most of the log among those heard of lately, if any."""
+        """Return the voter with the longest matching log, or `None` if no voter qualifies.
+
+        A voter qualifies if it answered within the shortest election timeout, and is not
+        installing a snapshot.
+        """
         now = self._clock.monotonic_s()
         found: tuple[int, str] | None = None
         for peer_id in self.configuration().voters():
@@ -1028,22 +1107,22 @@ class Engine(SyncObjBase):
     # What the replica asks
 
     def leadership(self) -> tuple[int, int, str | None, bool]:
-        """Return a value that differs whenever role, term, leader or readiness does."""
+        """Return the role, term, leader and readiness to lead, for detecting a change of any."""
         return self._state, self._term, self._leader_id, self.is_ready_to_lead()
 
     def role(self) -> Role:
-        """Return what this server is at the moment."""
         return _ROLES[self._state]
 
     def is_ready_to_lead(self) -> bool:
-        """Say whether it leads and has applied an entry of its own term (F11)."""
+        """Say whether this server leads and has applied an entry of its own term (F11)."""
         return self._state == LEADER and self._applied_index >= self._noop_index
 
     def surely_leads(self) -> bool:
-        """Say whether this leader has committed in its term, and no other can lead yet.
+        """Say whether this server leads, has committed in its term, and no other can lead yet.
 
-        A voter that has answered us votes for no other server for the shortest election
-        timeout.
+        A voter that has answered the leader votes for no other server for the shortest election
+        timeout. So no other leader is elected within that time of a majority's last contact,
+        except by a leadership transfer.
         """
         if not self.is_leader() or self._commit_index < self._noop_index:
             return False
@@ -1051,9 +1130,10 @@ class Engine(SyncObjBase):
         return now - self._majority_there_at_s(now) < self._timeouts.election_s_min
 
     def hears_a_leader(self) -> bool:
-        """Say whether it leads, or has read a leader's message lately.
+        """Say whether this server leads, or heard its leader within the shortest election timeout.
 
-        The message may have waited in a buffer; `state_age_s` allows for that.
+        This goes by when the message was read, though it may have waited in a buffer.
+        `state_age_s` does allow for that wait.
         """
         if self.is_leader():
             return True
@@ -1063,10 +1143,10 @@ class Engine(SyncObjBase):
         return silence_s < self._timeouts.election_s_min
 
     def is_caught_up(self) -> bool:
-        """Say whether all is applied that was committed when a leader was first heard.
+        """Say whether this server has applied all that was committed when it first had a leader.
 
-        A leader knows what is committed only once an entry of its own term is: an
-        applied entry of that term is the sign (F11).
+        The last applied entry must also be of the current term, because a new leader knows the
+        true commit index only once an entry of its own term is committed (F11).
         """
         applied = self._applied_index
         if self._contact_commit_index is None or applied < self._contact_commit_index:
@@ -1074,10 +1154,10 @@ class Engine(SyncObjBase):
         return self._journal.term_at(applied) == self._term
 
     def last_contact_s(self) -> float | None:
-        """Return for how long the leader, or for a leader a majority, may be unreachable.
+        """Return the seconds since the last contact with the leader; `None` if there was none.
 
-        It is counted from when that server was sent what it has answered. 0.0 for a leader
-        that hears its heartbeats answered, `None` if there was no contact yet.
+        On a leader, this is the contact with a majority, and up to two heartbeats count as 0.0. A
+        contact dates from when this server sent the message that was answered; see `Contact`.
         """
         now = self._clock.monotonic_s()
         if self.is_leader():
@@ -1086,10 +1166,10 @@ class Engine(SyncObjBase):
         return None if self._contact.at_s == -math.inf else now - self._contact.at_s
 
     def state_age_s(self) -> float | None:
-        """Return how old the state here may be, `None` if that is not known.
+        """Return how many seconds old this server's state may be, `None` if that is not known.
 
-        The state has every entry that was committed that long ago. If the server leads, or
-        hears its leader, but lags in applying, the age is that of the first entry that it lacks.
+        The state has every entry that was committed that long ago. If the server leads, or hears
+        its leader, but lags in applying, the age is that of the first unapplied entry.
         """
         if self.is_ready_to_lead():
             lag_s = self._clock.monotonic_s() - self._lagging_since_s()
@@ -1105,12 +1185,15 @@ class Engine(SyncObjBase):
         return self._own_commits[0].at_s if self._own_commits else math.inf
 
     def slowest_index(self) -> int:
-        """Return how far the slowest live follower's log goes; ours if there is none."""
+        """Return the lowest match index of the live followers; without any, the log's end."""
         since_s = self._clock.monotonic_s() - self._timeouts.election_s_min
         return self._followers.slowest_index(since_s)
 
     def follower(self, peer_id: str) -> tuple[int, float] | None:
-        """Return what a follower has durably and how long ago it answered, on the leader."""
+        """Return a follower's match index, and the seconds since its last reply.
+
+        Returns `None` unless this server leads and replicates to the peer.
+        """
         progress = self._followers.get(peer_id)
         if progress is None:
             return None

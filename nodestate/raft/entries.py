@@ -1,7 +1,7 @@
 """The body of a log entry: one byte for its kind, then its content.
 
 The first four kinds have PySyncObj's numbers. An entry that cannot be decoded is never skipped: a
-newer server may have applied it, and their states would differ from there on.
+server of a newer release may have applied it, and the servers' states would differ from there on.
 """
 
 from typing import Annotated, Final
@@ -26,7 +26,8 @@ COMPRESSED_COMMAND: Final = 4
 # A frame holds 8 MiB; the rest is room for the message around one entry.
 BODY_BYTES_MAX: Final = (8 << 20) - (64 << 10)
 COMPRESSED_BYTES_MIN: Final = 16 << 10
-"""The log since the last snapshot is in memory, and a large plan shrinks to a tenth."""
+"""Smaller commands are not compressed. Compression saves memory: the log since the last snapshot
+is kept there, and a large plan shrinks to a tenth."""
 
 NOOP_BODY: Final = bytes([NOOP])
 ELECTION_BOOT_ID: Final = ""
@@ -34,7 +35,11 @@ CONFIGURATION_MARK: Final = bytes([CONFIGURATION])
 
 
 class Envelope(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A command and whose request it is."""
+    """A command, with the ids by which the state machine recognises a repeat of it.
+
+    `origin` is the id of the proposal. Its proposer no longer waits for sequences below `floor`,
+    so the state machine may forget their outcomes.
+    """
 
     origin: Origin
     command: Command
@@ -42,12 +47,12 @@ class Envelope(msgspec.Struct, frozen=True, gc=False, array_like=True):
     idempotency: IdempotencyKey | None = None
 
     def request(self) -> Request:
-        """Return what the state machine remembers the outcome under."""
+        """Return the ids under which the state machine remembers the command's outcome."""
         return Request(self.origin, self.floor, self.idempotency)
 
 
 class Noop(msgspec.Struct, frozen=True, gc=False):
-    """An entry that changes nothing; one that a proposer waits for has an origin."""
+    """An entry that changes no state. A barrier and a term's first entry have an `origin`."""
 
     origin: Origin | None
 
@@ -74,35 +79,35 @@ def encode_command(
 ) -> bytes:
     """Return the body of an entry that carries a command."""
     encoded = MSGPACK.encode(Envelope(origin, command, floor, idempotency))
-    # A command that is too large stays so, and is refused.
+    # A command over the size limit is left uncompressed, so that proposing it is refused.
     if may_compress and COMPRESSED_BYTES_MIN <= len(encoded) < BODY_BYTES_MAX:
         return bytes([COMPRESSED_COMMAND]) + zstandard.compress(encoded, level=1)
     return b"\x00" + encoded
 
 
 def plain_size(body: bytes) -> int:
-    """Return how many bytes a body that can be decoded has uncompressed."""
+    """Return a body's size in bytes without compression. The body must be decodable."""
     if body[0] != COMPRESSED_COMMAND:
         return len(body)
     return 1 + zstandard.frame_content_size(body[1:])
 
 
 def encode_barrier(origin: Origin) -> bytes:
-    """Return the body of an entry that changes nothing, and whose proposer waits for it."""
+    """Return the body of a barrier: a no-op entry that its proposer waits for."""
     return NOOP_BODY + MSGPACK.encode(origin)
 
 
 def encode_election(leader_id: str, at_ns: int) -> bytes:
-    """Return the body of a term's first entry: a barrier that nobody waits for.
+    """Return the body of a term's first entry: a no-op that names the leader and the time.
 
-    Its time, like that of a configuration, is a further item, which `decode_body` skips in
-    every release.
+    The body is a barrier's, with the time as an extra item after the origin's three fields.
+    `decode_body` skips that item in every release, and `time_of` reads it.
     """
     return NOOP_BODY + MSGPACK.encode((leader_id, ELECTION_BOOT_ID, 0, at_ns))
 
 
 def time_of(body: bytes) -> int:
-    """Return when an election or a configuration was appended; 0 if it does not say."""
+    """Return when an election or a configuration was appended; 0 if the body has no time."""
     try:
         items = _items_decoder.decode(body[1:])
         return _time_decoder.decode(items[3 if body[0] == NOOP else 1])
@@ -111,17 +116,17 @@ def time_of(body: bytes) -> int:
 
 
 def encode_formation(formation: Formation) -> bytes:
-    """Return the body of the first entry."""
+    """Return the body of the log's first entry, which names the cluster and its founders."""
     return bytes([FORMATION]) + MSGPACK.encode(formation)
 
 
 def encode_configuration(configuration: Configuration, at_ns: int = 0) -> bytes:
-    """Return the body of an entry that says who the members are from there on."""
+    """Return the body of an entry that sets the cluster's members, with its time `at_ns`."""
     return bytes([CONFIGURATION]) + MSGPACK.encode((configuration.members, at_ns))
 
 
 def decode_body(body: bytes) -> Body:
-    """Return what a body holds; raises JournalError if that cannot be known."""
+    """Decode the body of an entry; raises JournalError if it is damaged or of unknown kind."""
     if not body:
         raise JournalError("entry without a kind")
     kind, payload = body[0], body[1:]
@@ -150,9 +155,10 @@ def decode_body(body: bytes) -> Body:
 
 
 def check_proposed(body: bytes) -> None:
-    """Raise unless a peer may propose this body.
+    """Check a body that a peer proposes, before it enters the log.
 
-    An entry that cannot be read would stop every server once it is in the log.
+    Raises JournalError if the body cannot be decoded: such an entry would stop every server.
+    Raises RequestError if the body would set the members.
     """
     if isinstance(decode_body(body), Formation | Configuration):
         raise RequestError("who the members are cannot be proposed by a member")

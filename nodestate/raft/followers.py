@@ -1,9 +1,9 @@
-"""The followers of a leader in one term: what each of them has, and what it is sent.
+"""A leader's followers in one term: how much of the log each has, and what each is sent.
 
-A follower is probed, one small message at a time, until the place is found from which its
-log matches the leader's. From then on entries are sent without waiting for answers, and
-none twice. Entries are in flight until they are durable on the follower. One whose next
-entry is no longer in the log gets a snapshot instead.
+A follower is first probed, one small message at a time, until the leader finds the index up to
+which their logs match. From then on entries are sent without waiting for replies, and no entry is
+sent twice. An entry is in flight until it is durable on the follower. A follower whose next entry
+is no longer in the log gets a snapshot instead.
 """
 
 import math
@@ -21,18 +21,19 @@ IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 IN_FLIGHT_MESSAGES_MAX: Final = 64
 GATHERED_ENTRIES_MIN: Final = 128
 SMALL_BYTES: Final = 64 << 10
-"""While some bytes, but fewer than this, are in flight, new entries wait for the answer or until
-`GATHERED_ENTRIES_MIN` of them have gathered: under load that saves most of the messages. The
-next heartbeat takes them along, since a slow disk may delay the answer."""
+"""While some bytes, but fewer than this, are in flight to a follower, new entries wait for its
+reply, or until `GATHERED_ENTRIES_MIN` of them have gathered. Under load that saves most of the
+messages. The next heartbeat carries the waiting entries, since a slow disk may delay the reply."""
 BATCH_BYTES_MAX: Final = 1 << 20
 PROBE_BYTES_MAX: Final = 64 << 10
 
 
 class Contact:
-    """When another server was certainly alive: when we sent the message that it answered.
+    """Tracks `at_s`, the latest time at which another server was certainly alive.
 
-    The time at which its answer is read proves nothing: the answer may have waited in a
-    socket's buffer while this process was frozen. One message at a time is timed.
+    That is when this server sent a message that the other has since answered. The time at which
+    the answer is read proves nothing: the answer may have waited in a socket's buffer while this
+    process was frozen. One message at a time is timed.
     """
 
     __slots__ = ("_sent_at_s", "_timed_sequence", "at_s")
@@ -48,18 +49,22 @@ class Contact:
             self._timed_sequence, self._sent_at_s = sequence, now_s
 
     def on_answered(self, sequence: int) -> None:
-        """Take note that a message was answered, and with it those before."""
+        """Move `at_s` to the timed message's sending, if that or a later message was answered."""
         if self._timed_sequence is not None and sequence >= self._timed_sequence:
             self.at_s = max(self.at_s, self._sent_at_s)
             self._timed_sequence = None
 
     def restart(self) -> None:
-        """Begin anew with the sequence of another leader."""
+        """Forget the timed message: a new leader numbers its messages differently."""
         self._timed_sequence = None
 
 
 class Progress:
-    """One follower, as a leader in one term sees it."""
+    """A leader's record of one follower, for one term.
+
+    `heard_at_s` is when the follower's last reply was read, and `acked_sequence` the highest
+    message that the follower has answered.
+    """
 
     __slots__ = (
         "_floor_sequence",
@@ -88,13 +93,15 @@ class Progress:
         self.sent_commit_index = 0
         self.awaited_index = 0
         """The last entry that this follower proposed: a client waits there for its commit."""
+        # The first message of the current probe. Rejections of earlier messages are ignored.
         self._floor_sequence: int | None = None
         self._is_answer_due = False
+        # The last index and the bytes of each batch in flight, oldest first.
         self._in_flight: deque[tuple[int, int]] = deque()
         self._in_flight_bytes = 0
 
     def may_send(self, last_index: int) -> bool:
-        """Say whether to send entries now."""
+        """Say whether to send the follower entries or a probe now; the log ends at `last_index`."""
         waiting_count = last_index - self.next_index + 1
         if (
             waiting_count < GATHERED_ENTRIES_MIN
@@ -108,7 +115,7 @@ class Progress:
         return len(self._in_flight) < IN_FLIGHT_MESSAGES_MAX and self.has_room()
 
     def has_room(self) -> bool:
-        """Say whether a message that is sent anyway may carry entries."""
+        """Say whether the next message, such as a heartbeat, may carry entries."""
         if self.is_installing:
             return False
         if self.is_probing:
@@ -116,17 +123,21 @@ class Progress:
         return self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
 
     def has_all(self, last_index: int, commit_index: int, is_commit_held: bool) -> bool:
-        """Say whether it was sent the whole log, and the commit index unless that may wait."""
+        """Say whether the follower was sent the whole log and the commit index.
+
+        With `is_commit_held`, an older commit index is enough if it covers the last entry that
+        this follower proposed.
+        """
         if self.is_probing or self.is_installing or self.next_index <= last_index:
             return False
         sent = self.sent_commit_index
         return sent >= commit_index or (is_commit_held and sent >= self.awaited_index)
 
     def lacks_commit(self, commit_index: int, last_index: int) -> bool:
-        """Say whether it has to be sent the commit index now.
+        """Say whether the follower needs a message now to learn the commit index.
 
-        Entries that wait to be sent will take it along: under load that halves the number
-        of messages.
+        False while entries are in flight and more wait to be sent, because those will carry the
+        commit index. Under load that halves the number of messages.
         """
         if self.is_probing or self.is_installing:
             return False
@@ -135,11 +146,11 @@ class Progress:
         return self.sent_commit_index < commit_index
 
     def awaits_disk(self) -> bool:
-        """Say whether it may have been sent entries that are not durable there yet."""
+        """Say whether the follower may have been sent entries that are not durable there yet."""
         return self.is_probing or self.match_index < self.next_index - 1
 
     def batch_bytes_max(self) -> int:
-        """Return how much may go into the next message."""
+        """Return how many bytes of entries the next message may carry."""
         return PROBE_BYTES_MAX if self.is_probing else BATCH_BYTES_MAX
 
     def on_sent(
@@ -159,15 +170,15 @@ class Progress:
             self._in_flight_bytes += byte_count
 
     def on_answer(self, sequence: int, now_s: float) -> None:
-        """Take note of any answer in the leader's term, a rejection too."""
+        """Record that the follower answered message `sequence`, even with a rejection."""
         self.heard_at_s = now_s
         self.contact.on_answered(sequence)
         self.acked_sequence = max(self.acked_sequence, sequence)
 
     def on_match(self, match_index: int) -> None:
-        """Take note of what the follower has durably.
+        """Record that the follower has the log durably up to `match_index`.
 
-        The next index never goes back here: what follows may be in flight already.
+        `next_index` never goes back here, because later entries may be in flight already.
         """
         self.match_index = max(self.match_index, match_index)
         while self._in_flight and self._in_flight[0][0] <= match_index:
@@ -179,7 +190,7 @@ class Progress:
     def on_rejection(
         self, sequence: int, hint: ConflictHint, term_at: TermAt, base_index: int = 0
     ) -> None:
-        """Probe further back, unless the answer is about an earlier probe."""
+        """Probe again at an earlier index, unless the rejected message predates this probe."""
         if self._floor_sequence is None or sequence < self._floor_sequence:
             return
         if self.is_probing:
@@ -193,19 +204,22 @@ class Progress:
         self.probe()
 
     def install(self) -> None:
-        """Send no entries until it has installed a snapshot."""
+        """Stop sending entries until the follower has installed a snapshot."""
         self.probe()
         self.is_installing = True
 
     def on_installed(self, index: int) -> None:
-        """Go on after the snapshot, which the follower has durably."""
+        """Resume with a probe after entry `index`, up to which the follower has a snapshot."""
         self.match_index = max(self.match_index, index)
         self.next_index = self.match_index + 1
         self.probe()
         self.is_installing = False
 
     def probe(self) -> None:
-        """Begin again from what is known to match: what was in flight may be lost."""
+        """Start a new probe, and treat all messages in flight as lost.
+
+        A follower that was not being probed goes back to the entry after `match_index`.
+        """
         if not self.is_probing:
             self.next_index = self.match_index + 1
         self.is_probing = True
@@ -217,11 +231,11 @@ class Progress:
 
 
 class LeaderState(NamedTuple):
-    """What a leader puts into its messages, and when it sends them.
+    """What a leader puts into the messages that it sends at `now_s`.
 
     `is_sure` says that no other server can lead yet (`Engine.surely_leads`). Only then do
-    followers take a message as proof of how new their state is. `is_commit_held` says that
-    the commit index may wait for the next entries.
+    followers take a message as proof of how new their state is. `is_commit_held` says that the
+    commit index may wait for the next entries.
     """
 
     term: int
@@ -232,7 +246,7 @@ class LeaderState(NamedTuple):
 
 
 class Followers:
-    """All followers of this server; none while it does not lead."""
+    """Replicates the log to this server's followers; empty while the server does not lead."""
 
     def __init__(
         self,
@@ -255,9 +269,9 @@ class Followers:
         self._incarnations.clear()
 
     def set_members(self, incarnations: Mapping[str, str], now_s: float) -> None:
-        """Replicate to exactly these servers, given as id and incarnation.
+        """Replicate to exactly the servers in `incarnations`, which maps id to incarnation.
 
-        A server with another incarnation has another data directory: it is probed anew.
+        A server whose incarnation has changed has another data directory, and is probed anew.
         """
         for peer_id in list(self._progress):
             if self._incarnations[peer_id] != incarnations.get(peer_id):
@@ -274,13 +288,14 @@ class Followers:
         return self._progress.get(peer_id)
 
     def next_sequence(self) -> int:
-        """Return the number that the next message will have."""
+        """Return the sequence number that the next message, to any follower, will have."""
         return self._last_sequence + 1
 
     def slowest_index(self, since_s: float) -> int:
         """Return the lowest `match_index` of the followers that were heard since `since_s`.
 
-        A follower that is probed, or gets a snapshot, does not count.
+        A follower that is being probed, or gets a snapshot, does not count. If no follower
+        counts, returns the last index of the log.
         """
         indexes = (
             one.match_index
@@ -290,7 +305,7 @@ class Followers:
         return min(indexes, default=self._journal.last_index())
 
     def has_any_beyond(self, index: int) -> bool:
-        """Say whether any follower has an entry after this one durably."""
+        """Say whether any follower has an entry after `index` durably."""
         for progress in self._progress.values():  # noqa: SIM110  `any` costs more
             if progress.match_index > index:
                 return True
@@ -306,7 +321,7 @@ class Followers:
         return False
 
     def have_all(self, commit_index: int, is_commit_held: bool) -> bool:
-        """Say whether no follower has to be sent entries or this commit index."""
+        """Say whether every follower was sent the log and commit index; see `Progress.has_all`."""
         last_index = self._journal.last_index()
         for progress in self._progress.values():
             if not progress.has_all(last_index, commit_index, is_commit_held):
@@ -316,9 +331,9 @@ class Followers:
     def send(
         self, leader: LeaderState, *, is_heartbeat_due: bool, is_round: bool
     ) -> None:
-        """Send each follower what it lacks.
+        """Send each connected follower the entries, commit index or snapshot that it lacks.
 
-        If a heartbeat or a round of reads is due, every follower is sent a message.
+        If a heartbeat is due, or a ReadIndex round (`is_round`), each of them gets a message.
         """
         last_index = self._journal.last_index()
         is_for_all = is_heartbeat_due or is_round
@@ -353,6 +368,7 @@ class Followers:
     def _send_entries(
         self, peer_id: str, progress: Progress, leader: LeaderState
     ) -> bool:
+        """Send the follower its next batch, which may be empty; return whether it was sent."""
         first, last_index = progress.next_index, self._journal.last_index()
         batch: tuple[Entry, ...] = ()
         if first <= last_index and progress.has_room():
@@ -391,7 +407,7 @@ class Followers:
     def _send_empty(
         self, peer_id: str, progress: Progress, leader: LeaderState
     ) -> None:
-        """Send a heartbeat that matches every log: it is answered whatever the disk does."""
+        """Send a heartbeat that matches every log, so its reply waits for no entry's sync."""
         self._send_message(peer_id, progress, leader, 0, 0, ())
 
     def _send_message(
@@ -421,7 +437,11 @@ class Followers:
     # Answers
 
     def on_reply(self, peer_id: str, reply: AppendReply, now_s: float) -> bool:
-        """Handle a reply of this term; `False` if its index is out of bounds (F12)."""
+        """Update a follower's progress from a reply of this term.
+
+        Returns false, and changes nothing, if the reply names a message that was never sent or an
+        entry beyond the log (F12). A reply from a server that is no follower is ignored.
+        """
         progress = self._progress.get(peer_id)
         if progress is None:
             return True

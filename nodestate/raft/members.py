@@ -1,9 +1,9 @@
 """The members of the cluster, as configuration entries in the log set them.
 
-A configuration is in effect from the moment it is appended, and no more once its entry is
-truncated. Each change moves at most one vote: then any majority before it and any after it
-have a server in common (Raft thesis, 4.1). A member without a vote is a learner; a server
-whose data directory was lost comes back as one.
+A configuration is in effect from the moment its entry is appended, and is undone if the entry is
+truncated. Each change adds or removes at most one voter, so that any majority before the change
+and any majority after it have a server in common (Raft thesis, 4.1). A member without a vote is a
+learner; a server whose data directory was lost comes back as a learner.
 """
 
 from bisect import bisect_right
@@ -19,7 +19,7 @@ VOTERS_MAX: Final = 7
 
 
 class MemberEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One member: its data directory's incarnation ("" until it is known), its addresses."""
+    """One member. `incarnation` is the random id of its data directory, "" until it is known."""
 
     server_id: str
     incarnation: str
@@ -34,7 +34,7 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
     members: tuple[MemberEntry, ...]
 
     def member(self, server_id: str) -> MemberEntry | None:
-        """Return a member, `None` if there is none of that id."""
+        """Return the member with this id, or `None`."""
         for member in self.members:
             if member.server_id == server_id:
                 return member
@@ -72,7 +72,7 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class ClusterImage(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The cluster in a snapshot: how it was formed, and its members."""
+    """What a snapshot stores about the cluster: its formation and its members."""
 
     formation: Formation
     configuration: Configuration
@@ -82,12 +82,11 @@ _image_decoder: Final = msgpack_decoder(ClusterImage)
 
 
 def encode_image(image: ClusterImage) -> bytes:
-    """Return what a snapshot keeps of the cluster."""
     return MSGPACK.encode(image)
 
 
 def decode_image(content: bytes) -> ClusterImage:
-    """Read it; raises JournalError if it cannot be read."""
+    """Decode the result of `encode_image`; raises JournalError if it is damaged."""
     try:
         return _image_decoder.decode(content)
     except (msgspec.MsgspecError, ValueError) as error:
@@ -106,7 +105,11 @@ def initial_configuration(formation: Formation) -> Configuration:
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
-    """Raise RequestError unless the change is safe to make with one entry."""
+    """Raise RequestError unless one entry may change the members from `before` to `after`.
+
+    At most one vote may be added or removed, a voter must remain, and the limits on members and
+    voters must hold.
+    """
     if not after.voters():
         raise RequestError("no member with a vote would be left")
     if len(after.members) > MEMBERS_MAX:
@@ -131,7 +134,7 @@ class _Known(NamedTuple):
 
 
 class ConfigurationLog:
-    """The configurations in the log, and before them the one that the log began with."""
+    """The configuration at the start of the log, and all later ones, with their entry indexes."""
 
     def __init__(self, index: int, configuration: Configuration) -> None:
         self._known = [_Known(index, configuration)]
@@ -150,7 +153,10 @@ class ConfigurationLog:
         return self._known[-1].entry_index
 
     def as_of(self, index: int) -> tuple[int, Configuration]:
-        """Return the configuration in effect at `index`, and before it its entry's index."""
+        """Return the entry index and content of the configuration in effect at entry `index`.
+
+        For an index before the oldest known configuration, returns that configuration.
+        """
         place = bisect_right(self._known, index, key=lambda known: known.entry_index)
         return self._known[max(place - 1, 0)]
 
@@ -169,6 +175,6 @@ class ConfigurationLog:
         return len(self._known) < count
 
     def drop_before(self, index: int) -> None:
-        """Forget the configurations that were superseded before entry `index`."""
+        """Forget the configurations that are older than the one in effect at entry `index`."""
         while len(self._known) > 1 and self._known[1].entry_index <= index:
             del self._known[0]

@@ -1,8 +1,8 @@
 """Messages between servers: values to bytes and back, without I/O.
 
-A frame is a big-endian length of four bytes and that many bytes of msgpack. Its length
-is judged before anything of it is kept. Fields are written by position, so new ones go
-to the end, with a default that means what older servers mean; tags are for ever.
+A frame is a big-endian length of four bytes and that many bytes of msgpack. The length is checked
+before the rest of the frame is awaited. Fields are written by position, so a new field goes last,
+with a default that means what older servers mean. Tags never change.
 """
 
 from collections import deque
@@ -35,10 +35,10 @@ Digests = Annotated[tuple[tuple[Id, Digest], ...], Meta(max_length=DIGESTS_MAX)]
 
 
 class Formation(msgspec.Struct, frozen=True, array_like=True):
-    """How a cluster began: members are (server id, incarnation).
+    """How a cluster began: its id, and its first members as (server id, incarnation).
 
-    `addresses` are (server id, peer address, HTTP address); a cluster that was formed
-    before they were kept has none, and each server takes them from its settings.
+    `addresses` are (server id, peer address, HTTP address). A cluster that was formed before this
+    field existed has none, and each server takes the addresses from its settings.
     """
 
     cluster_id: Id
@@ -47,11 +47,12 @@ class Formation(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The first message of a server that dials.
+    """The first message of a server that dials a peer.
 
-    `address` is where its peers reach it, and `called_id` whom it wants to speak to.
-    `members_index` is the entry from which it knows its addresses; `has_moved` says that
-    they are newer than that. Earlier releases say neither.
+    `address` is where peers reach the sender, and `called_id` is the server that the sender wants
+    to reach. `members_index` is the index of the sender's latest configuration entry, and
+    `has_moved` says that the sender's addresses are newer than that entry's. Earlier releases
+    send neither of these two fields.
     """
 
     protocol: Natural
@@ -66,10 +67,10 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The answer of a server that takes the connection.
+    """The answer of a server that accepts the connection.
 
-    `state_version` is the newest version of the state that it knows the rules of,
-    `rpc_address` where agents reach it, if anywhere. Servers of 0.1.0 send no `release`.
+    `state_version` is the newest state version whose rules the server knows. `rpc_address` is
+    where agents reach the server, or "". Servers of 0.1.0 send no `release`.
     """
 
     server_id: Id
@@ -89,7 +90,7 @@ class HelloRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
     """Ask for a vote or a pre-vote.
 
-    `incarnation` is the candidate's, "" from a release that does not say so.
+    `incarnation` is the candidate's, or "" from a release that does not send it.
     """
 
     term: Natural
@@ -101,7 +102,7 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """Give a vote or refuse it; `incarnation` is that of the request."""
+    """Grant or refuse a vote or a pre-vote; `incarnation` is copied from the request."""
 
     term: Natural
     is_granted: bool
@@ -110,14 +111,14 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
-    """The leader's entries after (`prev_index`, `prev_term`); none is a heartbeat.
+    """The leader's entries after (`prev_index`, `prev_term`); without entries, a heartbeat.
 
-    `heard_sequence` is the latest message that this follower has answered: so it can tell
-    when this one was sent at the earliest. It is 0 while the leader is not sure that it
-    still leads, and `None` from a release that does not say so.
+    `heard_sequence` is the latest message to which the leader has this follower's reply. The
+    follower thus knows that this message was sent after that reply. It is 0 while the leader is
+    not sure that it still leads, and `None` from a release that does not send it.
 
-    `is_commit_only` marks a message that is sent just to move the commit index. A follower
-    whose log matches need not answer it.
+    `is_commit_only` marks a message that is sent just to move the commit index. A follower whose
+    log matches need not answer it.
     """
 
     term: Natural
@@ -131,7 +132,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """The follower's last durable matching index, or where its log differs."""
+    """A follower's reply: its last durable matching index, or a hint where its log differs."""
 
     term: Natural
     sequence: Natural
@@ -149,7 +150,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class ProposalReply(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """Where the leader appended a proposal, or the reason why it did not."""
+    """The index and term at which the leader appended a proposal, or why it refused to."""
 
     proposal_id: Natural
     index: Natural
@@ -174,7 +175,7 @@ class PeerReply(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """A piece of the leader's snapshot file; the next one follows the answer to this.
+    """A piece of the leader's snapshot file. The next piece is sent after the reply to this one.
 
     `index` and `last_term` are those of the entry that the snapshot ends with.
     """
@@ -189,9 +190,9 @@ class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fal
 
 
 class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
-    """How much of the file has been received, and whether it is verified and installed.
+    """How much of a snapshot a follower has received, and whether it has installed the snapshot.
 
-    A reason says why it is not, and never will be from these bytes.
+    A `reason` says why the follower cannot install the snapshot from these bytes.
     """
 
     term: Natural
@@ -247,10 +248,10 @@ EngineMessage = (
     | SnapshotReply
     | TimeoutNow
 )
-"""What the core handles; the rest is for the replica."""
+"""The messages that `Engine` handles; the replica handles the others."""
 
 Send = Callable[[str, Message], bool]
-"""Send to a peer, by its id; `False` if that is not possible now."""
+"""Send a message to the peer with this id; returns `False` if that is not possible now."""
 
 T = TypeVar("T")
 
@@ -280,10 +281,10 @@ def encode_frame(message: Message | HandshakeMessage) -> bytes:
 
 
 class FrameReader(Generic[T]):
-    """Turns what arrives, in pieces of any size, into messages.
+    """Turns a stream of bytes, fed in pieces of any size, into messages.
 
-    Keeps at most one frame and the piece that was fed last. After `FrameError` it cannot
-    be used any more: where the next frame starts is unknown.
+    Buffers at most one frame and the piece that was fed last. After a `FrameError` the reader
+    cannot be used any more, because the start of the next frame is unknown.
     """
 
     __slots__ = ("_bytes_max", "_decoder", "_kept_bytes", "_needed_bytes", "_pieces")
@@ -296,11 +297,14 @@ class FrameReader(Generic[T]):
         self._needed_bytes = LENGTH_BYTES
 
     def kept_bytes(self) -> int:
-        """Return how much of an unfinished frame is held."""
+        """Return how many bytes of an unfinished frame are buffered."""
         return self._kept_bytes
 
     def feed(self, data: bytes) -> list[T]:
-        """Return the messages that `data` completes; `FrameError` for anything else."""
+        """Return the messages that `data` completes, which may be none.
+
+        Raises `FrameError` for a frame that is too large or cannot be decoded.
+        """
         self._pieces.append(data)
         self._kept_bytes += len(data)
         if self._kept_bytes < self._needed_bytes:
@@ -315,6 +319,7 @@ class FrameReader(Generic[T]):
         return messages
 
     def _read_frames(self, buffer: bytes) -> tuple[list[T], int]:
+        """Return the messages of the complete frames, and the offset at which the rest begins."""
         messages: list[T] = []
         view = memoryview(buffer)
         offset = 0
@@ -343,22 +348,22 @@ class FrameReader(Generic[T]):
 
 
 def message_reader() -> FrameReader[Message]:
-    """Return a reader of what follows the handshake."""
+    """Return a reader of the messages that follow the handshake."""
     return FrameReader(_MESSAGES, FRAME_BYTES_MAX)
 
 
 def hello_reader() -> FrameReader[Hello]:
-    """Return a reader of what a dialling server says first."""
+    """Return a reader of the `Hello` that opens a connection."""
     return FrameReader(_HELLOS, HANDSHAKE_FRAME_BYTES_MAX)
 
 
 def answer_reader() -> FrameReader[Welcome | HelloRefusal]:
-    """Return a reader of what the other side answers to that."""
+    """Return a reader of the answer to a `Hello`."""
     return FrameReader(_ANSWERS, HANDSHAKE_FRAME_BYTES_MAX)
 
 
 def not_taken(reason: str) -> NoLeaderError:
-    """Return the error for work that a server refused for this reason."""
+    """Return the error for a server's refusal: TooBusyError if overloaded, else NoLeaderError."""
     if reason in _OVERLOADED:
         return TooBusyError(reason)
     return NoLeaderError(reason)
@@ -367,8 +372,8 @@ def not_taken(reason: str) -> NoLeaderError:
 class Outbox:
     """Holds each message until the journal is durable up to a position.
 
-    A vote, a term and an acknowledgement are promises: a server that crashes after
-    making one must still know of it (Raft, section 5).
+    A vote, a term and an acknowledgement are promises: a server that crashes after sending such a
+    promise must still know of it (Raft, section 5).
     """
 
     def __init__(self, journal: Journal, send: Send) -> None:
@@ -377,14 +382,14 @@ class Outbox:
         self._held: deque[tuple[int, str, Message]] = deque()
 
     def post(self, peer_id: str, message: Message, *, position: int) -> None:
-        """Send now if the journal is durable up to `position`, else once it is."""
+        """Send a message as soon as the journal is durable up to `position`, which may be now."""
         if position <= self._journal.durable_position():
             self._send(peer_id, message)
         else:
             self._held.append((position, peer_id, message))
 
     def release(self) -> None:
-        """Send what may leave now, oldest first."""
+        """Send held messages, oldest first, until one's position is not durable yet."""
         durable = self._journal.durable_position()
         while self._held and self._held[0][0] <= durable:
             _, peer_id, message = self._held.popleft()

@@ -1,8 +1,9 @@
 """PySyncObj's `SyncObj` as the base of the engine. Only this module imports PySyncObj.
 
-The base keeps role, term, vote, leader, commit and applied index. Its methods change role and
-term, cut the log, and apply committed entries; this module gives them plain names. A method
-is overridden only if it has one of the faults F1 to F23, which `tests/replication/README.md` lists.
+The base keeps the role, term, vote, leader, commit index and applied index. Its methods change
+the role and term, truncate the log, and apply committed entries; this module gives them plain
+names. A method is overridden only if the stock method, which is PySyncObj's own, has one of the
+faults F1 to F23 that `tests/replication/README.md` lists.
 """
 
 # ruff: noqa: SLF001  reaching into PySyncObj is this module's job
@@ -21,8 +22,8 @@ from nodestate.errors import JournalError
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
 
-# Importing PySyncObj replaces this, for the whole process, by a function that works on
-# Windows only; psutil, for one, needs it.
+# Importing PySyncObj replaces `socket.inet_ntop`, for the whole process, by a function that works
+# on Windows only. Restore the original, which psutil needs, among others.
 socket.inet_ntop = _socket.inet_ntop
 
 # Entry 1 says who the members are; it is committed from the moment it exists.
@@ -31,7 +32,8 @@ FIRST_COMMIT_INDEX: Final = 1
 APPLY_STEP_ENTRIES: Final = 16
 """How many entries one run of the base's apply loop gets."""
 LARGE_ENTRY_BYTES: Final = 4096
-"""Such an entry has a run of its own: a full plan has some 20,000 bytes, and takes over 10 ms."""
+"""An entry of at least this size is applied in a run of its own. A full plan has some 20,000
+bytes, and takes over 10 ms."""
 
 # The base's numbers for a server's role.
 FOLLOWER: Final = 0
@@ -60,8 +62,8 @@ _poison_pickle()
 class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
     """Our journal behind PySyncObj's journal interface, in place of its file (F5, F16).
 
-    PySyncObj expects a list of (body, index, term) that is never empty. So position 0 is the
-    journal's base: the entry before the first, without its body.
+    PySyncObj expects a list of (body, index, term) that is never empty. So item 0 of the list is
+    the journal's base: the entry before the first kept one, with an empty body.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -75,7 +77,7 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
 
     @override
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Truncate; the argument is a position in the list, not an index."""
+        """Truncate the log from `entryFrom`, which is a position in the list, not a log index."""
         self._journal.truncate_from(self._journal.base_index() + entryFrom)
 
     @override
@@ -100,11 +102,11 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
 
     @override
     def _destroy(self) -> None:
-        """Do nothing: the journal is its owner's to close."""
+        """Do nothing: the journal's owner closes the journal."""
 
     @override
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Do nothing: an index without its term may name another entry after a crash (F19)."""
+        """Store nothing: after a crash, another term's entry may be at that index (F19)."""
 
     @override
     def getRaftCommitIndex(self) -> int:
@@ -112,7 +114,7 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
 
     @override
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        """Write term and vote, and note which change that was (F6)."""
+        """Write term and vote, and record the journal position that messages wait for (F6)."""
         self._journal.set_hard_state(term, votedForNodeId)
         self.hard_state_position = self._journal.position()
 
@@ -135,7 +137,8 @@ _PRIVATE_NAMES: Final = {
     "_noop_index": "noopIDx",
     "_election_due_at_s": "raftElectionDeadline",
 }
-"""Our name and the base's for each attribute; both lead to one slot."""
+"""Our name and the base's name for each attribute. The loop at the end of this module makes both
+names refer to one slot."""
 
 
 _Stock: Final[Any] = pysyncobj.SyncObj
@@ -144,7 +147,8 @@ _Stock: Final[Any] = pysyncobj.SyncObj
 class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     """PySyncObj under plain names, with its faulty methods replaced or refused.
 
-    This class has the base's name, so that `__x` here is the base's own `__x`.
+    Python mangles `__x` to `_SyncObj__x` both in this class and in the base `SyncObj`. So the
+    class's name lets it call and override the base's private members.
     """
 
     __slots__ = tuple(_PRIVATE_NAMES)
@@ -198,7 +202,11 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @override
     def __getEntries(self, fromIDx: int, count: int) -> Iterable[tuple[Any, ...]]:
-        """Give the apply loop one step: the stock one gives it all at once (F23)."""
+        """Yield the entries for one run of the apply loop; the stock method yields all (F23).
+
+        A run has at most `APPLY_STEP_ENTRIES` entries. A large entry has a run of its own, once
+        it is prepared.
+        """
         last = fromIDx + min(count, APPLY_STEP_ENTRIES) - 1
         for entry in self._journal.entries_between(fromIDx, last):
             is_large = len(entry.body) >= LARGE_ENTRY_BYTES
@@ -209,9 +217,10 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
                 return
 
     def _is_ready(self, entry: Entry, backlog_count: int) -> bool:
-        """Prepare a large entry: one step of it, or all on a follower that is behind.
+        """Take a step of preparing a large entry, and return whether it can be applied now.
 
-        A leader's proposers wait for its pauses. Nothing waits for a follower's, so one that
+        A follower that is behind takes all the steps at once. On a leader, pauses between the
+        steps also slow the proposers down. No proposer waits for a follower, so a follower that
         is busy with reads would fall further and further behind.
         """
         is_behind = backlog_count > APPLY_STEP_ENTRIES and not self.is_leader()
@@ -222,7 +231,7 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @override
     def __doApplyCommand(self, command: bytes) -> None:
-        """Apply the next entry: the stock one unpickles, and skips unknown ones (F9, F10).
+        """Apply the next entry; the stock method unpickles, and skips unknown entries (F9, F10).
 
         An error leaves the apply loop with `raftLastApplied` at the entry before.
         """
@@ -230,24 +239,24 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @override
     def _onTick(self, timeToWait: float = 0.0) -> NoReturn:
-        """Refuse: the stock one has the rules inline (F3, F9, F11, F13, F18)."""
+        """Refuse: the stock tick has its faulty rules inline (F3, F9, F11, F13, F18)."""
         raise JournalError("the core has a tick of its own")
 
     @override
     def __onMessageReceived(self, node: object, message: object) -> NoReturn:
-        """Refuse: the stock one answers without a term, and cuts what matches (F1, F2, F3)."""
+        """Refuse: the stock method omits the term, and cuts matching entries (F1, F2, F3)."""
         raise JournalError("messages are handled by the core")
 
     @override
     def __sendAppendEntries(self) -> NoReturn:
-        """Refuse: the stock one sends twice, and without bounds (F1, F15, F20, F21)."""
+        """Refuse: the stock method sends entries twice, and without bounds (F1, F15, F20, F21)."""
         raise JournalError("entries are sent by the core")
 
     @override
     def _applyCommand(
         self, command: bytes, callback: object, commandType: int | None = None
     ) -> NoReturn:
-        """Refuse: the stock queue loses callers and invents outcomes (F13)."""
+        """Refuse: the stock queue leaves callers unanswered, or reports wrong outcomes (F13)."""
         raise JournalError("commands are proposed by the proposer")
 
     @override
@@ -256,20 +265,20 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @override
     def __tryLogCompaction(self) -> None:
-        """Do nothing: the stock one forks, pickles and rewrites the log (F4, F17)."""
+        """Do nothing: the stock method forks, pickles and rewrites the log (F4, F17)."""
 
     @override
     def __loadDumpFile(self, clearJournal: bool) -> NoReturn:
-        """Refuse: the stock one takes any failure for success (F7, F8)."""
+        """Refuse: the stock method treats a failed load as a success (F7, F8)."""
         raise JournalError("there are no dump files")
 
     @override
     def __parseChangeClusterRequest(self, command: bytes) -> None:
-        """Find no change of membership in an entry: the stock one unpickles (F10, F22)."""
+        """Report no membership change for any entry: the stock method unpickles it (F10, F22)."""
 
     @override
     def __doChangeCluster(self, request: object, reverse: bool = False) -> NoReturn:
-        """Refuse: the stock membership has no learners and no memory (F22)."""
+        """Refuse: the stock membership has no learners, and a restart forgets changes (F22)."""
         raise JournalError("members are changed by the core")
 
     @override
@@ -291,7 +300,7 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def transferLeadership(
         self, node: object = None, callback: object = None
     ) -> NoReturn:
-        """Refuse: the stock one lets the leader propose on while it hands over (F13)."""
+        """Refuse: the stock method lets the leader go on proposing during a transfer (F13)."""
         raise JournalError("leadership is transferred by the core")
 
     @override
@@ -301,17 +310,17 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @override
     def __onReadonlyNodeConnected(self, node: object) -> NoReturn:
-        """Refuse: any stranger can claim to be one, and its votes count (F12)."""
+        """Refuse: any stranger can connect as a read-only node, and its votes would count (F12)."""
         raise JournalError("there are no read-only members")
 
     @override
     def getStatus(self) -> NoReturn:
-        """Refuse: the stock one calls a leader healthy that is cut off (F11)."""
+        """Refuse: the stock method reports a leader that is cut off as healthy (F11)."""
         raise JournalError("the replica reports the status")
 
     @override
     def isReady(self) -> NoReturn:
-        """Refuse: the stock one is ready with an empty state (F11)."""
+        """Refuse: the stock method reports a server with an empty state as ready (F11)."""
         raise JournalError("the replica reports the status")
 
 

@@ -11,6 +11,7 @@ from nodestate.storage.records import Entry
 TermAt = Callable[[int], int]
 
 QUIET_HEARTBEATS: Final = 2
+"""How many heartbeat intervals each voter's turn lasts in `FirstElection`."""
 
 
 class LogPosition(NamedTuple):
@@ -54,9 +55,9 @@ def is_disruptive(request: VoteRequest, voter: Voter) -> bool:
 
 
 def may_grant_vote(request: VoteRequest, voter: Voter) -> bool:
-    """Say whether a voter, already in the request's term, gives its vote (5.2, 5.4.1).
+    """Say whether a voter, already in the request's term, grants its vote (5.2, 5.4.1).
 
-    The same candidate may be told again: its first answer may have been lost.
+    The same candidate may get the vote again, because the first reply may have been lost.
     """
     if request.term != voter.term:
         return False
@@ -66,14 +67,20 @@ def may_grant_vote(request: VoteRequest, voter: Voter) -> bool:
 
 
 def may_grant_pre_vote(request: VoteRequest, voter: Voter) -> bool:
-    """Say whether a voter would grant a real vote; a pre-vote changes nothing (9.6)."""
+    """Say whether a voter would vote for the candidate in a later term (thesis, 9.6).
+
+    A voter that hears a leader grants no pre-vote.
+    """
     if voter.hears_a_leader:
         return False
     return request.term > voter.term and request.log_end >= voter.log_end
 
 
 def is_well_formed(prev_index: int, term: int, entries: Sequence[Entry]) -> bool:
-    """Say whether entries follow each other, with terms a leader of `term` can have."""
+    """Say whether a message's entries have consecutive indexes after `prev_index`.
+
+    Their terms must also never fall, and never exceed the leader's `term`.
+    """
     index, newest_term = prev_index, 0
     for entry in entries:
         index += 1
@@ -93,9 +100,10 @@ def does_log_match(
     term_at: TermAt,
     base_index: int = 0,
 ) -> bool:
-    """Say whether the log holds the entry that the new ones are to follow (5.3).
+    """Say whether the log has the entry (`prev_index`, `prev_term`) that new entries follow (5.3).
 
-    What is before the base is in a snapshot: committed, and so the same everywhere.
+    An entry before `base_index` always matches: it is in a snapshot, so it is committed and the
+    same on every server.
     """
     if prev_index < base_index:
         return True
@@ -105,10 +113,11 @@ def does_log_match(
 def first_new_entry(
     entries: Sequence[Entry], *, last_index: int, term_at: TermAt, base_index: int = 0
 ) -> int:
-    """Return the position of the first entry that the log lacks or holds differently.
+    """Return the position in `entries` of the first one that the log lacks or has in another term.
 
-    What matches before it is never cut: it may be acknowledged already, and the message
-    an old one.
+    Returns `len(entries)` if the log has them all. The caller must not truncate the matching
+    entries before that position: the message may be an old one, and they may be acknowledged
+    already.
     """
     for position, entry in enumerate(entries):
         if entry.index < base_index:
@@ -121,10 +130,11 @@ def first_new_entry(
 
 
 class ConflictHint(NamedTuple):
-    """Where a follower's log parts from the leader's, as the follower sees it.
+    """Where a follower's log differs from the leader's, as the follower sees it.
 
-    `term` is 0 if its log is simply too short; then `from_index` is the first it lacks.
-    Otherwise `from_index` is the first entry it has of the conflicting term.
+    If the follower's log is only too short, `term` is 0 and `from_index` is the first entry that
+    it lacks. Otherwise `from_index` is the follower's first uncommitted entry of the conflicting
+    `term`.
     """
 
     from_index: int
@@ -134,12 +144,12 @@ class ConflictHint(NamedTuple):
 def conflict_hint(
     prev_index: int, *, last_index: int, commit_index: int, term_at: TermAt
 ) -> ConflictHint:
-    """Return what helps the leader to skip a whole conflicting term (5.3)."""
+    """Return the hint for a rejection, which lets the leader skip a conflicting term (5.3)."""
     if prev_index > last_index:
         return ConflictHint(last_index + 1, 0)
     term = term_at(prev_index)
     index = prev_index
-    # What is committed matches every leader's log: no need to look further down.
+    # Committed entries match every leader's log, so the search stops at the commit index.
     while index - 1 > commit_index and term_at(index - 1) == term:
         index -= 1
     return ConflictHint(index, term)
@@ -153,11 +163,11 @@ def next_probe_index(
     term_at: TermAt,
     base_index: int = 0,
 ) -> int:
-    """Return the next index to try after `prev_index` was rejected.
+    """Return a follower's new `next_index` after it rejected the entries after `prev_index`.
 
-    Always after what is known to match and never past the rejected one, so that
-    every rejection brings the leader nearer, whatever the follower says. An answer up
-    to `base_index` means that the leader's log does not go back far enough.
+    The result is above `match_index`, and otherwise at most `prev_index`, so every rejection
+    brings the leader nearer to the match, whatever the hint says. A result up to `base_index`
+    means that the leader's log does not go back far enough, and the follower needs a snapshot.
     """
     index = hint.from_index
     if hint.term > 0:
@@ -171,12 +181,12 @@ def next_probe_index(
 
 
 def is_ack_within_bounds(match_index: int, *, last_index: int) -> bool:
-    """Say whether a follower can hold what it claims: never more than the leader's log."""
+    """Say whether a follower's `match_index` lies within the leader's log."""
     return 0 <= match_index <= last_index
 
 
 def majority_index(durable_indexes: Collection[int]) -> int:
-    """Return the highest index that a majority of all members has durably."""
+    """Return the highest index that a majority has durably, given each voter's durable index."""
     ordered = sorted(durable_indexes, reverse=True)
     return ordered[quorum_size(len(ordered)) - 1]
 
@@ -184,10 +194,10 @@ def majority_index(durable_indexes: Collection[int]) -> int:
 def advanced_commit_index(
     durable_indexes: Collection[int], *, commit_index: int, term: int, term_at: TermAt
 ) -> int:
-    """Return the leader's commit index now.
+    """Return the leader's new commit index, given each voter's durable index.
 
-    Only an entry of the leader's own term is committed by counting; older ones are
-    committed with it (5.4.2 and figure 8).
+    Only an entry of the leader's own term is committed by counting its copies. Entries of older
+    terms are committed along with it (5.4.2 and figure 8).
     """
     index = majority_index(durable_indexes)
     if index <= commit_index or term_at(index) != term:
@@ -198,9 +208,10 @@ def advanced_commit_index(
 def follower_commit_index(
     leader_commit_index: int, *, verified_index: int, commit_index: int
 ) -> int:
-    """Return a follower's commit index after a message.
+    """Return a follower's commit index after an AppendEntries message.
 
-    Nothing beyond what this very message verified: the rest of the log may differ.
+    The index does not rise beyond the entries that this message verified, because the rest of the
+    follower's log may differ from the leader's.
     """
     return max(commit_index, min(leader_commit_index, verified_index))
 
@@ -219,22 +230,22 @@ def has_lost_majority(
 
 
 def has_confirmed(acked_sequences: Collection[int], sequence: int) -> bool:
-    """Say whether a majority answered message `sequence` of this term, or a later one.
+    """Say whether a majority answered message `sequence` of this term, or a later message.
 
-    Then this server still led when the message was sent: a read that waited for this
-    has missed nothing that was committed before (6.4).
+    If so, this server still led when the message was sent, and a read that waited for the answers
+    misses no entry that was committed before the read (thesis, 6.4).
     """
     ordered = sorted(acked_sequences, reverse=True)
     return ordered[quorum_size(len(ordered)) - 1] >= sequence
 
 
 class FirstElection:
-    """When a server that has just started stands without waiting for its election timeout.
+    """Decides when a server that has just started campaigns ahead of its election timeout.
 
-    The first voter, by id, stands once it has been connected to all others for two
-    heartbeats and none has said that it leads. Each of the others stands two heartbeats
-    after the one before it, in case that one's log is too short to be elected: so they do
-    not split the votes. If anything goes wrong, election timeouts work as always.
+    The first voter, by id, campaigns once it has been connected to all other voters for two
+    heartbeats without hearing a leader. Each further voter waits two heartbeats longer than the
+    one before it, whose log may be too short to win. Taking turns keeps them from splitting the
+    votes. If anything goes wrong, election timeouts work as always.
     """
 
     def __init__(
@@ -247,11 +258,11 @@ class FirstElection:
         self._is_over = False
 
     def end(self) -> None:
-        """Stop: there is a leader, or another server is a candidate."""
+        """Make `is_due` false from now on: a leader is known, or an election has begun."""
         self._is_over = True
 
     def is_due(self, now_s: float, voters: Sequence[str]) -> bool:
-        """Say whether to stand now; to be asked at every tick."""
+        """Say whether it is this server's turn to campaign. Call at every tick."""
         if self._is_over or self._server_id not in voters:
             return False
         others = (voter for voter in voters if voter != self._server_id)
