@@ -1,29 +1,30 @@
 """Replication: from a proposal to an applied entry, on disk and on the wire.
 
 `replica` owns the journal, the connections, the engine of `raft`, and the state that committed
-entries are applied to. `proposer` appends commands; `leader_calls` asks the leader what never
-enters the log. `cluster_time` keeps the time that commands are stamped with. `backups`
-saves snapshots on a schedule.
+entries are applied to. `proposer` appends commands; `leader_calls` carries the requests between
+servers that never enter the log. `cluster_time` keeps the time that commands are stamped with.
+`backups` saves snapshots on a schedule.
 
 What holds here:
 
 - Nothing is acknowledged or counted before it is durable. A message that reveals a term or a
   vote waits for the journal.
-- A disk that hangs delays writes, and nothing else: heartbeats are answered without it.
+- A disk that hangs delays writes, and nothing else: heartbeats do not wait for the disk.
 - An entry is applied exactly once and in order, or the server stops. Its events are written in
-  one turn of the event loop; a large entry is decoded and decided before (`preparation`).
+  one turn of the event loop; a large entry is decoded and decided in earlier turns
+  (`preparation`).
 - A proposal ends in exactly one way: applied, certainly not in the log, or unknown.
-- The event history up to a snapshot is on disk before the snapshot is. Only event streams
-  depend on it.
-- The index at which a server answers never goes back, over restarts too (`recovery`).
-- A server votes only with the incarnation that the log has of it (`formation`).
-- No member gets a vote without the root keys, and no removal leaves them without a majority
-  (`administration`).
+- The events up to a snapshot's index are on disk before the snapshot is. Only event streams
+  depend on those events.
+- The index at which a server answers never goes back, even after a restart (`recovery`).
+- A server votes only with the data directory (incarnation) that the log names (`formation`).
+- No member gets a vote without the root keys, and no member is removed unless a majority of the
+  remaining voters has those keys (`administration`).
 - Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
   `storage.disk`, `storage.backups` and `network` touch the system.
 
-Tasks: the journal's writer, the replica's tick, the timekeeper, the keyring's, one dialler per peer, and one
-for each clock that is being read and each call that the leader is answering.
+Tasks: the journal's writer, the replica's tick, the timekeeper, the keyring's task, one dialler
+per peer, and one task for each clock that is being read and each request that is being answered.
 All run on one event loop, without locks.
 
 This package does not know what a command means, who may propose it, or HTTP.

@@ -1,9 +1,10 @@
 """Membership changes, leadership transfer and autopilot.
 
-Any server accepts a request and forwards it to the leader, which makes one change at a
-time. Unasked, the leader demotes a member that returns with an empty data directory,
-promotes learners that have caught up, records new addresses and, if configured, removes
-dead servers. A promotion or a removal waits for the root keys of variables (`calls.keyring`).
+Any server accepts a request and forwards it to the leader, which makes one change at a time. The
+leader's autopilot also demotes a member that returns with an empty data directory, promotes
+learners that have caught up, records new addresses and, if configured, removes dead servers. A
+promotion or a removal waits until the root keys of variables are on the servers that need them
+(`calls.keyring`).
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -37,20 +38,20 @@ from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry, check
 from nodestate.replication.leader_calls import ADMINISTRATION
 from nodestate.replication.replica import Replica
 
-# Health as the leader sees it: recent contact and little lag. It is not replicated, so
-# `StableSince` starts again with each term.
+# A member is healthy if the leader has recent contact with it, and it lags little. Health is not
+# replicated, so the API's `StableSince` starts again with each term.
 
 DEAD_AFTER_S: Final = 600.0
-"""How long a member is silent before it may be removed: longer than any restart."""
+"""How long a member must be silent before autopilot may remove it: longer than any restart."""
 VOTERS_KEPT_MIN: Final = 3
-"""A dead voter stays a member if fewer than this would be left."""
+"""A dead voter stays a member if fewer voters than this would be left."""
 
 
 class Measure(msgspec.Struct, frozen=True):
     """The leader's log position and the thresholds for a healthy member.
 
-    `contact_s_max` is the longest silence, `lag_entries_max` the most committed entries
-    it may lack. `term_at` returns 0 for a compacted entry.
+    A healthy member is silent for at most `contact_s_max`, and lacks at most `lag_entries_max`
+    committed entries. `term_at` returns 0 for a compacted entry.
     """
 
     term: int
@@ -82,7 +83,7 @@ class HealthBook:
     def look(
         self, members: Sequence[Member], measure: Measure, *, now_ns: int, now_s: float
     ) -> tuple[MemberHealth, ...]:
-        """Evaluate the members' health and record any change."""
+        """Return each member's health, and record the time if the health has changed."""
         before = self._since if self._term == measure.term else {}
         self._term, self._since = measure.term, {}
         healths = []
@@ -96,7 +97,7 @@ class HealthBook:
         return tuple(healths)
 
     def well_for_s(self, server_id: str, now_s: float) -> float:
-        """Return how long a member has been healthy; 0 if it is not."""
+        """Return for how many seconds a member has been healthy; 0 if it is not healthy."""
         since = self._since.get(server_id)
         return now_s - since.at_s if since is not None and since.is_healthy else 0.0
 
@@ -114,7 +115,11 @@ def is_well(member: Member, measure: Measure) -> bool:
 
 
 def find_dead(members: Sequence[Member]) -> str | None:
-    """Return a long-silent member whose removal leaves enough voters, or `None`."""
+    """Return the id of a member that autopilot may remove as dead, or `None`.
+
+    The member has been silent for `DEAD_AFTER_S`. If it is a voter, `VOTERS_KEPT_MIN` others must
+    remain.
+    """
     voter_count = sum(member.is_voter for member in members)
     for member in members:
         is_silent = member.contact_s is not None and member.contact_s > DEAD_AFTER_S
@@ -141,7 +146,7 @@ def _describe(member: Member, measure: Measure, since: _Since) -> MemberHealth:
 # Membership changes
 
 LOOK_S: Final = 0.5
-"""How often the leader looks whether a member has to be demoted or promoted."""
+"""The longest pause between two passes of autopilot."""
 POLL_S: Final = 0.05
 TRIAL_HELLO_S_MAX: Final = 1.0
 """Timeout for probing a new server, which need not be running yet."""
@@ -152,39 +157,40 @@ KEYS_WOULD_BE_AT_RISK: Final = "{!r} is not removed, as no majority of the other
 
 
 class AddServer(msgspec.Struct, frozen=True, tag=1, array_like=True):
-    """Add a learner, or change a member's addresses."""
+    """A request to add a learner, or to change a member's addresses."""
 
     server: ServerAddress
 
 
 class RemoveServer(msgspec.Struct, frozen=True, tag=2, array_like=True):
-    """Remove a member."""
+    """A request to remove a member."""
 
     server_id: str
 
 
 class Transfer(msgspec.Struct, frozen=True, tag=3, array_like=True):
-    """Hand leadership over; the best follower for `None`."""
+    """A request to transfer the leadership; with `None`, to the most up-to-date voter."""
 
     server_id: str | None
 
 
 class ReadHealth(msgspec.Struct, frozen=True, tag=4, array_like=True):
-    """Report the members' health."""
+    """A request for the members' health."""
 
 
 Errand = AddServer | RemoveServer | Transfer | ReadHealth
+"""A request that only the leader can carry out."""
 
 
 class Done(msgspec.Struct, frozen=True, tag=1, array_like=True):
-    """Success, with the entry's index or the new leader."""
+    """The answer to a request that succeeded: the change's log index, or the new leader's id."""
 
     index: int = 0
     leader_id: str = ""
 
 
 class Declined(msgspec.Struct, frozen=True, tag=2, array_like=True):
-    """A refusal; nothing was changed."""
+    """The answer to a request that the leader refused; nothing was changed."""
 
     reason: str
 
@@ -196,9 +202,9 @@ class Healths(msgspec.Struct, frozen=True, tag=3, array_like=True):
 
 
 class _Change(NamedTuple):
-    """An autopilot change: the member, the new configuration, and the log message.
+    """A change that autopilot wants: the member, the new configuration, and the message to log.
 
-    A majority of `key_holders`, if there are any, must first have every root key.
+    If `key_holders` names any servers, a majority of them must first have every root key.
     """
 
     server_id: str
@@ -230,7 +236,7 @@ class Administration:
         self._logger = logger
         self._healths = HealthBook()
         self._held_up: dict[str, str] = {}
-        """By member, why its change waits for the root keys, as last logged."""
+        """By member id, the last logged reason why the member's change waits for the root keys."""
         replica.peer_requests.answer_with(self._answer, kind=ADMINISTRATION)
 
     # `ClusterAdmin`
@@ -271,7 +277,7 @@ class Administration:
         )
 
     def log_ends(self) -> LogEnds:
-        """Return how far the log of this server goes, durable or not yet."""
+        """Return how far this server's log goes, with unsynced entries, and its latest digest."""
         if self._replica.engine is None:
             return LogEnds()
         index, digest = self._replica.latest_digest()
@@ -290,14 +296,17 @@ class Administration:
         return done.index
 
     async def remove_server(self, server_id: str, *, deadline_s: float) -> int:
-        """Remove a member, the leader too; return the entry's index."""
+        """Remove a member, which may be the leader; return the entry's index."""
         done = await self._do(RemoveServer(server_id), deadline_s)
         return done.index
 
     async def transfer_leadership(
         self, server_id: str | None, *, deadline_s: float
     ) -> str:
-        """Transfer to a voter, by default the most up to date; return the leader."""
+        """Transfer the leadership to a voter, and return the new leader's id.
+
+        With `None`, the leader chooses the most up-to-date voter.
+        """
         done = await self._do(Transfer(server_id), deadline_s)
         return done.leader_id
 
@@ -318,6 +327,7 @@ class Administration:
         return answer
 
     async def _ask(self, errand: Errand, deadline_s: float) -> Done | Healths:
+        """Have the leader carry out a request; raises RequestError if the leader declines."""
         body = await self._replica.peer_requests.ask_leader(
             MSGPACK.encode(errand), deadline_s=deadline_s, kind=ADMINISTRATION
         )
@@ -329,6 +339,7 @@ class Administration:
     # The leader's side
 
     async def _answer(self, question: bytes) -> bytes:
+        """Carry out an encoded request on the leader, and return the encoded answer."""
         try:
             errand = _errand_decoder.decode(question)
         except msgspec.MsgspecError as error:
@@ -351,6 +362,7 @@ class Administration:
                 return await self._hand_over(errand.server_id)
 
     async def _remove(self, server_id: str) -> Done:
+        """Remove a member, once a majority of the remaining voters has every root key."""
         before = self._engine().configuration()
         if before.member(server_id) is None:
             raise RequestError(
@@ -365,16 +377,17 @@ class Administration:
         return await self._change(after)
 
     async def _hand_on_keys(self, holders: Sequence[str]) -> None:
-        """Give a majority of `holders` every root key; `RequestError` says why not.
+        """Give a majority of `holders` every root key, or raise `RequestError` with the reason.
 
-        Raises `NoLeaderError` if the leader or the members have changed meanwhile.
+        Raises `NoLeaderError` instead if the term or the members have changed meanwhile.
         """
         engine = self._engine()
         before = engine.term(), engine.configuration_index()
         try:
             await self._replica.keyring.hand_on(holders)
         except RequestError:
-            # Autopilot goes on to its next change, which must not be outdated either.
+            # After a RequestError, autopilot tries its next change, which it derived from the old
+            # configuration. So if the term or members have changed, NoLeaderError must win.
             if (engine.term(), engine.configuration_index()) == before:
                 raise
         if (engine.term(), engine.configuration_index()) != before:
@@ -400,18 +413,22 @@ class Administration:
         )
 
     def _engine(self) -> Engine:
+        """Return the engine; raises NoLeaderError unless this server leads."""
         engine = self._replica.engine
         if engine is None or not engine.is_leader():
             raise NoLeaderError(NO_LEADER)
         return engine
 
     async def _check_address(self, server: ServerAddress) -> None:
-        """Refuse an unusable address; a server that is not running yet is fine."""
+        """Raise RequestError if a server's peer address is unusable.
+
+        An address at which no server runs yet is accepted.
+        """
         address = server.peer_address
         try:
             host, _ = split_address(address)
         except ValueError as error:
-            # Servers of an older release forward it unchecked.
+            # Servers of an older release forward the address unchecked.
             raise RequestError(f"address {address!r}: {error}") from error
         if not (self._config.has_peer_tls or is_loopback(host)):
             raise RequestError(
@@ -433,6 +450,7 @@ class Administration:
             )
 
     def _with_server(self, server: ServerAddress) -> Configuration:
+        """Return the configuration with the server added as a learner, or at its new addresses."""
         configuration = self._engine().configuration()
         known = configuration.member(server.server_id)
         member = MemberEntry(
@@ -445,7 +463,10 @@ class Administration:
         return configuration.with_member(member)
 
     async def _change(self, configuration: Configuration) -> Done:
-        """Append the change, and return once it is applied here."""
+        """Append a configuration, and return once it is applied here.
+
+        Raises OutcomeUnknownError if the entry is not known to be applied in time.
+        """
         index, term = self._engine().propose_members(configuration)
         deadline_s = self._config.propose_timeout_s
         is_applied = await self._replica.wait_until_applied(
@@ -457,6 +478,10 @@ class Administration:
         raise OutcomeUnknownError(UNKNOWN)
 
     async def _hand_over(self, server_id: str | None) -> Done:
+        """Transfer the leadership, and wait up to an election timeout to learn the new leader.
+
+        Raises RequestError if there is no successor, or this server still leads afterwards.
+        """
         engine = self._engine()
         if server_id is None:
             server_id = engine.best_successor()
@@ -503,7 +528,10 @@ class Administration:
                 await self._look_after(engine)
 
     async def _look_after(self, engine: Engine) -> None:
-        """Make the most urgent change that does not have to wait for the root keys."""
+        """Propose the most urgent autopilot change that does not have to wait for the root keys.
+
+        Does nothing while an earlier change of the members is uncommitted.
+        """
         if engine.configuration_index() > engine.commit_index():
             return
         changes = (
@@ -523,6 +551,10 @@ class Administration:
                 return
 
     async def _has_keys(self, change: _Change) -> bool:
+        """Send the root keys to the change's `key_holders`; return whether a majority has them.
+
+        A failure is logged only if its reason differs from the last one for that member.
+        """
         if not change.key_holders:
             return True
         try:
@@ -540,9 +572,11 @@ class Administration:
         return True
 
     def _demoted(self, engine: Engine) -> _Change | None:
-        """Demote a member whose data directory is not the one in the log.
+        """Return a change that demotes a member whose incarnation differs from the log's, if any.
 
-        It has lost its votes and acknowledged entries, so it must rejoin as a learner.
+        Such a member has a new data directory. It has lost its votes and the entries that it
+        acknowledged, so it must rejoin as a learner. A newly added learner gets its first
+        incarnation in the same way.
         """
         configuration = engine.configuration()
         for member in configuration.members:
@@ -560,9 +594,9 @@ class Administration:
         return None
 
     def _promotions(self, engine: Engine) -> Iterator[_Change]:
-        """Promote each learner that has caught up and been healthy for long enough.
+        """Yield a promotion for each learner that has caught up and been healthy for long enough.
 
-        At `VOTERS_MAX` voters, learners stay spares.
+        While there are `VOTERS_MAX` voters, no learner is promoted.
         """
         configuration = engine.configuration()
         if len(configuration.voters()) >= VOTERS_MAX:
@@ -588,7 +622,7 @@ class Administration:
                 )
 
     def _moved(self, engine: Engine) -> _Change | None:
-        """Record a member's new addresses."""
+        """Return a change that records a member's new addresses, if any member has moved."""
         configuration = engine.configuration()
         for member in configuration.members:
             moved = self._replica.peers.moved(member)
@@ -598,7 +632,7 @@ class Administration:
         return None
 
     def _buried(self, engine: Engine) -> _Change | None:
-        """Remove a dead member, if `cleanup_dead_servers` is on."""
+        """Return a change that removes a dead member, if `cleanup_dead_servers` is on."""
         if not self._replica.state().autopilot.cleanup_dead_servers:
             return None
         server_id = find_dead(self.membership().members)

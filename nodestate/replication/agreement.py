@@ -1,11 +1,12 @@
 """Detect replicas that diverge.
 
-At the same indexes, every server hashes a copy of its tables and reports to the leader.
-A server whose digests differ from those of a majority of voters stops. If no majority
-agrees, nobody knows who is right: all report that and keep running.
+At the same indexes, every server hashes a copy of its tables and reports the digests to the
+leader, which sends the majority's digests back as its verdict. A server whose digests differ from
+the verdict stops. If no majority of the voters agrees, the right state is unknown: all servers
+report a dispute and keep running.
 
-A digest depends only on the index, not on leader or term. Lost reports and verdicts are
-not resent; the next round replaces them.
+A digest depends only on the index, not on leader or term. Lost reports and verdicts are not
+resent; the next round replaces them.
 """
 
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -21,7 +22,7 @@ from nodestate.ports import Metrics, Spawner
 from nodestate.raft.messages import Digests, DigestVerdict, Send, StateDigest
 
 KEPT_MAX: Final = 8
-"""For how many indexes reports, and verdicts, are remembered."""
+"""Digests, reports and verdicts are kept for this many of the newest indexes."""
 SHOWN_LENGTH: Final = 16
 """Hex digits of a digest shown to operators."""
 
@@ -32,7 +33,7 @@ DigestSteps = Callable[[State], Generator[None, None, Digests]]
 
 
 class Electorate(NamedTuple):
-    """The own id, and getters for the current leader, voters and members."""
+    """The id of this server, and getters for the current leader, voters and members."""
 
     server_id: str
     leader_id: Callable[[], str | None]
@@ -41,12 +42,15 @@ class Electorate(NamedTuple):
 
 
 def are_comparable(one: Digests, other: Digests) -> bool:
-    """Say whether both name the same tables: servers of two versions may not."""
+    """Say whether two sets of digests name the same tables; those of two releases may not."""
     return [name for name, _ in one] == [name for name, _ in other]
 
 
 def first_difference(one: Digests, other: Digests) -> tuple[str, bytes, bytes] | None:
-    """Return the first table of two comparable digests that differs, and how."""
+    """Return the name and both digests of the first table that differs, `None` if all match.
+
+    The two sets of digests must be comparable.
+    """
     for (name, digest), (_, other_digest) in zip(one, other, strict=True):
         if digest != other_digest:
             return name, digest, other_digest
@@ -54,9 +58,11 @@ def first_difference(one: Digests, other: Digests) -> tuple[str, bytes, bytes] |
 
 
 def judge(reports: Mapping[str, Digests], voters: Sequence[str]) -> Digests | None:
-    """Return the majority's digests, or `NO_MAJORITY` if none can form.
+    """Return the digests that a majority of the voters reported.
 
-    `None` while undecided, or if voters of different releases hash different tables.
+    Returns `NO_MAJORITY` if no majority can agree any more. Returns `None` while missing reports
+    could still make a majority, or if there is no majority and voters of different releases hash
+    different tables.
     """
     cast = [reports[voter] for voter in voters if voter in reports]
     if not cast:
@@ -107,11 +113,11 @@ class Agreement:
         self._declare(metrics)
 
     def is_in_dispute(self) -> bool:
-        """Say whether, at the last index that was judged, no majority had one state."""
+        """Say whether the newest verdict found no majority of voters with the same state."""
         return self._dispute_index > self._majority_index
 
     def latest(self) -> tuple[int, str]:
-        """Return the last hashed index and a combined digest of all tables."""
+        """Return the last hashed index and one short digest of all tables; (0, "") before any."""
         if not self._own:
             return 0, ""
         index = max(self._own)
@@ -119,10 +125,9 @@ class Agreement:
         return index, sha256(digests).hexdigest()[:SHOWN_LENGTH]
 
     def on_applied_index(self, index: int, state: State) -> None:
-        """Hash the state after entry `index`, unless a digest is still running.
+        """Start hashing the state after entry `index`, unless an earlier hash is still running.
 
-        Call at the same indexes on every server. The state is copied before this
-        returns.
+        Call at the same indexes on every server. The state is copied before this method returns.
         """
         if self._is_digesting:
             self._skipped.add()
@@ -132,9 +137,9 @@ class Agreement:
         self._spawner.spawn(digesting, name="state digest")
 
     def on_digest(self, peer_id: str, report: StateDigest) -> None:
-        """Record a member's report, on the leader only.
+        """Record a member's report if this server leads, and judge the index if possible.
 
-        Per connection, the first report for an index counts.
+        Only a member's first report for an index counts, until the member reconnects.
         """
         if self._electorate.leader_id() != self._electorate.server_id:
             return
@@ -147,7 +152,7 @@ class Agreement:
         self._reports.pop(peer_id, None)
 
     def on_verdict(self, verdict: DigestVerdict) -> None:
-        """Compare this server's digests with the leader's verdict."""
+        """Record the leader's verdict, and call `disagree` if this server's digests differ."""
         index, digests = verdict.index, verdict.digests
         self._verdicts[index] = digests
         _keep_newest(self._verdicts)
@@ -192,10 +197,11 @@ class Agreement:
         if index not in self._verdicts:
             self._judge(index)
         elif self._verdicts[index] != digests:
-            # It may have been disconnected when the verdict was sent.
+            # Send the verdict again: the server may have been disconnected the first time.
             self._tell(server_id, index, self._verdicts[index])
 
     def _judge(self, index: int) -> None:
+        """Send every member the verdict for `index`, if the reports so far decide it."""
         reports = {
             server_id: reports[index]
             for server_id, reports in self._reports.items()

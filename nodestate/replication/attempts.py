@@ -1,9 +1,10 @@
 """Proposals that wait for their outcome, and the attempts to get each into the log.
 
-A proposal keeps one id through all its attempts. An attempt is one entry, appended once by
-this server or by the leader that it was sent to. It ends when the proposal is applied here,
-when its entry certainly never will be, or when no answer will come. In the last case it may
-be tried again all the same, since the state machine applies an id once.
+A proposal keeps one id, its `Origin`, through all its attempts. An attempt is one entry, appended
+at most once, by this server or by the leader that it was sent to. The attempt ends when the
+proposal is applied here, when its entry certainly never will be, or when no answer will come.
+Even in the last case the proposal may be tried again, because the state machine applies each id
+only once.
 """
 
 import asyncio
@@ -23,14 +24,14 @@ from nodestate.storage.journal import Journal
 
 
 class Resolved(msgspec.Struct, frozen=True, gc=False):
-    """The proposal is applied here, at an index; a no-op has no outcome."""
+    """The proposal is applied here, at `at_index`. A no-op has no `outcome`."""
 
     at_index: int
     outcome: Outcome | None
 
     @property
     def is_stale(self) -> bool:
-        """Say whether it was skipped, because the state may have forgotten its id."""
+        """Say whether the state machine refused the entry, as it may have forgotten its id."""
         outcome = self.outcome
         if not isinstance(outcome, Refused):
             return False
@@ -63,9 +64,10 @@ PASSED_BY: Final = MaybeAppended("a snapshot took the place of its entry")
 class Pending(msgspec.Struct, eq=False):
     """A proposal that waits for its outcome.
 
-    `floor` is the lowest sequence that was waiting when it began: the state machine may
-    forget those below it. `attempt` is the open one, and `may_be_applied` says that an
-    earlier one may be in the log. `resolved` is set once it is applied here.
+    `floor` is the lowest sequence that was waiting when this proposal began: the state machine
+    may forget the outcomes of lower sequences. `attempt` is the open attempt, and
+    `may_be_applied` says that an earlier attempt may be in the log. `resolved` is set once the
+    proposal is applied here.
     """
 
     origin: Origin
@@ -76,10 +78,11 @@ class Pending(msgspec.Struct, eq=False):
 
 
 class Attempt(msgspec.Struct, eq=False):
-    """One attempt, open until `ending` is set.
+    """One attempt to get a proposal into the log; open until the future `ending` is set.
 
-    `is_only` says that there will be no other, so it stays open until its entry is applied,
-    replaced, or `give_up_at_s` has passed.
+    `is_only` says that the proposal will not be tried again. Such an attempt is not ended by a
+    change of leader or a lost connection: it stays open until its entry is applied, replaced or
+    covered by a snapshot, or `give_up_at_s` has passed.
     """
 
     attempt_id: int
@@ -87,12 +90,12 @@ class Attempt(msgspec.Struct, eq=False):
     give_up_at_s: float
     is_only: bool
     ending: "asyncio.Future[AttemptEnding]"
-    peer_id: str | None = None  # whom it was sent to, if it was
-    index: int = 0  # where it is in the log, once known
+    peer_id: str | None = None  # the leader that the attempt was sent to, if any
+    index: int = 0  # the index of the attempt's entry, once known
     term: int = 0
 
     def end(self, ending: AttemptEnding) -> None:
-        """Set the ending, unless it has one or the caller was cancelled."""
+        """Set the ending, unless the attempt has ended already or its caller was cancelled."""
         if not self.ending.done():
             self.ending.set_result(ending)
 
@@ -103,8 +106,9 @@ class PendingProposals:
     def __init__(self, server_id: str, boot_id: str) -> None:
         self._server_id = server_id
         self._boot_id = boot_id
-        # Whether the state machine knows the boot id. Until then the floor stays 1: with a
-        # higher one it would take the id for one that it has forgotten.
+        # Whether the state machine has a session for this boot id. Until it has, proposals carry
+        # the floor 1: it would take a higher floor to mean that it has dropped the session, and
+        # refuse the proposal as stale.
         self._is_known = False
         self._last_sequence = 0
         self._last_attempt_id = 0
@@ -114,14 +118,18 @@ class PendingProposals:
         self._by_index: dict[int, list[Attempt]] = {}
 
     def has_room(self) -> bool:
-        """Say whether the state would still remember the oldest waiting proposal."""
+        """Say whether another proposal may begin.
+
+        The state machine keeps `OUTCOMES_MAX` outcomes for each session. A proposal too far ahead
+        of the oldest waiting one could push that one's outcome out.
+        """
         ahead_max = OUTCOMES_MAX - 2
         if self._last_sequence - self._floor <= ahead_max:
             return True
         return self._last_sequence - self._lowest_pending() <= ahead_max
 
     def begin(self) -> Pending:
-        """Begin a proposal; `finish` must follow."""
+        """Begin a proposal under the next sequence number; `finish` must follow."""
         self._last_sequence += 1
         origin = Origin(self._server_id, self._boot_id, self._last_sequence)
         pending = Pending(origin, floor=1)
@@ -135,13 +143,16 @@ class PendingProposals:
         del self._pending[pending.origin.sequence]
 
     def renew(self, refused: Origin, boot_id: str) -> None:
-        """Use another boot id from here on, unless that has been done since."""
+        """Switch to a new boot id, because the proposal `refused` was refused as stale.
+
+        Does nothing if the boot id has been replaced since that proposal began.
+        """
         if refused.boot_id == self._boot_id:
             self._boot_id = boot_id
             self._is_known = False
 
     def _lowest_pending(self) -> int:
-        """Return the lowest waiting sequence, or the next one if none waits."""
+        """Return the lowest waiting sequence, or the next unused sequence if no proposal waits."""
         floor, pending = self._floor, self._pending
         while floor not in pending and floor <= self._last_sequence:
             floor += 1
@@ -151,7 +162,7 @@ class PendingProposals:
     def open(
         self, pending: Pending, give_up_at_s: float, *, is_only: bool = False
     ) -> Attempt:
-        """Begin an attempt; `close` must follow before the next one."""
+        """Begin an attempt; `close` must follow before the proposal's next attempt."""
         assert pending.attempt is None, "one attempt at a time"
         self._last_attempt_id += 1
         ending: asyncio.Future[AttemptEnding] = asyncio.Future()
@@ -171,7 +182,7 @@ class PendingProposals:
                 del self._by_index[attempt.index]
 
     def expire(self, now_s: float) -> float | None:
-        """End the attempts whose time is over; return the next deadline, if any."""
+        """End the attempts whose deadline has passed; return the next deadline, if any."""
         next_s: float | None = None
         for attempt in self._by_id.values():
             if attempt.give_up_at_s <= now_s:
@@ -181,18 +192,19 @@ class PendingProposals:
         return next_s
 
     def place(self, attempt: Attempt, index: int, term: int) -> None:
-        """Take note of where in the log an attempt is."""
+        """Record the index and term at which an attempt's entry was appended."""
         attempt.index, attempt.term = index, term
         self._by_index.setdefault(index, []).append(attempt)
 
     def on_reply(
         self, peer_id: str, reply: ProposalReply, *, applied_term: int | None
     ) -> None:
-        """Take the leader's answer: where in the log it put an attempt, or why it did not.
+        """Handle the leader's reply: record where it appended an attempt, or end the attempt.
 
-        `applied_term` is the term of the entry that is applied here at that index already,
-        0 if it is no longer known, `None` if none is. If that were the attempt's own entry,
-        the attempt would have ended with it.
+        `applied_term` is the term of the entry that is already applied here at the reply's index.
+        It is 0 if that entry is compacted, and `None` if the index is not applied yet. If the
+        applied entry were the attempt's own, `resolve` would have ended the attempt, so another
+        term means that the attempt's entry was replaced.
         """
         attempt = self._by_id.get(reply.proposal_id)
         if attempt is None or attempt.peer_id != peer_id:
@@ -205,7 +217,7 @@ class PendingProposals:
             attempt.end(REPLACED)
 
     def on_applied(self, indexes: range, term_at: Callable[[int], int]) -> None:
-        """End the attempts whose entries were replaced at these indexes."""
+        """End the attempts at these newly applied indexes whose entries another term replaced."""
         if not self._by_index:
             return
         for index in indexes:
@@ -214,7 +226,7 @@ class PendingProposals:
                     attempt.end(REPLACED)
 
     def resolve(self, origin: Origin, resolved: Resolved) -> None:
-        """End the proposal whose entry was applied, if it is this server's."""
+        """Give a waiting proposal its outcome; ignore the proposals of other servers."""
         if origin.server_id != self._server_id:
             return
         if not self._is_known and origin.boot_id == self._boot_id:
@@ -228,9 +240,9 @@ class PendingProposals:
             pending.attempt.end(pending.resolved)
 
     def on_leader_changed(self, leader_id: str | None) -> None:
-        """End the attempts that another leader appended, so that they are tried again.
+        """End the attempts that went to another leader than the new one, so they are tried again.
 
-        While there is no leader they stay open: nobody could take them.
+        While there is no leader the attempts stay open, because no server could take a retry.
         """
         if leader_id is None:
             return
@@ -240,7 +252,7 @@ class PendingProposals:
                 attempt.end(LEADER_CHANGED)
 
     def on_disconnected(self, peer_id: str) -> None:
-        """End the attempts that were sent to a peer: its answer may be lost."""
+        """End the repeatable attempts that were sent to a peer, because its reply may be lost."""
         for attempt in self._repeatable():
             if attempt.peer_id == peer_id:
                 attempt.end(DISCONNECTED)
@@ -251,16 +263,18 @@ class PendingProposals:
     def on_installed(
         self, index: int, find: Callable[[Origin], Resolved | None]
     ) -> None:
-        """End the proposals that an installed snapshot covers, up to entry `index`.
+        """Resolve the proposals that an installed snapshot covers, up to entry `index`.
 
-        `find` returns the outcome that its state remembers of a proposal, if any.
+        `find` returns a proposal's outcome if the snapshot's state remembers it. An attempt at a
+        covered index without such an outcome ends as `MaybeAppended`.
         """
         for pending in self._pending.values():
             resolved = find(pending.origin)
             if resolved is not None:
                 self.resolve(pending.origin, resolved)
             elif pending.attempt is not None and 0 < pending.attempt.index <= index:
-                # Its entry was replaced, or the outcome forgotten: only a repeat can tell.
+                # Either the entry was replaced or its outcome was forgotten. Only another attempt
+                # can tell which.
                 pending.attempt.end(PASSED_BY)
 
 
@@ -281,10 +295,10 @@ class Appender:
         self._journal = journal
 
     def submit(self, attempt: Attempt, body: bytes) -> bool:
-        """Append here if this server leads, else send to the leader.
+        """Append an attempt's entry here if this server leads, else send it to the leader.
 
-        Returns whether that was possible. Raises RequestError if the body is too large, and
-        TooBusyError.
+        Returns whether the entry was appended or sent. Raises RequestError if the body is too
+        large, and TooBusyError if this server leads and has too much uncommitted.
         """
         engine = self._engine
         if engine is None:
@@ -300,7 +314,7 @@ class Appender:
         return self._peers.send(leader_id, Proposal(attempt.attempt_id, body))
 
     def append_as_leader(self, attempt: Attempt, body: bytes, *, term: int) -> None:
-        """Append here if this server leads in `term`, else NoLeaderError."""
+        """Append the entry here; raises NoLeaderError unless this server leads in `term`."""
         engine = self._engine
         if engine is None or not engine.is_leader() or engine.term() != term:
             raise NoLeaderError(NO_LEADER)
@@ -308,7 +322,7 @@ class Appender:
             raise NoLeaderError(NO_LEADER)
 
     def _append(self, engine: Engine, attempt: Attempt, body: bytes) -> bool:
-        """Append here; return whether disk and leadership allowed it."""
+        """Append here; return false if the journal fails, or this server takes no proposals now."""
         try:
             self._proposals.place(attempt, *engine.propose(body))
         except TooBusyError:
@@ -318,7 +332,7 @@ class Appender:
         return True
 
     def on_proposal(self, peer_id: str, proposal: Proposal) -> None:
-        """Append another server's proposal, and answer where it is or why it was refused."""
+        """Append a peer's proposal, and reply with its index and term, or why it was refused."""
         index, term, reason = 0, 0, NO_LEADER
         if self._engine is not None:
             try:

@@ -1,8 +1,9 @@
 """Scheduled backups: every server with `backup_dir` saves its own state there.
 
-So a failover changes nothing, and no lost machine takes all backups along. The files
-themselves say when the next one is due, so a restart neither skips nor repeats one. A
-failure is logged, counted and tried again; it never stops the server.
+Because each server does so, a failover changes nothing, and losing one machine does not lose all
+backups. The times of the files say when the next backup is due, so a restart neither skips nor
+repeats a backup. A failure is logged and counted, and the backup is tried again; a failure never
+stops the server.
 """
 
 import asyncio
@@ -27,12 +28,12 @@ from nodestate.storage.writer import WriterThread
 START_POLL_S: Final = 0.1
 RETRY_S: Final = 60.0
 SCAN_S: Final = 60.0
-"""How often the directory is looked at: backups may be deleted or damaged."""
+"""The longest pause between two scans of the directory: backups may be deleted or damaged."""
 CATCH_UP_S_MAX: Final = 10.0
 STEP_S_MAX: Final = 600.0
-"""How long the snapshot, or one piece of work in the directory, may take."""
+"""How long taking the snapshot, or one operation in the directory, may take."""
 FIRST_TABLES: Final = (State.jobs, State.variables, State.nodes, State.acl_tokens)
-"""A backup is saved early if one of these has records, and no kept backup has any."""
+"""A backup is saved early if one of these tables has records, but has none in any kept backup."""
 
 NO_ANSWER: Final = "the disk of backup_dir does not answer"
 KEYS_MISSING: Final = "the backup lacks the root keys {}, which no server within reach has: older backups stay"
@@ -40,7 +41,7 @@ IN_DISPUTE: Final = "no majority of the servers has the same state"
 
 
 class Backups:
-    """Saves a backup whenever one is due."""
+    """Saves a backup every `backup_interval_s`, and removes the oldest backups."""
 
     def __init__(
         self,
@@ -57,8 +58,8 @@ class Backups:
         self._logger = logger
         self._started_s = clock.monotonic_s()
         self._directory: BackupDirectory | None = None
-        # A thread of its own: a network volume that hangs holds up no other work, nor the
-        # end of the process.
+        # Backups have their own thread, so that a network volume that hangs holds up neither
+        # other work nor the exit of the process.
         self._thread = WriterThread("backup-writer") if config.backup_dir else None
         self._work: asyncio.Future[None] | None = None
         self._error = self._scan_error = ""
@@ -66,7 +67,7 @@ class Backups:
         self._declare(metrics)
 
     def error(self) -> str:
-        """Return why the last attempt failed, "" if it did not."""
+        """Return why the last scan or the last backup failed, "" if neither did."""
         return self._scan_error or self._error
 
     async def run(self) -> None:
@@ -82,12 +83,15 @@ class Backups:
                 self._work.cancel()
 
     async def save_if_due(self) -> float:
-        """Return the seconds until the next call."""
+        """Save a backup if one is due, and return the seconds to wait before the next call.
+
+        A failure is logged and counted, not raised.
+        """
         try:
             return min(await self._save_if_due(), SCAN_S)
         except (NodestateError, OSError) as error:
             self._error = self._note_failure(str(error))
-        except Exception as error:  # noqa: BLE001  a backup is not worth the server
+        except Exception as error:  # noqa: BLE001  a failed backup must not stop the server
             self._error = self._note_failure(repr(error))
         return min(RETRY_S, self._config.backup_interval_s)
 
@@ -98,7 +102,8 @@ class Backups:
         if self._directory is None:
             self._directory = BackupDirectory(self._config, replica.cluster_id)
         directory = self._directory
-        # The age of the last backup matters most while the cluster is down.
+        # Scan even while this server is not caught up, though less often: the age of the last
+        # backup matters most while the cluster is down.
         if replica.is_caught_up() or self._clock.monotonic_s() >= self._scan_due_s:
             await self._scan(directory)
             if self._scan_error:
@@ -111,12 +116,16 @@ class Backups:
         filled = {one.name for one in FIRST_TABLES if one.count(replica.state())}
         if left_s > 0 and filled <= saved:
             return left_s
-        # An early backup displaces no older one.
+        # An early backup must not push an older backup out, so it may keep extra files: one for
+        # each table that can cause an early backup.
         await self._save(directory, len(FIRST_TABLES) if left_s > 0 else 0)
         return interval_s
 
     async def _scan(self, directory: BackupDirectory) -> None:
-        """Look at the directory; a failure counts only until the next look succeeds."""
+        """Scan the directory, and log newly damaged backups.
+
+        If the scan fails, `_scan_error` is set until a later scan succeeds.
+        """
         self._scan_due_s = self._clock.monotonic_s() + SCAN_S
         known = directory.damaged
         try:
@@ -129,6 +138,7 @@ class Backups:
             self._logger.warning("backup is damaged", file=str(path))
 
     async def _save(self, directory: BackupDirectory, spare_count: int) -> None:
+        """Write a backup, then remove the oldest files beyond `backup_files_max + spare_count`."""
         replica = self._replica
         await self._on_thread(directory.check_room)
         # A server that is cut off must not replace good backups by copies of an old state.
@@ -136,7 +146,8 @@ class Backups:
         if replica.is_in_dispute():
             raise SnapshotError(IN_DISPUTE)
         at_s = self._clock.now_ns() // NANOSECONDS
-        # The snapshot is of some moment in between, and keys may come and go meanwhile.
+        # Collect the root keys both before and after the snapshot: keys may be added or removed
+        # while it is taken.
         ciphers, missing = await self._root_keys()
         saved = await replica.snapshots.save(deadline_s=STEP_S_MAX)
         later_ciphers, later_missing = await self._root_keys()
@@ -149,14 +160,18 @@ class Backups:
         self._written.add()
         self._logger.info("backup written", file=str(directory.files[-1].path))
         if lacking := sorted((missing | later_missing) - ciphers.keys()):
-            # An older backup may be the last place that has them.
+            # Remove no older backup: it may be the last place that has the missing keys.
             self._error = self._note_failure(KEYS_MISSING.format(", ".join(lacking)))
             return
         await self._on_thread(partial(directory.prune, spare_count))
         self._error = ""
 
     async def _root_keys(self) -> tuple[dict[str, Cipher], set[str]]:
-        """Return the keys to seal, and the ids of those that variables need in vain."""
+        """Return the root keys to seal into a backup, by id, and the ids of the missing keys.
+
+        A key is missing if a variable needs it, and neither this server nor a peer within reach
+        has it. Both results are empty without `backup_public_keys`.
+        """
         if not self._config.backup_public_keys:
             return {}, set()
         keyring = self._replica.keyring
@@ -164,11 +179,16 @@ class Backups:
         return ciphers_in(keyring.content()), set(keyring.missing_key_ids())
 
     async def _on_thread(self, work: Callable[[], None]) -> None:
+        """Run `work` on the backup thread, and wait for it.
+
+        Raises SnapshotError if earlier work still runs, or this work takes over `STEP_S_MAX`.
+        """
         assert self._thread is not None
         if self._work is not None and not self._work.done():
             raise SnapshotError(NO_ANSWER)
         self._work = self._thread.run(work)
-        # Work that ends after its deadline has nobody to take its error.
+        # Nobody awaits work that ends after its deadline. Retrieve its error here, or asyncio
+        # would log the error as never retrieved.
         self._work.add_done_callback(lambda one: one.cancelled() or one.exception())
         done, _ = await asyncio.wait([self._work], timeout=STEP_S_MAX)
         if not done:
@@ -186,7 +206,10 @@ class Backups:
         return [] if self._directory is None else self._directory.files
 
     def _newest_age_s(self) -> float | None:
-        """Ignore files from the future: a clock that was wrong must not put backups off."""
+        """Return the age of the newest backup in seconds, `None` if there is no backup.
+
+        Files dated in the future are ignored: a clock that was ahead must not postpone backups.
+        """
         now_s = self._clock.now_ns() / NANOSECONDS
         ages_s = (now_s - one.at_s for one in self._files() if one.at_s <= now_s)
         return min(ages_s, default=None)

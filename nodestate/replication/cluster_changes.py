@@ -1,6 +1,6 @@
 """Changes of the leader and of the members, as the history records them.
 
-They are taken from the log's entries, so that every server tells the same.
+The changes are taken from the log's entries, so that every server records the same history.
 """
 
 from nodestate.fsm.tables import Change
@@ -13,6 +13,7 @@ def leader_change(leader_id: str, term: int) -> list[Change]:
 
 
 def member_changes(before: Configuration, after: Configuration) -> list[Change]:
+    """Return a change for each member that was added, removed or altered, sorted by id."""
     changes = (
         Change(MEMBERS, id_, _fields(before, id_), _fields(after, id_))
         for id_ in sorted({*before.ids(), *after.ids()})

@@ -1,8 +1,9 @@
 """The cluster's time: what a majority of the voters' wall clocks say.
 
-A server carries this time on by its monotonic clock, and reads the other voters' wall clocks
-once a second. The time moves only when a majority of all voters is ahead of it, or behind it.
-That is their median, and a voter that is not heard cannot hand the decision to a wrong clock.
+A server advances this time by its monotonic clock, and reads the other voters' wall clocks once a
+second. The time is corrected only when a majority of all voters is ahead of it, or behind it.
+With all voters heard, that gives the median of their clocks. The majority is always of all
+voters, so that a wrong clock does not decide when another voter is silent.
 
 A time is kept as an offset: Unix time minus this server's monotonic time, in nanoseconds.
 """
@@ -25,15 +26,15 @@ from nodestate.replication.replica import Replica
 
 POLL_S: Final = 1.0
 FIRST_POLL_S: Final = 0.1
-"""The interval until the time is known, since writes wait for it."""
+"""The shorter interval between polls until the time is set, because writes wait for the time."""
 READING_S_MAX: Final = 5.0
-"""How long a reading counts, from when the peer was asked."""
+"""How long a reading of a peer's clock stays valid, from when the peer was asked."""
 APART_NS_MAX: Final = 2 * NANOSECONDS
 """Clocks that differ by no more than this agree."""
 TIE_S_MAX: Final = 2.0
-"""How long a starting server waits for another voter when those it hears disagree."""
+"""How long a starting server waits for another voter's clock to break a tie."""
 STAMP_ERROR_NS_MAX: Final = 30 * NANOSECONDS
-"""After a larger step of the time, commands that were stamped before it are refused."""
+"""If the time is corrected by more than this, commands that were stamped before are refused."""
 
 TIME_CORRECTED: Final = "this server's time was corrected during the request: try again"
 
@@ -47,7 +48,8 @@ class ClusterClock:
         self.sleep = own.sleep
         self.call_later = own.call_later
         self.is_steady = False
-        """The time is set, and has not been corrected lately: `confirms` holds for any stamp."""
+        """Whether the time is set and had no large correction lately, so `confirms` can be
+        skipped."""
         self._offset_ns: int | None = None
         self._is_set = asyncio.Event()
         self._checks_stamps_until_s = -math.inf
@@ -58,8 +60,8 @@ class ClusterClock:
         if self._offset_ns is not None:
             return self._offset_ns + math.floor(self.monotonic_s() * 1e9)
         if not self._is_set.is_set():
-            # The machine's clock may be right again by the time of the first `set`, and a
-            # write that it has stamped meanwhile still waits.
+            # Remember a jump of the machine's clock before the first `set`. The clock may be
+            # right again by then, while a write with a wrong timestamp still waits.
             moved_ns = abs(self._own_offset_ns() - self._start_offset_ns)
             self._has_jumped |= moved_ns > APART_NS_MAX
         return self.own.now_ns()
@@ -68,9 +70,10 @@ class ClusterClock:
         return self.own.now_ns() - math.floor(self.monotonic_s() * 1e9)
 
     def set(self, offset_ns: int | None, *, request_s_max: float = 0.0) -> None:
-        """Set the time, with `None` to this machine's wall clock.
+        """Set the cluster's time as an offset; with `None`, follow this machine's wall clock.
 
-        Requests that read the previous time are over after `request_s_max`.
+        After a correction of more than `STAMP_ERROR_NS_MAX`, `confirms` checks timestamps for
+        `request_s_max`. That is how long a request that read the old time can last.
         """
         before_ns = self.now_ns()
         self._offset_ns = offset_ns
@@ -84,14 +87,15 @@ class ClusterClock:
         return self._is_set.is_set()
 
     async def once_set(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` when the time has been set."""
+        """Wait until the time has been set, then run `work`."""
         await self._is_set.wait()
         await work()
 
     def confirms(self, at_ns: int) -> bool:
-        """Say whether a command with this timestamp may be proposed yet.
+        """Say whether a command stamped `at_ns` may be proposed: false until the time is set.
 
-        Raises `NoLeaderError` if it never may: the time has been corrected since.
+        Raises `NoLeaderError` if the time was corrected lately, and the timestamp is more than
+        `STAMP_ERROR_NS_MAX` from the corrected time.
         """
         if (
             self.monotonic_s() < self._checks_stamps_until_s
@@ -104,19 +108,23 @@ class ClusterClock:
 class Span(NamedTuple):
     """The lowest and highest offset that a clock may have.
 
-    A peer read its clock between the question and the answer. So a late answer, or a pause
-    of either process, makes the span wider, and never wrong.
+    A peer reads its clock at some moment between the request and the reply. So a late reply, or a
+    pause of either process, makes the span wider, but never wrong.
     """
 
     low_ns: int
     high_ns: int
 
     def nearest(self, offset_ns: int) -> int:
+        """Return the offset within this span that is closest to `offset_ns`."""
         return min(max(offset_ns, self.low_ns), self.high_ns)
 
 
 def majority_span(spans: Sequence[Span], voter_count: int) -> Span | None:
-    """Return the offsets that no majority is ahead of, or behind; `None` without a majority."""
+    """Return the range of offsets that no majority of the voters' clocks is ahead of or behind.
+
+    `spans` has the clocks that were read. Returns `None` if they are fewer than a majority.
+    """
     quorum = voter_count // 2 + 1
     if len(spans) < quorum:
         return None
@@ -126,7 +134,11 @@ def majority_span(spans: Sequence[Span], voter_count: int) -> Span | None:
 
 
 class _Answer(msgspec.Struct, frozen=True, array_like=True):
-    """A server's wall clock, and the cluster's time or else its log's last timestamp."""
+    """A server's reply when it is asked for its time.
+
+    `wall_ns` is its machine's clock. `cluster_ns` is the cluster's time, or `None` if the server
+    does not know it yet. Only in that case is `logged_ns` set, to the last timestamp in its log.
+    """
 
     wall_ns: int
     cluster_ns: int | None
@@ -137,7 +149,7 @@ _ANSWER: Final = msgspec.msgpack.Decoder(_Answer)
 
 
 class _Reading(NamedTuple):
-    """A peer's answer; `wall` is `None` for a release that does not tell its time."""
+    """A peer's `_Answer`, as spans. `wall` is `None` if the peer's release cannot tell its time."""
 
     asked_s: float
     wall: Span | None = None
@@ -175,7 +187,10 @@ class Timekeeper:
         )
 
     async def run(self) -> None:
-        """Ask every other voter for its time, also after each election and new connection."""
+        """Poll the other voters' clocks and adjust the time, until cancelled.
+
+        A change of leader, connections or members starts the next poll at once.
+        """
         while True:
             self._adjust()
             for peer_id in self._voters():
@@ -185,7 +200,7 @@ class Timekeeper:
             await self._replica.wait_for_change(rest_s)
 
     def warning(self) -> str:
-        """Return how far this machine's clock is off, "" if it is not."""
+        """Return a sentence on how far this machine's clock is off; "" within `APART_NS_MAX`."""
         ahead_ns = self._ahead_ns()
         if abs(ahead_ns) <= APART_NS_MAX:
             return ""
@@ -209,6 +224,7 @@ class Timekeeper:
         return msgspec.msgpack.encode(answer)
 
     async def _read(self, peer_id: str) -> None:
+        """Ask a peer for its time, store the reading, and adjust the cluster's time."""
         asked_s = self._clock.monotonic_s()
         try:
             encoded = await self._replica.peer_requests.ask(
@@ -220,7 +236,8 @@ class Timekeeper:
         except NoLeaderError:
             if not self._replica.peers.is_connected(peer_id):
                 return
-            # That is how earlier releases refuse a kind of request that they do not know.
+            # The peer is connected, so it is of an earlier release: those refuse an unknown kind
+            # of request with NoLeaderError.
             reading = _Reading(asked_s)
         else:
             wall, cluster_ns = self._span(answer.wall_ns, asked_s), answer.cluster_ns
@@ -235,7 +252,7 @@ class Timekeeper:
         return Span(time_ns - int(answered_s * 1e9), time_ns - int(asked_s * 1e9))
 
     def _adjust(self) -> None:
-        """Set the time by the readings that still count."""
+        """Drop outdated readings, and set the cluster's time from the others if they suffice."""
         voters, now_s = self._voters(), self._clock.monotonic_s()
         self._readings = {
             peer_id: reading
@@ -250,12 +267,18 @@ class Timekeeper:
             self._offset_ns = offset_ns
             self._clock.set(offset_ns, request_s_max=self._config.propose_timeout_s)
         elif any(reading.wall is None for reading in self._readings.values()):
-            # During an upgrade no majority may be able to tell its time.
+            # During an upgrade, too few voters may be able to tell their time. Go by this
+            # machine's clock meanwhile.
             self._clock.set(None)
         self._report()
 
     def _agreed_offset_ns(self, own: Span, voters: Sequence[str]) -> int | None:
-        """Return the cluster's time, `None` while it is not known."""
+        """Return the offset of the cluster's time, `None` while it is not known.
+
+        Starts from the time that another server reports, else this server's previous time, else
+        the median of the clocks. If a majority of the clocks was read, the result is moved into
+        their `majority_span`.
+        """
         walls = [one.wall for one in self._readings.values() if one.wall is not None]
         if self._config.name in voters:
             walls.append(own)
@@ -270,9 +293,10 @@ class Timekeeper:
         return None if offset_ns is None else allowed.nearest(offset_ns)
 
     def _told_time(self) -> Span | None:
-        """Return the leader's time; on a server that has none yet, any voter's.
+        """Return the cluster's time as the leader reported it, or `None` without such a reading.
 
-        So servers have one time even while the clocks that they hear leave a choice.
+        A server that has no time yet takes any voter's report if it lacks the leader's. Following
+        a report keeps all servers on one time, even while `majority_span` allows a wide range.
         """
         leader = self._readings.get(self._replica.status().leader_id or "")
         if leader is not None and leader.cluster is not None:
@@ -283,10 +307,12 @@ class Timekeeper:
         return next((span for span in told if span is not None), None)
 
     def _first_offset_ns(self, own: Span, walls: Sequence[Span]) -> int | None:
-        """Return the median of the clocks heard, when a majority has only just started.
+        """Choose the first time, when no voter that is heard knows the cluster's time yet.
 
-        Two clocks that disagree have none. Then the earlier one wins, since what is done too
-        early cannot be undone, unless it is behind a timestamp in the log.
+        The choice is the median of `walls`. If the two middle clocks disagree, returns `None` for
+        `TIE_S_MAX`, so that another voter can break the tie. After that the earlier clock wins,
+        because what is done too early cannot be undone. But the later clock wins if the earlier
+        one is well behind a timestamp in a log.
         """
         middle, now_s = majority_span(walls, len(walls)), self._clock.monotonic_s()
         assert middle is not None
@@ -306,6 +332,7 @@ class Timekeeper:
         return middle.high_ns if is_past else middle.low_ns
 
     def _report(self) -> None:
+        """Log when this machine's clock begins to be off, and when it is right again."""
         warning = self.warning()
         if warning and not self._is_off:
             self._logger.warning(

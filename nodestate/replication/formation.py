@@ -1,9 +1,10 @@
 """The identity of a data directory, and the one-time formation of a cluster.
 
-Each directory has a random incarnation. Entry 1 lists the servers with theirs, and only
-those may vote: an empty directory under an old name has lost its votes and
-acknowledgements, and could help elect a leader that lacks a committed entry. It rejoins
-as a learner and is promoted once it has caught up.
+Each data directory has a random id, its incarnation. Entry 1 lists the servers with their
+incarnations, and a server may vote only with the incarnation that the log has. A server with an
+empty directory under an old name has lost its votes and acknowledgements, and could help elect a
+leader that lacks a committed entry. Such a server rejoins as a learner, and is promoted once it
+has caught up.
 """
 
 import zlib
@@ -44,7 +45,7 @@ class _IdentityFile(msgspec.Struct, frozen=True):
 
 
 class PeerClaim(NamedTuple):
-    """What a peer says of itself when it connects."""
+    """What a peer says of itself when it connects; `called_id` is the server that it dialled."""
 
     server_id: str
     incarnation: str
@@ -53,17 +54,17 @@ class PeerClaim(NamedTuple):
 
 
 def is_of_another_cluster(refusal: str) -> bool:
-    """Say whether a refusal is for a different cluster, which is permanent."""
+    """Say whether a handshake was refused because the two servers are in different clusters."""
     return _IS_IN_CLUSTER in refusal
 
 
 def load_identity(
     disk: Disk, server_id: str, ids: IdSource, *, has_log: bool
 ) -> DirectoryIdentity:
-    """Return the directory's identity; give it one, durably, if it is empty.
+    """Return the data directory's identity; an empty directory gets a new one, durably.
 
-    Raises FormationError if the file is damaged, is another server's, or is missing
-    where there is a log.
+    Raises FormationError if the identity file is damaged, or is another server's. Also raises it
+    if there is a log but no identity file, or if the file names a cluster but the log is gone.
     """
     content = disk.read_file(IDENTITY_FILE)
     if content is not None:
@@ -128,7 +129,7 @@ def decode_identity(content: bytes) -> DirectoryIdentity:
 
 
 def first_entry(formation: Formation) -> Entry:
-    """Return entry 1: it counts as committed wherever it is."""
+    """Return entry 1, which counts as committed on every server that has it."""
     return Entry(entries.encode_formation(formation), 1, FIRST_TERM)
 
 
@@ -154,7 +155,7 @@ class FormationState:
         *,
         is_joining: bool = False,
     ) -> None:
-        """With `is_joining`, form no cluster but join the first one that connects."""
+        """With `is_joining`, the server forms no cluster, but joins the first that connects."""
         self.own = own
         self.formation = formation
         self._is_joining = is_joining
@@ -162,13 +163,14 @@ class FormationState:
         self._empty_peers: dict[str, str] = {}
 
     def adopt(self, formation: Formation) -> None:
-        """Become part of a cluster, now that its first entry is durable here."""
+        """Record the cluster that this server belongs to; call once entry 1 is durable here."""
         self.formation = formation
 
     def judge(self, claim: PeerClaim) -> str:
-        """Return why a peer is refused, or "" to accept it.
+        """Return why a peer's connection is refused, or "" to accept it.
 
-        Before formation, also records which peers are empty.
+        Until this server is in a cluster, also records which peers are in none, for
+        `new_formation`.
         """
         if claim.server_id == self.own.server_id:
             return f"this is server {claim.server_id!r}"
@@ -177,10 +179,10 @@ class FormationState:
         return self._judge_formed(claim, self.formation)
 
     def new_formation(self, cluster_id: str) -> Formation | None:
-        """Return what to write as entry 1, `None` unless it is this server's turn.
+        """Return the formation to write as entry 1, or `None` if this server may not write it now.
 
-        Only the founder writes one, the server whose id is the smallest, and only
-        once every other server has said that it is empty.
+        Only the configured server with the smallest id forms a cluster, and only once every other
+        configured server has said that it is in no cluster.
         """
         if self._is_joining or self.formation is not None:
             return None
@@ -196,8 +198,8 @@ class FormationState:
         return Formation(cluster_id, tuple(sorted(members.items())), addresses)
 
     def _judge_unformed(self, claim: PeerClaim) -> str:
-        # A cluster that dials this server by name has it as a member that lost its
-        # data. The caller may be too new to be in this server's settings.
+        # If a cluster's member dials this server by name, this server is a member that lost its
+        # data. Accept the caller even if it is too new to be in this server's settings.
         is_called = (
             claim.formation is not None and claim.called_id == self.own.server_id
         )

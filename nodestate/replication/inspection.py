@@ -1,7 +1,7 @@
 """Read a stopped server's journal, for `operator journal`.
 
-Unlike recovery, this repairs nothing: it yields entries up to the first damage, and
-then reports that.
+Unlike a server's start, this module repairs nothing: it yields the entries up to the first
+damage, and then reports the damage.
 """
 
 from collections.abc import Iterator
@@ -57,8 +57,8 @@ class EntryFound(
 ):
     """One journal entry, decoded for display.
 
-    `position` is its record's number in the journal. `is_replaced` means that it was
-    truncated later. `error` says why its body cannot be decoded.
+    `position` is the number of the entry's record in the journal. `is_replaced` means that the
+    entry was truncated later. `error` says why the body cannot be decoded.
     """
 
     index: int
@@ -74,8 +74,8 @@ class EntryFound(
 class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
     """Where and why reading stopped early.
 
-    With `was_durable` it is damage, and the server will not start. Otherwise it is a
-    torn tail, which the next start cuts off.
+    With `was_durable`, data that had been synced is damaged, and the server will not start.
+    Otherwise the fault is a torn write at the journal's end, which the next start cuts off.
     """
 
     file: str
@@ -85,10 +85,10 @@ class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
 
 
 def read_entries(files: JournalFiles) -> Iterator[EntryFound | FaultFound]:
-    """Yield every entry in the order of the journal; a fault, if any, is the last.
+    """Yield every entry in the journal's order, and then the fault that ended it, if any.
 
-    Raises `JournalError` if there is no journal, or a file cannot be read. Reads all of
-    it twice: only its end tells which entries were replaced.
+    Raises `JournalError` if there is no journal, or a file cannot be read. Reads the journal
+    twice, because only later records tell which entries were replaced.
     """
     kept_positions = set(_positions_kept(files))
     for found in _read_records(files):
@@ -103,7 +103,7 @@ def read_entries(files: JournalFiles) -> Iterator[EntryFound | FaultFound]:
 
 
 def _positions_kept(files: JournalFiles) -> list[int]:
-    """Return the positions of the entries that no later change took away."""
+    """Return the positions of the entries that no later truncation or snapshot discarded."""
     kept: list[tuple[int, int]] = []
     for found in _read_records(files):
         if isinstance(found, FaultFound):
@@ -123,7 +123,7 @@ def _positions_kept(files: JournalFiles) -> list[int]:
 
 
 def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
-    """Yield the records of all segments, and then what ended the reading, if anything."""
+    """Yield the records of all segments, and then the fault that ended the reading, if any."""
     numbers = present_segments(files.names())
     if not numbers:
         raise JournalError("there is no journal")
@@ -144,7 +144,8 @@ def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
                 torn = _damage(name, 0, "blank, but not the last segment")
             break
         if torn is not None:
-            # The next segment is begun when all of the one before it is durable.
+            # A segment is begun only when the previous one is durable. So the previous segment's
+            # fault is damage, and not a torn write.
             yield msgspec.structs.replace(torn, was_durable=True)
             return
         yield from scan.records
@@ -175,7 +176,11 @@ def _lost_end(
 
 
 def _position_before(data: bytes, number: int, position: int | None) -> int:
-    """Return the position before a segment; the first has it in its header."""
+    """Return the position that segment `number` follows.
+
+    That is `position`, where the previous segment ended. For the first segment it is `None`, and
+    the result is read from the segment's header.
+    """
     if position is not None:
         return position
     record = decode_record(data, 0, number)
@@ -183,7 +188,7 @@ def _position_before(data: bytes, number: int, position: int | None) -> int:
 
 
 def _fault_of(name: str, data: bytes, scan: SegmentScan) -> FaultFound | None:
-    """Say what is wrong with a segment, `None` if nothing is."""
+    """Return the damage or torn write in a segment, `None` if the segment is sound."""
     if scan.records:
         header = decode_segment(scan.records[0].payload)
         if isinstance(header, RecordFault):
@@ -199,9 +204,10 @@ def _fault_of(name: str, data: bytes, scan: SegmentScan) -> FaultFound | None:
 
 
 def _is_closing_mark_torn(scan: SegmentScan) -> bool:
-    """Say whether no more than the mark behind the last record is missing.
+    """Say whether the bytes after a segment's last valid record fit into its closing mark.
 
-    It is never synced, and once the next segment is begun nothing needs it.
+    The closing mark is never synced, so it may be torn. That is no fault once the next segment is
+    begun, because nothing needs the mark any more.
     """
     return scan.used - scan.end <= RECORD_BYTES_MIN
 
@@ -269,7 +275,7 @@ def _formation(formation: Formation) -> dict[str, Any]:
 
 
 def _named(record: msgspec.Struct) -> dict[str, Any]:
-    """Return the fields of a record that is written as a bare list."""
+    """Return a record's fields by their Nomad names; the log stores them as a bare list."""
     return {
         nomad_name(name): getattr(record, name) for name in record.__struct_fields__
     }

@@ -1,10 +1,11 @@
-"""Calls from any server to the leader that never enter the log, and linearizable reads.
+"""Requests between servers that never enter the log, and linearizable reads.
 
-A call that is not answered in time, or whose connection is lost, may have been carried out.
+Most requests go to the leader. A request that is not answered in time, or whose connection is
+lost, may still have been carried out.
 
-A linearizable read needs the leader's commit index, confirmed by a majority in a round that
-began after the read did (ReadIndex, Raft thesis, 6.4). All reads that wait share the next
-round. A follower asks the leader for that index, and waits until it has applied it.
+A linearizable read needs the leader's commit index, confirmed by a majority in a round that began
+after the read did (ReadIndex, Raft thesis, 6.4). All reads that wait share the next round. A
+follower asks the leader for that index, and waits until it has applied the entry at that index.
 """
 
 import asyncio
@@ -35,21 +36,22 @@ log = structlog.get_logger(__name__)
 
 PEER_REQUESTS_MAX: Final = 8192
 
+# The kinds of request. The numbers are sent between servers, and never change. Only the leader
+# answers these:
 SERVICES: Final = 0
 READ_INDEX: Final = 1
 ADMINISTRATION: Final = 2
-"""Which part of the leader a request is for. The numbers never change."""
+# Any server answers these:
 METRICS: Final = 3
 TUNNELS: Final = 4
 CLOCK: Final = 5
 KEYRING: Final = 6
 HISTORY: Final = 7
 CHECKUP: Final = 8
-"""Kinds of request that followers answer, too."""
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
 QuickAnswerer = Callable[[bytes], bytes | None]
-"""Answers at once, or returns `None`: that saves the task for most requests."""
+"""Returns the answer at once, which saves a task, or `None` to leave it to the `Answerer`."""
 
 
 class _OpenRequest:
@@ -68,7 +70,7 @@ class _OpenRequest:
 
 
 class PeerRequests:
-    """`ports.LeaderCalls`: asks the leader, and answers when this server leads."""
+    """Sends requests to peers, and answers their requests; implements `ports.LeaderCalls`."""
 
     def __init__(self, *, send: Send, clock: Clock, spawner: Spawner) -> None:
         self._send = send
@@ -81,7 +83,8 @@ class PeerRequests:
         self._quick_answerers: dict[int, QuickAnswerer] = {}
         self._engine: Engine | None = None
         self.plain_answers: dict[int, Callable[[], bytes]] = {}
-        """By kind, what this server answers in any role and under any load."""
+        """By kind of request, a function whose result is the answer, in any role and under any
+        load."""
 
     def attach(self, engine: Engine) -> None:
         """Set the engine, once this server belongs to a cluster."""
@@ -94,14 +97,17 @@ class PeerRequests:
         kind: int = SERVICES,
         at_once: QuickAnswerer = lambda _: None,
     ) -> None:
-        """Answer requests of a kind with `at_once`, or else with `answerer`."""
+        """Register the handlers for a kind of request.
+
+        `at_once` is tried first. If it returns `None`, `answerer` is awaited.
+        """
         self._answerers[kind] = answerer
         self._quick_answerers[kind] = at_once
 
     async def ask_leader(
         self, request: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
-        """Return the leader's answer; locally if this server leads."""
+        """Return the leader's answer to a request; if this server leads, it answers itself."""
         engine = self._engine
         leader_id = None if engine is None else engine.leader_id()
         if engine is None or leader_id is None:
@@ -113,7 +119,11 @@ class PeerRequests:
     async def ask(
         self, peer_id: str, body: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
-        """Return a peer's answer; `NoLeaderError` if it certainly did nothing."""
+        """Send a request to a peer, and return its answer.
+
+        Raises `NoLeaderError` if the peer certainly did nothing. Raises `OutcomeUnknownError` if
+        the connection breaks, or no answer comes within `deadline_s` seconds.
+        """
         if len(self._open) >= PEER_REQUESTS_MAX:
             raise TooBusyError(TOO_MANY_PEER_REQUESTS)
         self._last_id += 1
@@ -135,7 +145,7 @@ class PeerRequests:
     async def answer_here(
         self, body: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
-        """Return this server's own answer."""
+        """Answer a request with this server's own handlers; raises the same errors as `ask`."""
         if kind not in self._answerers:
             raise NoLeaderError(NO_LEADER)
         answer = self._quick_answerers[kind](body)
@@ -150,7 +160,7 @@ class PeerRequests:
             ) from error
 
     def on_request(self, peer_id: str, request: PeerRequest) -> None:
-        """Answer a peer, in a task of its own if that may take time."""
+        """Answer or refuse a peer's request; an answer that has to wait gets a task of its own."""
         if (plain_answer := self.plain_answers.get(request.kind)) is not None:
             self._send(peer_id, PeerReply(request.request_id, plain_answer(), ""))
             return
@@ -178,8 +188,8 @@ class PeerRequests:
         except NoLeaderError as error:
             self._send(peer_id, PeerReply(request.request_id, b"", str(error)))
         except NodestateError:
-            # It may have had an effect, so the caller must not be told that it failed. No
-            # answer means "outcome unknown".
+            # The request may have had an effect, so the caller must not be told that it failed.
+            # Without a reply, the caller's deadline ends in "outcome unknown".
             return
         except AssertionError:
             raise
@@ -201,7 +211,7 @@ class PeerRequests:
             waiting.answer.set_result(answer.body)
 
     def on_disconnected(self, peer_id: str) -> None:
-        """End the requests to that peer: no answer will come."""
+        """Fail the open requests to a peer with `OutcomeUnknownError`: no answer will come."""
         for waiting in self._open.values():
             if waiting.peer_id == peer_id:
                 waiting.fail(
@@ -212,11 +222,12 @@ class PeerRequests:
 
 
 ROUND_S_MAX: Final = 1.0
-"""How long the leader's answer to a follower may take."""
+"""How long a follower waits for the leader's answer to a ReadIndex request."""
 RETRY_S: Final = 0.05
 INDEX_BYTES: Final = 8
 DEADLINE_GRAIN_S: Final = 0.05
-"""Deadlines of reads are checked together, this often: a timer for each costs more."""
+"""The deadlines of all reads are checked together at this interval: a timer for each read would
+cost more."""
 
 
 class ReadReplica(Protocol):
@@ -229,7 +240,7 @@ class ReadReplica(Protocol):
         """Return whether the entry was applied here in time."""
 
     async def wait_for_change(self, timeout_s: float) -> None:
-        """Return when leadership has changed, or the time is over."""
+        """Return at the next change of leader, connections or members, or after `timeout_s`."""
 
 
 class Reads:
@@ -242,10 +253,10 @@ class Reads:
         replica.peer_requests.answer_with(self._answer, kind=READ_INDEX)
 
     async def wait_until_fresh(self, *, deadline_s: float) -> int:
-        """Return once the replica shows every write acknowledged before the call.
+        """Wait until the replica shows every write that was acknowledged before the call.
 
-        Returns the index up to which it had to apply. Raises NoLeaderError if the leader
-        cannot be confirmed in time.
+        Returns the index that the replica had to reach. Raises NoLeaderError if no leader
+        confirms an index, or the replica does not apply it, within `deadline_s` seconds.
         """
         give_up_at_s = self._clock.monotonic_s() + deadline_s
         while True:
@@ -263,7 +274,7 @@ class Reads:
             raise NoLeaderError(NO_LEADER)
 
     async def _confirm_index(self) -> int:
-        """Return an index at or above all that was acknowledged before the call."""
+        """Run one ReadIndex round, here or on the leader, and return the confirmed commit index."""
         engine = self._replica.engine
         if engine is None:
             raise NoLeaderError(NO_LEADER)
@@ -284,7 +295,7 @@ class Reads:
         return index
 
     async def _answer(self, _: bytes) -> bytes:
-        """Answer a follower, which shares the next round with the reads here."""
+        """Answer a follower's ReadIndex request, which joins the next round of the local reads."""
         return (await self._rounds.join()).to_bytes(INDEX_BYTES, "big")
 
 
@@ -304,9 +315,9 @@ class _WaitingRead(NamedTuple):
 
 
 class SharedRounds:
-    """Runs one round at a time; reads that come meanwhile share the next.
+    """Runs one ReadIndex round at a time; reads that arrive meanwhile share the next round.
 
-    They must not share the one that is running: it may have begun before a write that was
+    A read must not join the running round: that round may have begun before a write that was
     acknowledged before the read.
     """
 
@@ -326,9 +337,9 @@ class SharedRounds:
         self._timer: Timer | None = None
 
     async def join(self, give_up_at_s: float = math.inf) -> int:
-        """Return the index of a round that begins after this call, or raise its error.
+        """Return the index from a round that begins after this call, or raise that round's error.
 
-        Raises `NoLeaderError` if it has not ended by then.
+        Raises `NoLeaderError` if the round has not ended by `give_up_at_s`.
         """
         read = _WaitingRead(asyncio.get_running_loop().create_future(), give_up_at_s)
         self._next.append(read)
@@ -342,7 +353,7 @@ class SharedRounds:
     async def _run(self) -> None:
         try:
             while self._next:
-                # Requests that have arrived already can still join.
+                # Yield once, so that requests that have already arrived can join this round.
                 await asyncio.sleep(0)
                 self._sharing, self._next = self._next, []
                 try:
@@ -358,7 +369,7 @@ class SharedRounds:
             self._is_running = False
 
     def _give_up(self) -> None:
-        """End the reads whose time is over; runs again while any are left."""
+        """Fail the reads whose deadline has passed, and set the timer again if any still wait."""
         self._timer = None
         now_s = self._clock.monotonic_s()
         is_anyone_left = False

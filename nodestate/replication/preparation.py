@@ -1,8 +1,9 @@
-"""Preparing a large entry over several turns of the event loop, with reads in between.
+"""Prepares a large entry over several turns of the event loop, so that reads run in between.
 
-Decoding and deciding change nothing, so only writing the events has to be one turn. Entries
-are applied in order: while one is prepared, only an installed snapshot changes the state, and
-that snapshot covers the entry.
+Decoding an entry and deciding its command change nothing, so only writing the events has to
+happen in one turn. The decision cannot become outdated, because entries are applied in order.
+While an entry is prepared, only an installed snapshot can change the state, and that snapshot
+covers the entry.
 """
 
 from collections.abc import Callable, Generator
@@ -22,25 +23,32 @@ class Prepared(NamedTuple):
 
 
 class Preparation:
-    """The next entry to be applied, while it is large. `ready` is set for its `apply` alone."""
+    """Prepares the next entry to be applied, if that entry is large.
+
+    `ready` holds the result from the last step until the replica applies the entry.
+    """
 
     def __init__(self, state: Callable[[], State]) -> None:
         self._state = state
         self.forget()
 
     def forget(self) -> None:
-        """Let go of the entry: it is applied, or a snapshot covers it."""
+        """Drop the current entry's preparation: the entry is applied, or a snapshot covers it."""
         self._steps: Generator[None, None, Prepared] | None = None
         self.ready: Prepared | None = None
 
     def advance(self, entry: Entry) -> bool:
-        """Take one step, and say whether the entry is to be applied now."""
+        """Take one step of preparing `entry`, and return whether to apply the entry now.
+
+        If a step raises, this returns true without a result. Applying the entry then meets the
+        same error, and stops the server.
+        """
         self._steps = self._steps or _prepare(self._state(), entry)
         try:
             next(self._steps)
         except StopIteration as end:
             self.ready = end.value
-        except Exception:  # noqa: BLE001  `apply` meets it again, and stops the server
+        except Exception:  # noqa: BLE001  applying the entry raises it again
             self.forget()
         else:
             return False
@@ -48,6 +56,7 @@ class Preparation:
 
 
 def _prepare(state: State, entry: Entry) -> Generator[None, None, Prepared]:
+    """Decode an entry and decide its command, yielding wherever the caller may pause."""
     body = entries.decode_body(entry.body)
     if not isinstance(body, entries.Envelope):
         return Prepared(body)

@@ -1,9 +1,9 @@
 """Proposes commands, on any server, and returns their outcome.
 
-Each proposal ends in exactly one way: applied here, with its outcome; certainly not in the
-log, so that it is safe to try again; or unknown. Until the deadline it is tried again, even
-if an earlier attempt may be in the log: all attempts have one id, and the state machine
-applies an id once.
+Each proposal ends in exactly one way: applied here, with its outcome; certainly not in the log,
+so that it is safe to try again; or unknown. A proposal is retried until its deadline, even if an
+earlier attempt may be in the log: all its attempts have the same id, and the state machine
+applies each id only once.
 """
 
 import asyncio
@@ -42,13 +42,14 @@ _NO_LEADER: Final = NotAppended(NO_LEADER)
 RETRY_S_MIN: Final = 0.01
 RETRY_S_MAX: Final = 0.1
 EXPIRY_S_MIN: Final = 0.05
-"""Deadlines are checked together, no more often than this: a timer for each proposal would
-cost as much as sending it."""
+"""The deadlines of all proposals are checked together, no more often than this. A timer for each
+proposal would cost as much as sending the proposal."""
 _REPETITIVE: Final = frozenset({ApplyPlan, ReportAllocations})
+"""The commands that are compressed when they are large."""
 
 
 class LogProposer:
-    """`ports.Proposer`: appends commands to the log, here or through the leader."""
+    """Appends commands to the log, here or through the leader; implements `ports.Proposer`."""
 
     def __init__(
         self,
@@ -83,10 +84,11 @@ class LogProposer:
         deadline_s: float,
         idempotency: IdempotencyKey | None = None,
     ) -> Outcome:
-        """Try until `command` is applied here or the time is over; `None` is a barrier.
+        """Propose a command, and return its outcome once it is applied here; `None` is a barrier.
 
-        Every attempt appends the same bytes: the state machine applies an id once, however
-        often it is in the log.
+        Retries for up to `deadline_s` seconds. Each attempt appends the same bytes, and the state
+        machine applies an id only once, however often it is in the log. Raises NoLeaderError if
+        the command certainly has no effect, and OutcomeUnknownError if it may have one.
         """
         checked = None if command is None else self._checked(command)
         if isinstance(checked, Refused):
@@ -128,7 +130,7 @@ class LogProposer:
                         pending.may_be_applied = True
                     case NotAppended(reason):
                         await self._replica.wait_for_change(self._pause_s(give_up_at_s))
-                # Otherwise an earlier attempt may have been applied meanwhile.
+                # Even if this attempt failed, an earlier one may have been applied meanwhile.
                 resolved = ending if isinstance(ending, Resolved) else pending.resolved
                 if resolved is None:
                     continue
@@ -136,8 +138,8 @@ class LogProposer:
                     return resolved.outcome or Accepted(index=resolved.at_index)
                 if pending.may_be_applied:
                     raise OutcomeUnknownError(FORGOTTEN)
-                # Its only entry was passed over, since the state machine may have forgotten
-                # the id: propose it under another.
+                # The state machine refused the proposal's only entry as stale, so the command had
+                # no effect. Propose it again under a new id.
                 proposals.finish(pending)
                 proposals.renew(pending.origin, self._ids.new_id())
                 pending = proposals.begin()
@@ -184,7 +186,7 @@ class LogProposer:
         return outcome.index
 
     def _checked(self, command: Command) -> Command | Refused:
-        """Return the command as it may enter the log, or why it may not."""
+        """Return the command in the form that may enter the log, or the refusal if it may not."""
         state = self._replica.state()
         # A command that makes the state machine raise must fail here, where it costs one
         # request: as an entry of the log it would stop every server.
@@ -192,12 +194,13 @@ class LogProposer:
         if refused is not None:
             return refused
         if state.version < LATEST_VERSION:
-            # A server of an older release would drop these fields, and there may be one.
+            # The cluster may have a server of an older release, which would drop the newer
+            # fields. Drop them here, so that all servers apply the same command.
             return without_newer_fields(command, state.version)
         return command
 
     def _ending_of(self, attempt: Attempt) -> asyncio.Future[AttemptEnding]:
-        """Return the future of the attempt's ending, and see to its deadline."""
+        """Return the future of the attempt's ending, and make sure its deadline is timed."""
         if self._expiry is None or attempt.give_up_at_s < self._expiry_at_s:
             self._expire_at(attempt.give_up_at_s)
         return attempt.ending
@@ -210,6 +213,7 @@ class LogProposer:
         self._expiry = self._clock.call_later(wait_s, self._expire)
 
     def _expire(self) -> None:
+        """End the attempts whose deadline has passed, and set the timer for the next deadline."""
         self._expiry = None
         now_s = self._clock.monotonic_s()
         next_s = self._replica.proposals.expire(now_s)
@@ -217,11 +221,13 @@ class LogProposer:
             self._expire_at(max(next_s, now_s + EXPIRY_S_MIN))
 
     def _pause_s(self, give_up_at_s: float) -> float:
+        """Return a random pause before the next attempt, which ends by `give_up_at_s`."""
         spread_s = (RETRY_S_MAX - RETRY_S_MIN) * self._ids.jitter()
         remaining_s = give_up_at_s - self._clock.monotonic_s()
         return max(0.0, min(RETRY_S_MIN + spread_s, remaining_s))
 
     def _enter(self) -> None:
+        """Count a proposal as in flight; raises TooBusyError if there is no room for it."""
         has_room = self._replica.proposals.has_room()
         if self._in_flight_count >= self._in_flight_max or not has_room:
             raise TooBusyError(TOO_MANY_PROPOSALS)

@@ -1,8 +1,9 @@
-"""When a server that has started may answer stale reads: its index never goes back.
+"""Decides when a restarted server may answer stale reads, so that its index never goes back.
 
-With an exact mark of what it had applied, the server may answer once it has applied that
-entry again, from its own log or from a leader's. Without one it cannot know what it has shown.
-It then waits until it has everything that was committed when it started.
+The file `applied` holds a mark: the last entry that the server may have shown to a client. If the
+mark is exact, the server may answer once it has applied that entry again, from its own log or
+from a leader's. Without an exact mark, as after a power cut, the server cannot know what it has
+shown. It then waits until it has applied everything that was committed when it started.
 """
 
 from nodestate.ports import Recovery
@@ -13,10 +14,10 @@ from nodestate.storage.records import LogBase
 
 
 class RecoveryTracker:
-    """Follows one start of a server; `stage` becomes `Recovery.DONE` and stays so.
+    """Tracks the recovery after one start of a server; `stage` ends at `Recovery.DONE`.
 
-    `marked_index` is the mark that was found, and `commit_index` how much of the log it
-    shows to be committed; both are 0 if there is none.
+    `marked_index` is the index of the mark that was found, or 0. `commit_index` is the same index
+    if the log still has the marked entry, which is then known to be committed; otherwise it is 0.
     """
 
     def __init__(self, file: AppliedFile, journal: Journal) -> None:
@@ -35,7 +36,11 @@ class RecoveryTracker:
         self.stage = Recovery.BEHIND_MARK if mark.is_exact else Recovery.POWER_LOST
 
     def advance(self, engine: Engine, index: int, *, is_caught_up: bool) -> None:
-        """Call with the applied index, before any read can see it, and until `is_done`."""
+        """Finish the recovery if the applied `index` allows it, and from then on mark `index`.
+
+        Call whenever the applied index moves, before any read can see it. Until `is_done`, call
+        at every tick too.
+        """
         if not self.is_done:
             # A deposed leader can make a follower seem caught up. The state's age is known
             # only from a leader that a majority has answered lately.
