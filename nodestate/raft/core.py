@@ -157,7 +157,7 @@ class _LeadershipTransfer(NamedTuple):
     is_asked: bool = False
 
 
-class _Awaited(NamedTuple):
+class _UnappliedCommit(NamedTuple):
     """A commit index that the leader had at `at_s`, and that is not applied here yet."""
 
     commit_index: int
@@ -225,12 +225,12 @@ class Engine(SyncObjBase):
         self._contact_term = 0
         # The index that `is_caught_up` waits for: the commit index in the first message from a
         # leader, or the first entry of this server's own term if it was elected before that.
-        self._contact_commit_index: int | None = None
+        self._catch_up_index: int | None = None
         # The state here is as new as the leader's was at this time.
         self._current_at_s = -math.inf
-        self._awaited: _Awaited | None = None
+        self._awaited: _UnappliedCommit | None = None
         # The commits that this server made as leader and has not applied yet, oldest first.
-        self._own_commits: deque[_Awaited] = deque()
+        self._own_commits: deque[_UnappliedCommit] = deque()
 
         super().__init__(
             self._server_id,
@@ -339,9 +339,8 @@ class Engine(SyncObjBase):
         """Start a pre-vote if an election is due, unless the term or vote is not durable yet."""
         now = self._clock.monotonic_s()
         voters = self._configurations.voters()
-        is_due = now >= self._election_due_at_s or self._first_election.is_due(
-            now, voters
-        )
+        has_timed_out = now >= self._election_due_at_s
+        is_due = has_timed_out or self._first_election.is_due(now, voters)
         if self._journal.durable_position() < self._log.hard_state_position:
             # No vote request leaves before the term and vote are durable, so another election
             # before then would be useless.
@@ -373,8 +372,10 @@ class Engine(SyncObjBase):
         self._first_election.end()
         self._leader_id = None
         self._set_role(FOLLOWER)
-        was_asked, self._was_asked_for_vote = self._was_asked_for_vote, False
-        if not (self.has_vote() or (was_asked and self._is_leaving())):
+        was_asked = self._was_asked_for_vote
+        self._was_asked_for_vote = False
+        may_campaign = self.has_vote() or (was_asked and self._is_leaving())
+        if not may_campaign:
             return
         self._pre_votes = {self._server_id}
         self._ask_for_votes(self._term + 1, is_pre_vote=True, is_transfer=False)
@@ -439,7 +440,10 @@ class Engine(SyncObjBase):
         if request.is_pre_vote:
             is_granted = rules.may_grant_pre_vote(request, voter)
             term = request.term if is_granted else voter.term
-            self.post(peer_id, VoteReply(term, is_granted, True, message.incarnation))
+            reply = VoteReply(
+                term, is_granted, is_pre_vote=True, incarnation=message.incarnation
+            )
+            self.post(peer_id, reply)
             return
         if request.term > voter.term:
             if rules.is_disruptive(request, voter):
@@ -451,7 +455,9 @@ class Engine(SyncObjBase):
             self._set_term(voter.term, peer_id)
             self._put_off_election()
             self._first_election.end()
-        reply = VoteReply(voter.term, is_granted, False, message.incarnation)
+        reply = VoteReply(
+            voter.term, is_granted, is_pre_vote=False, incarnation=message.incarnation
+        )
         self.post(peer_id, reply)
 
     def _as_voter(self) -> Voter:
@@ -536,14 +542,14 @@ class Engine(SyncObjBase):
         # Replicate to a removed member only while its removal is uncommitted. After that the
         # member is gone, and sending to it would bring it back.
         is_change_open = self.configuration_index() > self._commit_index
-        self._serve_members(are_leaving_kept=is_change_open)
+        self._update_followers(are_leaving_kept=is_change_open)
         self._transfer = None
         self._uncommitted_bytes = 0
         election = entries.encode_election(self._server_id, self._clock.now_ns())
         self._noop_index, _ = self._append(election)
         self._uncommitted_mark = self._noop_index
-        if self._contact_commit_index is None:
-            self._contact_commit_index = self._noop_index
+        if self._catch_up_index is None:
+            self._catch_up_index = self._noop_index
         self._heartbeat_due_at_s = self._clock.monotonic_s()
         self._logger.info("leadership gained", term=self._term, index=self._noop_index)
         self._lead()
@@ -551,15 +557,16 @@ class Engine(SyncObjBase):
     def _stop_leading(self) -> None:
         """Drop the followers and any transfer, and fail the ReadIndex round that is open."""
         # From here on the state is as old as the last contact with a majority.
-        there_at_s = self._majority_there_at_s(self._clock.monotonic_s())
-        self._contact.at_s = max(self._contact.at_s, there_at_s)
+        contact_at_s = self._majority_contact_at_s(self._clock.monotonic_s())
+        self._contact.at_s = max(self._contact.at_s, contact_at_s)
         if self._applied_index >= self._noop_index:
-            current_at_s = min(there_at_s, self._lagging_since_s())
+            current_at_s = min(contact_at_s, self._lagging_since_s())
             self._current_at_s = max(self._current_at_s, current_at_s)
         self._followers.clear()
         self._end_streak()
         self._transfer = None
-        read, self._read = self._read, None
+        read = self._read
+        self._read = None
         if read is not None:
             read.done(None)
 
@@ -583,7 +590,7 @@ class Engine(SyncObjBase):
             return
         self._send_entries()
         self._settle_read()
-        self._hand_over(now)
+        self._advance_transfer(now)
 
     def propose(self, body: bytes) -> tuple[int, int]:
         """Append a body to the log, and return its index and term.
@@ -603,10 +610,12 @@ class Engine(SyncObjBase):
         return self._append(body)
 
     def _append(self, body: bytes) -> tuple[int, int]:
-        index, term = self._journal.last_index() + 1, self._term
+        index = self._journal.last_index() + 1
+        term = self._term
         self._log.add(body, index, term)
         self._uncommitted_bytes += len(body)
         if self._streak_timer is not None:
+            # The entry follows a commit within `COMMIT_HOLD_S_MAX`, so the streak grows.
             self._streak_timer.cancel()
             self._streak_timer = None
             self._streak_count += 1
@@ -642,7 +651,8 @@ class Engine(SyncObjBase):
         is_heartbeat_due = now >= self._heartbeat_due_at_s
         if is_heartbeat_due:
             self._heartbeat_due_at_s = now + self._timeouts.heartbeat_s
-        is_round, self._is_round_due = self._is_round_due, False
+        is_round = self._is_round_due
+        self._is_round_due = False
         is_for_all = is_heartbeat_due or is_round
         is_held = self._streak_count >= STREAK_COMMITS_MIN
         if not is_for_all and self._followers.have_all(self._commit_index, is_held):
@@ -669,10 +679,11 @@ class Engine(SyncObjBase):
         """
         if self._commit_index == self._journal.last_index():
             return
-        before, own = self._commit_index, self._journal.durable_index()
-        if own <= before and not self._followers.has_any_beyond(before):
+        before = self._commit_index
+        own_index = self._journal.durable_index()
+        if own_index <= before and not self._followers.has_any_beyond(before):
             return
-        durable = self._of_voters(own, lambda progress: progress.match_index)
+        durable = self._of_voters(own_index, lambda progress: progress.match_index)
         self._commit_index = rules.advanced_commit_index(
             [int(index) for index in durable],
             commit_index=before,
@@ -682,19 +693,25 @@ class Engine(SyncObjBase):
         if self._commit_index == before:
             return
         self._own_commits.append(
-            _Awaited(self._commit_index, self._clock.monotonic_s())
+            _UnappliedCommit(self._commit_index, self._clock.monotonic_s())
         )
         if self._commit_index - before > STREAK_ENTRIES_MAX:
             self._end_streak()
-        elif self._streak_timer is None and (len(durable) > 1 or self._streak_count):
-            self._streak_timer = self._clock.call_later(
-                COMMIT_HOLD_S_MAX, self._end_streak
-            )
+        elif self._streak_timer is None:
+            # A lone voter begins no streak, but one that has begun needs the timer to end it.
+            has_other_voters = len(durable) > 1
+            if has_other_voters or self._streak_count > 0:
+                self._streak_timer = self._clock.call_later(
+                    COMMIT_HOLD_S_MAX, self._end_streak
+                )
         if self._commit_index >= self._uncommitted_mark:
             self._uncommitted_mark = self._journal.last_index()
             self._uncommitted_bytes = 0
-        if before < self.configuration_index() <= self._commit_index:
-            self._serve_members(are_leaving_kept=False)
+        has_committed_members = (
+            before < self.configuration_index() <= self._commit_index
+        )
+        if has_committed_members:
+            self._update_followers(are_leaving_kept=False)
             if not self.has_vote():
                 self._resign()
 
@@ -714,7 +731,7 @@ class Engine(SyncObjBase):
                 values.append(others(progress) if progress is not None else 0)
         return values
 
-    def _majority_there_at_s(self, now: float) -> float:
+    def _majority_contact_at_s(self, now: float) -> float:
         """Return the latest time at which a majority was certainly in contact; see `Contact`."""
         return rules.majority_heard_at_s(
             self._of_voters(now, lambda progress: progress.contact.at_s)
@@ -751,8 +768,8 @@ class Engine(SyncObjBase):
         self._follow_leader(leader_id, message.term)
         if not message.is_commit_only:
             self._note_contact(message)
-        if self._contact_commit_index is None:
-            self._contact_commit_index = message.commit_index
+        if self._catch_up_index is None:
+            self._catch_up_index = message.commit_index
         journal = self._journal
         if not rules.does_log_match(
             message.prev_index,
@@ -797,7 +814,7 @@ class Engine(SyncObjBase):
         if not new_entries:
             return
         first = new_entries[0].index
-        is_changed = False
+        have_members_changed = False
         if first <= last_index:
             if first <= self._commit_index:
                 raise JournalError(
@@ -805,12 +822,13 @@ class Engine(SyncObjBase):
                     f" which is committed here (up to {self._commit_index})"
                 )
             self._truncate_from(first)
-            is_changed = self._configurations.truncate_from(first)
+            have_members_changed = self._configurations.truncate_from(first)
         for entry in new_entries:
             self._log.add(entry.body, entry.index, entry.term)
             if entry.body[:1] == entries.CONFIGURATION_MARK:
-                is_changed |= self._note_configuration(entry)
-        if is_changed:
+                self._note_configuration(entry)
+                have_members_changed = True
+        if have_members_changed:
             self._members_changed()
 
     def _reply(
@@ -838,10 +856,10 @@ class Engine(SyncObjBase):
         reply = AppendReply(
             self._term,
             message.sequence,
-            verified_index is not None,
-            verified_index or 0,
-            hint.from_index,
-            hint.term,
+            is_success=verified_index is not None,
+            match_index=verified_index or 0,
+            conflict_index=hint.from_index,
+            conflict_term=hint.term,
         )
         self._outbox.post(leader_id, reply, position=position)
 
@@ -852,7 +870,8 @@ class Engine(SyncObjBase):
         this process was frozen. But the leader sent it after receiving this server's reply to the
         message `heard_sequence`, so the time of that reply counts.
         """
-        now, contact = self._clock.monotonic_s(), self._contact
+        now = self._clock.monotonic_s()
+        contact = self._contact
         if message.term != self._contact_term:
             self._contact_term = message.term
             contact.restart()
@@ -866,14 +885,17 @@ class Engine(SyncObjBase):
         # commit index then proves nothing about the age of the state.
         if message.heard_sequence == 0:
             return
-        applied, awaited = self._applied_index, self._awaited
+        # Once a message's commit index is applied, the state is as new as the leader's was at
+        # that contact. `_awaited` keeps one commit index that is not applied yet, for later.
+        applied = self._applied_index
+        awaited = self._awaited
         if awaited is not None and applied >= awaited.commit_index:
             self._current_at_s = max(self._current_at_s, awaited.at_s)
             self._awaited = None
         if applied >= message.commit_index:
             self._current_at_s = max(self._current_at_s, contact.at_s)
         elif self._awaited is None:
-            self._awaited = _Awaited(message.commit_index, contact.at_s)
+            self._awaited = _UnappliedCommit(message.commit_index, contact.at_s)
 
     def _on_snapshot_chunk(self, leader_id: str, message: SnapshotChunk) -> None:
         """Pass a snapshot's chunk on to `Installs`, or reject it if its term is old.
@@ -882,7 +904,11 @@ class Engine(SyncObjBase):
         """
         if message.term < self._term:
             reply = SnapshotReply(
-                self._term, message.sequence, message.index, 0, is_installed=False
+                self._term,
+                message.sequence,
+                message.index,
+                received_bytes=0,
+                is_installed=False,
             )
             self.post(leader_id, reply)
             return
@@ -917,8 +943,14 @@ class Engine(SyncObjBase):
             self._apply_step()
             if self._applied_index == self._commit_index:
                 return
-            goes_on = before < self._applied_index < up_to
-            if not goes_on or self._clock.monotonic_s() > give_up_at_s:
+            # No progress means that a large entry is still being prepared.
+            has_progressed = self._applied_index > before
+            is_slice_full = self._applied_index >= up_to
+            if (
+                not has_progressed
+                or is_slice_full
+                or self._clock.monotonic_s() > give_up_at_s
+            ):
                 self._wake()
                 return
 
@@ -969,7 +1001,7 @@ class Engine(SyncObjBase):
         body = entries.encode_configuration(configuration, self._clock.now_ns())
         index, term = self._append(body)
         self._configurations.append(index, configuration)
-        self._serve_members(are_leaving_kept=True)
+        self._update_followers(are_leaving_kept=True)
         # Send the entry to all followers now. Otherwise a follower with entries in flight would
         # get it only with its next batch, and a follower that is being removed gets no next batch
         # once the others have committed the removal.
@@ -978,27 +1010,28 @@ class Engine(SyncObjBase):
         self._members_changed()
         return index, term
 
-    def _serve_members(self, *, are_leaving_kept: bool) -> None:
+    def _update_followers(self, *, are_leaving_kept: bool) -> None:
         """Set the followers to the members of the latest configuration.
 
         With `are_leaving_kept`, members that this configuration removes stay followers too. They
         need entries until their removal is committed, so that they learn of it.
         """
-        served = list(self.configuration().members)
+        members = list(self.configuration().members)
         if are_leaving_kept:
             _, before = self._configurations.as_of(self.configuration_index() - 1)
             ids = self.configuration().ids()
-            served += [one for one in before.members if one.server_id not in ids]
+            members += [one for one in before.members if one.server_id not in ids]
         incarnations = {
             member.server_id: member.incarnation
-            for member in served
+            for member in members
             if member.server_id != self._server_id
         }
         self._followers.set_members(incarnations, self._clock.monotonic_s())
 
     def _resign(self) -> None:
         """Step down after this leader's removal, and send TimeoutNow to the best successor."""
-        successor, term = self.best_successor(), self._term
+        successor = self.best_successor()
+        term = self._term
         self._logger.info("leader removed from the cluster", successor=successor)
         # Send the commit index first: the followers must learn that the removal is committed.
         self._end_streak()
@@ -1013,14 +1046,13 @@ class Engine(SyncObjBase):
         for index in range(first, self._journal.last_index() + 1):
             self._note_configuration(self._journal.entry(index))
 
-    def _note_configuration(self, entry: Entry) -> bool:
-        """Put the entry's configuration into effect; return false if the entry holds none."""
+    def _note_configuration(self, entry: Entry) -> None:
+        """Put the entry's configuration into effect, if the entry holds one."""
         if entry.body[:1] != entries.CONFIGURATION_MARK:
-            return False
+            return
         body = entries.decode_body(entry.body)
         assert isinstance(body, Configuration)
         self._configurations.append(entry.index, body)
-        return True
 
     def configuration(self) -> Configuration:
         """Return the configuration in effect: the last one in the log, committed or not."""
@@ -1064,7 +1096,7 @@ class Engine(SyncObjBase):
         """Say whether leadership is being handed over."""
         return self._transfer is not None
 
-    def _hand_over(self, now: float) -> None:
+    def _advance_transfer(self, now: float) -> None:
         """Send TimeoutNow once the transfer's target has the whole log; give up at the deadline."""
         transfer = self._transfer
         if transfer is None:
@@ -1093,16 +1125,18 @@ class Engine(SyncObjBase):
         installing a snapshot.
         """
         now = self._clock.monotonic_s()
-        found: tuple[int, str] | None = None
+        best_id: str | None = None
+        best_match_index = -1
         for peer_id in self.configuration().voters():
             progress = self._followers.get(peer_id)
             if progress is None or progress.is_installing:
                 continue
             if now - progress.heard_at_s > self._timeouts.election_s_min:
                 continue
-            if found is None or progress.match_index > found[0]:
-                found = progress.match_index, peer_id
-        return None if found is None else found[1]
+            if progress.match_index > best_match_index:
+                best_id = peer_id
+                best_match_index = progress.match_index
+        return best_id
 
     # What the replica asks
 
@@ -1127,7 +1161,7 @@ class Engine(SyncObjBase):
         if not self.is_leader() or self._commit_index < self._noop_index:
             return False
         now = self._clock.monotonic_s()
-        return now - self._majority_there_at_s(now) < self._timeouts.election_s_min
+        return now - self._majority_contact_at_s(now) < self._timeouts.election_s_min
 
     def hears_a_leader(self) -> bool:
         """Say whether this server leads, or heard its leader within the shortest election timeout.
@@ -1149,7 +1183,7 @@ class Engine(SyncObjBase):
         true commit index only once an entry of its own term is committed (F11).
         """
         applied = self._applied_index
-        if self._contact_commit_index is None or applied < self._contact_commit_index:
+        if self._catch_up_index is None or applied < self._catch_up_index:
             return False
         return self._journal.term_at(applied) == self._term
 
@@ -1161,7 +1195,7 @@ class Engine(SyncObjBase):
         """
         now = self._clock.monotonic_s()
         if self.is_leader():
-            silence_s = now - self._majority_there_at_s(now)
+            silence_s = now - self._majority_contact_at_s(now)
             return silence_s if silence_s > 2 * self._timeouts.heartbeat_s else 0.0
         return None if self._contact.at_s == -math.inf else now - self._contact.at_s
 
@@ -1173,9 +1207,10 @@ class Engine(SyncObjBase):
         """
         if self.is_ready_to_lead():
             lag_s = self._clock.monotonic_s() - self._lagging_since_s()
-            # A leader's answers say 0, as Nomad's do, unless the lag is unusual.
-            is_usual = lag_s <= 2 * self._timeouts.heartbeat_s
-            return max(self.last_contact_s() or 0.0, 0.0 if is_usual else lag_s)
+            # A leader reports an age of 0, as in Nomad, unless it lags by over two heartbeats.
+            if lag_s <= 2 * self._timeouts.heartbeat_s:
+                lag_s = 0.0
+            return max(self.last_contact_s() or 0.0, lag_s)
         if self._current_at_s == -math.inf:
             return None
         return self._clock.monotonic_s() - self._current_at_s

@@ -29,6 +29,7 @@ COMPRESSED_BYTES_MIN: Final = 16 << 10
 """Smaller commands are not compressed. Compression saves memory: the log since the last snapshot
 is kept there, and a large plan shrinks to a tenth."""
 
+COMMAND_MARK: Final = bytes([COMMAND])
 NOOP_BODY: Final = bytes([NOOP])
 ELECTION_BOOT_ID: Final = ""
 CONFIGURATION_MARK: Final = bytes([CONFIGURATION])
@@ -82,7 +83,7 @@ def encode_command(
     # A command over the size limit is left uncompressed, so that proposing it is refused.
     if may_compress and COMPRESSED_BYTES_MIN <= len(encoded) < BODY_BYTES_MAX:
         return bytes([COMPRESSED_COMMAND]) + zstandard.compress(encoded, level=1)
-    return b"\x00" + encoded
+    return COMMAND_MARK + encoded
 
 
 def plain_size(body: bytes) -> int:
@@ -110,7 +111,9 @@ def time_of(body: bytes) -> int:
     """Return when an election or a configuration was appended; 0 if the body has no time."""
     try:
         items = _items_decoder.decode(body[1:])
-        return _time_decoder.decode(items[3 if body[0] == NOOP else 1])
+        # The time follows an election's three fields of origin, or a configuration's members.
+        time_position = 3 if body[0] == NOOP else 1
+        return _time_decoder.decode(items[time_position])
     except (msgspec.MsgspecError, IndexError):
         return 0
 

@@ -46,7 +46,8 @@ class Contact:
     def on_sent(self, sequence: int, now_s: float) -> None:
         """Time a message, unless the answer to an earlier one is still awaited."""
         if self._timed_sequence is None:
-            self._timed_sequence, self._sent_at_s = sequence, now_s
+            self._timed_sequence = sequence
+            self._sent_at_s = now_s
 
     def on_answered(self, sequence: int) -> None:
         """Move `at_s` to the timed message's sending, if that or a later message was answered."""
@@ -103,10 +104,8 @@ class Progress:
     def may_send(self, last_index: int) -> bool:
         """Say whether to send the follower entries or a probe now; the log ends at `last_index`."""
         waiting_count = last_index - self.next_index + 1
-        if (
-            waiting_count < GATHERED_ENTRIES_MIN
-            and 0 < self._in_flight_bytes < SMALL_BYTES
-        ):
+        is_little_in_flight = 0 < self._in_flight_bytes < SMALL_BYTES
+        if is_little_in_flight and waiting_count < GATHERED_ENTRIES_MIN:
             return False
         if self.is_probing or self.is_installing:
             return self.has_room()
@@ -130,8 +129,9 @@ class Progress:
         """
         if self.is_probing or self.is_installing or self.next_index <= last_index:
             return False
-        sent = self.sent_commit_index
-        return sent >= commit_index or (is_commit_held and sent >= self.awaited_index)
+        if self.sent_commit_index >= commit_index:
+            return True
+        return is_commit_held and self.sent_commit_index >= self.awaited_index
 
     def lacks_commit(self, commit_index: int, last_index: int) -> bool:
         """Say whether the follower needs a message now to learn the commit index.
@@ -181,8 +181,12 @@ class Progress:
         `next_index` never goes back here, because later entries may be in flight already.
         """
         self.match_index = max(self.match_index, match_index)
-        while self._in_flight and self._in_flight[0][0] <= match_index:
-            self._in_flight_bytes -= self._in_flight.popleft()[1]
+        while self._in_flight:
+            batch_last_index, byte_count = self._in_flight[0]
+            if batch_last_index > match_index:
+                break
+            self._in_flight.popleft()
+            self._in_flight_bytes -= byte_count
         if self.is_probing and match_index >= self.next_index - 1:
             self.is_probing = False
         self.next_index = max(self.next_index, self.match_index + 1)
@@ -352,24 +356,28 @@ class Followers:
                 if is_heartbeat_due:
                     self._need_snapshot(peer_id)
                 continue
+            # The reply to entries waits for the follower's disk, which may be slow. An empty
+            # message gets the prompt reply that a heartbeat or a ReadIndex round needs.
             if is_round or (is_heartbeat_due and progress.awaits_disk()):
                 self._send_empty(peer_id, progress, leader)
-            is_due = is_heartbeat_due or progress.lacks_commit(
+            is_commit_due = not is_heartbeat_due and progress.lacks_commit(
                 leader.commit_index, last_index
             )
-            if is_due and not is_heartbeat_due and progress.next_index > last_index:
+            if is_commit_due and progress.next_index > last_index:
                 self._send_commit(peer_id, progress, leader)
                 continue
-            while is_due or progress.may_send(last_index):
+            must_send = is_heartbeat_due or is_commit_due
+            while must_send or progress.may_send(last_index):
                 if not self._send_entries(peer_id, progress, leader):
                     break
-                is_due = False
+                must_send = False
 
     def _send_entries(
         self, peer_id: str, progress: Progress, leader: LeaderState
     ) -> bool:
         """Send the follower its next batch, which may be empty; return whether it was sent."""
-        first, last_index = progress.next_index, self._journal.last_index()
+        first = progress.next_index
+        last_index = self._journal.last_index()
         batch: tuple[Entry, ...] = ()
         if first <= last_index and progress.has_room():
             batch = self._journal.entries_from(first, progress.batch_bytes_max())
@@ -408,7 +416,9 @@ class Followers:
         self, peer_id: str, progress: Progress, leader: LeaderState
     ) -> None:
         """Send a heartbeat that matches every log, so its reply waits for no entry's sync."""
-        self._send_message(peer_id, progress, leader, 0, 0, ())
+        self._send_message(
+            peer_id, progress, leader, prev_index=0, prev_term=0, batch=()
+        )
 
     def _send_message(
         self,
@@ -427,7 +437,7 @@ class Followers:
             leader.commit_index,
             self._last_sequence,
             batch,
-            progress.acked_sequence if leader.is_sure else 0,
+            heard_sequence=progress.acked_sequence if leader.is_sure else 0,
         )
         if not self._send(peer_id, message):
             return False
@@ -446,9 +456,9 @@ class Followers:
         if progress is None:
             return True
         last_index = self._journal.last_index()
-        if reply.sequence > self._last_sequence or not is_ack_within_bounds(
-            reply.match_index, last_index=last_index
-        ):
+        if reply.sequence > self._last_sequence:
+            return False
+        if not is_ack_within_bounds(reply.match_index, last_index=last_index):
             return False
         progress.on_answer(reply.sequence, now_s)
         if reply.is_success:

@@ -51,10 +51,9 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def has_vote(self, server_id: str, incarnation: str) -> bool:
         """Say whether the server is a voter with this incarnation."""
         member = self.member(server_id)
-        return member is not None and (member.is_voter, member.incarnation) == (
-            True,
-            incarnation,
-        )
+        if member is None:
+            return False
+        return member.is_voter and member.incarnation == incarnation
 
     def with_member(self, member: MemberEntry) -> "Configuration":
         """Return the configuration with a member added or changed."""
@@ -96,12 +95,11 @@ def decode_image(content: bytes) -> ClusterImage:
 def initial_configuration(formation: Formation) -> Configuration:
     """Return the members that a cluster began with; all of them vote."""
     addresses = {name: (peer, http) for name, peer, http in formation.addresses}
-    return Configuration(
-        tuple(
-            MemberEntry(name, incarnation, *addresses.get(name, ("", "")), True)
-            for name, incarnation in formation.members
-        )
-    )
+    members = []
+    for name, incarnation in formation.members:
+        peer, http = addresses.get(name, ("", ""))
+        members.append(MemberEntry(name, incarnation, peer, http, is_voter=True))
+    return Configuration(tuple(members))
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
@@ -116,7 +114,8 @@ def check_change(before: Configuration, after: Configuration) -> None:
         raise RequestError(f"at most {MEMBERS_MAX} members are possible")
     if len(after.voters()) > VOTERS_MAX:
         raise RequestError(f"at most {VOTERS_MAX} members may have a vote")
-    if len(_votes(before) ^ _votes(after)) > 1:
+    changed_votes = _votes(before) ^ _votes(after)
+    if len(changed_votes) > 1:
         raise RequestError("one change of a vote at a time")
 
 

@@ -391,6 +391,9 @@ class Outbox:
     def release(self) -> None:
         """Send held messages, oldest first, until one's position is not durable yet."""
         durable = self._journal.durable_position()
-        while self._held and self._held[0][0] <= durable:
-            _, peer_id, message = self._held.popleft()
+        while self._held:
+            position, peer_id, message = self._held[0]
+            if position > durable:
+                break
+            self._held.popleft()
             self._send(peer_id, message)

@@ -93,6 +93,7 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
     def __getitem__(self, position: int) -> tuple[bytes, int, int]:
         journal = self._journal
         base_index = journal.base_index()
+        # `range` treats a position as a list would: -1 is the last, and too large is an error.
         index = base_index + range(len(self))[position]
         body = b"" if index == base_index else journal.entry(index).body
         return body, index, journal.term_at(index)
@@ -209,12 +210,12 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         """
         last = fromIDx + min(count, APPLY_STEP_ENTRIES) - 1
         for entry in self._journal.entries_between(fromIDx, last):
-            is_large = len(entry.body) >= LARGE_ENTRY_BYTES
-            if is_large and (entry.index > fromIDx or not self._is_ready(entry, count)):
+            if len(entry.body) >= LARGE_ENTRY_BYTES:
+                is_first = entry.index == fromIDx
+                if is_first and self._is_ready(entry, count):
+                    yield astuple(entry)
                 return
             yield astuple(entry)
-            if is_large:
-                return
 
     def _is_ready(self, entry: Entry, backlog_count: int) -> bool:
         """Take a step of preparing a large entry, and return whether it can be applied now.

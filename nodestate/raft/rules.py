@@ -81,7 +81,8 @@ def is_well_formed(prev_index: int, term: int, entries: Sequence[Entry]) -> bool
 
     Their terms must also never fall, and never exceed the leader's `term`.
     """
-    index, newest_term = prev_index, 0
+    index = prev_index
+    newest_term = 0
     for entry in entries:
         index += 1
         if entry.index != index:
@@ -171,12 +172,13 @@ def next_probe_index(
     """
     index = hint.from_index
     if hint.term > 0:
-        own = prev_index
+        # If the leader has entries of the conflicting term too, go on after the last of them.
+        own_index = prev_index
         lowest = max(match_index, base_index)
-        while own > lowest and term_at(own) > hint.term:
-            own -= 1
-        if own > lowest and term_at(own) == hint.term:
-            index = own + 1
+        while own_index > lowest and term_at(own_index) > hint.term:
+            own_index -= 1
+        if own_index > lowest and term_at(own_index) == hint.term:
+            index = own_index + 1
     return max(match_index + 1, min(index, prev_index))
 
 
@@ -254,7 +256,7 @@ class FirstElection:
         self._server_id = server_id
         self._is_connected = is_connected
         self._quiet_s = QUIET_HEARTBEATS * heartbeat_s
-        self._complete_since_s: float | None = None
+        self._all_connected_since_s: float | None = None
         self._is_over = False
 
     def end(self) -> None:
@@ -267,9 +269,9 @@ class FirstElection:
             return False
         others = (voter for voter in voters if voter != self._server_id)
         if not all(map(self._is_connected, others)):
-            self._complete_since_s = None
+            self._all_connected_since_s = None
             return False
-        if self._complete_since_s is None:
-            self._complete_since_s = now_s
+        if self._all_connected_since_s is None:
+            self._all_connected_since_s = now_s
         turn = 1 + sorted(voters).index(self._server_id)
-        return now_s - self._complete_since_s >= turn * self._quiet_s
+        return now_s - self._all_connected_since_s >= turn * self._quiet_s
