@@ -29,7 +29,7 @@ async def removes_the_holder_of_a_key(_: Any, self: Any, server_id: str) -> Any:
 
 
 @flaw(KEYS_KEPT, VARIABLES, 0)
-@instead_of(Administration, "_buried")
+@instead_of(Administration, "_dead_removal")
 def buries_the_holder_of_a_key(real: Any, self: Any, engine: Any) -> Any:
     """Autopilot removes a dead member whether the others have the root keys or not."""
     change = real(self, engine)

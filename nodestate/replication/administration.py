@@ -80,15 +80,16 @@ class HealthBook:
         self._term = 0
         self._since: dict[str, _Since] = {}
 
-    def look(
+    def assess(
         self, members: Sequence[Member], measure: Measure, *, now_ns: int, now_s: float
     ) -> tuple[MemberHealth, ...]:
         """Return each member's health, and record the time if the health has changed."""
         before = self._since if self._term == measure.term else {}
-        self._term, self._since = measure.term, {}
+        self._term = measure.term
+        self._since = {}
         healths = []
         for member in members:
-            is_healthy = is_well(member, measure)
+            is_healthy = is_member_healthy(member, measure)
             since = before.get(member.server_id)
             if since is None or since.is_healthy != is_healthy:
                 since = _Since(is_healthy, now_ns, now_s)
@@ -96,13 +97,13 @@ class HealthBook:
             healths.append(_describe(member, measure, since))
         return tuple(healths)
 
-    def well_for_s(self, server_id: str, now_s: float) -> float:
+    def healthy_for_s(self, server_id: str, now_s: float) -> float:
         """Return for how many seconds a member has been healthy; 0 if it is not healthy."""
         since = self._since.get(server_id)
         return now_s - since.at_s if since is not None and since.is_healthy else 0.0
 
 
-def is_well(member: Member, measure: Measure) -> bool:
+def is_member_healthy(member: Member, measure: Measure) -> bool:
     """Say whether a member is in contact and caught up; the leader always is."""
     if member.is_leader:
         return True
@@ -110,8 +111,8 @@ def is_well(member: Member, measure: Measure) -> bool:
         return False
     match_index = member.match_index or 0
     # Uncommitted entries do not count as lag.
-    is_level = match_index + measure.lag_entries_max >= measure.commit_index
-    return match_index > 0 and is_level
+    is_caught_up = match_index + measure.lag_entries_max >= measure.commit_index
+    return match_index > 0 and is_caught_up
 
 
 def find_dead(members: Sequence[Member]) -> str | None:
@@ -120,10 +121,11 @@ def find_dead(members: Sequence[Member]) -> str | None:
     The member has been silent for `DEAD_AFTER_S`. If it is a voter, `VOTERS_KEPT_MIN` others must
     remain.
     """
-    voter_count = sum(member.is_voter for member in members)
+    voter_count = sum(1 for member in members if member.is_voter)
     for member in members:
         is_silent = member.contact_s is not None and member.contact_s > DEAD_AFTER_S
-        if is_silent and not (member.is_voter and voter_count <= VOTERS_KEPT_MIN):
+        is_needed = member.is_voter and voter_count <= VOTERS_KEPT_MIN
+        if is_silent and not is_needed:
             return member.server_id
     return None
 
@@ -145,7 +147,7 @@ def _describe(member: Member, measure: Measure, since: _Since) -> MemberHealth:
 
 # Membership changes
 
-LOOK_S: Final = 0.5
+AUTOPILOT_PAUSE_S: Final = 0.5
 """The longest pause between two passes of autopilot."""
 POLL_S: Final = 0.05
 TRIAL_HELLO_S_MAX: Final = 1.0
@@ -250,10 +252,11 @@ class Administration:
         engine = self._replica.engine
         if engine is None:
             return Membership(index=0, members=())
-        own_id, leader_id = self._config.name, engine.leader_id()
+        own_id = self._config.name
+        leader_id = engine.leader_id()
         members: list[Member] = []
         for entry in engine.configuration().members:
-            follower = engine.follower(entry.server_id)
+            match_index, contact_s = engine.follower(entry.server_id) or (None, None)
             addresses = self._replica.peers.address_of(entry)
             members.append(
                 Member(
@@ -266,8 +269,8 @@ class Administration:
                     is_reached=entry.server_id == own_id
                     or self._replica.peers.is_connected(entry.server_id),
                     release=self._replica.peers.release_of(entry.server_id),
-                    match_index=None if follower is None else follower[0],
-                    contact_s=None if follower is None else follower[1],
+                    match_index=match_index,
+                    contact_s=contact_s,
                 )
             )
         return Membership(
@@ -352,14 +355,14 @@ class Administration:
     async def _carry_out(self, errand: Errand) -> Done | Healths:
         match errand:
             case ReadHealth():
-                return Healths(self._look_at_health(self._engine()))
+                return Healths(self._assess_health(self._engine()))
             case AddServer():
                 await self._check_address(errand.server)
                 return await self._change(self._with_server(errand.server))
             case RemoveServer():
                 return await self._remove(errand.server_id)
             case Transfer():
-                return await self._hand_over(errand.server_id)
+                return await self._transfer(errand.server_id)
 
     async def _remove(self, server_id: str) -> Done:
         """Remove a member, once a majority of the remaining voters has every root key."""
@@ -393,7 +396,7 @@ class Administration:
         if (engine.term(), engine.configuration_index()) != before:
             raise NoLeaderError(NO_LEADER)
 
-    def _look_at_health(self, engine: Engine) -> tuple[MemberHealth, ...]:
+    def _assess_health(self, engine: Engine) -> tuple[MemberHealth, ...]:
         settings = self._replica.state().autopilot
         threshold_s = settings.last_contact_threshold / NANOSECONDS
         measure = Measure(
@@ -405,7 +408,7 @@ class Administration:
             term_at=self._replica.snapshots.term_at,
         )
         members = self.membership().members
-        return self._healths.look(
+        return self._healths.assess(
             members,
             measure,
             now_ns=self._clock.now_ns(),
@@ -454,11 +457,11 @@ class Administration:
         configuration = self._engine().configuration()
         known = configuration.member(server.server_id)
         member = MemberEntry(
-            server.server_id,
-            "" if known is None else known.incarnation,
-            server.peer_address,
-            server.http_address,
-            known is not None and known.is_voter,
+            server_id=server.server_id,
+            incarnation="" if known is None else known.incarnation,
+            peer_address=server.peer_address,
+            http_address=server.http_address,
+            is_voter=known is not None and known.is_voter,
         )
         return configuration.with_member(member)
 
@@ -477,7 +480,7 @@ class Administration:
             return Done(index=index)
         raise OutcomeUnknownError(UNKNOWN)
 
-    async def _hand_over(self, server_id: str | None) -> Done:
+    async def _transfer(self, server_id: str | None) -> Done:
         """Transfer the leadership, and wait up to an election timeout to learn the new leader.
 
         Raises RequestError if there is no successor, or this server still leads afterwards.
@@ -517,17 +520,17 @@ class Administration:
     async def run(self) -> None:
         """Run autopilot until cancelled."""
         while True:
-            await self._replica.wait_for_change(LOOK_S)
+            await self._replica.wait_for_change(AUTOPILOT_PAUSE_S)
             engine = self._replica.engine
             if engine is None:
                 continue
             self._replica.peers.forget_strangers()
             self._replica.peers.save_settings()
             if engine.is_ready_to_lead():
-                self._look_at_health(engine)
-                await self._look_after(engine)
+                self._assess_health(engine)
+                await self._propose_next_change(engine)
 
-    async def _look_after(self, engine: Engine) -> None:
+    async def _propose_next_change(self, engine: Engine) -> None:
         """Propose the most urgent autopilot change that does not have to wait for the root keys.
 
         Does nothing while an earlier change of the members is uncommitted.
@@ -535,14 +538,14 @@ class Administration:
         if engine.configuration_index() > engine.commit_index():
             return
         changes = (
-            self._demoted(engine),
+            self._demotion(engine),
             *self._promotions(engine),
-            self._moved(engine),
-            self._buried(engine),
+            self._address_change(engine),
+            self._dead_removal(engine),
         )
         for change in filter(None, changes):
             try:
-                if await self._has_keys(change):
+                if await self._ensure_keys(change):
                     engine.propose_members(change.configuration)
                     self._logger.info(change.reason, member=change.server_id)
                     return
@@ -550,7 +553,7 @@ class Administration:
                 self._logger.debug("member not changed", error=str(error))
                 return
 
-    async def _has_keys(self, change: _Change) -> bool:
+    async def _ensure_keys(self, change: _Change) -> bool:
         """Send the root keys to the change's `key_holders`; return whether a majority has them.
 
         A failure is logged only if its reason differs from the last one for that member.
@@ -571,7 +574,7 @@ class Administration:
         self._held_up.pop(change.server_id, None)
         return True
 
-    def _demoted(self, engine: Engine) -> _Change | None:
+    def _demotion(self, engine: Engine) -> _Change | None:
         """Return a change that demotes a member whose incarnation differs from the log's, if any.
 
         Such a member has a new data directory. It has lost its votes and the entries that it
@@ -583,8 +586,7 @@ class Administration:
             if member.server_id == self._config.name:
                 continue
             incarnation = self._replica.peers.reached_incarnation(member.server_id)
-            if incarnation not in (None, member.incarnation):
-                assert incarnation is not None
+            if incarnation is not None and incarnation != member.incarnation:
                 learner = replace(member, incarnation=incarnation, is_voter=False)
                 return _Change(
                     learner.server_id,
@@ -609,10 +611,10 @@ class Administration:
             if member.is_voter or not member.incarnation or follower is None:
                 continue
             match_index, contact_s = follower
-            is_level = match_index + PROMOTION_ENTRIES_MAX >= engine.commit_index()
-            is_there = contact_s < self._config.election_timeout_s_min
-            is_stable = self._healths.well_for_s(member.server_id, now_s) >= stable_s
-            if match_index > 0 and is_level and is_there and is_stable:
+            is_caught_up = match_index + PROMOTION_ENTRIES_MAX >= engine.commit_index()
+            is_in_contact = contact_s < self._config.election_timeout_s_min
+            is_stable = self._healths.healthy_for_s(member.server_id, now_s) >= stable_s
+            if match_index > 0 and is_caught_up and is_in_contact and is_stable:
                 voter = replace(member, is_voter=True)
                 yield _Change(
                     voter.server_id,
@@ -621,7 +623,7 @@ class Administration:
                     key_holders=(voter.server_id,),
                 )
 
-    def _moved(self, engine: Engine) -> _Change | None:
+    def _address_change(self, engine: Engine) -> _Change | None:
         """Return a change that records a member's new addresses, if any member has moved."""
         configuration = engine.configuration()
         for member in configuration.members:
@@ -631,7 +633,7 @@ class Administration:
                 return _Change(member.server_id, changed, "member has moved")
         return None
 
-    def _buried(self, engine: Engine) -> _Change | None:
+    def _dead_removal(self, engine: Engine) -> _Change | None:
         """Return a change that removes a dead member, if `cleanup_dead_servers` is on."""
         if not self._replica.state().autopilot.cleanup_dead_servers:
             return None
@@ -640,5 +642,8 @@ class Administration:
             return None
         configuration = engine.configuration().without(server_id)
         return _Change(
-            server_id, configuration, "dead member removed", configuration.voters()
+            server_id,
+            configuration,
+            "dead member removed",
+            key_holders=configuration.voters(),
         )

@@ -153,7 +153,8 @@ class Agreement:
 
     def on_verdict(self, verdict: DigestVerdict) -> None:
         """Record the leader's verdict, and call `disagree` if this server's digests differ."""
-        index, digests = verdict.index, verdict.digests
+        index = verdict.index
+        digests = verdict.digests
         self._verdicts[index] = digests
         _keep_newest(self._verdicts)
         if digests == NO_MAJORITY:
@@ -198,23 +199,23 @@ class Agreement:
             self._judge(index)
         elif self._verdicts[index] != digests:
             # Send the verdict again: the server may have been disconnected the first time.
-            self._tell(server_id, index, self._verdicts[index])
+            self._send_verdict(server_id, index, self._verdicts[index])
 
     def _judge(self, index: int) -> None:
         """Send every member the verdict for `index`, if the reports so far decide it."""
         reports = {
-            server_id: reports[index]
-            for server_id, reports in self._reports.items()
-            if index in reports
+            server_id: by_index[index]
+            for server_id, by_index in self._reports.items()
+            if index in by_index
         }
         digests = judge(reports, self._electorate.voters())
         if digests is None:
             return
         for member in self._electorate.members():
-            self._tell(member, index, digests)
+            self._send_verdict(member, index, digests)
         self.on_verdict(DigestVerdict(index, digests))
 
-    def _tell(self, server_id: str, index: int, digests: Digests) -> None:
+    def _send_verdict(self, server_id: str, index: int, digests: Digests) -> None:
         if server_id != self._electorate.server_id:
             self._send(server_id, DigestVerdict(index, digests))
 

@@ -109,7 +109,7 @@ class PendingProposals:
         # Whether the state machine has a session for this boot id. Until it has, proposals carry
         # the floor 1: it would take a higher floor to mean that it has dropped the session, and
         # refuse the proposal as stale.
-        self._is_known = False
+        self._has_session = False
         self._last_sequence = 0
         self._last_attempt_id = 0
         self._floor = 1
@@ -124,6 +124,7 @@ class PendingProposals:
         of the oldest waiting one could push that one's outcome out.
         """
         ahead_max = OUTCOMES_MAX - 2
+        # `_floor` may be too low, but is cheaper than finding the lowest waiting sequence.
         if self._last_sequence - self._floor <= ahead_max:
             return True
         return self._last_sequence - self._lowest_pending() <= ahead_max
@@ -134,7 +135,7 @@ class PendingProposals:
         origin = Origin(self._server_id, self._boot_id, self._last_sequence)
         pending = Pending(origin, floor=1)
         self._pending[origin.sequence] = pending
-        if self._is_known:
+        if self._has_session:
             pending.floor = self._lowest_pending()
         return pending
 
@@ -149,11 +150,12 @@ class PendingProposals:
         """
         if refused.boot_id == self._boot_id:
             self._boot_id = boot_id
-            self._is_known = False
+            self._has_session = False
 
     def _lowest_pending(self) -> int:
         """Return the lowest waiting sequence, or the next unused sequence if no proposal waits."""
-        floor, pending = self._floor, self._pending
+        floor = self._floor
+        pending = self._pending
         while floor not in pending and floor <= self._last_sequence:
             floor += 1
         self._floor = floor
@@ -175,10 +177,10 @@ class PendingProposals:
         """Forget an attempt, however it ended."""
         attempt.pending.attempt = None
         del self._by_id[attempt.attempt_id]
-        neighbours = self._by_index.get(attempt.index)
-        if neighbours is not None and attempt in neighbours:
-            neighbours.remove(attempt)
-            if not neighbours:
+        at_same_index = self._by_index.get(attempt.index)
+        if at_same_index is not None and attempt in at_same_index:
+            at_same_index.remove(attempt)
+            if not at_same_index:
                 del self._by_index[attempt.index]
 
     def expire(self, now_s: float) -> float | None:
@@ -193,7 +195,8 @@ class PendingProposals:
 
     def place(self, attempt: Attempt, index: int, term: int) -> None:
         """Record the index and term at which an attempt's entry was appended."""
-        attempt.index, attempt.term = index, term
+        attempt.index = index
+        attempt.term = term
         self._by_index.setdefault(index, []).append(attempt)
 
     def on_reply(
@@ -229,8 +232,8 @@ class PendingProposals:
         """Give a waiting proposal its outcome; ignore the proposals of other servers."""
         if origin.server_id != self._server_id:
             return
-        if not self._is_known and origin.boot_id == self._boot_id:
-            self._is_known = resolved.outcome is not None and not resolved.is_stale
+        if not self._has_session and origin.boot_id == self._boot_id:
+            self._has_session = resolved.outcome is not None and not resolved.is_stale
         pending = self._pending.get(origin.sequence)
         if pending is None or pending.origin != origin:
             return
@@ -324,8 +327,11 @@ class Appender:
     def _append(self, engine: Engine, attempt: Attempt, body: bytes) -> bool:
         """Append here; return false if the journal fails, or this server takes no proposals now."""
         try:
-            self._proposals.place(attempt, *engine.propose(body))
-        except TooBusyError:
+            index, term = engine.propose(body)
+            self._proposals.place(attempt, index, term)
+        except (
+            TooBusyError
+        ):  # a kind of NoLeaderError, but the caller reports its reason
             raise
         except (JournalError, NoLeaderError):
             return False
@@ -333,7 +339,8 @@ class Appender:
 
     def on_proposal(self, peer_id: str, proposal: Proposal) -> None:
         """Append a peer's proposal, and reply with its index and term, or why it was refused."""
-        index, term, reason = 0, 0, NO_LEADER
+        index = term = 0
+        reason = NO_LEADER
         if self._engine is not None:
             try:
                 entries.check_proposed(proposal.body)

@@ -62,7 +62,8 @@ class Backups:
         # other work nor the exit of the process.
         self._thread = WriterThread("backup-writer") if config.backup_dir else None
         self._work: asyncio.Future[None] | None = None
-        self._error = self._scan_error = ""
+        self._error = ""
+        self._scan_error = ""
         self._scan_due_s = self._started_s
         self._declare(metrics)
 
@@ -96,7 +97,8 @@ class Backups:
         return min(RETRY_S, self._config.backup_interval_s)
 
     async def _save_if_due(self) -> float:
-        replica, interval_s = self._replica, self._config.backup_interval_s
+        replica = self._replica
+        interval_s = self._config.backup_interval_s
         if not replica.cluster_id:
             return START_POLL_S
         if self._directory is None:
@@ -112,13 +114,20 @@ class Backups:
             return START_POLL_S
         age_s = self._newest_age_s()
         left_s = 0.0 if age_s is None else interval_s - age_s
-        saved = {name for one in directory.tables.values() for name in one or ()}
-        filled = {one.name for one in FIRST_TABLES if one.count(replica.state())}
-        if left_s > 0 and filled <= saved:
+        saved_tables: set[str] = set()
+        for names in directory.tables.values():
+            if names is not None:
+                saved_tables.update(names)
+        filled_tables = {
+            table.name for table in FIRST_TABLES if table.count(replica.state())
+        }
+        is_early = left_s > 0
+        if is_early and filled_tables <= saved_tables:
             return left_s
         # An early backup must not push an older backup out, so it may keep extra files: one for
         # each table that can cause an early backup.
-        await self._save(directory, len(FIRST_TABLES) if left_s > 0 else 0)
+        spare_count = len(FIRST_TABLES) if is_early else 0
+        await self._save(directory, spare_count)
         return interval_s
 
     async def _scan(self, directory: BackupDirectory) -> None:
@@ -153,13 +162,15 @@ class Backups:
         later_ciphers, later_missing = await self._root_keys()
         ciphers |= later_ciphers
         sealed_keys = b""
-        if public_keys := self._config.backup_public_keys:
+        public_keys = self._config.backup_public_keys
+        if public_keys:
             lines = b"".join(one.line for one in ciphers.values())
             sealed_keys = seal(lines, public_keys)
         await self._on_thread(partial(directory.add, saved, at_s, sealed_keys))
         self._written.add()
         self._logger.info("backup written", file=str(directory.files[-1].path))
-        if lacking := sorted((missing | later_missing) - ciphers.keys()):
+        lacking = sorted((missing | later_missing) - ciphers.keys())
+        if lacking:
             # Remove no older backup: it may be the last place that has the missing keys.
             self._error = self._note_failure(KEYS_MISSING.format(", ".join(lacking)))
             return

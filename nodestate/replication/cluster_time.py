@@ -63,7 +63,8 @@ class ClusterClock:
             # Remember a jump of the machine's clock before the first `set`. The clock may be
             # right again by then, while a write with a wrong timestamp still waits.
             moved_ns = abs(self._own_offset_ns() - self._start_offset_ns)
-            self._has_jumped |= moved_ns > APART_NS_MAX
+            if moved_ns > APART_NS_MAX:
+                self._has_jumped = True
         return self.own.now_ns()
 
     def _own_offset_ns(self) -> int:
@@ -97,10 +98,8 @@ class ClusterClock:
         Raises `NoLeaderError` if the time was corrected lately, and the timestamp is more than
         `STAMP_ERROR_NS_MAX` from the corrected time.
         """
-        if (
-            self.monotonic_s() < self._checks_stamps_until_s
-            and abs(self.now_ns() - at_ns) > STAMP_ERROR_NS_MAX
-        ):
+        was_corrected = self.monotonic_s() < self._checks_stamps_until_s
+        if was_corrected and abs(self.now_ns() - at_ns) > STAMP_ERROR_NS_MAX:
             raise NoLeaderError(TIME_CORRECTED)
         return self._is_set.is_set()
 
@@ -130,7 +129,8 @@ def majority_span(spans: Sequence[Span], voter_count: int) -> Span | None:
         return None
     lows = sorted(span.low_ns for span in spans)
     highs = sorted(span.high_ns for span in spans)
-    return Span(lows[-quorum], highs[quorum - 1])
+    # A majority is certainly ahead of any lower offset, and behind any higher one.
+    return Span(low_ns=lows[-quorum], high_ns=highs[quorum - 1])
 
 
 class _Answer(msgspec.Struct, frozen=True, array_like=True):
@@ -204,7 +204,8 @@ class Timekeeper:
         ahead_ns = self._ahead_ns()
         if abs(ahead_ns) <= APART_NS_MAX:
             return ""
-        distance = format_duration(round(abs(ahead_ns), -9))
+        whole_seconds_ns = round(abs(ahead_ns), -9)
+        distance = format_duration(whole_seconds_ns)
         side = "ahead of" if ahead_ns > 0 else "behind"
         return f"this server's clock is {distance} {side} the cluster's time"
 
@@ -218,9 +219,11 @@ class Timekeeper:
     def _answer(self) -> bytes:
         wall_ns = self._clock.own.now_ns()
         if self._offset_ns is None:
-            answer = _Answer(wall_ns, None, self._replica.last_stamp_ns())
+            answer = _Answer(
+                wall_ns, cluster_ns=None, logged_ns=self._replica.last_stamp_ns()
+            )
         else:
-            answer = _Answer(wall_ns, self._clock.now_ns(), 0)
+            answer = _Answer(wall_ns, cluster_ns=self._clock.now_ns(), logged_ns=0)
         return msgspec.msgpack.encode(answer)
 
     async def _read(self, peer_id: str) -> None:
@@ -240,7 +243,8 @@ class Timekeeper:
             # of request with NoLeaderError.
             reading = _Reading(asked_s)
         else:
-            wall, cluster_ns = self._span(answer.wall_ns, asked_s), answer.cluster_ns
+            wall = self._span(answer.wall_ns, asked_s)
+            cluster_ns = answer.cluster_ns
             cluster = None if cluster_ns is None else self._span(cluster_ns, asked_s)
             reading = _Reading(asked_s, wall, cluster, answer.logged_ns)
         self._readings[peer_id] = reading
@@ -253,24 +257,32 @@ class Timekeeper:
 
     def _adjust(self) -> None:
         """Drop outdated readings, and set the cluster's time from the others if they suffice."""
-        voters, now_s = self._voters(), self._clock.monotonic_s()
+        voters = self._voters()
+        now_s = self._clock.monotonic_s()
         self._readings = {
             peer_id: reading
             for peer_id, reading in self._readings.items()
             if peer_id in voters and now_s - reading.asked_s <= READING_S_MAX
         }
         own = self._span(self._clock.own.now_ns(), now_s)
-        if tuple(voters) == (self._config.name,):
+        is_only_voter = tuple(voters) == (self._config.name,)
+        if is_only_voter:
             self._offset_ns = own.low_ns
             self._clock.set(None)
-        elif (offset_ns := self._agreed_offset_ns(own, voters)) is not None:
+        else:
+            self._follow_voters(own, voters)
+        self._report()
+
+    def _follow_voters(self, own: Span, voters: Sequence[str]) -> None:
+        """Set the cluster's time to the one that the voters agree on, if that is known."""
+        offset_ns = self._agreed_offset_ns(own, voters)
+        if offset_ns is not None:
             self._offset_ns = offset_ns
             self._clock.set(offset_ns, request_s_max=self._config.propose_timeout_s)
         elif any(reading.wall is None for reading in self._readings.values()):
             # During an upgrade, too few voters may be able to tell their time. Go by this
             # machine's clock meanwhile.
             self._clock.set(None)
-        self._report()
 
     def _agreed_offset_ns(self, own: Span, voters: Sequence[str]) -> int | None:
         """Return the offset of the cluster's time, `None` while it is not known.
@@ -284,15 +296,16 @@ class Timekeeper:
             walls.append(own)
         allowed = majority_span(walls, len(voters))
         offset_ns = self._offset_ns
-        if (told := self._told_time()) is not None:
-            offset_ns = told.nearest(own.low_ns if offset_ns is None else offset_ns)
+        reported = self._reported_time()
+        if reported is not None:
+            offset_ns = reported.nearest(own.low_ns if offset_ns is None else offset_ns)
         if allowed is None:
             return offset_ns
         if offset_ns is None:
             offset_ns = self._first_offset_ns(own, walls)
         return None if offset_ns is None else allowed.nearest(offset_ns)
 
-    def _told_time(self) -> Span | None:
+    def _reported_time(self) -> Span | None:
         """Return the cluster's time as the leader reported it, or `None` without such a reading.
 
         A server that has no time yet takes any voter's report if it lacks the leader's. Following
@@ -303,8 +316,10 @@ class Timekeeper:
             return leader.cluster
         if self._offset_ns is not None:
             return None
-        told = (reading.cluster for reading in self._readings.values())
-        return next((span for span in told if span is not None), None)
+        for reading in self._readings.values():
+            if reading.cluster is not None:
+                return reading.cluster
+        return None
 
     def _first_offset_ns(self, own: Span, walls: Sequence[Span]) -> int | None:
         """Choose the first time, when no voter that is heard knows the cluster's time yet.
@@ -314,7 +329,8 @@ class Timekeeper:
         because what is done too early cannot be undone. But the later clock wins if the earlier
         one is well behind a timestamp in a log.
         """
-        middle, now_s = majority_span(walls, len(walls)), self._clock.monotonic_s()
+        middle = majority_span(walls, len(walls))
+        now_s = self._clock.monotonic_s()
         assert middle is not None
         if middle.high_ns - middle.low_ns <= APART_NS_MAX:
             return middle.nearest(own.low_ns)
@@ -323,13 +339,14 @@ class Timekeeper:
             return None
         logged = [reading.logged_ns for reading in self._readings.values()]
         logged_ns = max(self._replica.last_stamp_ns(), *logged)
-        is_past = middle.low_ns + int(now_s * 1e9) < logged_ns - STAMP_ERROR_NS_MAX
+        earlier_clock_ns = middle.low_ns + int(now_s * 1e9)
+        is_behind_log = earlier_clock_ns < logged_ns - STAMP_ERROR_NS_MAX
         self._logger.warning(
             "clocks disagree, and no majority decides",
             apart_s=round((middle.high_ns - middle.low_ns) / NANOSECONDS),
-            chosen="later" if is_past else "earlier",
+            chosen="later" if is_behind_log else "earlier",
         )
-        return middle.high_ns if is_past else middle.low_ns
+        return middle.high_ns if is_behind_log else middle.low_ns
 
     def _report(self) -> None:
         """Log when this machine's clock begins to be off, and when it is right again."""

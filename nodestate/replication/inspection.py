@@ -5,7 +5,7 @@ damage, and then reports the damage.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -102,24 +102,29 @@ def read_entries(files: JournalFiles) -> Iterator[EntryFound | FaultFound]:
             )
 
 
+class _KeptEntry(NamedTuple):
+    entry_index: int
+    position: int
+
+
 def _positions_kept(files: JournalFiles) -> list[int]:
     """Return the positions of the entries that no later truncation or snapshot discarded."""
-    kept: list[tuple[int, int]] = []
+    kept: list[_KeptEntry] = []
     for found in _read_records(files):
         if isinstance(found, FaultFound):
             break
         if found.kind == RecordKind.ENTRY:
-            kept.append((decode_entry(found.payload).index, found.position))
+            kept.append(_KeptEntry(decode_entry(found.payload).index, found.position))
         elif found.kind == RecordKind.TRUNCATE:
             first = decode_truncation(found.payload)
-            while kept and kept[-1][0] >= first:
+            while kept and kept[-1].entry_index >= first:
                 kept.pop()
         elif found.kind == RecordKind.SNAPSHOT:
             # Entries up to the snapshot live on in it; later ones were discarded.
             covered_index = decode_snapshot_mark(found.payload).index
-            while kept and kept[-1][0] > covered_index:
+            while kept and kept[-1].entry_index > covered_index:
                 kept.pop()
-    return [position for _, position in kept]
+    return [entry.position for entry in kept]
 
 
 def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
@@ -128,8 +133,9 @@ def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
     if not numbers:
         raise JournalError("there is no journal")
     position: int | None = None
-    end = segment_name(numbers[0]), 0
-    torn: FaultFound | None = None
+    end_file = segment_name(numbers[0])
+    end_offset = 0
+    fault: FaultFound | None = None
     for expected, number in enumerate(numbers, numbers[0]):
         name = segment_name(number)
         if number != expected:
@@ -141,25 +147,26 @@ def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
         if scan.is_blank:
             # Only the last segment may be blank: it was preallocated.
             if number != numbers[-1]:
-                torn = _damage(name, 0, "blank, but not the last segment")
+                fault = _damage(name, 0, "blank, but not the last segment")
             break
-        if torn is not None:
+        if fault is not None:
             # A segment is begun only when the previous one is durable. So the previous segment's
             # fault is damage, and not a torn write.
-            yield msgspec.structs.replace(torn, was_durable=True)
+            yield msgspec.structs.replace(fault, was_durable=True)
             return
         yield from scan.records
         position = scan.position
-        end = name, scan.end
-        torn = _fault_of(name, data, scan)
-        if torn is not None and torn.was_durable:
+        end_file = name
+        end_offset = scan.end
+        fault = _fault_of(name, data, scan)
+        if fault is not None and fault.was_durable:
             break
         if _is_closing_mark_torn(scan) and number != numbers[-1]:
-            torn = None
-    if torn is None or not torn.was_durable:
-        torn = _lost_end(files, position or 0, *end) or torn
-    if torn is not None:
-        yield torn
+            fault = None
+    if fault is None or not fault.was_durable:
+        fault = _lost_end(files, position or 0, end_file, end_offset) or fault
+    if fault is not None:
+        yield fault
 
 
 def _lost_end(
@@ -218,7 +225,8 @@ def _damage(name: str, offset: int, reason: str) -> FaultFound:
 
 def _describe(entry: Entry, position: int, *, is_replaced: bool) -> EntryFound:
     kind = entry.body[0] if entry.body else None
-    body, error = None, ""
+    body = None
+    error = ""
     if kind in _NAMES:
         try:
             body = _readable(entries.decode_body(entry.body))
@@ -228,7 +236,7 @@ def _describe(entry: Entry, position: int, *, is_replaced: bool) -> EntryFound:
         index=entry.index,
         term=entry.term,
         position=position,
-        kind=_NAMES.get(kind, f"unknown ({kind})") if kind is not None else "empty",
+        kind="empty" if kind is None else _NAMES.get(kind, f"unknown ({kind})"),
         body_bytes=len(entry.body),
         is_replaced=is_replaced,
         body=body,

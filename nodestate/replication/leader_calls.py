@@ -161,14 +161,13 @@ class PeerRequests:
 
     def on_request(self, peer_id: str, request: PeerRequest) -> None:
         """Answer or refuse a peer's request; an answer that has to wait gets a task of its own."""
-        if (plain_answer := self.plain_answers.get(request.kind)) is not None:
+        plain_answer = self.plain_answers.get(request.kind)
+        if plain_answer is not None:
             self._send(peer_id, PeerReply(request.request_id, plain_answer(), ""))
             return
         is_leader = self._engine is not None and self._engine.is_leader()
-        is_answered = (
-            is_leader or request.kind in {TUNNELS, KEYRING, HISTORY, CHECKUP}
-        ) and request.kind in self._answerers
-        if not is_answered:
+        may_answer = is_leader or request.kind in {TUNNELS, KEYRING, HISTORY, CHECKUP}
+        if not may_answer or request.kind not in self._answerers:
             self._send(peer_id, PeerReply(request.request_id, b"", NO_LEADER))
             return
         answer = self._quick_answerers[request.kind](request.body)
@@ -347,7 +346,7 @@ class SharedRounds:
             self._is_running = True
             self._spawner.spawn(self._run(), name="read rounds")
         if self._timer is None:
-            self._timer = self._clock.call_later(DEADLINE_GRAIN_S, self._give_up)
+            self._timer = self._clock.call_later(DEADLINE_GRAIN_S, self._expire_reads)
         return await read.confirmed
 
     async def _run(self) -> None:
@@ -355,7 +354,8 @@ class SharedRounds:
             while self._next:
                 # Yield once, so that requests that have already arrived can join this round.
                 await asyncio.sleep(0)
-                self._sharing, self._next = self._next, []
+                self._sharing = self._next
+                self._next = []
                 try:
                     index = await self._run_round()
                 except NodestateError as error:
@@ -368,7 +368,7 @@ class SharedRounds:
         finally:
             self._is_running = False
 
-    def _give_up(self) -> None:
+    def _expire_reads(self) -> None:
         """Fail the reads whose deadline has passed, and set the timer again if any still wait."""
         self._timer = None
         now_s = self._clock.monotonic_s()
@@ -379,4 +379,4 @@ class SharedRounds:
             elif not read.confirmed.done():
                 is_anyone_left = True
         if is_anyone_left:
-            self._timer = self._clock.call_later(DEADLINE_GRAIN_S, self._give_up)
+            self._timer = self._clock.call_later(DEADLINE_GRAIN_S, self._expire_reads)

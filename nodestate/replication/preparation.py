@@ -43,7 +43,8 @@ class Preparation:
         If a step raises, this returns true without a result. Applying the entry then meets the
         same error, and stops the server.
         """
-        self._steps = self._steps or _prepare(self._state(), entry)
+        if self._steps is None:
+            self._steps = _prepare(self._state(), entry)
         try:
             next(self._steps)
         except StopIteration as end:

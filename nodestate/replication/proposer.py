@@ -44,7 +44,7 @@ RETRY_S_MAX: Final = 0.1
 EXPIRY_S_MIN: Final = 0.05
 """The deadlines of all proposals are checked together, no more often than this. A timer for each
 proposal would cost as much as sending the proposal."""
-_REPETITIVE: Final = frozenset({ApplyPlan, ReportAllocations})
+_COMPRESSED_COMMANDS: Final = frozenset({ApplyPlan, ReportAllocations})
 """The commands that are compressed when they are large."""
 
 
@@ -99,14 +99,18 @@ class LogProposer:
         proposals = self._replica.proposals
         pending = proposals.begin()
         try:
-            body, reason = self._encode(pending, checked, idempotency), NO_LEADER
+            body = self._encode(pending, checked, idempotency)
+            reason = NO_LEADER
             while True:
                 if self._clock.monotonic_s() >= give_up_at_s:
                     if pending.may_be_applied:
                         raise OutcomeUnknownError(UNKNOWN)
                     # Every attempt so far has certainly left nothing in the log.
                     raise not_taken(reason)
-                is_timely = (
+                # A command waits until the cluster's time confirms its timestamp. The check is
+                # skipped once an attempt may be in the log, because its NoLeaderError would tell
+                # the caller that the command had no effect.
+                is_stamp_valid = (
                     self._clock.is_steady
                     or checked is None
                     or pending.may_be_applied
@@ -115,7 +119,7 @@ class LogProposer:
                 ending: AttemptEnding = _NO_LEADER
                 attempt = proposals.open(pending, give_up_at_s)
                 try:
-                    if is_timely and self._replica.appender.submit(attempt, body):
+                    if is_stamp_valid and self._replica.appender.submit(attempt, body):
                         ending = await self._ending_of(attempt)
                 except TooBusyError as error:
                     ending = NotAppended(str(error))
@@ -140,10 +144,9 @@ class LogProposer:
                     raise OutcomeUnknownError(FORGOTTEN)
                 # The state machine refused the proposal's only entry as stale, so the command had
                 # no effect. Propose it again under a new id.
-                proposals.finish(pending)
-                proposals.renew(pending.origin, self._ids.new_id())
-                pending = proposals.begin()
-                body, reason = self._encode(pending, checked, idempotency), NO_LEADER
+                pending = self._begin_anew(pending)
+                body = self._encode(pending, checked, idempotency)
+                reason = NO_LEADER
         finally:
             proposals.finish(pending)
             self._leave(started_at_s)
@@ -184,6 +187,13 @@ class LogProposer:
         outcome = await self.propose(None, deadline_s=deadline_s)
         assert isinstance(outcome, Accepted), "a barrier is never refused"
         return outcome.index
+
+    def _begin_anew(self, stale: Pending) -> Pending:
+        """Finish a proposal that was refused as stale, and begin one under a new boot id."""
+        proposals = self._replica.proposals
+        proposals.finish(stale)
+        proposals.renew(stale.origin, self._ids.new_id())
+        return proposals.begin()
 
     def _checked(self, command: Command) -> Command | Refused:
         """Return the command in the form that may enter the log, or the refusal if it may not."""
@@ -245,11 +255,14 @@ class LogProposer:
     ) -> bytes:
         if command is None:
             return entries.encode_barrier(pending.origin)
+        may_compress = (
+            type(command) in _COMPRESSED_COMMANDS
+            and self._replica.state().version >= COMPRESSED_ENTRIES_VERSION
+        )
         return entries.encode_command(
             pending.origin,
             command,
             floor=pending.floor,
             idempotency=idempotency,
-            may_compress=type(command) in _REPETITIVE
-            and self._replica.state().version >= COMPRESSED_ENTRIES_VERSION,
+            may_compress=may_compress,
         )

@@ -23,8 +23,10 @@ class RecoveryTracker:
     def __init__(self, file: AppliedFile, journal: Journal) -> None:
         self._file = file
         self._journal = journal
-        self.marked_index = self.commit_index = 0
-        self.is_done, self.stage = False, Recovery.NO_MARK
+        self.marked_index = 0
+        self.commit_index = 0
+        self.is_done = False
+        self.stage = Recovery.NO_MARK
         mark = file.found
         if mark is None:
             return
@@ -45,10 +47,11 @@ class RecoveryTracker:
             # A deposed leader can make a follower seem caught up. The state's age is known
             # only from a leader that a majority has answered lately.
             is_current = is_caught_up and engine.state_age_s() is not None
-            is_enough = is_current or self.stage is Recovery.BEHIND_MARK
-            if index < self.marked_index or not is_enough:
+            is_mark_exact = self.stage is Recovery.BEHIND_MARK
+            if index < self.marked_index or not (is_mark_exact or is_current):
                 return
-            self.is_done, self.stage = True, Recovery.DONE
+            self.is_done = True
+            self.stage = Recovery.DONE
         self._file.record(index, self._journal.term_at(index))
 
     def close(self) -> None:

@@ -19,7 +19,7 @@ from nodestate.replication.administration import (
     HealthBook,
     Measure,
     find_dead,
-    is_well,
+    is_member_healthy,
 )
 from nodestate.replication.leader_calls import ADMINISTRATION
 from tests.replication.clusters import (
@@ -463,7 +463,9 @@ LEADER = member("server1", is_leader=True)
 
 def look(book, *members, at_s, term=3):
     """Look when both clocks show the same."""
-    return book.look(members, measure(term=term), now_ns=at_s * NANOSECONDS, now_s=at_s)
+    return book.assess(
+        members, measure(term=term), now_ns=at_s * NANOSECONDS, now_s=at_s
+    )
 
 
 def seconds(healths):
@@ -483,11 +485,11 @@ def seconds(healths):
     ],
 )
 def test_who_is_heard_of_and_not_far_behind_is_well(given, expected):
-    assert is_well(given, measure()) is expected
+    assert is_member_healthy(given, measure()) is expected
 
 
 def test_who_has_nothing_is_not_well_however_short_the_log_is():
-    assert not is_well(member(match_index=0), measure(commit_index=3))
+    assert not is_member_healthy(member(match_index=0), measure(commit_index=3))
 
 
 def test_the_leader_is_described_by_its_own_log():
@@ -536,12 +538,12 @@ def test_how_long_a_member_has_been_well_is_not_told_by_the_wall_clock():
     members = member(), member("server3", contact_s=5.0)
     hour_ns = 3600 * NANOSECONDS
 
-    book.look(members, measure(), now_ns=2 * hour_ns, now_s=10.0)
-    book.look(members, measure(), now_ns=hour_ns, now_s=15.0)
+    book.assess(members, measure(), now_ns=2 * hour_ns, now_s=10.0)
+    book.assess(members, measure(), now_ns=hour_ns, now_s=15.0)
 
-    assert book.well_for_s("server2", 17.0) == 7.0
-    assert book.well_for_s("server3", 17.0) == 0.0
-    assert book.well_for_s("server4", 17.0) == 0.0
+    assert book.healthy_for_s("server2", 17.0) == 7.0
+    assert book.healthy_for_s("server3", 17.0) == 0.0
+    assert book.healthy_for_s("server4", 17.0) == 0.0
 
 
 DEAD = member("server2", contact_s=DEAD_AFTER_S + 1)
