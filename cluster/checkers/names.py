@@ -15,7 +15,7 @@ from cluster.checkers.hosts import GRAIN_S, HostJudge
 from cluster.checkers.raft import Violation
 from cluster.simulation.machine import SimulatedMachine
 from nodestate.agents.host.names.catalog import FOLLOW_S, Catalog
-from nodestate.client.transport import Reply, Request
+from nodestate.client.messages import Reply, Request
 from nodestate.fsm.state import State
 from nodestate.model.service import CRITICAL, PASSING, WARNING, ServiceInstance
 

@@ -23,8 +23,9 @@ from cluster.workload.operations import Partition
 from nodestate.agents.links import HttpLink
 from nodestate.api.middleware import Middleware
 from nodestate.api.replies import StreamReply, UpgradeReply
+from nodestate.client.messages import Repeat, Reply, Request
 from nodestate.client.nodes import Agents, Nodes
-from nodestate.client.transport import ONCE, Repeat, Reply, Request, Transport
+from nodestate.client.transport import ONCE, Transport
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 

@@ -28,7 +28,7 @@ from nodestate.agents.host import known_servers
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
-from nodestate.client.transport import Reply, Request
+from nodestate.client.messages import Reply, Request
 from nodestate.errors import NodestateError, ResponseError, RpcError
 from nodestate.fsm.state import State
 from nodestate.model.acl import secret_digest

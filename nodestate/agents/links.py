@@ -19,8 +19,9 @@ import msgspec
 from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query
+from nodestate.client.connections import IS_FOR_ANY_CLUSTER
 from nodestate.client.decoding import decode_answer
-from nodestate.client.transport import IS_FOR_ANY_CLUSTER, Reply
+from nodestate.client.messages import Reply
 from nodestate.errors import OtherClusterError, ResponseError, is_temporary
 from nodestate.model.fields import without_empties
 from nodestate.model.node import Condition, NodeStatus

@@ -13,7 +13,7 @@ import msgspec
 
 from nodestate.cli.session import CommandError, Session
 from nodestate.client import Query, Reading
-from nodestate.client.lookout import differ
+from nodestate.client.messages import differ
 from nodestate.errors import NodestateError, is_temporary
 
 DRAWS_APART_S: Final = 0.25

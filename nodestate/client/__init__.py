@@ -8,8 +8,9 @@
         print(client.status.leader())
 
 `nodes`, `work` and their siblings build requests, `transport.Transport` chooses the server
-and retries, and `transport.Connections` makes one attempt. `reads` has the watches, and
-`lookout` moves reads away from a silent server. `transport.judge` has the retry rules:
+and retries, and `connections.Connections` makes one attempt. `messages` has the request
+and the reply, `reads` has the watches, and `lookout` moves reads away from a silent server.
+`transport.judge` has the retry rules:
 
 - a read may be retried on any server;
 - so may a write that was never sent, or was refused as temporarily impossible;
@@ -20,21 +21,13 @@ The client bounds every wait, follows no redirect, and imports nothing of the se
 """
 
 from nodestate.client.client import Client
+from nodestate.client.connections import DEFAULT_ADDRESS, because
 from nodestate.client.following import FollowedNodes
 from nodestate.client.locks import Lock, LockBusyError, LockLostError
 from nodestate.client.nodes import NodeChangedError
+from nodestate.client.reads import NOW, Query, Read, Reading, Watch
 from nodestate.client.sync import SyncClient, SyncFollowedNodes, SyncLock
-from nodestate.client.transport import (
-    DEFAULT_ADDRESS,
-    NOW,
-    ONCE,
-    Query,
-    Read,
-    Reading,
-    Retries,
-    Watch,
-    because,
-)
+from nodestate.client.transport import ONCE, Retries
 
 __all__ = [
     "DEFAULT_ADDRESS",

@@ -7,17 +7,10 @@ from typing import Unpack
 import msgspec
 from typing_extensions import override
 
+from nodestate.client.messages import Repeat, path_of
+from nodestate.client.reads import NOW, ListOptions, Query, Reading, written_out
 from nodestate.client.times import duration_text
-from nodestate.client.transport import (
-    NOW,
-    ListOptions,
-    Part,
-    Query,
-    Reading,
-    Repeat,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part
 from nodestate.model.acl import (
     ACLPolicy,
     ACLRole,

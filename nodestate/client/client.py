@@ -7,28 +7,24 @@ from typing import Self
 from urllib.parse import quote
 
 from nodestate.client.acl import Acl
+from nodestate.client.connections import (
+    CONNECTIONS_MAX,
+    DEFAULT_ADDRESS,
+    Connections,
+    base_address,
+    log_warning,
+)
 from nodestate.client.events import Events
 from nodestate.client.history import History
 from nodestate.client.join_tokens import JoinTokens
+from nodestate.client.messages import REASON_HEADER
 from nodestate.client.node_rules import NodeRules
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
+from nodestate.client.reads import NOW, Query, written_out
 from nodestate.client.services import Services
 from nodestate.client.tasks import Tasks
-from nodestate.client.transport import (
-    CONNECTIONS_MAX,
-    DEFAULT_ADDRESS,
-    NOW,
-    REASON_HEADER,
-    Connections,
-    OnAttempt,
-    Query,
-    Retries,
-    Transport,
-    base_address,
-    log_warning,
-    written_out,
-)
+from nodestate.client.transport import OnAttempt, Retries, Transport
 from nodestate.client.variables import Variables
 from nodestate.client.work import (
     Allocations,

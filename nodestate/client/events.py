@@ -5,19 +5,12 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from nodestate.client.connections import Stream
 from nodestate.client.decoding import decode_answer
-from nodestate.client.lookout import Lookout, ServerLeftError, differ
-from nodestate.client.transport import (
-    PAUSE_S_MIN,
-    Part,
-    Repeat,
-    Reply,
-    Request,
-    Stream,
-    Transport,
-    path_of,
-    written_out,
-)
+from nodestate.client.lookout import Lookout, ServerLeftError
+from nodestate.client.messages import Repeat, Reply, Request, differ, path_of
+from nodestate.client.reads import written_out
+from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
 

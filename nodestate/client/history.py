@@ -2,16 +2,11 @@
 
 from typing import TypedDict, Unpack
 
+from nodestate.client.messages import path_of
 from nodestate.client.nodes import read_of_node
+from nodestate.client.reads import NOW, Query, Reading, written_out
 from nodestate.client.times import Time, time_text
-from nodestate.client.transport import (
-    NOW,
-    Part,
-    Query,
-    Reading,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part
 from nodestate.wire.history import (
     ErasureProgress,
     ErasureSent,

@@ -4,8 +4,10 @@ from datetime import timedelta
 from secrets import token_hex
 from typing import Final
 
+from nodestate.client.messages import path_of
+from nodestate.client.reads import NOW, Query, Reading
 from nodestate.client.times import duration_text
-from nodestate.client.transport import NOW, Part, Query, Reading, path_of
+from nodestate.client.transport import Part
 from nodestate.model.acl import secret_digest
 from nodestate.secret import Secret
 from nodestate.wire.join_tokens import (

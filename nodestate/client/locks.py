@@ -13,8 +13,8 @@ from math import inf
 from types import TracebackType
 from typing import Final, Self
 
+from nodestate.client.connections import log_warning
 from nodestate.client.reads import NOW, WATCH_WAIT_S, Query, Reading
-from nodestate.client.transport import log_warning
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, OutcomeUnknownError, ResponseError
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED

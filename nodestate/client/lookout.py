@@ -6,12 +6,14 @@ show the difference, but each of them ends with the whole answer, which may be h
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
+from weakref import WeakSet
 
-if TYPE_CHECKING:
-    from nodestate.client.transport import Transport
+from nodestate.client.connections import Connections
+from nodestate.client.messages import differ
+from nodestate.clock import Clock
 
 PROBE_EVERY_S: Final = 1.0
 SEARCH_PAUSE_S: Final = 0.5
@@ -29,8 +31,20 @@ class Lookout:
     If none is, the waits stay: a wait outlasts a loss of the majority, a new request does not.
     """
 
-    def __init__(self, calls: "Transport") -> None:
-        self._calls = calls
+    def __init__(
+        self,
+        connections: Connections,
+        addresses: Sequence[str],
+        clock: Clock,
+        *,
+        tasks: WeakSet[asyncio.Task[object]],
+        turn_to: Callable[[str], None],
+    ) -> None:
+        self._connections = connections
+        self._addresses = addresses
+        self._clock = clock
+        self._client_tasks = tasks
+        self._turn_to = turn_to
         self._waits: defaultdict[str, set[asyncio.Timeout]] = defaultdict(set)
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
@@ -38,9 +52,9 @@ class Lookout:
     async def waiting_at(self, address: str) -> AsyncIterator[None]:
         """Probe the server while the block runs; raise `ServerLeftError` if it is left."""
         task = self._tasks.get(address)
-        if len(self._calls.addresses) > 1 and (task is None or task.done()):
+        if len(self._addresses) > 1 and (task is None or task.done()):
             self._tasks[address] = asyncio.create_task(self._keep_probing(address))
-            self._calls.tasks.add(self._tasks[address])
+            self._client_tasks.add(self._tasks[address])
         wait = asyncio.timeout(None)
         try:
             async with wait:
@@ -55,35 +69,30 @@ class Lookout:
 
     async def _keep_probing(self, address: str) -> None:
         waits, cluster_id = self._waits[address], ""
-        await self._calls.clock.sleep(PROBE_EVERY_S)
+        await self._clock.sleep(PROBE_EVERY_S)
         while waits:
-            reply = await self._calls.connections.probe(address)
+            reply = await self._connections.probe(address)
             cluster_id = cluster_id if reply is None else reply.cluster_id
             is_bad = reply is None or reply.status >= 500
             if is_bad and await self.find(address, cluster_id) not in {None, address}:
                 while waits:
                     waits.pop().reschedule(0)
-            await self._calls.clock.sleep(PROBE_EVERY_S)
+            await self._clock.sleep(PROBE_EVERY_S)
 
     async def find(self, address: str, cluster_id: str) -> str | None:
         """Turn the client to a healthy server of that cluster, at best to `address`."""
-        turns = dict.fromkeys((address, *self._calls.addresses))
+        turns = dict.fromkeys((address, *self._addresses))
         for _ in range(SEARCH_ROUNDS_MAX):
-            replies = await asyncio.gather(*map(self._calls.connections.probe, turns))
+            replies = await asyncio.gather(*map(self._connections.probe, turns))
             statuses = {
                 one: reply.status
                 for one, reply in zip(turns, replies, strict=True)
                 if reply and not differ(reply.cluster_id, cluster_id)
             }
             if healthy := [one for one, status in statuses.items() if status == 200]:
-                self._calls.turn_to(healthy[0])
+                self._turn_to(healthy[0])
                 return healthy[0]
             if all(status < 500 for status in statuses.values()):  # none is electing
                 break
-            await self._calls.clock.sleep(SEARCH_PAUSE_S)
+            await self._clock.sleep(SEARCH_PAUSE_S)
         return None
-
-
-def differ(cluster_id: str, other_id: str) -> bool:
-    """Say whether two clusters are known to differ; old servers and proxies give no id."""
-    return bool(cluster_id and other_id) and cluster_id != other_id

@@ -3,16 +3,10 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
+from nodestate.client.messages import Repeat, path_of
+from nodestate.client.reads import NOW, Query, Reading, written_out
 from nodestate.client.times import Time, time_text, with_plain_times
-from nodestate.client.transport import (
-    NOW,
-    Part,
-    Query,
-    Reading,
-    Repeat,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part
 from nodestate.model.node_rule import Budget, NodeRule
 from nodestate.wire.node_rules import RuleStatus, RuleTrial
 

@@ -10,21 +10,10 @@ import aiohttp
 import msgspec
 
 from nodestate.client.following import FollowedNodes
+from nodestate.client.messages import Repeat, Reply, Request, path_of
+from nodestate.client.reads import NOW, ListOptions, Query, Reading, Watch, written_out
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
-from nodestate.client.transport import (
-    NOW,
-    ListOptions,
-    Part,
-    Query,
-    Reading,
-    Repeat,
-    Reply,
-    Request,
-    Transport,
-    Watch,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part, Transport
 from nodestate.errors import RequestError, ResponseError
 from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits

@@ -9,17 +9,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from nodestate.client import files
+from nodestate.client.messages import Repeat, Request, path_of
+from nodestate.client.reads import NOW, Query, Reading, written_out
 from nodestate.client.times import duration_text
-from nodestate.client.transport import (
-    NOW,
-    Part,
-    Query,
-    Reading,
-    Repeat,
-    Request,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part
 from nodestate.errors import ResponseError
 from nodestate.metrics import ServerMetrics
 from nodestate.model.namespace import Namespace

@@ -4,13 +4,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import timedelta
 from math import ceil
 from types import TracebackType
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypedDict, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.client.lookout import differ
+from nodestate.client.messages import differ
 from nodestate.client.times import Time, in_seconds, time_text
 
 BLOCKING_WAIT_S_DEFAULT: Final = 300.0
@@ -28,6 +28,20 @@ def written_out(**values: object) -> dict[str, str]:
         for name, value in values.items()
         if value
     }
+
+
+class ListOptions(TypedDict, total=False):
+    """Options that every list accepts.
+
+    `prefix` matches ids; `filter` is an expression such as `Status == "ready"`. With
+    `per_page`, the answer's `next_token` starts the next page.
+    """
+
+    prefix: str
+    filter: str
+    per_page: int
+    next_token: str
+    reverse: bool
 
 
 class Query(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,6 +1,8 @@
 """The service registry."""
 
-from nodestate.client.transport import NOW, Part, Query, Reading, path_of, written_out
+from nodestate.client.messages import path_of
+from nodestate.client.reads import NOW, Query, Reading, written_out
+from nodestate.client.transport import Part
 from nodestate.model.service import ServiceInstance
 from nodestate.wire.services import FailingService, NamespaceServices
 

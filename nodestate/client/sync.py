@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
+from nodestate.client.connections import CONNECTIONS_MAX, DEFAULT_ADDRESS, log_warning
 from nodestate.client.events import Events
 from nodestate.client.following import FollowedNodes, NodeMapping
 from nodestate.client.history import History
@@ -28,16 +29,10 @@ from nodestate.client.locks import Lock
 from nodestate.client.node_rules import NodeRules
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
+from nodestate.client.reads import Read, Reading
 from nodestate.client.services import Services
 from nodestate.client.tasks import Tasks
-from nodestate.client.transport import (
-    CONNECTIONS_MAX,
-    DEFAULT_ADDRESS,
-    Read,
-    Reading,
-    Retries,
-    log_warning,
-)
+from nodestate.client.transport import Retries
 from nodestate.client.variables import Variables
 from nodestate.client.work import (
     Allocations,

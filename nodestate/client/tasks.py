@@ -10,8 +10,10 @@ from typing import Final, TypeVar
 import aiohttp
 import msgspec
 
+from nodestate.client.messages import Repeat, Request, path_of
 from nodestate.client.nodes import find_node_id
-from nodestate.client.transport import Part, Repeat, Request, path_of, written_out
+from nodestate.client.reads import written_out
+from nodestate.client.transport import Part
 from nodestate.errors import OutcomeUnknownError, ResponseError
 from nodestate.wire.agent_proxy import (
     AllocationStats,

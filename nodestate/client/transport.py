@@ -1,615 +1,48 @@
-"""Requests, connections, retries and failover, shared by all parts of the client."""
+"""Retries and failover, shared by all parts of the client.
+
+The pure function `judge` decides whether to try again, and `Transport` acts on that.
+"""
 
 import asyncio
 import contextlib
-import logging
-import socket
-import ssl
-from collections.abc import (
-    AsyncGenerator,
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
-from contextvars import ContextVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
-from enum import Enum, StrEnum, auto
-from functools import lru_cache, partial
-from pathlib import Path
-from types import SimpleNamespace, TracebackType
-from typing import BinaryIO, Final, TypedDict, TypeVar
-from urllib.parse import quote, urlencode, urlsplit
+from enum import Enum, auto
+from functools import partial
+from typing import Final, TypeVar
 from weakref import WeakSet
 
 import aiohttp
 import msgspec
-from aiohttp.client_proto import ResponseHandler
-from aiohttp.client_reqrep import ConnectionKey
-from aiohttp.http import HttpProcessingError
 from msgspec.structs import replace
-from typing_extensions import override
-from yarl import URL
 
-from nodestate.client.decoding import decode_answer
-from nodestate.client.lookout import Lookout, ServerLeftError, differ
-from nodestate.client.reads import NOW, Query, Read, Reading, Watch, written_out  # noqa: F401  importers of 0.4.0
+from nodestate.client.connections import Connections, Stream, log_warning
+from nodestate.client.lookout import Lookout, ServerLeftError
+from nodestate.client.messages import (
+    OK,
+    REQUEST_TIMEOUT_S,
+    WARNING_HEADER,
+    Repeat,
+    Reply,
+    Request,
+    differ,
+)
+from nodestate.client.reads import NOW, Query, Read, Reading, written_out
 from nodestate.client.times import in_seconds
-from nodestate.client_tls import reason_of, shared_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
-    ConfigError,
     NodestateError,
-    OtherClusterError,
     OutcomeUnknownError,
     ResponseError,
     UnreachableError,
     is_temporary,
-    system_reason,
 )
 from nodestate.model.encoding import encode_json
-from nodestate.portable import end_when_silent
 from nodestate.wire.history import AT_INDEX_HEADER
-from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER, PROBE_HEADER
+from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 
-# Requests and replies
-
-DEFAULT_ADDRESS: Final = "http://127.0.0.1:4646"
-REQUEST_TIMEOUT_S: Final = 10.0
-"""Timeout without a blocking wait; longer than the servers' timeout for a write."""
-KEEPALIVE_IDLE_S: Final = 10
-KEEPALIVE_INTERVAL_S: Final = 2
-KEEPALIVE_COUNT: Final = 5
-ERROR_TEXT_BYTES_MAX: Final = 4096
-_ADDRESS_RULE: Final = f"must be like {DEFAULT_ADDRESS} or http://[::1]:4646"
-OK: Final = frozenset({200})
-
-T = TypeVar("T")
-
-
 NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
-WARNING_HEADER: Final = "X-Nodestate-Warning"
-REASON_HEADER: Final = "X-Nodestate-Reason"
-_REASON: Final = ContextVar("reason", default="")
-IS_FOR_ANY_CLUSTER: Final = ContextVar("is_for_any_cluster", default=False)
-
-
-@contextlib.contextmanager
-def because(reason: str) -> Iterator[None]:
-    """Give the history a reason for each write that this thread or task makes inside."""
-    token = _REASON.set(reason)
-    try:
-        yield
-    finally:
-        _REASON.reset(token)
-
-
-class ListOptions(TypedDict, total=False):
-    """Options that every list accepts.
-
-    `prefix` matches ids; `filter` is an expression such as `Status == "ready"`. With
-    `per_page`, the answer's `next_token` starts the next page.
-    """
-
-    prefix: str
-    filter: str
-    per_page: int
-    next_token: str
-    reverse: bool
-
-
-class Repeat(StrEnum):
-    """Whether a request may be retried: always, with its idempotency key, or never."""
-
-    HARMLESS = "harmless"
-    KEYED = "keyed"
-    NEVER = "never"
-
-
-class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """A request, not yet bound to a server.
-
-    `answers` are the statuses that count as success; `wait_s` is how long the server
-    may block. A `Path` body is read from its start on every attempt, and sent behind
-    `before_file`.
-    """
-
-    method: str
-    path: str
-    parameters: Mapping[str, str | Sequence[str]] = msgspec.field(default_factory=dict)
-    body: bytes | Path | None = None
-    before_file: bytes = b""
-    headers: Mapping[str, str] = msgspec.field(default_factory=dict)
-    repeat: Repeat = Repeat.NEVER
-    key: str = ""
-    answers: frozenset[int] = OK
-    timeout_s: float = REQUEST_TIMEOUT_S
-    wait_s: float = 0.0
-
-
-class Reply(msgspec.Struct, frozen=True):
-    """An undecoded HTTP response."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
-
-    @property
-    def outcome(self) -> str:
-        """Return a failed write's outcome: `none`, `unknown`, or "" if not given."""
-        return self.headers.get("X-Nodestate-Outcome", "")
-
-    @property
-    def is_replayed(self) -> bool:
-        """Say whether this is the stored answer for the same idempotency key."""
-        return self.headers.get("Idempotency-Replayed") == "true"
-
-    @property
-    def cluster_id(self) -> str:
-        return self.headers.get(CLUSTER_HEADER, "")
-
-    def index(self) -> int:
-        return int(self.headers.get("X-Nomad-Index", "0"))
-
-    def decoded(self, kind: type[T]) -> T:
-        """Decode the body as `kind`, or raise `ResponseError`."""
-        try:
-            return decode_answer(self.body, kind)
-        except (msgspec.DecodeError, msgspec.ValidationError) as error:
-            raise ResponseError(self.status, f"unexpected body: {error}") from error
-
-    def error(self) -> ResponseError:
-        text = self.body[:ERROR_TEXT_BYTES_MAX].decode(errors="replace")
-        return ResponseError(
-            self.status,
-            text,
-            outcome=self.outcome,
-            need=self.headers.get("X-Nodestate-Need", ""),
-        )
-
-
-def base_address(address: str) -> str:
-    """Normalise to `http://host:port`, plus a proxy's path prefix if there is one.
-
-    Raises `ConfigError` for an invalid address.
-    """
-    text = address if "://" in address else f"http://{address}"
-    try:
-        parts = urlsplit(text)
-        port = parts.port
-        (parts.hostname or "").encode("idna")  # as whoever looks it up will
-    except ValueError as error:
-        raise ConfigError(f"address {address!r}: {_ADDRESS_RULE} ({error})") from error
-    if parts.scheme not in {"http", "https"} or not parts.hostname:
-        raise ConfigError(f"address {address!r}: {_ADDRESS_RULE}")
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    path = parts.path.rstrip("/").removesuffix("/v1").rstrip("/")
-    return f"{parts.scheme}://{host}{'' if port is None else f':{port}'}{path}"
-
-
-def path_of(*parts: str) -> str:
-    """Join the parts below `/v1`, percent-encoding each."""
-    for part in parts:
-        if not isinstance(part, str):
-            # Usually a record was passed instead of its id.
-            raise TypeError(f"expected an id or a name, found a {type(part).__name__}")
-    return "/v1/" + "/".join(quote(part, safe="") for part in parts)
-
-
-# One attempt at one server
-
-CONNECT_TIMEOUT_S: Final = 5.0
-CONNECTION_WAIT_S: Final = 10.0
-"""Longest wait for a free connection in the pool."""
-CONNECTIONS_MAX: Final = 100
-SOCKET_CLOSE_S_MAX: Final = 0.5
-_NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
-_SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
-"""aiohttp repeats these by itself when a keep-alive connection breaks."""
-FILE_PIECE_BYTES: Final = 1 << 18
-_WITHOUT_HEALTH: Final = 'parameter "healthy" has no effect here'
-"""A warning of 0.3.0, whose answer is right all the same: every instance counts as healthy."""
-WARNINGS_KEPT_MAX: Final = 256
-"""Distinct warnings that a client remembers, so that a loop of requests reports each once."""
-PROBE_TIMEOUT_S: Final = 2.0
-_PROBE: Final = Request(
-    method="GET", path="/v1/agent/health", headers={PROBE_HEADER: "true"}
-)
-
-
-def log_warning(text: str) -> None:
-    """Report a server's warning to the logger `nodestate.client`."""
-    logging.getLogger("nodestate.client").warning("%s", text)
-
-
-def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
-    """Return a socket that notices a machine that has vanished.
-
-    Such a machine closes nothing, and a blocking query would wait out its whole time: an
-    agent would be ready, by its heartbeats to another server, and start no work.
-    """
-    connection = socket.socket(*address[:3])
-    end_when_silent(
-        connection,
-        idle_s=KEEPALIVE_IDLE_S,
-        interval_s=KEEPALIVE_INTERVAL_S,
-        count=KEEPALIVE_COUNT,
-        unacked_ms_max=0,  # the system's: a server may be slow to read an upload
-    )
-    return connection
-
-
-class _Connector(aiohttp.TCPConnector):
-    """Aborts a TLS connection that does not return to the pool.
-
-    A graceful close waits for the server's `close_notify`, and aiohttp does not track the
-    connection meanwhile. A client that is closed during that wait would leak the socket.
-    """
-
-    @override
-    def _release(
-        self,
-        key: ConnectionKey,
-        protocol: ResponseHandler,
-        *,
-        should_close: bool = False,
-    ) -> None:
-        should_close = should_close or protocol.should_close
-        if key.is_ssl and should_close:
-            protocol.abort()
-        super()._release(key, protocol, should_close=should_close)
-
-    @override
-    def _get_ssl_context(self, req: aiohttp.ClientRequest) -> ssl.SSLContext | None:
-        """Never use the context that aiohttp made at its import."""
-        if req.is_ssl() and self._ssl is True:
-            return shared_context()
-        return super()._get_ssl_context(req)
-
-
-class Connections:
-    """A connection pool for any number of servers.
-
-    `everywhere` holds parameters for every request. `limit` may change until `open`.
-    """
-
-    def __init__(
-        self,
-        *,
-        headers: Mapping[str, str],
-        everywhere: Mapping[str, str],
-        limit: int,
-        tls: ssl.SSLContext | None,
-        tls_server_name: str,
-        on_warning: Callable[[str], None] = log_warning,
-    ) -> None:
-        self.limit = limit
-        self.joined_id = ""
-        self.warn_once = lru_cache(WARNINGS_KEPT_MAX)(on_warning)
-        self._headers = headers
-        self.everywhere = dict(everywhere)
-        self._tls = tls
-        self._tls_server_name = tls_server_name or None
-        self._session: aiohttp.ClientSession | None = None
-        self._tracing_session: aiohttp.ClientSession | None = None
-        self._once_session: aiohttp.ClientSession | None = None
-        self._socket_session: aiohttp.ClientSession | None = None
-        self._probe_session: aiohttp.ClientSession | None = None
-        self._sessions: list[aiohttp.ClientSession] = []
-
-    def open(self) -> None:
-        """Create the pool without connecting."""
-        connector = _Connector(
-            limit=self.limit, ssl=self._tls or True, socket_factory=_new_socket
-        )
-        self._session = self._new_session(connector)
-        # Tracing adds a fifth to a request's cost, so only `_SENT_AGAIN` uses it.
-        tracing = aiohttp.TraceConfig()
-        tracing.on_request_headers_sent.append(_note_sent)
-        self._tracing_session = self._new_session(connector, tracing)
-        # `ws_connect` would follow a redirect, and show the token to whoever is named.
-        refusing = aiohttp.TraceConfig()
-        refusing.on_request_redirect.append(_refuse_redirect)
-        refusing.on_request_end.append(_raise_refusal)
-        self._socket_session = self._new_session(connector, refusing)
-        self._once_session = self._new_session(connector)
-        # aiohttp must repeat neither `Repeat.NEVER` nor a socket, which may run a command.
-        for session in (self._once_session, self._socket_session):
-            session._retry_connection = False  # noqa: SLF001  it has no public setting
-        # A pool of their own, since waiting reads may hold all other connections.
-        self._probe_session = self._new_session(_Connector(ssl=self._tls or True))
-
-    def _new_session(
-        self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
-    ) -> aiohttp.ClientSession:
-        session = aiohttp.ClientSession(
-            connector=connector,
-            headers=self._headers,
-            skip_auto_headers=("Content-Type", "User-Agent"),
-            trace_configs=list(traces),
-        )
-        self._sessions.append(session)
-        return session
-
-    async def close(self) -> None:
-        """Close all connections; harmless if there are none."""
-        while self._sessions:
-            await self._sessions.pop().close()
-
-    async def send(self, address: str, request: Request) -> Reply:
-        """Send once and return the response, whatever its status.
-
-        `timeout_s` limits each silence, not the total time. Without a response, raises
-        `OutcomeUnknownError` if a write may have been applied, else `UnreachableError`.
-        """
-        url = self._url(address, request)
-        silence_s = request.timeout_s + request.wait_s
-        try:
-            with _body_of(request) as body:
-                # aiohttp's timeouts do not cover a server that stops reading the body.
-                async with asyncio.timeout(CONNECTION_WAIT_S + silence_s):
-                    response = await self._ask(url, request, body, silence_s)
-                async with response:
-                    content = await response.read()
-                    return Reply(response.status, response.headers, content)
-        except (TimeoutError, aiohttp.ClientError) as error:
-            raise _failure(request, url, error, silence_s) from error
-
-    async def stream(
-        self, address: str, request: Request, when_broken: Callable[[], None]
-    ) -> "Stream":
-        """Open a streaming response of any status, or raise `UnreachableError`.
-
-        `timeout_s` limits the silence between chunks.
-        """
-        url = self._url(address, request)
-        try:
-            response = await self._ask(url, request, None, request.timeout_s)
-        except (TimeoutError, aiohttp.ClientError) as error:
-            raise _failure(request, url, error, request.timeout_s) from error
-        return Stream(address, request, response, when_broken)
-
-    async def probe(self, address: str) -> Reply | None:
-        """Return a server's health check, or `None` if it gives none in time."""
-        with contextlib.suppress(TimeoutError, NodestateError):
-            async with asyncio.timeout(PROBE_TIMEOUT_S):
-                return await self.send(address, _PROBE)
-        return None
-
-    async def socket(
-        self, address: str, request: Request
-    ) -> aiohttp.ClientWebSocketResponse:
-        """Open a WebSocket, which is pinged after `timeout_s` of silence.
-
-        Raises `ResponseError` if the server refuses, or `UnreachableError`.
-        """
-        assert self._socket_session is not None, "the client is open"
-        url = self._url(address, request)
-        try:
-            async with asyncio.timeout(request.timeout_s):
-                return await self._socket_session.ws_connect(
-                    url,
-                    headers=request.headers,
-                    heartbeat=request.timeout_s,
-                    timeout=aiohttp.ClientWSTimeout(ws_close=SOCKET_CLOSE_S_MAX),
-                    server_hostname=self._tls_server_name,
-                )
-        except aiohttp.WSServerHandshakeError as error:
-            raise ResponseError(error.status, f"no WebSocket at {url}") from None
-        except (TimeoutError, aiohttp.ClientError) as error:
-            raise _failure(request, url, error, request.timeout_s) from error
-
-    async def _ask(
-        self,
-        url: URL,
-        request: Request,
-        body: bytes | BinaryIO | AsyncIterator[bytes] | None,
-        silence_s: float,
-    ) -> aiohttp.ClientResponse:
-        session = self._probe_session if request is _PROBE else self._session
-        if request.method in _SENT_AGAIN:
-            is_once = request.repeat is Repeat.NEVER
-            session = self._once_session if is_once else self._tracing_session
-        if session is None:
-            raise RuntimeError(
-                "use the client as a context: `async with Client() as …`"
-            )
-        sent: list[bool] = []
-        headers = request.headers
-        if reason := _REASON.get():
-            headers = {**headers, REASON_HEADER: quote(reason, errors="replace")}
-        if self.joined_id and not IS_FOR_ANY_CLUSTER.get():
-            headers = {**headers, CLUSTER_HEADER: self.joined_id}
-        try:
-            response = await session.request(
-                request.method,
-                url,
-                data=body,
-                headers=headers,
-                timeout=aiohttp.ClientTimeout(
-                    connect=CONNECTION_WAIT_S,
-                    sock_connect=CONNECT_TIMEOUT_S,
-                    sock_read=silence_s,
-                ),
-                allow_redirects=False,
-                server_hostname=self._tls_server_name,
-                trace_request_ctx=sent,
-            )
-        except _NOT_SENT as error:
-            if sent:
-                # Only aiohttp's retry failed to connect; the first attempt may have
-                # arrived.
-                raise aiohttp.ServerDisconnectedError from error
-            if (pool := session.connector) and 0 < pool.limit <= len(pool._acquired):  # noqa: SLF001  no public count
-                text = f"no connection to {url.origin()}: all that the client may have are in use"
-                raise UnreachableError(text) from error
-            raise
-        cluster_id = self._headers.get(CLUSTER_HEADER)
-        if response.status == 421 and (named := cluster_id or self.joined_id):
-            response.close()
-            raise OtherClusterError(
-                f"{url.origin()} is of another cluster than {named}"
-            )
-        if cluster_id and response.headers.get(CLUSTER_HEADER) != cluster_id:
-            response.close()
-            raise UnreachableError(
-                f"{url.origin()} does not answer as a server of cluster {cluster_id}"
-            )
-        for warning in response.headers.getall(WARNING_HEADER, ()):
-            if warning != _WITHOUT_HEALTH:
-                self.warn_once(warning)
-        fail_at_bad_chunk(response)
-        return response
-
-    def _url(self, address: str, request: Request) -> URL:
-        query = urlencode({**self.everywhere, **request.parameters}, doseq=True)
-        text = f"{address}{request.path}?{query}".removesuffix("?")
-        return URL(text, encoded=True)
-
-
-def fail_at_bad_chunk(response: aiohttp.ClientResponse) -> None:
-    """Make reading the body raise `ClientPayloadError` if a chunk is malformed.
-
-    aiohttp then closes the connection and ends its timeout, but leaves the reader waiting.
-    """
-    protocol = response.connection.protocol if response.connection else None
-    if protocol is None or "Transfer-Encoding" not in response.headers:
-        return
-    content, closed = response.content, protocol.closed
-
-    def check(_: object) -> None:
-        if isinstance(protocol.exception(), HttpProcessingError):
-            content.set_exception(aiohttp.ClientPayloadError("a chunk is malformed"))
-
-    if closed is None:
-        check(None)
-        return
-    # Once for each connection: asyncio logs an error that nobody has retrieved.
-    closed.remove_done_callback(_retrieve)
-    closed.add_done_callback(_retrieve)
-    closed.add_done_callback(check)
-
-    def forget() -> None:
-        closed.remove_done_callback(check)
-
-    content.on_eof(forget)
-
-
-def _retrieve(closed: asyncio.Future[None]) -> None:
-    if not closed.cancelled():
-        closed.exception()
-
-
-@contextlib.contextmanager
-def _body_of(
-    request: Request,
-) -> Iterator[bytes | BinaryIO | AsyncIterator[bytes] | None]:
-    if not isinstance(request.body, Path):
-        yield request.body
-        return
-    with request.body.open("rb") as file:
-        yield _joined(request.before_file, file) if request.before_file else file
-
-
-async def _joined(beginning: bytes, file: BinaryIO) -> AsyncIterator[bytes]:
-    yield beginning
-    while piece := file.read(FILE_PIECE_BYTES):
-        yield piece
-
-
-async def _refuse_redirect(
-    _: aiohttp.ClientSession,
-    __: SimpleNamespace,
-    redirect: aiohttp.TraceRequestRedirectParams,
-) -> None:
-    redirect.response.close()
-    raise ResponseError(redirect.response.status, "redirects are not followed")
-
-
-async def _raise_refusal(
-    _: aiohttp.ClientSession, __: SimpleNamespace, end: aiohttp.TraceRequestEndParams
-) -> None:
-    """Raise the server's reason for refusing a WebSocket, which `ws_connect` would drop."""
-    response = end.response
-    if not response.ok:
-        async with response:
-            body = await response.content.read(ERROR_TEXT_BYTES_MAX)
-        raise Reply(response.status, response.headers, body).error()
-
-
-async def _note_sent(
-    _: aiohttp.ClientSession,
-    context: SimpleNamespace,
-    __: aiohttp.TraceRequestHeadersSentParams,
-) -> None:
-    context.trace_request_ctx.append(True)
-
-
-class Stream:
-    """A context around a streaming response.
-
-    If the connection breaks, it calls `when_broken` and raises `UnreachableError`.
-
-    Not an `asynccontextmanager`: a closing loop finalises all generators at once, which
-    would close the response under the generator that reads it.
-    """
-
-    def __init__(
-        self,
-        address: str,
-        request: Request,
-        response: aiohttp.ClientResponse,
-        when_broken: Callable[[], None],
-    ) -> None:
-        self.address = address
-        self.response = response
-        self._request = request
-        self._when_broken = when_broken
-
-    async def __aenter__(self) -> aiohttp.ClientResponse:
-        return self.response
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        """Release the connection; it is closed unless the body was fully read."""
-        self.response.release()
-        if isinstance(error, (TimeoutError, aiohttp.ClientError)):
-            self._when_broken()
-            request, url = self._request, self.response.url
-            raise _failure(request, url, error, request.timeout_s) from error
-
-
-def _failure(
-    request: Request, url: URL, error: Exception, silence_s: float
-) -> NodestateError:
-    """Return the error for a request that got no response."""
-    if isinstance(error, _NOT_SENT):
-        return UnreachableError(f"no connection to {url.origin()}: {_reason(error)}")
-    reason = "" if isinstance(error, TimeoutError) else str(error)
-    text = f"{request.method} {url}: {reason or f'no answer within {silence_s:g} s'}"
-    if request.repeat is Repeat.HARMLESS:
-        return UnreachableError(text)
-    return OutcomeUnknownError(f"{text}; it may have happened all the same")
-
-
-def _reason(error: Exception) -> str:
-    if not isinstance(error, aiohttp.ClientConnectorError):
-        return "timed out"
-    cause = error.os_error
-    if isinstance(cause, ssl.SSLError):
-        return f"TLS: {reason_of(cause)}"
-    return system_reason(cause)
-
-
-# Retries: the pure function `judge` decides, `Transport` acts.
-
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 MOVES_PER_SERVER_MAX: Final = 2
@@ -617,6 +50,8 @@ MOVES_PER_SERVER_MAX: Final = 2
 _TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
 OnAttempt = Callable[[str, NodestateError | None], None]
 _Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
+
+T = TypeVar("T")
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
@@ -693,9 +128,11 @@ class Transport:
         self.clock = clock
         self._ids = ids
         self._turn = 0
-        self.lookout = Lookout(self)
         self.tasks: WeakSet[asyncio.Task[object]] = WeakSet()
         """Those that end with the client."""
+        self.lookout = Lookout(
+            connections, self.addresses, clock, tasks=self.tasks, turn_to=self.turn_to
+        )
 
     @property
     def address(self) -> str:

@@ -8,19 +8,10 @@ from math import ceil, inf
 from typing import Final, Unpack
 
 from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockCalls
+from nodestate.client.messages import REQUEST_TIMEOUT_S, Repeat, Reply, path_of
+from nodestate.client.reads import NOW, ListOptions, Query, Reading, written_out
 from nodestate.client.times import in_seconds
-from nodestate.client.transport import (
-    NOW,
-    REQUEST_TIMEOUT_S,
-    ListOptions,
-    Part,
-    Query,
-    Reading,
-    Repeat,
-    Reply,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part
 from nodestate.errors import ResponseError
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import (

@@ -4,17 +4,10 @@ from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from typing import Any, TypedDict, Unpack, cast
 
+from nodestate.client.messages import path_of
+from nodestate.client.reads import NOW, ListOptions, Query, Reading, Watch, written_out
 from nodestate.client.times import with_plain_times
-from nodestate.client.transport import (
-    NOW,
-    ListOptions,
-    Part,
-    Query,
-    Reading,
-    Watch,
-    path_of,
-    written_out,
-)
+from nodestate.client.transport import Part
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, Scaling

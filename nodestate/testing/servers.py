@@ -14,7 +14,7 @@ from urllib.parse import quote
 import msgspec
 
 from nodestate.client import ONCE, Client, SyncClient
-from nodestate.client.transport import Repeat, Request
+from nodestate.client.messages import Repeat, Request
 from nodestate.errors import NodestateError
 from nodestate.local.processes import ServerProcess, StartDeadline
 from nodestate.testing.proxy import ChooseFault, Proxy

@@ -17,7 +17,7 @@ from nodestate.agents.simulated import TaskMachine
 from nodestate.agents.work import Serving
 from nodestate.calls import changes
 from nodestate.client import ONCE, Client
-from nodestate.client.transport import Reply
+from nodestate.client.messages import Reply
 from nodestate.fsm.state import State
 from nodestate.model.command import CollectGarbage, SeenJob
 from nodestate.wire.nodes import NodeWritten

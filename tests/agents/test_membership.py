@@ -10,7 +10,7 @@ from nodestate.agents.host.health.conditions import FIRST_RESULTS_S_MAX
 from nodestate.agents.host.health.node_checks import HEALTHY, Verdict, command_check
 from nodestate.agents.host.known_servers import FILE
 from nodestate.agents.links import HttpLink
-from nodestate.client.transport import IS_FOR_ANY_CLUSTER
+from nodestate.client.connections import IS_FOR_ANY_CLUSTER
 from nodestate.errors import OtherClusterError, ResponseError
 from nodestate.model.outcome import NODE_SECRET_MISMATCH
 from nodestate.wire.nodes import ClusterListed

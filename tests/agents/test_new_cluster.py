@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.links import HttpLink
-from nodestate.client.transport import IS_FOR_ANY_CLUSTER
+from nodestate.client.connections import IS_FOR_ANY_CLUSTER
 from nodestate.errors import OtherClusterError
 from nodestate.wire.nodes import ClusterListed
 from tests.agents.assigned import ALLOCATION_ID

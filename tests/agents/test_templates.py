@@ -22,7 +22,7 @@ from nodestate.agents.host.templates import (
     rendering as templates,
 )
 from nodestate.calls.keyring import DAMAGED, KEY_MISSING
-from nodestate.client.transport import Reply
+from nodestate.client.messages import Reply
 from nodestate.errors import ResponseError
 from nodestate.wire.nodes import TaskTokens
 from tests.agents.assigned import ALLOCATION_ID, SECOND

@@ -8,7 +8,7 @@ import pytest
 from nodestate.agents import adoption
 from nodestate.api.call import no_effect
 from nodestate.api.endpoints.metrics import gauges
-from nodestate.client.transport import WARNING_HEADER
+from nodestate.client.messages import WARNING_HEADER
 from tests.api.conftest import running_api
 from tests.api.working import register_services, run_job
 from tests.build import instance_body

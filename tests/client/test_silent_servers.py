@@ -8,7 +8,8 @@ from functools import partial
 import pytest
 
 from nodestate.client import ONCE, SyncClient
-from nodestate.client.transport import REQUEST_TIMEOUT_S, Connections
+from nodestate.client.connections import Connections
+from nodestate.client.messages import REQUEST_TIMEOUT_S
 from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.simulated.sockets import HOST
 

@@ -11,19 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.client import ONCE, Client, Query, Read, Retries
-from nodestate.client.transport import (
-    Fate,
-    Reading,
-    Repeat,
-    Reply,
-    Request,
-    Transport,
-    Watch,
-    base_address,
-    judge,
-    path_of,
-    written_out,
-)
+from nodestate.client.connections import base_address
+from nodestate.client.messages import Repeat, Reply, Request, path_of
+from nodestate.client.reads import Reading, Watch, written_out
+from nodestate.client.transport import Fate, Transport, judge
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
@@ -339,7 +330,7 @@ async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdo
         return sockets[-1]
 
     sockets = []
-    monkeypatch.setattr("nodestate.client.transport._new_socket", new_socket)
+    monkeypatch.setattr("nodestate.client.connections._new_socket", new_socket)
     certificate, key = write_pair(tmp_path, "http", server_pair(make_authority()))
     context = http_context(ServerConfig(http_tls_cert=certificate, http_tls_key=key))
     async with raw_server(answer_and_freeze, ssl=context) as address:

@@ -38,7 +38,7 @@ from nodestate.agents.host.unpacking import (
     parts_of,
     unpack,
 )
-from nodestate.client.transport import fail_at_bad_chunk
+from nodestate.client.connections import fail_at_bad_chunk
 from nodestate.client_tls import reason_of, shared_context
 from nodestate.errors import system_reason
 from nodestate.jobspec.blocks import Artifact, blocks_of

@@ -7,7 +7,7 @@ from nodestate.cli.flags import switch
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.cli.terminal import columns, point_in_time, short_id
 from nodestate.client import Client
-from nodestate.client.transport import Query
+from nodestate.client.reads import Query
 from nodestate.wire.variables import RootKeyShown
 
 _OUTPUT_FLAGS: Final = [

@@ -12,7 +12,9 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.client import Query
-from nodestate.client.transport import CONNECTIONS_MAX, Reply, path_of, written_out
+from nodestate.client.connections import CONNECTIONS_MAX
+from nodestate.client.messages import Reply, path_of
+from nodestate.client.reads import written_out
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.service import (
     CRITICAL,
