@@ -13,6 +13,7 @@ from dns import asyncquery, flags, message, rcode, rrset
 
 from nodestate.agents.host.names import askers, dns, forwarding
 from nodestate.agents.host.names.askers import Askers
+from nodestate.agents.host.names.forwarding import Choice
 from nodestate.clock import SystemClock
 from tests.agents.resolver import ADDRESS, resolving
 from tests.agents.test_dns import HOST, forwarded, from_bridge, node, texts  # noqa: F401  fixtures
@@ -26,6 +27,56 @@ needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
 def write(path, *hosts):
     path.write_text("# Büro\n" + "".join(f"nameserver {one}\n" for one in hosts))
+
+
+DOCKER = ["10.1.0.1"]
+MACHINE = ["10.2.0.1"]
+UPLINKS = ["10.3.0.1"]
+
+
+@pytest.mark.parametrize(
+    ("name", "interface", "of_docker", "of_machine", "uplinks", "expected"),
+    [
+        ("db.test", "lo", [], MACHINE, UPLINKS, Choice(MACHINE)),
+        ("nas", "lo", [], [STUB], UPLINKS, Choice([STUB])),
+        ("nas", "br-0123456789ab", [], [STUB], UPLINKS, Choice([STUB])),
+        ("db.test", "lo", DOCKER, MACHINE, UPLINKS, Choice(DOCKER)),
+        ("nas", "docker0", DOCKER, [STUB], UPLINKS, Choice(DOCKER)),
+        ("nas", "docker0", [], MACHINE, UPLINKS, Choice(MACHINE)),
+        ("nas", "docker0", [], [STUB, *MACHINE], UPLINKS, Choice([STUB, *MACHINE])),
+        ("db.test", "docker0", [], [STUB], UPLINKS, Choice([STUB], UPLINKS)),
+        ("nas", "docker0", [], [STUB], UPLINKS, Choice(UPLINKS)),
+        ("nas", "docker0", [], [], UPLINKS, Choice(UPLINKS)),
+        ("nas", "docker0", [], [STUB], [], Choice([STUB], [])),
+    ],
+)
+def test_the_resolvers_depend_on_the_asker_and_the_name(
+    name, interface, of_docker, of_machine, uplinks, expected
+):
+    query = message.make_query(name, "A").to_wire()
+    choice = forwarding.choose_resolvers(
+        query, interface, of_docker=of_docker, of_machine=of_machine, uplinks=uplinks
+    )
+    assert choice == expected
+
+
+@pytest.mark.parametrize(
+    ("domains", "expected"),
+    [
+        ([], MACHINE),
+        (["~consul"], MACHINE),
+        (["b.test", "db", "est"], MACHINE),
+        (["~consul", "test"], UPLINKS),
+        (["~db.test."], UPLINKS),
+        (["~."], UPLINKS),
+    ],
+)
+def test_uplinks_are_chosen_for_resolved_only_for_its_global_domains(domains, expected):
+    query = message.make_query("db.TEST", "A", id=0).to_wire()
+    choice = forwarding.choose_for_resolved(
+        query, global_domains=domains, of_machine=MACHINE, uplinks=UPLINKS
+    )
+    assert choice == Choice(expected, refuses_if_unanswered=True)
 
 
 class Resolver:
@@ -200,12 +251,18 @@ DAEMON_JSON = """{
         ("172.17.0.2", '{"dns": ["fe80::1%eth0"]}', ["fe80::1%eth0"]),
         ("172.17.0.2", '{"dns": ["::1", "::2", "::3", "::4"]}', ["::1", "::2", "::3"]),
         ("172.17.0.2", '{"dns": [], "bip": "172.17.0.1/16"}', [HOST]),
+        ("172.17.0.2", '\ufeff{"dns": ["::1"], "labels": ["Büro"]}', ["::1"]),
+        ("172.17.0.2", '{"dns": [7, "::1"]}', ["::1"]),
+        ("172.17.0.2", '{"dns": "::1"}', [HOST]),
+        ("172.17.0.2", '{"dns": null}', [HOST]),
+        ("172.17.0.2", "[]", [HOST]),
+        ("172.17.0.2", "", [HOST]),
     ],
 )
 async def test_containers_keep_the_resolvers_of_dockers_settings(
     forwarded, monkeypatch, asker, text, expected
 ):
-    forwarding.OF_DOCKER.write_text(text)
+    forwarding.OF_DOCKER.write_text(text, "utf-8")
     addresses = {"docker0": "172.17.0.1/16", "eth0": "10.0.0.5/24"}
     interfaces = [(name, ip_interface(one)) for name, one in addresses.items()]
     monkeypatch.setattr(askers, "read_interfaces", lambda: interfaces)
