@@ -1,14 +1,18 @@
-"""A cache of nodes that keeps itself up to date, with `GET /v1/nodes?since=`."""
-# ruff: noqa: SLF001  a reader of changes is a part of its cache
+"""A cache of nodes that keeps itself up to date, with `GET /v1/nodes?since=`.
+
+`_ListReader` gets answers from the servers, and `_NodeCache` applies them. `FollowedNodes`
+runs the two in a task, and `Changes` iterates over what has changed in the cache.
+"""
 
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator, ItemsView, Iterator, Mapping, ValuesView
 from datetime import timedelta
-from typing import Any, Final, NoReturn, Self
+from typing import Final, NoReturn, Self
 from weakref import WeakSet
 
-from msgspec import Raw, ValidationError
+from msgspec import Raw, Struct, ValidationError
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.client.decoding import decode_answer
@@ -20,15 +24,160 @@ from nodestate.errors import ResponseError, UnreachableError, is_temporary
 from nodestate.model.node import Node
 
 WAIT_S: Final = 1.0
-"""Of each blocking query: short, because only an answer says how old the cache is."""
+"""The wait of each blocking query, and the pause after a failure.
+
+It is short because only an answer shows that the cache is still current.
+"""
 SLACK_S_MAX: Final = 120.0
-"""An answer may take as much longer as the cache is old: it may be a huge whole list."""
+"""A request's timeout grows by the cache's age, up to this many seconds.
+
+With a fixed timeout, a whole list that takes longer would be asked for again for ever.
+"""
 UNTIL_S: Final = 30.0
 TOO_OLD: Final = "this server is too old to follow nodes: upgrade all servers"
+_CONSISTENT: Final = Query(consistent=True)
+_BLOCKING: Final = Query(index=1, wait_s=WAIT_S)
+
+
+class _Answer(Struct, frozen=True):
+    """A server's list of nodes, with the cursor and the time of the request for it."""
+
+    read: Read[list[Raw]]
+    since: str
+    asked_at_s: float
+
+
+class _NodeCache:
+    """The nodes, and the index, cursor and cluster of the last answer that was applied."""
+
+    def __init__(self, calls: Transport) -> None:
+        self._clock = calls.clock
+        self._warn_once = calls.connections.warn_once
+        self.nodes: dict[str, Node] = {}
+        self.index = 0
+        self.cursor = ""
+        self.cluster_id = ""
+        self._current_at_s = -SLACK_S_MAX  # so the first request gets the most slack
+        self.iterators: WeakSet[Changes] = WeakSet()
+        self.wake_iterators = asyncio.Event()
+
+    @property
+    def age_s(self) -> float:
+        return self._clock.monotonic_s() - self._current_at_s
+
+    async def apply(self, answer: _Answer) -> None:
+        """Apply an answer, unless another answer has moved the cursor since its request."""
+        read = answer.read
+        changed = await self._changed_by(read)
+        # The background task and `until` ask at the same time. The answer that arrives
+        # last may be the older one, and would take the cache back.
+        if answer.since != self.cursor:
+            return
+        for node_id, new in changed.items():
+            for iterator in self.iterators:
+                iterator.note(node_id, self.nodes.get(node_id), new)
+            if new is None:
+                self.nodes.pop(node_id, None)
+            else:
+                self.nodes[node_id] = new
+        self.index = read.index
+        self.cursor = read.cursor
+        self.cluster_id = read.cluster_id
+        self._current_at_s = answer.asked_at_s - read.last_contact_ms / 1000
+        self.wake_iterators.set()
+
+    async def _changed_by(self, read: Read[list[Raw]]) -> dict[str, Node | None]:
+        """Return the nodes in which an answer differs from the cache, `None` if removed.
+
+        A node that cannot be decoded is reported, and counts as unchanged.
+        """
+        changed: dict[str, Node | None] = {}
+        if not read.is_partial:
+            # A whole list removes every node that it does not name.
+            changed = dict.fromkeys(self.nodes)
+        pace = Pace(self._clock)
+        for entry in map(bytes, read.value):
+            fields = decode_answer(entry, dict[str, Raw])
+            node_id = decode_answer(bytes(fields["ID"]), str)
+            old = self.nodes.get(node_id)
+            try:
+                new = None if "Removed" in fields else decode_answer(entry, Node)
+            except ValidationError as error:
+                self._warn_once(f"cannot decode node {node_id}: {error}")
+                new = old
+            if new == old:
+                changed.pop(node_id, None)
+            else:
+                changed[node_id] = new
+            await pace.pause_if_due()
+        return changed
+
+
+class _ListReader:
+    """Asks the servers for the changes that a cache lacks, and retries after failures."""
+
+    def __init__(
+        self, calls: Transport, chosen: dict[str, str], cache: _NodeCache
+    ) -> None:
+        self._calls = calls
+        self._parameters = {**chosen, "fields": "*", "stale": "false"}
+        self._cache = cache
+        self._too_old_count = 0
+        self.waits_for_upgrade = False
+        """Whether to keep asking even if all servers are too old to give a cursor."""
+
+    async def next_answer(self, query: Query) -> _Answer:
+        """Ask one server after another, with pauses, until an answer has a cursor.
+
+        Raises a server's refusal, such as that of a revoked token. Unless
+        `waits_for_upgrade`, also raises once as many answers have come from servers that
+        are too old as the client has addresses.
+        """
+        while True:
+            try:
+                answer = await self._ask(query)
+            except (ResponseError, UnreachableError) as error:
+                if 'unknown field "*"' in str(error):
+                    reason = TOO_OLD
+                elif is_temporary(error):
+                    reason = str(error)
+                else:
+                    raise
+                address = error.address
+            else:
+                if answer.read.cursor:
+                    return answer
+                reason = TOO_OLD
+                address = self._calls.address
+            await self._leave_server(address, reason)
+
+    async def _ask(self, query: Query) -> _Answer:
+        since = self._cache.cursor
+        asked_at_s = self._calls.clock.monotonic_s()
+        reading = self._calls.read(
+            "/v1/nodes",
+            list[Raw],
+            replace(query, cluster_id=self._cache.cluster_id),
+            {**self._parameters, "since": since},
+            slack_s=min(self._cache.age_s, SLACK_S_MAX),
+        )
+        return _Answer(await reading.answer(), since, asked_at_s)
+
+    async def _leave_server(self, address: str, reason: str) -> None:
+        """Warn, switch to the next server and pause; or raise if all are too old."""
+        # One old server is no reason to give up: during an upgrade the next may be newer.
+        if reason == TOO_OLD:
+            self._too_old_count += 1
+        are_all_too_old = self._too_old_count >= len(self._calls.addresses)
+        if are_all_too_old and not self.waits_for_upgrade:
+            raise ResponseError(400, TOO_OLD)
+        self._calls.connections.warn_once(f"cannot follow the nodes: {reason}")
+        self._calls.move_on(address)
+        await self._calls.clock.sleep(WAIT_S)
 
 
 class NodeMapping(Mapping[str, Node]):
-    """Nodes by id, which may change while they are iterated, even on another thread."""
+    """Nodes by id. Iterating is safe while the nodes change, even on another thread."""
 
     def _current(self) -> dict[str, Node]:
         raise NotImplementedError
@@ -43,6 +192,7 @@ class NodeMapping(Mapping[str, Node]):
 
     @override
     def __iter__(self) -> Iterator[str]:
+        # Iterate over a copy of the ids, and skip those that are removed meanwhile.
         return filter(self._current().__contains__, list(self._current()))
 
     @override
@@ -55,27 +205,25 @@ class NodeMapping(Mapping[str, Node]):
 
 
 class FollowedNodes(NodeMapping):
-    """Whole nodes by id, for `async with`. After a server's refusal, each read raises it."""
+    """Whole nodes by id, kept up to date inside an `async with` block.
+
+    If a server refuses an update, as for a revoked token, every later use raises that error.
+    """
 
     def __init__(
         self, calls: Transport, chosen: dict[str, str], wait_s: float | timedelta
     ) -> None:
-        self.index = 0
         self._calls = calls
         self._wait_s = wait_s
-        self._parameters = {**chosen, "fields": "*", "stale": "false", "since": ""}
-        self._nodes: dict[str, Node] = {}
-        self._current_at_s = -SLACK_S_MAX
-        self._cluster_id = ""
-        self._too_old_count = 0
-        self._readers: WeakSet[Changes] = WeakSet()
-        self._news = asyncio.Event()
+        self._cache = _NodeCache(calls)
+        self._reader = _ListReader(calls, chosen, self._cache)
         self._task: asyncio.Task[NoReturn] | None = None
 
     async def __aenter__(self) -> Self:
         await self.until(0, wait_s=self._wait_s)
+        self._reader.waits_for_upgrade = True
         self._task = asyncio.create_task(self._keep_up())
-        self._task.add_done_callback(lambda _: self._news.set())
+        self._task.add_done_callback(lambda _: self._cache.wake_iterators.set())
         self._calls.tasks.add(self._task)
         return self
 
@@ -85,13 +233,21 @@ class FollowedNodes(NodeMapping):
         await asyncio.gather(self._task, return_exceptions=True)
 
     @property
+    def index(self) -> int:
+        """Return the index of the last answer that the cache has applied."""
+        return self._cache.index
+
+    @property
     def age_s(self) -> float:
-        """Return how old the cache may be: it has every change that is older."""
-        return self._calls.clock.monotonic_s() - self._current_at_s
+        """Return how many seconds the cache may lag: it has every change older than that."""
+        return self._cache.age_s
 
     def changes(self) -> AsyncIterator[tuple[Node | None, Node | None]]:
-        """Yield old and new nodes, `None` if absent; first the nodes that are there."""
-        return Changes(self)
+        """Yield `(old, new)` for each node that changes, with `None` for an absent node.
+
+        The nodes that are already in the cache come first, as `(None, node)`.
+        """
+        return Changes(self, self._cache)
 
     async def until(self, index: int, *, wait_s: float | timedelta = UNTIL_S) -> None:
         """Return once the cache shows the write with this index; with 0, all writes so far."""
@@ -99,9 +255,12 @@ class FollowedNodes(NodeMapping):
             raise RuntimeError("the block of this `follow()` has ended")
         try:
             async with asyncio.timeout(in_seconds(wait_s)):
-                while not 0 < index <= self.index:
-                    # A write may change no node, and then no list ever has its index.
-                    index = await self._update(consistent=True)
+                while index <= 0 or self._cache.index < index:
+                    answer = await self._reader.next_answer(_CONSISTENT)
+                    await self._cache.apply(answer)
+                    # A consistent answer shows the write, so its index is enough. A write
+                    # may change no node, and then no list ever has the write's own index.
+                    index = answer.read.index
         except TimeoutError:
             text = f"no current list of nodes within {in_seconds(wait_s):g} s"
             raise UnreachableError(text) from None
@@ -110,11 +269,11 @@ class FollowedNodes(NodeMapping):
     def _current(self) -> dict[str, Node]:
         if self._task is None:
             raise RuntimeError("use it as a context: `with client.nodes.follow() as …`")
-        self._has_ended()
-        return self._nodes
+        self._has_ended()  # raises the error that has ended the updates, if any
+        return self._cache.nodes
 
     def _has_ended(self) -> bool:
-        """Say whether the block was left; raise the error if one has ended the task."""
+        """Say whether the updates were cancelled; if an error ended them, raise it."""
         if self._task is None or not self._task.done():
             return False
         if not self._task.cancelled():
@@ -123,90 +282,37 @@ class FollowedNodes(NodeMapping):
 
     async def _keep_up(self) -> NoReturn:
         while True:
-            await self._update(index=1, wait_s=WAIT_S)
-
-    async def _update(self, **options: Any) -> int:
-        """Apply one answer, unless another has come first; return its index, 0 without one."""
-        sent, asked_at_s = self._parameters, self._calls.clock.monotonic_s()
-        query = Query(cluster_id=self._cluster_id, **options)
-        if (read := await self._ask(query, sent)) is None:
-            return 0
-        changed = await self._changed_by(read)
-        if sent["since"] != self._parameters["since"]:
-            return read.index
-        for node_id, new in changed.items():
-            for reader in self._readers:
-                if reader.told.setdefault(node_id, self._nodes.get(node_id)) == new:
-                    del reader.told[node_id]
-            if new is None:
-                self._nodes.pop(node_id, None)
-            else:
-                self._nodes[node_id] = new
-        self.index, self._parameters = read.index, {**sent, "since": read.cursor}
-        self._current_at_s = asked_at_s - read.last_contact_ms / 1000
-        self._cluster_id = read.cluster_id
-        self._news.set()
-        return read.index
-
-    async def _ask(self, query: Query, sent: dict[str, str]) -> Read[list[Raw]] | None:
-        """Raise a refusal; after a failure that may pass, pause and return `None`."""
-        calls, slack_s = self._calls, min(self.age_s, SLACK_S_MAX)
-        reading = calls.read("/v1/nodes", list[Raw], query, sent, slack_s=slack_s)
-        try:
-            if (read := await reading.answer()).cursor:
-                return read
-            reason, address = TOO_OLD, calls.address
-        except (ResponseError, UnreachableError) as error:
-            reason = TOO_OLD if 'unknown field "*"' in str(error) else str(error)
-            address = error.address
-            if reason != TOO_OLD and not is_temporary(error):
-                raise
-        # During an upgrade another server may be new enough. Once begun, wait for one.
-        self._too_old_count += reason == TOO_OLD
-        if self._task is None and self._too_old_count >= len(calls.addresses):
-            raise ResponseError(400, TOO_OLD)
-        calls.connections.warn_once(f"cannot follow the nodes: {reason}")
-        calls.move_on(address)
-        await calls.clock.sleep(WAIT_S)
-        return None
-
-    async def _changed_by(self, read: Read[list[Raw]]) -> dict[str, Node | None]:
-        """Return the nodes in which an answer differs from the cache, `None` if gone."""
-        changed = dict.fromkeys(() if read.is_partial else self._nodes)
-        pace, warn = Pace(self._calls.clock), self._calls.connections.warn_once
-        for entry in map(bytes, read.value):
-            keys = decode_answer(entry, dict[str, Raw])
-            node_id = decode_answer(bytes(keys["ID"]), str)
-            new = old = self._nodes.get(node_id)
-            try:
-                new = None if "Removed" in keys else decode_answer(entry, Node)
-            except ValidationError as error:
-                warn(f"cannot decode node {node_id}: {error}")
-            changed[node_id] = new
-            if new == old:
-                del changed[node_id]
-            await pace.pause_if_due()
-        return changed
+            # In one expression, so that no huge answer is kept during the next wait.
+            await self._cache.apply(await self._reader.next_answer(_BLOCKING))
 
 
 class Changes(AsyncIterator[tuple[Node | None, Node | None]]):
-    """One reader's changes. Not a generator, which a cancelled wait would end."""
+    """Iterates over the changes of a cache, and merges a node's changes that are unread.
 
-    def __init__(self, followed: FollowedNodes) -> None:
+    This is no generator, because cancelling a wait for the next change would end one.
+    """
+
+    def __init__(self, followed: FollowedNodes, cache: _NodeCache) -> None:
         self._followed = followed
-        self.told: OrderedDict[str, Node | None] = OrderedDict()
-        """Of each node that has changed since, what this reader has last been told."""
+        self._cache = cache
+        self._unread: OrderedDict[str, Node | None] = OrderedDict()
+        """For each node with an unread change, the node as it was before that change."""
+
+    def note(self, node_id: str, old: Node | None, new: Node | None) -> None:
+        """Record a change. If it undoes all the node's unread changes, forget those."""
+        last_seen = self._unread.setdefault(node_id, old)
+        if last_seen == new:
+            del self._unread[node_id]
 
     @override
     async def __anext__(self) -> tuple[Node | None, Node | None]:
-        followed = self._followed
-        if self not in followed._readers:
-            followed._readers.add(self)
-            self.told = OrderedDict.fromkeys(followed)
-        while not followed._has_ended():
-            if self.told:
-                node_id, old = self.told.popitem(last=False)
-                return old, followed.get(node_id)
-            followed._news.clear()
-            await followed._news.wait()
+        if self not in self._cache.iterators:
+            self._cache.iterators.add(self)
+            self._unread = OrderedDict.fromkeys(self._followed)
+        while not self._followed._has_ended():  # noqa: SLF001  not for the cache's users
+            if self._unread:
+                node_id, old = self._unread.popitem(last=False)
+                return old, self._followed.get(node_id)
+            self._cache.wake_iterators.clear()
+            await self._cache.wake_iterators.wait()
         raise StopAsyncIteration

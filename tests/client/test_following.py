@@ -126,11 +126,11 @@ async def test_a_slow_reader_costs_one_change_for_each_node_and_an_absent_one_no
         await servers.answer(11, entry("a", "1"), entry("b", "1"), entry("brief"))
         await servers.answer(12, entry("a", "2"), entry("b"), removal("brief"))
 
-        assert list(changes.told) == ["a"]
+        assert list(changes._unread) == ["a"]
         assert await waiting_in(changes) == [("a", "old", "2")]
         del changes
         gc.collect(1)
-        assert not nodes._readers
+        assert not nodes._cache.iterators
 
 
 async def test_the_cache_may_change_while_it_is_iterated():
@@ -146,11 +146,11 @@ async def test_the_cache_may_change_while_it_is_iterated():
 
 async def test_one_change_copies_no_other_node():
     async with following("a", "b") as (servers, nodes):
-        nodes._nodes = kept = Uncopied(nodes._nodes)
+        nodes._cache.nodes = kept = Uncopied(nodes._cache.nodes)
 
         await servers.answer(11, entry("a", "new"))
 
-        assert (nodes._nodes is kept, nodes["a"].name) == (True, "new")
+        assert (nodes._cache.nodes is kept, nodes["a"].name) == (True, "new")
 
 
 @pytest.mark.parametrize("whole", [False, True])
