@@ -62,16 +62,21 @@ class Client:
     ) -> None:
         """Take `http://host:port` addresses, as a sequence or comma-separated.
 
-        The first is used until it fails; an invalid one raises `ConfigError`. HTTPS
+        The first address is used until it fails; an invalid one raises `ConfigError`. HTTPS
         servers are verified with `tls`, by default against the system's CAs.
-        `tls_server_name` overrides the expected host name. `on_warning` is told, once each,
-        of the parts of requests that had no effect, and `on_attempt` of each attempt's
-        address and error. With `stale`, every read is answered even without a leader;
-        with `past`, as at that query's moment. `reason` goes with every write. With
-        `cluster_id`, whatever is not a server of that cluster counts as unreachable.
+        `tls_server_name` overrides the expected host name.
+
+        `on_warning` is called once for each distinct warning, such as that a parameter had
+        no effect. `on_attempt` is called after each attempt, with the server's address and
+        the error or `None`; not for streams and WebSockets.
+
+        With `stale`, every read is answered even without a leader. With `past`, reads show
+        the state at that query's `at` or `at_index`. The history records `reason` with every
+        write. With `cluster_id`, an address counts as unreachable unless a server of that
+        cluster answers there.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
-        headers[INDEX_CLUSTER_HEADER] = "*"  # have each answer name its cluster
+        headers[INDEX_CLUSTER_HEADER] = "*"  # asks servers to name their cluster
         if not token.isprintable():
             # Typically a token read from a file with its trailing newline.
             raise ConfigError("token: has a line end or another control character")
@@ -143,7 +148,7 @@ class Client:
         self._connections.everywhere["namespace"] = name
 
     def stay_with(self, cluster_id: str) -> None:
-        """Have servers of any other cluster refuse all further requests."""
+        """Name this cluster in all further requests, so that other clusters refuse them."""
         self._connections.joined_id = cluster_id
 
     def allow_connections(self, count: int) -> None:

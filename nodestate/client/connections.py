@@ -53,10 +53,10 @@ CONNECTIONS_MAX: Final = 100
 SOCKET_CLOSE_S_MAX: Final = 0.5
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
-"""aiohttp repeats these by itself when a keep-alive connection breaks."""
+"""aiohttp repeats these methods by itself when a keep-alive connection breaks."""
 FILE_PIECE_BYTES: Final = 1 << 18
 _WITHOUT_HEALTH: Final = 'parameter "healthy" has no effect here'
-"""A warning of 0.3.0, whose answer is right all the same: every instance counts as healthy."""
+"""A warning of 0.3.0 that is not reported: there, every instance counts as healthy anyway."""
 WARNINGS_KEPT_MAX: Final = 256
 """Distinct warnings that a client remembers, so that a loop of requests reports each once."""
 PROBE_TIMEOUT_S: Final = 2.0
@@ -64,12 +64,13 @@ _PROBE: Final = Request(
     method="GET", path="/v1/agent/health", headers={PROBE_HEADER: "true"}
 )
 _REASON: Final = ContextVar("reason", default="")
+# While this is set, requests leave out `Connections.joined_id`, so any cluster may answer.
 IS_FOR_ANY_CLUSTER: Final = ContextVar("is_for_any_cluster", default=False)
 
 
 @contextlib.contextmanager
 def because(reason: str) -> Iterator[None]:
-    """Give the history a reason for each write that this thread or task makes inside."""
+    """Record `reason` in the history with each write of this thread or task in the block."""
     token = _REASON.set(reason)
     try:
         yield
@@ -86,7 +87,7 @@ def base_address(address: str) -> str:
     try:
         parts = urlsplit(text)
         port = parts.port
-        (parts.hostname or "").encode("idna")  # as whoever looks it up will
+        (parts.hostname or "").encode("idna")  # fails here, not at the DNS lookup
     except ValueError as error:
         raise ConfigError(f"address {address!r}: {_ADDRESS_RULE} ({error})") from error
     if parts.scheme not in {"http", "https"} or not parts.hostname:
@@ -102,10 +103,10 @@ def log_warning(text: str) -> None:
 
 
 def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
-    """Return a socket that notices a machine that has vanished.
+    """Return a socket with TCP keep-alive, which fails if the server's machine vanishes.
 
-    Such a machine closes nothing, and a blocking query would wait out its whole time: an
-    agent would be ready, by its heartbeats to another server, and start no work.
+    Such a machine closes no connection, so a blocking query would wait out its whole time.
+    Meanwhile an agent would stay ready, by heartbeats to another server, but start no work.
     """
     connection = socket.socket(*address[:3])
     end_when_silent(
@@ -113,7 +114,7 @@ def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
         idle_s=KEEPALIVE_IDLE_S,
         interval_s=KEEPALIVE_INTERVAL_S,
         count=KEEPALIVE_COUNT,
-        unacked_ms_max=0,  # the system's: a server may be slow to read an upload
+        unacked_ms_max=0,  # the system's default: a server may read an upload slowly
     )
     return connection
 
@@ -140,7 +141,7 @@ class _Connector(aiohttp.TCPConnector):
 
     @override
     def _get_ssl_context(self, req: aiohttp.ClientRequest) -> ssl.SSLContext | None:
-        """Never use the context that aiohttp made at its import."""
+        """Default to our shared TLS context, not to the one that aiohttp made at import."""
         if req.is_ssl() and self._ssl is True:
             return shared_context()
         return super()._get_ssl_context(req)
@@ -149,7 +150,9 @@ class _Connector(aiohttp.TCPConnector):
 class Connections:
     """A connection pool for any number of servers.
 
-    `everywhere` holds parameters for every request. `limit` may change until `open`.
+    `everywhere` holds query parameters for every request. `limit`, the most connections,
+    may change until `open`. If `joined_id` is set, requests name that cluster, and the
+    servers of other clusters refuse them.
     """
 
     def __init__(
@@ -182,20 +185,22 @@ class Connections:
             limit=self.limit, ssl=self._tls or True, socket_factory=_new_socket
         )
         self._session = self._new_session(connector)
-        # Tracing adds a fifth to a request's cost, so only `_SENT_AGAIN` uses it.
+        # Tracing tells `_ask` whether a request had left before aiohttp repeated it. It
+        # adds a fifth to a request's cost, so only the methods of `_SENT_AGAIN` use it.
         tracing = aiohttp.TraceConfig()
         tracing.on_request_headers_sent.append(_note_sent)
         self._tracing_session = self._new_session(connector, tracing)
-        # `ws_connect` would follow a redirect, and show the token to whoever is named.
+        # `ws_connect` would follow a redirect, and send the token to its target.
         refusing = aiohttp.TraceConfig()
         refusing.on_request_redirect.append(_refuse_redirect)
         refusing.on_request_end.append(_raise_refusal)
         self._socket_session = self._new_session(connector, refusing)
         self._once_session = self._new_session(connector)
-        # aiohttp must repeat neither `Repeat.NEVER` nor a socket, which may run a command.
+        # aiohttp must repeat neither a `Repeat.NEVER` request nor the opening of a
+        # WebSocket, which may run a command.
         for session in (self._once_session, self._socket_session):
             session._retry_connection = False  # noqa: SLF001  it has no public setting
-        # A pool of their own, since waiting reads may hold all other connections.
+        # Probes have their own pool, since blocking reads may hold all other connections.
         self._probe_session = self._new_session(_Connector(ssl=self._tls or True))
 
     def _new_session(
@@ -239,7 +244,8 @@ class Connections:
     ) -> "Stream":
         """Open a streaming response of any status, or raise `UnreachableError`.
 
-        `timeout_s` limits the silence between chunks.
+        `timeout_s` limits the silence between chunks. `when_broken` is called if the
+        connection breaks later.
         """
         url = self._url(address, request)
         try:
@@ -249,7 +255,7 @@ class Connections:
         return Stream(address, request, response, when_broken)
 
     async def probe(self, address: str) -> Reply | None:
-        """Return a server's health check, or `None` if it gives none in time."""
+        """Return a server's reply to a health check, or `None` if none comes in time."""
         with contextlib.suppress(TimeoutError, NodestateError):
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 return await self.send(address, _PROBE)
@@ -285,6 +291,10 @@ class Connections:
         body: bytes | BinaryIO | AsyncIterator[bytes] | None,
         silence_s: float,
     ) -> aiohttp.ClientResponse:
+        """Send a request, check which cluster answers, and report the server's warnings.
+
+        Returns the response with its body unread.
+        """
         session = self._probe_session if request is _PROBE else self._session
         if request.method in _SENT_AGAIN:
             is_once = request.repeat is Repeat.NEVER
@@ -349,7 +359,8 @@ class Connections:
 def fail_at_bad_chunk(response: aiohttp.ClientResponse) -> None:
     """Make reading the body raise `ClientPayloadError` if a chunk is malformed.
 
-    aiohttp then closes the connection and ends its timeout, but leaves the reader waiting.
+    At such a chunk aiohttp closes the connection and cancels its timeout, but would leave
+    the reader waiting for ever.
     """
     protocol = response.connection.protocol if response.connection else None
     if protocol is None or "Transfer-Encoding" not in response.headers:
@@ -360,10 +371,11 @@ def fail_at_bad_chunk(response: aiohttp.ClientResponse) -> None:
         if isinstance(protocol.exception(), HttpProcessingError):
             content.set_exception(aiohttp.ClientPayloadError("a chunk is malformed"))
 
-    if closed is None:
+    if closed is None:  # the connection has closed already
         check(None)
         return
-    # Once for each connection: asyncio logs an error that nobody has retrieved.
+    # asyncio logs a future's exception unless it is retrieved. Connections are reused, so
+    # remove the callback first, or each response would add another.
     closed.remove_done_callback(_retrieve)
     closed.add_done_callback(_retrieve)
     closed.add_done_callback(check)
@@ -383,6 +395,7 @@ def _retrieve(closed: asyncio.Future[None]) -> None:
 def _body_of(
     request: Request,
 ) -> Iterator[bytes | BinaryIO | AsyncIterator[bytes] | None]:
+    """Yield the body in a form that aiohttp sends; a file is open during the block."""
     if not isinstance(request.body, Path):
         yield request.body
         return
@@ -429,8 +442,8 @@ class Stream:
 
     If the connection breaks, it calls `when_broken` and raises `UnreachableError`.
 
-    Not an `asynccontextmanager`: a closing loop finalises all generators at once, which
-    would close the response under the generator that reads it.
+    This is no `asynccontextmanager`: a closing event loop finalises all generators at once,
+    which would close the response while another generator still reads it.
     """
 
     def __init__(
@@ -476,6 +489,7 @@ def _failure(
 
 
 def _reason(error: Exception) -> str:
+    """Return in a few words why a connection could not be opened."""
     if not isinstance(error, aiohttp.ClientConnectorError):
         return "timed out"
     cause = error.os_error

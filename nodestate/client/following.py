@@ -36,6 +36,7 @@ With a fixed timeout, a whole list that takes longer would be asked for again fo
 UNTIL_S: Final = 30.0
 TOO_OLD: Final = "this server is too old to follow nodes: upgrade all servers"
 _CONSISTENT: Final = Query(consistent=True)
+# Any index makes a query block; the cursor says which changes it waits for.
 _BLOCKING: Final = Query(index=1, wait_s=WAIT_S)
 
 

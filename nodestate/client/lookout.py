@@ -1,7 +1,7 @@
-"""Probes of the servers at which reads wait, shared by all reads of one client.
+"""Health checks of the servers at which reads are waiting, shared by one client's reads.
 
-A frozen or isolated server looks like one at which nothing changes. Shorter waits would
-show the difference, but each of them ends with the whole answer, which may be huge.
+To a blocking query, a frozen or isolated server looks like a server at which nothing changes.
+Shorter queries would show the difference, but each returns the whole answer, which may be huge.
 """
 
 import asyncio
@@ -18,17 +18,19 @@ from nodestate.clock import Clock
 PROBE_EVERY_S: Final = 1.0
 SEARCH_PAUSE_S: Final = 0.5
 SEARCH_ROUNDS_MAX: Final = 7
-"""With their pauses, the rounds outlast an election."""
+"""Rounds of probes in `Lookout.find`; with their pauses, they take longer than an election."""
 
 
 class ServerLeftError(Exception):
-    """A wait was ended because the client has turned to a better server: ask again."""
+    """A read was interrupted because the client has switched servers; send it again."""
 
 
 class Lookout:
-    """Ends the waits at a server that is silent or has no leader, if another is healthy.
+    """Interrupts the reads at a server that is silent or has no leader, if another is healthy.
 
-    If none is, the waits stay: a wait outlasts a loss of the majority, a new request does not.
+    If no server is healthy, the reads keep waiting: a blocking query that has begun survives
+    a loss of the majority, but a new one would fail. The probing tasks are added to `tasks`,
+    and `turn_to` is called with the server that the client should switch to.
     """
 
     def __init__(
@@ -50,11 +52,16 @@ class Lookout:
 
     @asynccontextmanager
     async def waiting_at(self, address: str) -> AsyncIterator[None]:
-        """Probe the server while the block runs; raise `ServerLeftError` if it is left."""
+        """Probe the server while the block runs, if the client has other servers too.
+
+        If the probes make the client switch servers, the block is cancelled and
+        `ServerLeftError` is raised.
+        """
         task = self._tasks.get(address)
         if len(self._addresses) > 1 and (task is None or task.done()):
             self._tasks[address] = asyncio.create_task(self._keep_probing(address))
             self._client_tasks.add(self._tasks[address])
+        # A timeout without a deadline: `_keep_probing` sets one to interrupt the block.
         wait = asyncio.timeout(None)
         try:
             async with wait:
@@ -68,6 +75,7 @@ class Lookout:
             self._waits[address].discard(wait)
 
     async def _keep_probing(self, address: str) -> None:
+        """Probe a server while reads wait there; interrupt them if the client switches."""
         waits, cluster_id = self._waits[address], ""
         await self._clock.sleep(PROBE_EVERY_S)
         while waits:
@@ -80,7 +88,11 @@ class Lookout:
             await self._clock.sleep(PROBE_EVERY_S)
 
     async def find(self, address: str, cluster_id: str) -> str | None:
-        """Turn the client to a healthy server of that cluster, at best to `address`."""
+        """Switch the client to a healthy server of the cluster, preferring `address`.
+
+        Return that server's address, or `None` if there is none. While a server of the
+        cluster answers with a 5xx status, as during an election, probe a few times more.
+        """
         turns = dict.fromkeys((address, *self._addresses))
         for _ in range(SEARCH_ROUNDS_MAX):
             replies = await asyncio.gather(*map(self._connections.probe, turns))
@@ -92,7 +104,7 @@ class Lookout:
             if healthy := [one for one, status in statuses.items() if status == 200]:
                 self._turn_to(healthy[0])
                 return healthy[0]
-            if all(status < 500 for status in statuses.values()):  # none is electing
+            if all(status < 500 for status in statuses.values()):
                 break
             await self._clock.sleep(SEARCH_PAUSE_S)
         return None

@@ -13,7 +13,7 @@ from nodestate.errors import ResponseError
 from nodestate.wire.nodes import CLUSTER_HEADER
 
 REQUEST_TIMEOUT_S: Final = 10.0
-"""Timeout without a blocking wait; longer than the servers' timeout for a write."""
+"""The timeout, before any blocking wait is added; longer than a server's for a write."""
 ERROR_TEXT_BYTES_MAX: Final = 4096
 OK: Final = frozenset({200})
 WARNING_HEADER: Final = "X-Nodestate-Warning"
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Repeat(StrEnum):
-    """Whether a request may be retried: always, with its idempotency key, or never."""
+    """When a request of unknown outcome may be retried: always, only with a key, or never."""
 
     HARMLESS = "harmless"
     KEYED = "keyed"
@@ -33,9 +33,9 @@ class Repeat(StrEnum):
 class Request(msgspec.Struct, frozen=True, kw_only=True):
     """A request, not yet bound to a server.
 
-    `answers` are the statuses that count as success; `wait_s` is how long the server
-    may block. A `Path` body is read from its start on every attempt, and sent behind
-    `before_file`.
+    `answers` are the statuses that count as success, `key` is the idempotency key, and
+    `wait_s` is how long the server may block. If `body` is a `Path`, every attempt sends
+    the bytes of `before_file` and then the whole file.
     """
 
     method: str
@@ -65,7 +65,7 @@ class Reply(msgspec.Struct, frozen=True):
 
     @property
     def is_replayed(self) -> bool:
-        """Say whether this is the stored answer for the same idempotency key."""
+        """Say whether the server repeated its answer to an earlier request with this key."""
         return self.headers.get("Idempotency-Replayed") == "true"
 
     @property
@@ -102,5 +102,5 @@ def path_of(*parts: str) -> str:
 
 
 def differ(cluster_id: str, other_id: str) -> bool:
-    """Say whether two clusters are known to differ; old servers and proxies give no id."""
+    """Say whether both cluster ids are known and differ. Old servers and proxies give none."""
     return bool(cluster_id and other_id) and cluster_id != other_id

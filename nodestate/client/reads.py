@@ -47,10 +47,11 @@ class ListOptions(TypedDict, total=False):
 class Query(msgspec.Struct, frozen=True, kw_only=True):
     """Blocking and consistency options of a read.
 
-    With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
-    sees every acknowledged write. `stale` is answered even without a leader. `at`, as a
-    text RFC 3339, or `at_index` reads nodes, jobs and allocations as they were then.
-    `cluster_id` is that of the answer that gave `index`; another cluster does not wait.
+    With `index`, the server waits up to `wait_s` seconds for a higher index. A `consistent`
+    read sees every acknowledged write, and a `stale` read is answered even without a leader.
+    With `at` (a time; as text, RFC 3339) or `at_index`, nodes, jobs and allocations are read
+    as they were then. `cluster_id` names the cluster that `index` came from: a server of
+    another cluster answers at once.
     """
 
     index: int = 0
@@ -91,9 +92,10 @@ NOW: Final = Query()
 class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
     """A value with its index, the server's freshness, and the raw body.
 
-    `at_index` is the index that a read of the past was answered at. `warnings` are those
-    of this answer; the client's `on_warning` hears each only once. `cursor` and `is_partial`
-    answer the `since` of `agents.allocations`.
+    For a read of the past, `at_index` is the index whose state is shown. `warnings` has all
+    of this answer's warnings, even those that `on_warning` was given before. For a list that
+    takes `since`, such as `agents.allocations`, `cursor` is the next `since`, and
+    `is_partial` says that the value has only the changes.
     """
 
     value: T
@@ -119,13 +121,16 @@ class Reading(Coroutine[Any, Any, T]):
         read = await client.nodes.read(node_id).answer()   with index, freshness and body
         async for node in client.nodes.read(node_id).watch():   and each newer one
 
-    It is a coroutine to asyncio, so that a task can be made of it.
+    It implements the coroutine protocol, so that `asyncio.create_task` accepts it.
     """
 
     def __init__(
         self, ask: Ask[T], query: Query, servers: int, watching: Ask[T] | None = None
     ) -> None:
-        """Wrap `ask`, and `watching` for watches; `servers` is the number of addresses."""
+        """Take the function `ask`, which sends one query; watches use `watching` if given.
+
+        `servers` is the number of the client's addresses.
+        """
         self.ask = ask
         self._watching = watching or ask
         self._query = query
@@ -139,7 +144,7 @@ class Reading(Coroutine[Any, Any, T]):
     def watch(self, *, wait_s: float | timedelta = WATCH_WAIT_S) -> "Watch[T]":
         """Iterate over the current value and each later one.
 
-        With an `index` in the query, only over values newer than that.
+        If the query has an `index`, begin with the first value that is newer.
         """
         return Watch(self._watching, self._query, wait_s=wait_s, servers=self._servers)
 
@@ -202,7 +207,7 @@ class Watch(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        """Block until there is a newer value, or one of another cluster."""
+        """Wait for a newer value. A value from another cluster always counts as newer."""
         while True:
             query = replace(self._query, index=self.index, wait_s=self._wait_s)
             if self._behind_count >= self._servers:
@@ -217,8 +222,9 @@ class Watch(Generic[T]):
     def _is_newer(self, index: int, *, has_leader: bool) -> bool:
         """Say whether an answer is newer than the last, and remember its index.
 
-        A lower index usually comes from a lagging server. After as many in a row as
-        there are servers, the state may have been replaced: a consistent read decides.
+        A lower index usually comes from a lagging server, but the state may also have been
+        replaced. So lower indexes from servers with a leader are counted. After as many as
+        there are servers, `__anext__` starts over with a consistent read.
         """
         if index < self.index:
             self._behind_count += has_leader

@@ -46,7 +46,11 @@ NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
 MOVES_PER_SERVER_MAX: Final = 2
-"""Then a read stays: a large answer may keep each server from answering its probes."""
+"""How often the lookout may restart one read, for each other server that the client has.
+
+After that the read stays where it is: a large answer may keep every server in turn from
+answering its probes, and the read would never end.
+"""
 _TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
 OnAttempt = Callable[[str, NodestateError | None], None]
 _Waiting = Callable[[str], contextlib.AbstractAsyncContextManager[object]]
@@ -57,8 +61,9 @@ T = TypeVar("T")
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
     """Retry limits: rounds over all servers, and a deadline for starting an attempt.
 
-    Rounds are separated by exponential back-off with jitter. With `watch_forever`, watches
-    and event streams log such a failure and begin again; a refusal still ends them.
+    Rounds are separated by exponential back-off with jitter. With `watch_forever`, a watch
+    or event stream that reaches these limits logs the failure and begins again. A refusal,
+    such as a denied permission, still ends it.
     """
 
     rounds: int = 8
@@ -71,7 +76,11 @@ ONCE: Final = Retries(rounds=1)
 
 
 class Fate(Enum):
-    """The outcome of an attempt, as far as the client can tell."""
+    """The outcome of an attempt, as far as the client can tell.
+
+    `ANSWERED` is final, whether a success or a refusal. After `NOT_DONE`, the attempt had
+    no effect and may be repeated. After `IN_DOUBT`, a write may have been applied.
+    """
 
     ANSWERED = auto()
     NOT_DONE = auto()
@@ -106,7 +115,7 @@ class Transport:
     """Sends requests to the server that last answered, failing over to the next.
 
     `read`, `question`, `write` and `change` build requests; `send` and `stream` choose
-    the server and retry. `past` is the moment of each read that names none.
+    the server and retry. If `past` has `at` or `at_index`, reads without their own use that.
     """
 
     def __init__(
@@ -129,7 +138,7 @@ class Transport:
         self._ids = ids
         self._turn = 0
         self.tasks: WeakSet[asyncio.Task[object]] = WeakSet()
-        """Those that end with the client."""
+        """Background tasks, which `close` cancels."""
         self.lookout = Lookout(
             connections, self.addresses, clock, tasks=self.tasks, turn_to=self.turn_to
         )
@@ -150,16 +159,20 @@ class Transport:
         await asyncio.gather(*self.tasks, return_exceptions=True)
 
     def turn_to(self, address: str) -> None:
+        """Send the next requests to this server."""
         self._turn = self.addresses.index(address)
 
     async def turn_back(self, reply: Reply, cluster_id: str, left: str = "") -> bool:
-        """If another cluster has replied, turn to a server of the given one, not `left`."""
+        """If the reply is from another cluster, switch to a healthy server of `cluster_id`.
+
+        Return whether to ask again: true if such a server was found, unless it is `left`.
+        """
         if not differ(reply.cluster_id, cluster_id):
             return False
         return await self.lookout.find(self.address, cluster_id) not in {None, left}
 
     async def outlasting(self, ask: Callable[..., Awaitable[T]], *args: object) -> T:
-        """Take one step of a watch or stream; with `watch_forever`, through any outage."""
+        """Return `await ask(*args)`; with `watch_forever`, retry every temporary failure."""
         while True:
             try:
                 return await ask(*args)
@@ -174,7 +187,8 @@ class Transport:
 
         Raises `ResponseError` for an error status, `UnreachableError` if no server
         answered and nothing was applied, `OutcomeUnknownError` if a write may have been
-        applied or may still be. A read starts over when the lookout leaves its server.
+        applied or may still be. A read starts over at another server if the lookout finds
+        that its own is silent or has no leader.
         """
         if request.repeat is Repeat.HARMLESS and request.method in {"GET", "HEAD"}:
             for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
@@ -183,6 +197,7 @@ class Transport:
         return await self._send(request, contextlib.nullcontext)
 
     async def _send(self, request: Request, waiting_at: _Waiting) -> Reply:
+        """Try servers until the request is settled, each inside `waiting_at(address)`."""
         if request.repeat is Repeat.KEYED and not request.key:
             # Even a single attempt needs a key: aiohttp repeats some methods by itself,
             # and the caller can use the key to resolve an unknown outcome.
@@ -258,7 +273,11 @@ class Transport:
         raise last
 
     async def _attempts(self, request: Request) -> AsyncGenerator[str, None]:
-        """Yield the server for each attempt while there is time; back off after a round."""
+        """Yield the server for each attempt, until the rounds or the deadline are used up.
+
+        Resuming the generator means that the attempt failed: the client switches to the
+        next server, and backs off after each round over all servers.
+        """
         ends_at_s = self.clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         ends_at_s += request.wait_s
         attempts_max = self._retries.rounds * len(self.addresses)
@@ -303,7 +322,7 @@ class Transport:
             if await self.turn_back(reply, query.cluster_id):
                 reply = await send()
             at_index = reply.headers.get(AT_INDEX_HEADER)
-            if query.is_past and at_index is None:  # the answer is today's
+            if query.is_past and at_index is None:  # an old server sent the present
                 raise ResponseError(501, NO_PAST)
             return Read(
                 value=reply.decoded(kind),
@@ -328,7 +347,10 @@ class Transport:
     def read_later(
         self, prepare: Callable[[], Awaitable[Reading[T]]], query: Query
     ) -> Reading[T]:
-        """Return a read that needs another request first; a watch makes that one only once."""
+        """Return an unsent read that first awaits `prepare` to get the real one.
+
+        A watch calls `prepare` only until it has succeeded, not for each blocking query.
+        """
         reading: Reading[T] | None = None
 
         async def ask(query: Query) -> Read[T]:
@@ -366,14 +388,14 @@ class Transport:
         kind: type[T],
         parameters: Mapping[str, str] | None = None,
     ) -> T:
-        """POST a request that is safe to repeat."""
+        """POST a request that is safe to repeat, and decode the reply as `kind`."""
         reply = await self.change(
             path, body, parameters=parameters, repeat=Repeat.HARMLESS
         )
         return reply.decoded(kind)
 
     async def write(self, path: str, body: object, kind: type[T], key: str = "") -> T:
-        """POST a write, generating an idempotency key if none is given."""
+        """POST a write and decode the reply; without `key`, generate an idempotency key."""
         return (await self.change(path, body, key=key)).decoded(kind)
 
     async def change(  # noqa: PLR0913  all but the path are options
@@ -405,7 +427,7 @@ class Transport:
 
 
 class Part:
-    """A part of the API, such as the nodes."""
+    """The base of the client's groups of methods, such as `client.nodes`."""
 
     def __init__(self, calls: Transport) -> None:
         self._calls = calls
