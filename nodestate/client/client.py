@@ -94,7 +94,7 @@ class Client:
             tls_server_name=tls_server_name,
             on_warning=on_warning,
         )
-        self._calls = calls = Transport(
+        calls = Transport(
             self._connections,
             split_addresses(addresses),
             retries or Retries(),
@@ -103,6 +103,7 @@ class Client:
             past=past,
             on_attempt=on_attempt,
         )
+        self._calls = calls
         self.addresses = calls.addresses
         self.acl = Acl(calls)
         self.agents = Agents(calls)

@@ -54,6 +54,8 @@ SOCKET_CLOSE_S_MAX: Final = 0.5
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these methods by itself when a keep-alive connection breaks."""
+_MISDIRECTED: Final = 421
+"""The status with which a server refuses a request that names another cluster."""
 FILE_PIECE_BYTES: Final = 1 << 18
 _WITHOUT_HEALTH: Final = 'parameter "healthy" has no effect here'
 """A warning of 0.3.0 that is not reported: there, every instance counts as healthy anyway."""
@@ -94,7 +96,9 @@ def base_address(address: str) -> str:
         raise ConfigError(f"address {address!r}: {_ADDRESS_RULE}")
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
     path = parts.path.rstrip("/").removesuffix("/v1").rstrip("/")
-    return f"{parts.scheme}://{host}{'' if port is None else f':{port}'}{path}"
+    if port is not None:
+        host = f"{host}:{port}"
+    return f"{parts.scheme}://{host}{path}"
 
 
 def log_warning(text: str) -> None:
@@ -329,12 +333,14 @@ class Connections:
                 # Only aiohttp's retry failed to connect; the first attempt may have
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
-            if (pool := session.connector) and 0 < pool.limit <= len(pool._acquired):  # noqa: SLF001  no public count
+            pool = session.connector
+            if pool and 0 < pool.limit <= len(pool._acquired):  # noqa: SLF001  no public count
                 text = f"no connection to {url.origin()}: all that the client may have are in use"
                 raise UnreachableError(text) from error
             raise
         cluster_id = self._headers.get(CLUSTER_HEADER)
-        if response.status == 421 and (named := cluster_id or self.joined_id):
+        named = cluster_id or self.joined_id
+        if response.status == _MISDIRECTED and named:
             response.close()
             raise OtherClusterError(
                 f"{url.origin()} is of another cluster than {named}"
@@ -365,7 +371,8 @@ def fail_at_bad_chunk(response: aiohttp.ClientResponse) -> None:
     protocol = response.connection.protocol if response.connection else None
     if protocol is None or "Transfer-Encoding" not in response.headers:
         return
-    content, closed = response.content, protocol.closed
+    content = response.content
+    closed = protocol.closed
 
     def check(_: object) -> None:
         if isinstance(protocol.exception(), HttpProcessingError):
@@ -471,7 +478,8 @@ class Stream:
         self.response.release()
         if isinstance(error, (TimeoutError, aiohttp.ClientError)):
             self._when_broken()
-            request, url = self._request, self.response.url
+            request = self._request
+            url = self.response.url
             raise _failure(request, url, error, request.timeout_s) from error
 
 

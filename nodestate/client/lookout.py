@@ -76,15 +76,18 @@ class Lookout:
 
     async def _keep_probing(self, address: str) -> None:
         """Probe a server while reads wait there; interrupt them if the client switches."""
-        waits, cluster_id = self._waits[address], ""
+        waits = self._waits[address]
+        cluster_id = ""
         await self._clock.sleep(PROBE_EVERY_S)
         while waits:
             reply = await self._connections.probe(address)
-            cluster_id = cluster_id if reply is None else reply.cluster_id
-            is_bad = reply is None or reply.status >= 500
-            if is_bad and await self.find(address, cluster_id) not in {None, address}:
-                while waits:
-                    waits.pop().reschedule(0)
+            if reply is not None:
+                cluster_id = reply.cluster_id
+            if reply is None or reply.status >= 500:
+                found = await self.find(address, cluster_id)
+                if found is not None and found != address:
+                    while waits:
+                        waits.pop().reschedule(0)
             await self._clock.sleep(PROBE_EVERY_S)
 
     async def find(self, address: str, cluster_id: str) -> str | None:
@@ -93,15 +96,16 @@ class Lookout:
         Return that server's address, or `None` if there is none. While a server of the
         cluster answers with a 5xx status, as during an election, probe a few times more.
         """
-        turns = dict.fromkeys((address, *self._addresses))
+        servers = dict.fromkeys((address, *self._addresses))
         for _ in range(SEARCH_ROUNDS_MAX):
-            replies = await asyncio.gather(*map(self._connections.probe, turns))
+            replies = await asyncio.gather(*map(self._connections.probe, servers))
             statuses = {
-                one: reply.status
-                for one, reply in zip(turns, replies, strict=True)
+                server: reply.status
+                for server, reply in zip(servers, replies, strict=True)
                 if reply and not differ(reply.cluster_id, cluster_id)
             }
-            if healthy := [one for one, status in statuses.items() if status == 200]:
+            healthy = [server for server, status in statuses.items() if status == 200]
+            if healthy:
                 self._turn_to(healthy[0])
                 return healthy[0]
             if all(status < 500 for status in statuses.values()):

@@ -227,7 +227,8 @@ class Watch(Generic[T]):
         there are servers, `__anext__` starts over with a consistent read.
         """
         if index < self.index:
-            self._behind_count += has_leader
+            if has_leader:
+                self._behind_count += 1
             return False
         self._behind_count = 0
         if index == self.index and index > 0:

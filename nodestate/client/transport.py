@@ -169,7 +169,8 @@ class Transport:
         """
         if not differ(reply.cluster_id, cluster_id):
             return False
-        return await self.lookout.find(self.address, cluster_id) not in {None, left}
+        found = await self.lookout.find(self.address, cluster_id)
+        return found is not None and found != left
 
     async def outlasting(self, ask: Callable[..., Awaitable[T]], *args: object) -> T:
         """Return `await ask(*args)`; with `watch_forever`, retry every temporary failure."""
@@ -310,12 +311,12 @@ class Transport:
         async def ask(query: Query) -> Read[T]:
             if self._past.is_past and not query.is_past:
                 query = replace(query, at=self._past.at, at_index=self._past.at_index)
-            index_of = written_out(**{INDEX_CLUSTER_HEADER: query.cluster_id})
+            cluster_header = written_out(**{INDEX_CLUSTER_HEADER: query.cluster_id})
             send = partial(
                 self.ask,
                 path,
                 {**query.parameters(), **(parameters or {})},
-                headers={**index_of, **(headers or {})},
+                headers={**cluster_header, **(headers or {})},
                 wait_s=query.longest_wait_s() + slack_s,
             )
             reply = await send()
@@ -412,12 +413,15 @@ class Transport:
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Reply:
         """Send a write and return the raw reply."""
+        all_headers = dict(headers or {})
+        if key:
+            all_headers["Idempotency-Key"] = key
         request = Request(
             method=method,
             path=path,
             parameters=parameters or {},
             body=None if body is None else encode_json(body),
-            headers={**(headers or {}), **({"Idempotency-Key": key} if key else {})},
+            headers=all_headers,
             repeat=repeat,
             key=key,
             answers=answers,
