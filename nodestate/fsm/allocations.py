@@ -8,10 +8,8 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import (
     NodeView,
-    is_ailing,
     is_available,
     is_canary,
-    is_hopeless,
     unavailable_count,
 )
 from nodestate.fsm.buckets import Headcount, Host, host_of
@@ -58,10 +56,12 @@ from nodestate.model.allocation import (
     Allocation,
     DeploymentStatus,
     DesiredTransition,
+    Health,
     ReportedAllocation,
     Standing,
     TaskState,
     has_attempts_left,
+    present_health,
 )
 from nodestate.model.command import (
     CollectGarbage,
@@ -140,7 +140,12 @@ def group_budget(group: TaskGroup, headcount: Headcount) -> int:
     """
     if group.migrate is None:
         return NO_BUDGET
-    settled = settled_count(group.name, [x for x in headcount if not is_ailing(x[0])])
+    steady = [
+        (one, count)
+        for one, count in headcount
+        if present_health(one) not in (Health.FAILING, Health.RECOVERING)
+    ]
+    settled = settled_count(group.name, steady)
     return max(NO_BUDGET, settled - (group.count - group.migrate.max_parallel))
 
 
@@ -155,7 +160,10 @@ class MoveLimit(NamedTuple):
 
 def is_expendable(allocation: Allocation) -> bool:
     """Say whether a group with rolling updates does not rely on it."""
-    return is_canary(allocation) or is_hopeless(allocation)
+    return is_canary(allocation) or present_health(allocation) in (
+        Health.NEVER_HEALTHY,
+        Health.TASKS_FAILED,
+    )
 
 
 def _awaits_node(state: State, one: Allocation) -> bool:
@@ -191,7 +199,11 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     # that, a check that fails everywhere for a moment would stop the whole group.
     harmless = NO_BUDGET
     members = (one for one, _ in headcount if one.task_group == group.name)
-    if any(is_ailing(one) and not one.is_terminal for one in members):
+    if any(
+        present_health(one) in (Health.FAILING, Health.RECOVERING)
+        and not one.is_terminal
+        for one in members
+    ):
         harmless = limit - unavailable_count(state, group, headcount, _is_judged_and_up)
     # An allocation whose copy has started first is one too many until it has ended.
     if extra_count := sum(
@@ -212,7 +224,7 @@ def within_limit(
     budget = limit.budget
     for _, one in zip(range(max(budget, limit.harmless_budget)), in_turn, strict=False):
         drain = state.nodes[one.node_key].drain_strategy
-        if one.checks == Standing.FAILING:  # it has used up budget already
+        if present_health(one) is Health.FAILING:  # it has used up budget already
             yield one
         elif budget > 0 or (drain and would_start_first(state, one, drain)):
             budget -= 1

@@ -10,8 +10,16 @@ These rules are applied to samples: what they read must be part of a likeness in
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from msgspec import UnsetType
+
 from nodestate.fsm.buckets import Headcount
-from nodestate.model.allocation import FAILED, RUNNING, Allocation, Standing
+from nodestate.model.allocation import (
+    FAILED,
+    RUNNING,
+    Allocation,
+    Health,
+    present_health,
+)
 from nodestate.model.job import TaskGroup
 from nodestate.model.node import Node, NodeKey, NodeStatus
 
@@ -34,37 +42,25 @@ def is_canary(allocation: Allocation) -> bool:
     return status is not None and status.canary and bool(allocation.deployment_id)
 
 
-def health_of(allocation: Allocation | None) -> bool | None:
+def first_verdict(allocation: Allocation | None) -> bool | None:
     """Return its first verdict, by which deployments are judged; `None` without one."""
     if allocation is None or allocation.deployment_status is None:
         return None
     return allocation.deployment_status.healthy
 
 
-def health_now(allocation: Allocation) -> bool | None:
-    """Return whether it is healthy now, `None` before its first verdict."""
-    checks = allocation.checks
-    return checks == Standing.PASSING if checks else health_of(allocation)
+def is_failed_or_judged_unhealthy(allocation: Allocation) -> bool:
+    """Say whether the allocation counts against its deployment, even if its checks pass now."""
+    return allocation.client_status == FAILED or first_verdict(allocation) is False
 
 
-def is_ailing(allocation: Allocation) -> bool:
-    """Say whether its checks have passed once, and fail now or have only just recovered."""
-    return allocation.checks in (Standing.FAILING, Standing.RECOVERING)
-
-
-def is_broken(allocation: Allocation) -> bool:
-    """Say whether it has failed, or its first verdict was unhealthy."""
-    return allocation.client_status == FAILED or health_of(allocation) is False
-
-
-def is_hopeless(allocation: Allocation) -> bool:
-    """Say whether it has failed, or was found unhealthy and has never passed since."""
-    return is_broken(allocation) and not allocation.checks
-
-
-def is_sick(allocation: Allocation) -> bool:
-    """Say whether it is known not to work now. Unless hopeless, it may in a moment."""
-    return is_hopeless(allocation) or allocation.checks == Standing.FAILING
+def health_to_remember(allocation: Allocation) -> bool | UnsetType:
+    """Return the new `was_healthy` of an allocation whose verdict an in-place update resets."""
+    health = present_health(allocation)
+    if health in (Health.UNJUDGED, Health.TASKS_FAILED):
+        verdict = first_verdict(allocation)
+        return allocation.was_healthy if verdict is None else verdict
+    return health is Health.HEALTHY
 
 
 def is_deployed(view: NodeView, allocation: Allocation) -> bool:
@@ -74,13 +70,17 @@ def is_deployed(view: NodeView, allocation: Allocation) -> bool:
 
 def is_available(view: NodeView, allocation: Allocation) -> bool:
     """Say whether it is healthy, runs on a node that is up, and is not to stop or move."""
-    return health_now(allocation) is True and _is_relied_on(view, allocation)
+    is_healthy = present_health(allocation) is Health.HEALTHY
+    return is_healthy and _is_relied_on(view, allocation)
 
 
 def is_serving(view: NodeView, allocation: Allocation) -> bool:
     """Say whether it is available, or would be had an in-place update not reset its health."""
-    health = health_now(allocation)
-    is_healthy = allocation.was_healthy is True if health is None else health
+    health = present_health(allocation)
+    if health is Health.UNJUDGED:
+        is_healthy = allocation.was_healthy is True
+    else:
+        is_healthy = health is Health.HEALTHY
     return is_healthy and _is_relied_on(view, allocation)
 
 

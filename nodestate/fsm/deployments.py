@@ -11,12 +11,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import (
-    health_of,
-    is_ailing,
+    first_verdict,
     is_available,
-    is_broken,
     is_canary,
     is_deployed,
+    is_failed_or_judged_unhealthy,
     is_serving,
     unavailable_count,
 )
@@ -40,8 +39,10 @@ from nodestate.model.allocation import (
     UPDATING,
     Allocation,
     DeploymentStatus,
+    Health,
     failing_task,
     has_attempts_left,
+    present_health,
 )
 from nodestate.model.command import (
     AdvanceDeployments,
@@ -187,7 +188,7 @@ def _counted(
         if group.require_progress_by.ns:
             return group
         return with_new_deadline(group, at_ns)
-    was, now = health_of(before), health_of(after)
+    was, now = first_verdict(before), first_verdict(after)
     group = replace(
         group,
         healthy_allocs=group.healthy_allocs + (now is True) - (was is True),
@@ -294,14 +295,16 @@ def system_members(
         ended = state.completed_allocations_of(deployment.job_key)
         leaving_ids = leaving_ids | {x.id for x in ended if _is_abandoned(state, x)}
         # Unhealthy work stays, or the deployment could succeed before the watcher fails it.
-        leaving_ids -= {x.id for x in ended if is_broken(x)}
+        leaving_ids -= {x.id for x in ended if is_failed_or_judged_unhealthy(x)}
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):
         is_gone = host_of(state.node(one.node_key)) is Host.GONE
         # What a doubt waits for keeps its turn: the version may have killed the node.
         is_gone &= not (one.is_unknown and is_left_to_doubt(one, state.job_of(one)))
         has_left = is_gone or one.next_allocation or one.is_migrating
-        if _is_awaited(deployment, one) and (is_broken(one) or not has_left):
+        if _is_awaited(deployment, one) and (
+            is_failed_or_judged_unhealthy(one) or not has_left
+        ):
             members[one.task_group].append((one, count))
     return members
 
@@ -566,7 +569,7 @@ def decide_set_health(
         if allocation.deployment_id != found.id:
             reason = f'alloc "{id_}" is not part of deployment "{found.id}"'
             return Refused(RefusalCode.INVALID, reason)
-        if health_of(allocation) is not is_healthy:
+        if first_verdict(allocation) is not is_healthy:
             now = Timestamp(command.at_ns)
             judged = _with_status(allocation, cause, healthy=is_healthy, timestamp=now)
             events.append(AllocationHealthSet(judged))
@@ -613,18 +616,23 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     if presumed:
         presumed.append(_evaluation(state, deployment, cause))
         return with_counters(state, presumed, cause.entry_index, cause.at_ns)
-    broken = census.awaited(is_broken)
-    hopeless = [one.task_group for one in broken if _is_fatal(state, deployment, one)]
-    if hopeless:
-        return _fail(state, deployment, FAILED_UNHEALTHY, hopeless, cause)
+    unhealthy = census.awaited(is_failed_or_judged_unhealthy)
+    fatal = [one.task_group for one in unhealthy if _is_fatal(state, deployment, one)]
+    if fatal:
+        return _fail(state, deployment, FAILED_UNHEALTHY, fatal, cause)
     deadlines = census.deadlines()
     if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
         return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
     is_due = deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted
-    # A promotion stops the old allocations. Only an operator may do that for a sick canary.
+    # A promotion stops the old allocations. Only an operator may do that while a canary's
+    # checks fail or have only just recovered, or its node is suspected.
     if is_due and not census.awaited(
         lambda one: (
-            is_canary(one) and (is_ailing(one) or state.is_suspected(one.node_key))
+            is_canary(one)
+            and (
+                present_health(one) in (Health.FAILING, Health.RECOVERING)
+                or state.is_suspected(one.node_key)
+            )
         )
     ):
         promoted = _promote(state, census, sorted(deployment.task_groups), cause)
@@ -638,7 +646,7 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
                 modify_index=cause.entry_index,
             )
         )
-        for one in broken
+        for one in unhealthy
         if not one.desired_transition.reschedule
     ]
     if marks or _has_unseen_health(state, census):
@@ -667,7 +675,7 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
         lambda one: (
             one.task_group in waits_ns
             and one.client_status == RUNNING
-            and health_of(one) is None
+            and first_verdict(one) is None
             and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
             and not state.is_suspected(one.node_key)
         )
@@ -696,7 +704,7 @@ def _presumed_of_system(
     }
     presumed = []
     for one in census.awaited(
-        lambda one: one.client_status == RUNNING and health_of(one) is None
+        lambda one: one.client_status == RUNNING and first_verdict(one) is None
     ):
         node = state.node(one.node_key)
         if node is not None and not node.is_silent and one.task_group in waits_ns:

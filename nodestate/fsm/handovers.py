@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, is_canary, is_hopeless
+from nodestate.fsm.availability import is_available, is_canary
 from nodestate.fsm.disconnects import is_in_doubt
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.shutdowns import is_awaited
@@ -21,6 +21,8 @@ from nodestate.model.allocation import (
     RUNNING,
     STOP,
     Allocation,
+    Health,
+    present_health,
 )
 from nodestate.model.event import AllocationMarked, AllocationUpdated, Event
 from nodestate.model.job import JobKey
@@ -33,7 +35,12 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
     """Say whether this drain, before its deadline, keeps the allocation beside a copy."""
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
-    return not (is_canary(one) or is_hopeless(one)) and _is_wished(state, one, strategy)
+    if is_canary(one) or present_health(one) in (
+        Health.NEVER_HEALTHY,
+        Health.TASKS_FAILED,
+    ):
+        return False
+    return _is_wished(state, one, strategy)
 
 
 def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:

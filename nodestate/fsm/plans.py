@@ -10,7 +10,7 @@ from typing import Final, TypeVar, assert_never
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_now
+from nodestate.fsm.availability import health_to_remember
 from nodestate.fsm.capacity import (
     ALLOCATION_COUNT,
     Claim,
@@ -446,12 +446,11 @@ class _PlanEvents:
         deployment_id = self._deployment_id(stored.task_group)
         if deployment_id and deployment_id != stored.deployment_id:
             # Its agent judges its health anew.
-            health = health_now(stored)
             stored = replace(
                 stored,
                 deployment_id=deployment_id,
                 deployment_status=None,
-                was_healthy=stored.was_healthy if health is None else health,
+                was_healthy=health_to_remember(stored),
             )
         return replace(
             stored,

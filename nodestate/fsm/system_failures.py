@@ -4,7 +4,7 @@ A node that its agent or a rule has closed may be the new version's victim. One 
 operator has closed is left out on purpose.
 """
 
-from nodestate.fsm.availability import health_of, is_broken
+from nodestate.fsm.availability import first_verdict, is_failed_or_judged_unhealthy
 from nodestate.fsm.state import State
 from nodestate.model.command import AGENT_PREFIX
 from nodestate.model.deployment import DEPLOYMENT_FAILED, FAILED_BY_OPERATOR, Deployment
@@ -59,8 +59,8 @@ def may_try_again(state: State, job: Job) -> bool:
     if failed is None or failed.status_description.startswith(FAILED_BY_OPERATOR):
         return False
     members = state.allocations_in(failed)
-    unjudged = [one for one in members if health_of(one) is None]
-    blamed = [one for one in members if is_broken(one)] or unjudged
+    unjudged = [one for one in members if first_verdict(one) is None]
+    blamed = [one for one in members if is_failed_or_judged_unhealthy(one)] or unjudged
     return bool(blamed) and all(
         _is_closed_by_operator(state.node(one.node_key), failed.create_time)
         for one in blamed

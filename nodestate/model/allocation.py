@@ -5,8 +5,8 @@ the state keeps that version as long as the allocation exists (`State.job_of`).
 """
 
 from collections.abc import Callable, Iterable
-from enum import StrEnum
-from typing import Annotated, Final
+from enum import Enum, StrEnum, auto
+from typing import Annotated, Final, Protocol
 
 import msgspec
 
@@ -324,6 +324,59 @@ class DeploymentStatus(Record, frozen=True, kw_only=True):
     )
 
 
+class Health(Enum):
+    """How an allocation works now. It is derived by `present_health`, and never stored.
+
+    Deployments go by the first verdict instead, which later checks do not change.
+    """
+
+    UNJUDGED = auto()
+    """There is no verdict yet, or an in-place update has reset it."""
+    HEALTHY = auto()
+    """Its checks pass, or its verdict was healthy and no check has been reported since."""
+    RECOVERING = auto()
+    """Its checks pass, but not yet for `min_healthy_time`."""
+    FAILING = auto()
+    """It has been up before, and its checks fail now."""
+    NEVER_HEALTHY = auto()
+    """Its verdict was unhealthy, and its checks have not passed since."""
+    TASKS_FAILED = auto()
+    """Its client status is `failed`, whatever the verdict and the checks were."""
+    UNRECOGNIZED = auto()
+    """`Checks` is no `Standing` of this release. It counts neither as healthy nor as failing."""
+
+
+NOT_WORKING: Final = (Health.FAILING, Health.NEVER_HEALTHY, Health.TASKS_FAILED)
+"""The allocation is known not to work now, so stopping it takes nothing down."""
+
+
+class _Reported(Protocol):
+    """What agents report: part of a stored allocation, of a report, and of an API answer."""
+
+    @property
+    def client_status(self) -> str: ...
+    @property
+    def deployment_status(self) -> DeploymentStatus | None: ...
+
+
+def present_health(allocation: _Reported) -> Health:
+    """Return the health now: a failure overrides the checks, and those the first verdict."""
+    if allocation.client_status == FAILED:
+        return Health.TASKS_FAILED
+    status = allocation.deployment_status
+    if status is None:
+        return Health.UNJUDGED
+    if not status.checks:
+        if status.healthy is None:
+            return Health.UNJUDGED
+        return Health.HEALTHY if status.healthy else Health.NEVER_HEALTHY
+    if status.checks == Standing.PASSING:
+        return Health.HEALTHY
+    if status.checks == Standing.RECOVERING:
+        return Health.RECOVERING
+    return Health.FAILING if status.checks == Standing.FAILING else Health.UNRECOGNIZED
+
+
 class NetworkStatus(Record, frozen=True, kw_only=True):
     """The allocation's own network namespace; all empty in host mode."""
 
@@ -509,6 +562,7 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def is_healthy(self) -> bool:
+        """Say whether its first verdict was healthy; see `present_health` for now."""
         return self.deployment_status is not None and (
             self.deployment_status.healthy is True
         )

@@ -5,7 +5,12 @@ from enum import StrEnum
 from itertools import chain
 from typing import NamedTuple
 
-from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
+from nodestate.fsm.availability import (
+    first_verdict,
+    is_available,
+    is_canary,
+    is_failed_or_judged_unhealthy,
+)
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.deployments import Census, next_step, presumed_healthy
 from nodestate.fsm.evaluations import Cause
@@ -171,15 +176,17 @@ def _awaited(
             # An old allocation cannot be updated until its node is back.
             and (is_needed(one) or is_away)
             and not (one.job_type.is_daemon and (is_away or not one.deployment_id))
-            and (is_broken(one) or not is_available(state, one))
+            and (is_failed_or_judged_unhealthy(one) or not is_available(state, one))
         )
 
     down = [one for one in state.buckets_of(deployment.job_key) if is_down(one.sample)]
     reasons = {
         DeploymentWaits.RESCHEDULE: [one for one in down if one.sample.is_terminal],
-        DeploymentWaits.UNHEALTHY: [one for one in down if is_broken(one.sample)],
+        DeploymentWaits.UNHEALTHY: [
+            one for one in down if is_failed_or_judged_unhealthy(one.sample)
+        ],
         DeploymentWaits.MANUAL_HEALTH: [
-            one for one in down if is_manual and health_of(one.sample) is None
+            one for one in down if is_manual and first_verdict(one.sample) is None
         ],
         DeploymentWaits.HEALTH: down,
     }

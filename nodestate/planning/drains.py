@@ -21,12 +21,12 @@ from nodestate.fsm.allocations import (
     settled_count,
     within_limit,
 )
-from nodestate.fsm.availability import is_ailing, is_available
+from nodestate.fsm.availability import is_available
 from nodestate.fsm.handovers import is_relieved
 from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
-from nodestate.model.allocation import Allocation, Standing
+from nodestate.model.allocation import Allocation, Health, present_health
 from nodestate.model.command import (
     SERVER,
     CompletedDrain,
@@ -219,11 +219,14 @@ def _is_paced(allocation: Allocation) -> bool:
 
 
 class _Queue:
-    """A group's allocations that wait for its `migrate` limit: the sick, then the oldest."""
+    """A group's allocations that wait for its `migrate` limit: failing ones, then the oldest."""
 
     def __init__(self) -> None:
         self._all = SortedKeyList(
-            key=lambda one: (one.checks != Standing.FAILING, BY_CREATION(one))
+            key=lambda one: (
+                present_health(one) is not Health.FAILING,
+                BY_CREATION(one),
+            )
         )
         self._expendable = SortedKeyList(key=BY_CREATION)
 
@@ -517,7 +520,8 @@ class _DrainContext(NamedTuple):
         is_judged = all(
             is_available(self.state, one)
             if update_of(job, group, self.state.version)
-            else is_settled(one) and not is_ailing(one)
+            else is_settled(one)
+            and present_health(one) not in (Health.FAILING, Health.RECOVERING)
             for one, _ in self.state.headcount(job.key)
             if one.task_group == group.name and _is_unmarked(one)
         )

@@ -4,12 +4,12 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
-from nodestate.fsm.availability import health_of, is_canary, is_sick
+from nodestate.fsm.availability import first_verdict, is_canary
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.state import State
 from nodestate.jobspec import agent_support as agents
 from nodestate.jobspec.blocks import CONSUL, blocks_of
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import NOT_WORKING, Allocation, present_health
 from nodestate.model.job import MigrateStrategy, TaskGroup
 from nodestate.model.node import DrainStrategy, Node
 from nodestate.model.start_first import starts_first, why_stateful
@@ -64,10 +64,15 @@ class GroupWatch:
             count
             for one, count in self._state.headcount(self._sample.job_key)
             if one.task_group == self._sample.task_group
-            and not (one.is_terminal or is_canary(one) or is_sick(one))
+            and not (one.is_terminal or is_canary(one))
+            and present_health(one) not in NOT_WORKING
             and host_of(self._state.node(one.node_key)) is not Host.GONE
             and (with_suspected or not self._state.is_suspected(one.node_key))
-            and (with_unjudged or health_of(one) is not None or one.was_healthy is True)
+            and (
+                with_unjudged
+                or first_verdict(one) is not None
+                or one.was_healthy is True
+            )
         )
 
     def note_stop(self) -> None:
@@ -79,7 +84,7 @@ class GroupWatch:
         """Judge a drain, or with `None` the loss of the nodes."""
         sample, before, least = self._sample, self._before, self._least
         kind, stops = sample.job_type, self._has_stopped
-        well = [one for one in self.leaving if not is_sick(one)]
+        well = [one for one in self.leaving if present_health(one) not in NOT_WORKING]
         nodes = (self._state.node(one.node_key) for one in well)
         heard = [one for one in nodes if not (one and one.is_unreachable)]
         elsewhere = max(0, min(before - len(well), self._heard_count - len(heard)))

@@ -9,11 +9,9 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import (
-    health_now,
-    health_of,
+    first_verdict,
     is_canary,
     is_serving,
-    is_sick,
     unavailable_count,
 )
 from nodestate.fsm.buckets import Host, host_of
@@ -23,11 +21,14 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     NOT_NEEDED,
+    NOT_WORKING,
     PENDING,
     RUNNING,
     Allocation,
+    Health,
     failure_text,
     has_attempts_left,
+    present_health,
 )
 from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
@@ -160,14 +161,16 @@ class _Judge:
             # Only a service is sure to be replaced: a system job may no longer fit the node.
             is_over = self._is_planned and self._job.type is not JobType.SERVICE
             return None if is_over else Missing(moved, Lack.SCHEDULER)
-        if is_sick(newest):
+        if present_health(newest) in NOT_WORKING:
             return Missing(moved, Lack.UNHEALTHY, newest)
         is_pending = newest.client_status == PENDING
         return Missing(moved, Lack.START if is_pending else Lack.HEALTH, newest)
 
     def _serves(self, one: Allocation) -> bool:
         state = self._state
-        if is_serving(state, one) or (one.is_outgoing and health_now(one)):
+        if is_serving(state, one):
+            return True
+        if one.is_outgoing and present_health(one) is Health.HEALTHY:
             return True
         if one.is_migrating or one.is_server_terminal:
             return False
@@ -176,7 +179,7 @@ class _Judge:
         if one.job_type.runs_to_completion:
             return True
         unchanged_ns = self._now_ns - one.modify_time
-        if one.job_type.is_daemon and health_of(one) is None:
+        if one.job_type.is_daemon and first_verdict(one) is None:
             # Only deployments judge a system job, and one about to crash runs at first.
             update = self._group.update or DEFAULT_UPDATE
             is_restarting = bool(failure_text(one.task_states))
@@ -184,7 +187,7 @@ class _Judge:
         # As in a deployment: an agent that was written against the API may never judge health.
         migrate = self._group.migrate
         return (
-            health_of(one) is None
+            first_verdict(one) is None
             and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
             and unchanged_ns >= (migrate.min_healthy_time if migrate else 0)
             and not any(

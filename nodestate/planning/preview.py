@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_of, is_canary
+from nodestate.fsm.availability import first_verdict, is_canary
 from nodestate.fsm.buckets import JobBuckets
 from nodestate.fsm.indexes import GroupIndex, SortedInChunks
 from nodestate.fsm.machine import apply
@@ -26,8 +26,10 @@ from nodestate.model.allocation import (
     Allocation,
     AllocMetric,
     DeploymentStatus,
+    Health,
     ReportedAllocation,
     Standing,
+    present_health,
 )
 from nodestate.model.command import (
     AdvanceDeployments,
@@ -463,11 +465,13 @@ class Rehearsal:
         if one.is_server_terminal:
             return ReportedAllocation(id=one.id, client_status=COMPLETE)
         running = ReportedAllocation(id=one.id, client_status=RUNNING)
-        if one.job_type is JobType.SERVICE and health_of(one) is None:
+        if one.job_type is JobType.SERVICE and first_verdict(one) is None:
             health = DeploymentStatus(healthy=True, timestamp=Timestamp(self._now_ns))
             return replace(running, deployment_status=health)
-        if one.checks == Standing.RECOVERING:
-            health = DeploymentStatus(healthy=health_of(one), checks=Standing.PASSING)
+        if present_health(one) is Health.RECOVERING:
+            health = DeploymentStatus(
+                healthy=first_verdict(one), checks=Standing.PASSING
+            )
             return replace(running, deployment_status=health)
         return running if one.client_status == PENDING else None
 

@@ -15,24 +15,25 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import (
-    health_of,
+    first_verdict,
     is_available,
-    is_broken,
     is_canary,
     is_deployed,
+    is_failed_or_judged_unhealthy,
     is_serving,
-    is_sick,
 )
 from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     FAILED,
+    NOT_WORKING,
     PENDING,
     RUNNING,
     STILL_WANTED,
     UPDATING,
     Allocation,
-    Standing,
+    Health,
+    present_health,
 )
 from nodestate.model.deployment import (
     DEPLOYMENT_FAILED,
@@ -460,21 +461,36 @@ class Rollout:
             kept,
         )
         new_down = yield from filtered(is_current, down)
-        if (yield from filtered(lambda one: is_current(one) and is_broken(one), kept)):
+        if (
+            yield from filtered(
+                lambda one: is_current(one) and is_failed_or_judged_unhealthy(one), kept
+            )
+        ):
             return []
         in_turn = yield from ordered(list(candidates.values()), self._replacement_order)
-        sick = yield from filtered(is_sick, in_turn[: max(0, limit)])
-        # Sick ones are first, and need not wait for the health of those updated in place.
-        count = max(0, min(len(sick), limit - len(new_down)), limit - len(down))
+
+        def does_not_work(one: Allocation) -> bool:
+            return present_health(one) in NOT_WORKING
+
+        not_working = yield from filtered(does_not_work, in_turn[: max(0, limit)])
+        # These are first, and need not wait for the health of those updated in place.
+        count = max(0, min(len(not_working), limit - len(new_down)), limit - len(down))
         # One that has only just begun to pass is no reason to stop another that may serve.
         chosen, left = in_turn[:count], in_turn[count:]
-        if (yield from filtered(lambda one: one.checks == Standing.RECOVERING, left)):
-            return (yield from filtered(is_sick, chosen))
+        if (
+            yield from filtered(
+                lambda one: present_health(one) is Health.RECOVERING, left
+            )
+        ):
+            return (yield from filtered(does_not_work, chosen))
         return chosen
 
     def _replacement_order(self, allocation: Allocation) -> tuple[int, int, int]:
-        """Order: sick, not running, not yet healthy (the youngest first), serving; by number."""
-        if is_sick(allocation):
+        """Order: not working, not running, not yet healthy (youngest first), serving.
+
+        Ties go by number.
+        """
+        if present_health(allocation) in NOT_WORKING:
             return 0, 0, allocation.index
         if allocation.client_status != RUNNING:
             return 1, 0, allocation.index
@@ -536,7 +552,7 @@ class Rollout:
 
 def _never_ran(allocation: Allocation) -> bool:
     """Say whether it is still pending; one whose task restarts is pending again."""
-    was_judged = health_of(allocation) is not None or allocation.was_healthy is True
+    was_judged = first_verdict(allocation) is not None or allocation.was_healthy is True
     has_restarted = any(one.restarts for one in (allocation.task_states or {}).values())
     return allocation.client_status == PENDING and not (was_judged or has_restarted)
 

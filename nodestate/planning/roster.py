@@ -15,7 +15,12 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
+from nodestate.fsm.availability import (
+    is_available,
+    is_canary,
+    is_failed_or_judged_unhealthy,
+    is_serving,
+)
 from nodestate.fsm.disconnects import has_ended_early
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, State
 from nodestate.fsm.tables import Change
@@ -298,7 +303,7 @@ def _steadiness_of(state: State, current: Allocation) -> Steadiness:
         current.is_terminal
         or current.is_unknown
         or current.is_migrating
-        or is_broken(current)
+        or is_failed_or_judged_unhealthy(current)
         or current.is_healthy  # by its first verdict, but not now
         or _is_gone(state, current)
     )

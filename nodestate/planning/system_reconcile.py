@@ -4,9 +4,14 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from nodestate.fsm.availability import is_hopeless
 from nodestate.fsm.shutdowns import is_awaited
-from nodestate.model.allocation import NODE_TAINTED, UPDATING, Allocation
+from nodestate.model.allocation import (
+    NODE_TAINTED,
+    UPDATING,
+    Allocation,
+    Health,
+    present_health,
+)
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.planning.disconnects import Absence
@@ -187,7 +192,10 @@ def _reconcile_on_node(
         changes.stopped += 1
         return False
     # The version may be what shuts the node down, and would do so again at each boot.
-    if allocation.is_migrating or (is_awaited(node) and is_hopeless(allocation)):
+    if allocation.is_migrating or (
+        is_awaited(node)
+        and present_health(allocation) in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)
+    ):
         found.stops.append(stop(allocation, NODE_TAINTED))
         changes.migrated += 1
         return False

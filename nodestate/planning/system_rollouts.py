@@ -11,11 +11,21 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, is_broken, is_serving, is_sick
+from nodestate.fsm.availability import (
+    is_available,
+    is_failed_or_judged_unhealthy,
+    is_serving,
+)
 from nodestate.fsm.deployments import is_rolled_out, system_members
 from nodestate.fsm.state import State
 from nodestate.fsm.system_failures import failed_deployment
-from nodestate.model.allocation import RUNNING, UPDATING, Allocation
+from nodestate.model.allocation import (
+    NOT_WORKING,
+    RUNNING,
+    UPDATING,
+    Allocation,
+    present_health,
+)
 from nodestate.model.deployment import (
     DEPLOYMENT_CANCELLED,
     DEPLOYMENT_RUNNING,
@@ -125,30 +135,33 @@ class SystemRollout:
         if self._is_halted or group.name not in self._updates:
             return iter(())
         outdated = self._outdated[group.name]
-        ailing: list[Allocation] = []
+        not_well: list[Allocation] = []
         well = self._roster.outdated[group.name].copy()
         for key, one in outdated.items():
             yield
             if runs_well(self._state, one):
                 well[key] = one
             else:
-                ailing.append(one)
-        ailing = yield from ordered(ailing, _replacement_order)
+                not_well.append(one)
+        not_well = yield from ordered(not_well, _replacement_order)
         by_node = filter(None, map(well.get, ready_keys))
-        return self._within_limit(group, chain(ailing, by_node))
+        return self._within_limit(group, chain(not_well, by_node))
 
     def _within_limit(
         self, group: TaskGroup, outdated: Iterator[Allocation]
     ) -> Iterator[PlacementRequest]:
         state, name = self._state, group.name
         members = self._members[name]
-        if any(is_broken(one) for one, _ in members):
+        if any(is_failed_or_judged_unhealthy(one) for one, _ in members):
             return  # the watcher is about to fail the deployment
         down_count = sum(n for one, n in members if not is_serving(state, one))
         unjudged_count = sum(n for one, n in members if not is_available(state, one))
         for one in outdated:
-            # A sick one need not wait for the health of those updated in place.
-            used = down_count if is_sick(one) else unjudged_count + self.updated[name]
+            if present_health(one) in NOT_WORKING:
+                # It need not wait for the health of those updated in place.
+                used = down_count
+            else:
+                used = unjudged_count + self.updated[name]
             if used + self.placed[name] >= self._updates[name].max_parallel:
                 return
             new_name = self._new_names.get(one.id, one.name)
@@ -180,5 +193,6 @@ class SystemRollout:
 
 
 def _replacement_order(one: Allocation) -> tuple[bool, bool, int, str]:
-    """Order: sick, not running, not judged; of each the youngest first."""
-    return not is_sick(one), one.client_status == RUNNING, -one.create_index, one.id
+    """Order: not working, not running, not judged; of each the youngest first."""
+    may_work = present_health(one) not in NOT_WORKING
+    return may_work, one.client_status == RUNNING, -one.create_index, one.id

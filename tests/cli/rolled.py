@@ -14,7 +14,7 @@ from nodestate.cli.main import find
 from nodestate.cli.session import CommandError, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemIdSource
-from nodestate.fsm.availability import health_of, is_available
+from nodestate.fsm.availability import first_verdict, is_available
 from nodestate.model.allocation import (
     DeploymentStatus,
     ReportedAllocation,
@@ -205,7 +205,7 @@ class Fleet:
         running = ReportedAllocation(id=one.id, client_status="running")
         if one.client_status == "pending":
             return None if fate == "pending" else running
-        if health_of(one) is not None or fate not in {"healthy", "unhealthy"}:
+        if first_verdict(one) is not None or fate not in {"healthy", "unhealthy"}:
             return None
         health = DeploymentStatus(healthy=fate == "healthy")
         return replace(running, deployment_status=health)

@@ -3,7 +3,7 @@
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_of, is_available, is_canary
+from nodestate.fsm.availability import first_verdict, is_available, is_canary
 from nodestate.fsm.capacity import claim_of, takes_room
 from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import AdvanceDeployments, RaiseVersion
@@ -104,7 +104,7 @@ class Rolling(Cluster):
         return sorted(filter(is_canary, self.live()), key=lambda one: one.name)
 
     def unjudged(self):
-        return [one for one in self.live() if health_of(one) is None]
+        return [one for one in self.live() if first_verdict(one) is None]
 
     def serving(self):
         return sum(is_available(self.state, one) for one in self.instances())

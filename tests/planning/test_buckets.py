@@ -4,14 +4,15 @@ import pytest
 
 from nodestate.fsm.allocations import is_settled
 from nodestate.fsm.availability import (
-    health_of,
+    first_verdict,
     is_available,
-    is_broken,
     is_canary,
+    is_failed_or_judged_unhealthy,
     is_serving,
 )
 from nodestate.fsm.buckets import host_of
 from nodestate.fsm.deployments import is_done
+from nodestate.model.allocation import present_health
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
@@ -23,8 +24,17 @@ def verdicts(state, one):
     return (
         (one.task_group, one.version_key, one.deployment_id, one.client_status),
         (one.is_server_terminal, one.is_migrating, not one.next_allocation),
-        [rule(one) for rule in (health_of, is_broken, is_canary, is_done, is_settled)],
-        (is_available(state, one), is_serving(state, one)),
+        [
+            rule(one)
+            for rule in (
+                first_verdict,
+                is_failed_or_judged_unhealthy,
+                is_canary,
+                is_done,
+                is_settled,
+            )
+        ],
+        (present_health(one), is_available(state, one), is_serving(state, one)),
         host_of(state.node(one.node_key)),
     )
 

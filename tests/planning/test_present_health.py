@@ -4,8 +4,13 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_now, health_of
-from nodestate.model.allocation import DeploymentStatus, Standing
+from nodestate.fsm.availability import first_verdict
+from nodestate.model.allocation import (
+    DeploymentStatus,
+    Health,
+    Standing,
+    present_health,
+)
 from nodestate.model.command import (
     MarkAllocations,
     PromoteDeployment,
@@ -44,7 +49,7 @@ class Checked(Rolling):
 
     def tell(self, checks, *allocations, status="running"):
         for one in allocations:
-            first = health_of(self.now(one))
+            first = first_verdict(self.now(one))
             told = DeploymentStatus(healthy=first, checks=checks)
             self.report(one, client_status=status, deployment_status=told)
         return self
@@ -71,12 +76,12 @@ class Checked(Rolling):
 @pytest.mark.parametrize(
     ("first", "checks", "expected"),
     [
-        (True, UNSET, True),
-        (False, UNSET, False),
-        (True, FAILING, False),
-        (True, RECOVERING, False),
-        (False, PASSING, True),
-        (True, "of a later release", True),
+        (True, UNSET, Health.HEALTHY),
+        (False, UNSET, Health.NEVER_HEALTHY),
+        (True, FAILING, Health.FAILING),
+        (True, RECOVERING, Health.RECOVERING),
+        (False, PASSING, Health.HEALTHY),
+        (True, "of a later release", Health.HEALTHY),
     ],
 )
 def test_checks_decide_once_they_are_reported(first, checks, expected):
@@ -86,7 +91,7 @@ def test_checks_decide_once_they_are_reported(first, checks, expected):
 
     after = cluster.tell(checks, one).now(one)
 
-    assert health_now(after) is expected
+    assert present_health(after) is expected
     assert replace(after.deployment_status, checks=UNSET) == before.deployment_status
     assert after.alloc_modify_index == before.alloc_modify_index
 
@@ -103,11 +108,14 @@ def test_only_a_report_with_a_verdict_changes_the_checks():
     (one,) = cluster.first
 
     cluster.tell(FAILING, one).judge(one, is_healthy=None)
-    assert health_now(cluster.now(one)) is False
-    assert health_now(cluster.judge(one).now(one)) is True  # by an older agent
+    assert present_health(cluster.now(one)) is Health.FAILING
+    cluster.judge(one)  # by an older agent
+    assert present_health(cluster.now(one)) is Health.HEALTHY
 
 
-@pytest.mark.parametrize(("first", "expected"), [(None, None), (False, True)])
+@pytest.mark.parametrize(
+    ("first", "expected"), [(None, Health.UNJUDGED), (False, Health.HEALTHY)]
+)
 def test_a_first_report_has_checks_only_with_its_verdict(first, expected):
     cluster = Checked(web())
     (one,) = cluster.register(web("new")).lead().unjudged()
@@ -115,7 +123,7 @@ def test_a_first_report_has_checks_only_with_its_verdict(first, expected):
 
     cluster.report(one, client_status="running", deployment_status=told)
 
-    assert health_now(cluster.now(one)) is expected
+    assert present_health(cluster.now(one)) is expected
 
 
 def test_news_of_checks_does_not_undo_an_operators_verdict():
@@ -126,7 +134,7 @@ def test_news_of_checks_does_not_undo_an_operators_verdict():
 
     cluster.report(one, client_status="running", deployment_status=told)
 
-    assert health_of(cluster.now(one)) is True
+    assert first_verdict(cluster.now(one)) is True
 
 
 def test_an_update_in_place_remembers_the_present_health():

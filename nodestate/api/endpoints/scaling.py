@@ -44,7 +44,7 @@ from nodestate.calls.permissions import (
 )
 from nodestate.calls.sizes import META_BYTES_MAX
 from nodestate.errors import RequestError
-from nodestate.fsm.availability import health_of, is_canary
+from nodestate.fsm.availability import first_verdict, is_canary
 from nodestate.fsm.keys import job_allocations_key, job_key
 from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
 from nodestate.jobspec.submission import warnings_text
@@ -154,8 +154,8 @@ def _scale_status(state: State, job: Job) -> ScaleStatus:
             desired=group.count,
             placed=len(live),
             running=sum(one.client_status == RUNNING for one in live),
-            healthy=sum(health_of(one) is True for one in live),
-            unhealthy=sum(health_of(one) is False for one in live),
+            healthy=sum(first_verdict(one) is True for one in live),
+            unhealthy=sum(first_verdict(one) is False for one in live),
             events=state.scaling_events.get(job.key, _NO_EVENTS).groups.get(group.name),
         )
     return ScaleStatus(

@@ -435,15 +435,16 @@ function countWork(job) {
     (one) => one.createIndex >= job.createIndex,
   );
   const failures = new Map();
-  const ailing = [];
+  const unhealthy = [];
   for (const one of allocations) {
     if (!one.isWanted && !one.isCutShort) continue;
     if (one.status === "running") work.running++;
     else if (one.status === "complete") work.complete++;
     else if (isLive(one)) work.starting++;
     if (job.isStopped) continue;
-    const wasNeverWell = one.isHealthy === false && !one.checks; // checks have their own box
-    if (isLive(one) && (one.failure || wasNeverWell)) ailing.push(one);
+    // As `Health.NEVER_HEALTHY` on the server. Failing checks have their own box.
+    const isNeverHealthy = one.isHealthy === false && !one.checks;
+    if (isLive(one) && (one.failure || isNeverHealthy)) unhealthy.push(one);
     const isFailure = one.status === "failed" || one.status === "timed out";
     if (isFailure && !isNewer(failures.get(slotOf(one)), one)) {
       failures.set(slotOf(one), one);
@@ -452,7 +453,7 @@ function countWork(job) {
   for (const one of failures.size ? allocations : []) {
     if (isNewer(one, failures.get(slotOf(one)))) failures.delete(slotOf(one));
   }
-  const troubled = [...failures.values(), ...ailing].sort(
+  const troubled = [...failures.values(), ...unhealthy].sort(
     (a, b) => b.createIndex - a.createIndex || a.slot - b.slot || (a.id < b.id ? -1 : 1),
   );
   const runs = (one) => one.isWanted && one.status === "running" && !one.isCanary;

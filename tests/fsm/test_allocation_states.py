@@ -1,0 +1,124 @@
+"""The rules on an allocation's state decide as those of release 0.5.0, for every input.
+
+Logs of that release are replayed for ever, so the copies of its rules here must not change.
+"""
+
+from itertools import product
+
+from msgspec import UNSET
+
+from nodestate.fsm.allocations import is_expendable
+from nodestate.fsm.availability import (
+    first_verdict,
+    health_to_remember,
+    is_available,
+    is_failed_or_judged_unhealthy,
+    is_serving,
+)
+from nodestate.model.allocation import (
+    CLIENT_STATUSES,
+    NOT_WORKING,
+    UNKNOWN,
+    Allocation,
+    DeploymentStatus,
+    Health,
+    present_health,
+)
+from nodestate.model.node import NodeStatus
+from tests.build import node
+
+# Health, as released
+
+
+def checks_of(one):
+    status = None if one.client_status == "failed" else one.deployment_status
+    return (status.checks or "") if status else ""
+
+
+def health_of(one):
+    return None if one.deployment_status is None else one.deployment_status.healthy
+
+
+def health_now(one):
+    checks = checks_of(one)
+    return checks == "passing" if checks else health_of(one)
+
+
+def is_ailing(one):
+    return checks_of(one) in ("failing", "recovering")
+
+
+def is_broken(one):
+    return one.client_status == "failed" or health_of(one) is False
+
+
+def is_hopeless(one):
+    return is_broken(one) and not checks_of(one)
+
+
+def is_sick(one):
+    return is_hopeless(one) or checks_of(one) == "failing"
+
+
+def every_allocation():
+    """Return an allocation for each combination of the fields that health depends on."""
+    verdicts = (None, True, False)
+    standings = (UNSET, "", "failing", "recovering", "passing", "of a later release")
+    statuses = [
+        DeploymentStatus(healthy=verdict, checks=standing)
+        for verdict, standing in product(verdicts, standings)
+    ]
+    return [
+        Allocation(
+            client_status=client_status,
+            deployment_status=status,
+            was_healthy=was_healthy,
+        )
+        for client_status, status, was_healthy in product(
+            (*CLIENT_STATUSES, UNKNOWN), (None, *statuses), (UNSET, True, False)
+        )
+    ]
+
+
+class ReadyNodes:
+    def node(self, _key):
+        return node(status=NodeStatus.READY)
+
+    def is_suspected(self, _key):
+        return False
+
+
+def test_every_health_occurs():
+    assert set(map(present_health, every_allocation())) == set(Health)
+
+
+def test_the_members_of_health_mean_what_the_released_functions_meant():
+    for one in every_allocation():
+        health = present_health(one)
+
+        assert (health is Health.FAILING) == (checks_of(one) == "failing"), one
+        assert (health is Health.RECOVERING) == (checks_of(one) == "recovering"), one
+        assert (health in (Health.FAILING, Health.RECOVERING)) == is_ailing(one), one
+        assert (health in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)) == is_hopeless(
+            one
+        ), one
+        assert (health in NOT_WORKING) == is_sick(one), one
+        # The released function gave the first verdict of a failed allocation. Only
+        # `health_to_remember` depends on that.
+        if health is not Health.TASKS_FAILED:
+            assert (health is Health.HEALTHY) == (health_now(one) is True), one
+            assert (health is Health.UNJUDGED) == (health_now(one) is None), one
+
+
+def test_the_rules_on_health_decide_as_released():
+    view = ReadyNodes()
+    for one in every_allocation():
+        is_running = one.client_status == "running"
+        remembered = one.was_healthy if health_now(one) is None else health_now(one)
+
+        assert first_verdict(one) is health_of(one), one
+        assert is_failed_or_judged_unhealthy(one) is is_broken(one), one
+        assert is_expendable(one) is is_hopeless(one), one
+        assert health_to_remember(one) is remembered, one
+        assert is_available(view, one) is (is_running and health_now(one) is True), one
+        assert is_serving(view, one) is (is_running and remembered is True), one
