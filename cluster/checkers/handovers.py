@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import LOST, RUNNING, UPDATING, Allocation
+from nodestate.model.allocation import LOST, RUNNING, Allocation, StopReason
 from nodestate.model.command import Command, MarkAllocations
 from nodestate.model.event import AllocationChanged, Event, StateRestored
 from nodestate.model.job import Job, JobType, TaskGroup
@@ -107,7 +107,7 @@ class HandoverJudge:
 
     def _judge_stop(self, before: State, after: State, one: Allocation) -> Findings:
         """Leave lost nodes and rolling updates out: those are not the drain's doing."""
-        if one.client_status == LOST or one.desired_description == UPDATING:
+        if one.client_status == LOST or one.desired_description == StopReason.UPDATING:
             return
         # After the handover a copy is an instance like any other.
         waiting_ids = self._kept_ids & {x.id for x in _namesakes(before, one)}

@@ -23,15 +23,11 @@ from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
-    DONE_MEANWHILE,
     FAILED,
     LOST,
-    MIGRATING,
-    NODE_DOWN,
-    NOT_NEEDED,
     TIMED_OUT,
-    UPDATING,
     Allocation,
+    StopReason,
     total_cpu,
 )
 from nodestate.model.job import JobType, TaskGroup
@@ -46,7 +42,7 @@ SEEN: Final = "no end is reported that did not happen"
 
 FIRST_BEAT_S_MAX: Final = 3.0
 """How long an agent that starts may take to be heard, with a slow disk too."""
-_MOVED: Final = (MIGRATING, NODE_DOWN)
+_MOVED: Final = (StopReason.MIGRATING, StopReason.NODE_DOWN)
 _AWAY: Final = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
 
 
@@ -215,12 +211,16 @@ class InstanceJudge:
             return
         self._judge.count("successes judged")
         # As in Nomad: its job was stopped, updated or scaled down, or its time was up.
-        is_called_off = one.desired_description in (NOT_NEEDED, UPDATING)
+        is_called_off = one.desired_description in (
+            StopReason.NOT_NEEDED,
+            StopReason.UPDATING,
+        )
         job = self._state.job(one.job_key)
         if is_called_off or not job or job.stop or one.client_description == TIMED_OUT:
             return
         # It has never begun, because its predecessor has finished while it waited.
-        if one.desired_description == DONE_MEANWHILE and not life.host.runs(one.id):
+        is_spared = one.desired_description == StopReason.DONE_MEANWHILE
+        if is_spared and not life.host.runs(one.id):
             lives = self._instances[instance_of(one)]
             if any(map(self._is_over, lives)):
                 return

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Final
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import COMPLETE, FAILED, LOST, NOT_NEEDED, Allocation
+from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation, StopReason
 from nodestate.model.deployment import (
     DEPLOYMENT_FAILED,
     DEPLOYMENT_PAUSED,
@@ -98,7 +98,7 @@ def _waits(one: Allocation) -> bool:
     return (
         one.is_client_terminal
         and (one.client_status == LOST or not one.is_server_terminal)
-        and one.desired_description != NOT_NEEDED
+        and one.desired_description != StopReason.NOT_NEEDED
         and not one.next_allocation
     )
 

@@ -4,7 +4,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import RUNNING, UPDATING, Allocation
+from nodestate.model.allocation import RUNNING, Allocation, StopReason
 from nodestate.model.command import Command, MarkAllocations
 from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, has_any_own_update
 from nodestate.model.event import AllocationChanged, DeploymentPlanned, Event
@@ -33,7 +33,7 @@ def check_entry(
             was_up = one.id in before.allocations and _is_up(
                 before, before.allocations[one.id]
             )
-            if was_up and (is_drain or one.desired_description == UPDATING):
+            if was_up and (is_drain or one.desired_description == StopReason.UPDATING):
                 reduced[one.job_key, one.task_group] = None
         elif isinstance(event, DeploymentPlanned):
             yield from _check_success(after, event)

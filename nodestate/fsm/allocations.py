@@ -23,7 +23,7 @@ from nodestate.fsm.disconnects import (
     reconnected,
     refuse_report,
 )
-from nodestate.fsm.ends import CUT_SHORT, failed_if_cut_short
+from nodestate.fsm.ends import failed_if_cut_short
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.handovers import (
     copy_ids_of,
@@ -47,10 +47,8 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     LOST,
-    NODE_TAINTED,
     PENDING,
     RUNNING,
-    STILL_WANTED,
     TASK_EVENTS_MAX,
     UNKNOWN,
     Allocation,
@@ -59,9 +57,11 @@ from nodestate.model.allocation import (
     Health,
     ReportedAllocation,
     Standing,
+    StopReason,
     TaskState,
     has_attempts_left,
     present_health,
+    was_cut_short,
 )
 from nodestate.model.command import (
     CollectGarbage,
@@ -440,7 +440,7 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
         return False
     if stored.is_unknown or stored.client_status == ended.client_status:
         return False
-    if state.version >= CUT_SHORT_VERSION and ended.client_description == CUT_SHORT:
+    if state.version >= CUT_SHORT_VERSION and was_cut_short(ended):
         return True
     if stored.client_status == LOST:
         return bool(disconnect_of(ended, state.job_of(ended)).stop_on_client_after)
@@ -706,8 +706,12 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
 
     One that is paused, failed or has canaries places an instance only for such a record.
     """
-    wanted = (*STILL_WANTED, NODE_TAINTED) if job.type.is_daemon else STILL_WANTED
-    if ended.next_allocation or ended.desired_description not in wanted:
+    if ended.next_allocation:
+        return False
+    is_wanted = ended.is_instance_wanted or (
+        job.type.is_daemon and ended.was_stopped_for(StopReason.NODE_TAINTED)
+    )
+    if not is_wanted:
         return False
     latest = state.latest_deployment(job.key)
     if latest is None or latest.status == DEPLOYMENT_SUCCESSFUL:

@@ -36,10 +36,10 @@ from nodestate.model.allocation import (
     COMPLETE,
     PENDING,
     RUNNING,
-    UPDATING,
     Allocation,
     DeploymentStatus,
     Health,
+    StopReason,
     failing_task,
     has_attempts_left,
     present_health,
@@ -796,13 +796,13 @@ def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
     for stop in stops:
         allocation = state.allocations[stop.id]
         is_unheard = state.is_suspected(stop.node_key) and not allocation.is_terminal
-        if stop.description == UPDATING and (
+        if stop.description == StopReason.UPDATING and (
             is_unheard or is_serving(state, allocation)
         ):
             updated[allocation.task_group].append(allocation)
     if not updated:
         return []
-    stopped = {stop.id for stop in stops if stop.description != UPDATING}
+    stopped = {stop.id for stop in stops if stop.description != StopReason.UPDATING}
     left = _staying(state, job.key, stopped)
     ids: list[str] = []
     for group in job.task_groups:

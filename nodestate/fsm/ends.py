@@ -14,20 +14,15 @@ from nodestate.fsm.shutdowns import WorkView
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
+    CUT_SHORT,
     FAILED,
-    MIGRATING,
-    NODE_DOWN,
-    NODE_TAINTED,
-    TIMED_OUT,
     Allocation,
     ReportedAllocation,
     TaskState,
+    has_timed_out,
 )
 from nodestate.model.versions import CUT_SHORT_VERSION, UNDONE_STOPS_VERSION
 
-CUT_SHORT: Final = "Tasks were killed before their work was done"
-
-_STILL_WANTED: Final = frozenset({MIGRATING, NODE_DOWN, NODE_TAINTED})
 _OF_RUNS: Final = frozenset({"Started", "Terminated", "Restarting", TASK_KILLED})
 
 
@@ -41,7 +36,6 @@ def failed_if_cut_short(
     """
     if (
         sent.client_status != COMPLETE
-        or sent.client_description == TIMED_OUT
         or stored.client_status == COMPLETE
         or not stored.job_type.runs_to_completion
     ):
@@ -63,7 +57,7 @@ def failed_if_cut_short(
         for name in _needed_tasks(state, stored)
         if (task := states.get(name)) and is_cut(task)
     }
-    if not killed:
+    if not killed or has_timed_out(sent):
         return sent
     return replace(
         sent,
@@ -83,8 +77,7 @@ def has_done_its_work(view: WorkView, one: Allocation) -> bool:
 
 def _is_still_wanted(state: State, stopped: Allocation) -> bool:
     job = state.job(stopped.job_key)
-    is_wanted = job is not None and not job.stop
-    return is_wanted and stopped.desired_description in _STILL_WANTED
+    return job is not None and not job.stop and stopped.is_work_wanted
 
 
 def _needed_tasks(view: WorkView, one: Allocation) -> list[str]:

@@ -22,7 +22,7 @@ from nodestate.fsm.nodes import (
 from nodestate.fsm.rules import decides
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
-from nodestate.model.allocation import LOST, PENDING, STOP
+from nodestate.model.allocation import LOST, PENDING, STOP, StopReason
 from nodestate.model.command import SetForeignIndex
 from nodestate.model.event import (
     AllocationUpdated,
@@ -39,7 +39,6 @@ HELD_OFF: Final = (
     "until it is restarted"
 )
 RELEASED: Final = "Agent was restarted, and takes work once the node is eligible"
-NEVER_STARTED: Final = "alloc is lost since its node's agent comes from another cluster"
 
 
 @decides(SetForeignIndex)
@@ -78,7 +77,7 @@ def decide_set_foreign_index(
             replace(
                 one,
                 desired_status=STOP,
-                desired_description=NEVER_STARTED,
+                desired_description=str(StopReason.FOREIGN_AGENT),
                 client_status=LOST,
                 modify_index=index,
                 alloc_modify_index=index,

@@ -16,12 +16,11 @@ from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
-    DRAIN_CANCELLED,
-    MIGRATING,
     RUNNING,
     STOP,
     Allocation,
     Health,
+    StopReason,
     present_health,
 )
 from nodestate.model.event import AllocationMarked, AllocationUpdated, Event
@@ -66,7 +65,11 @@ def is_relieved(state: State, one: Allocation) -> bool:
 def decide_handovers(
     state: State, allocations: Iterable[Allocation], cause: Cause
 ) -> list[Event]:
-    return [_stopped(x, MIGRATING, cause) for x in allocations if is_relieved(state, x)]
+    return [
+        _stopped(x, StopReason.MIGRATING, cause)
+        for x in allocations
+        if is_relieved(state, x)
+    ]
 
 
 def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Event]:
@@ -78,7 +81,7 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
     is_shutdown = is_awaited(state.nodes[key])  # whose marked work waits for room
     for one in state.allocations_on(key):
         if is_relieved(state, one):
-            events.append(_stopped(one, MIGRATING, cause))
+            events.append(_stopped(one, StopReason.MIGRATING, cause))
         elif one.is_outgoing or (
             is_shutdown and one.is_migrating and not one.is_terminal
         ):
@@ -87,7 +90,7 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
             if not state.nodes[key].is_silent or is_in_doubt(state, one):
                 copy = state.allocations.get(next_id)
                 if copy is not None and not copy.is_server_terminal:
-                    events.append(_stopped(copy, DRAIN_CANCELLED, cause))
+                    events.append(_stopped(copy, StopReason.DRAIN_CANCELLED, cause))
                 transition, next_id = replace(transition, migrate=None), ""
             unmarked = replace(
                 one,
@@ -119,11 +122,11 @@ def decide_changed_moves(
     ]
 
 
-def _stopped(one: Allocation, description: str, cause: Cause) -> Event:
+def _stopped(one: Allocation, reason: StopReason, cause: Cause) -> Event:
     stopped = replace(
         one,
         desired_status=STOP,
-        desired_description=description,
+        desired_description=str(reason),
         modify_index=cause.entry_index,
         alloc_modify_index=cause.entry_index,
         modify_time=cause.at_ns,

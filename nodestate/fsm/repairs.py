@@ -9,7 +9,7 @@ from nodestate.fsm.allocations import is_off_its_node
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.jobs import decide_deregister_job
 from nodestate.fsm.state import State
-from nodestate.model.allocation import STOP, Allocation
+from nodestate.model.allocation import STOP, Allocation, StopReason
 from nodestate.model.command import DeregisterJob
 from nodestate.model.event import AllocationUpdated, Event
 from nodestate.model.job import Job, JobKey, JobStatus
@@ -67,7 +67,7 @@ def _stopped(allocation: Allocation, cause: Cause) -> Allocation:
     return replace(
         allocation,
         desired_status=STOP,
-        desired_description="alloc not needed as the hold of its node rule has ended",
+        desired_description=str(StopReason.HOLD_ENDED),
         desired_transition=replace(
             allocation.desired_transition, no_shutdown_delay=True
         ),

@@ -20,12 +20,12 @@ from nodestate.fsm.ends import has_done_its_work
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
-    DONE_MEANWHILE,
     LOST,
     RUNNING,
     STOP,
     Allocation,
     InstanceName,
+    StopReason,
     Wait,
 )
 from nodestate.model.command import StartAllocation
@@ -101,7 +101,9 @@ def _followed(
         other.version_key == one.version_key and has_done_its_work(state, other)
         for other in namesakes.values()
     ):
-        spared = replace(one, desired_status=STOP, desired_description=DONE_MEANWHILE)
+        spared = replace(
+            one, desired_status=STOP, desired_description=str(StopReason.DONE_MEANWHILE)
+        )
         return replace(spared, waits_for=UNSET, alloc_modify_index=index)
     if known := one.waits_for:
         awaited, is_freed = namesakes.get(known.alloc_id), known.limit == 0

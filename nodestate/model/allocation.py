@@ -6,7 +6,7 @@ the state keeps that version as long as the allocation exists (`State.job_of`).
 
 from collections.abc import Callable, Iterable
 from enum import Enum, StrEnum, auto
-from typing import Annotated, Final, Protocol
+from typing import Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -48,18 +48,10 @@ STOP: Final = "stop"
 EVICT: Final = "evict"
 SERVER_TERMINAL: Final = frozenset({STOP, EVICT})
 
-NOT_NEEDED: Final = "alloc not needed due to job update"
-DRAIN_CANCELLED: Final = "alloc not needed as the drain was cancelled"
-MIGRATING: Final = "alloc is being migrated"
-UPDATING: Final = "alloc is being updated due to job update"
-NODE_DOWN: Final = "alloc is lost since its node is down"
-NODE_TAINTED: Final = "alloc not needed as node is tainted"
-DONE_MEANWHILE: Final = "alloc not needed as its predecessor has finished the work"
-RESCHEDULED: Final = "alloc was rescheduled because it failed"
-STILL_WANTED: Final = ("", NODE_DOWN, DRAIN_CANCELLED, MIGRATING)
-"""Desired descriptions of ended allocations whose instance the job still wants."""
 TIMED_OUT: Final = "allocation exceeded max_run_duration"
 """The client description of work that is `complete` without being done, and its event's text."""
+CUT_SHORT: Final = "Tasks were killed before their work was done"
+"""The client description of batch work that was reported `complete`, and stored as `failed`."""
 AWAITS_NODE: Final = "Its node has shut down, and is awaited until"
 """With a time, the client description of work that would start again in place."""
 
@@ -73,6 +65,70 @@ _NOT_STARTED: Final = frozenset(
 )
 
 InstanceName = tuple[str, str, str, str]
+
+
+# Why the servers stop an allocation
+
+
+class StopReason(StrEnum):
+    """The texts of `desired_description`. They are stored and rules read them: never reword one.
+
+    Records hold the plain text, `str(reason)`, as they do when they are loaded. An imported
+    allocation may have any other text.
+    """
+
+    NOT_STOPPED = ""
+    NOT_NEEDED = "alloc not needed due to job update"
+    UPDATING = "alloc is being updated due to job update"
+    RESCHEDULED = "alloc was rescheduled because it failed"
+    MIGRATING = "alloc is being migrated"
+    NODE_DOWN = "alloc is lost since its node is down"
+    NODE_TAINTED = "alloc not needed as node is tainted"
+    DRAIN_CANCELLED = "alloc not needed as the drain was cancelled"
+    DONE_MEANWHILE = "alloc not needed as its predecessor has finished the work"
+    RECONNECTED = "alloc not needed due to disconnected client reconnect"
+    FOREIGN_AGENT = "alloc is lost since its node's agent comes from another cluster"
+    HOLD_ENDED = "alloc not needed as the hold of its node rule has ended"
+
+
+class _Wanted(NamedTuple):
+    """What is still wanted after an allocation has ended; all false for an unknown text."""
+
+    instance: bool
+    """A paused, failed or canary deployment places a replacement for the allocation."""
+    link: bool
+    """A replacement that had to wait for room names the allocation as its predecessor."""
+    work: bool
+    """Batch work that the stop has killed counts as failed, not as complete."""
+
+
+_STILL_WANTED: Final = {
+    # A move, or the loss of the node, changes only where the job runs.
+    StopReason.MIGRATING:       _Wanted(instance=True,  link=True,  work=True),
+    StopReason.NODE_DOWN:       _Wanted(instance=True,  link=True,  work=True),
+    # It ended by itself. No stop has killed its work, and the reconciler finds it as a
+    # predecessor by its client status.
+    StopReason.NOT_STOPPED:     _Wanted(instance=True,  link=False, work=False),
+    # The cancelled copy is the newest record of its name, so a deployment takes it for the
+    # instance. But the allocation that stayed has the disk, and does the work.
+    StopReason.DRAIN_CANCELLED: _Wanted(instance=True,  link=False, work=False),
+    # Only system and sysbatch jobs have this reason. They are placed, and find their
+    # predecessors, node by node. Garbage collection has its own rule for a system job's
+    # deployment (`_awaits_repair`).
+    StopReason.NODE_TAINTED:    _Wanted(instance=False, link=False, work=True),
+    StopReason.NOT_NEEDED:      _Wanted(instance=False, link=False, work=False),
+    StopReason.UPDATING:        _Wanted(instance=False, link=False, work=False),
+    StopReason.RESCHEDULED:     _Wanted(instance=False, link=False, work=False),
+    StopReason.DONE_MEANWHILE:  _Wanted(instance=False, link=False, work=False),
+    StopReason.RECONNECTED:     _Wanted(instance=False, link=False, work=False),
+    StopReason.FOREIGN_AGENT:   _Wanted(instance=False, link=False, work=False),
+    StopReason.HOLD_ENDED:      _Wanted(instance=False, link=False, work=False),
+}  # fmt: skip
+_INSTANCE_WANTED: Final = {
+    reason for reason, row in _STILL_WANTED.items() if row.instance
+}
+_LINK_WANTED: Final = {reason for reason, row in _STILL_WANTED.items() if row.link}
+_WORK_WANTED: Final = {reason for reason, row in _STILL_WANTED.items() if row.work}
 
 
 # Allocated resources
@@ -356,7 +412,24 @@ class _Reported(Protocol):
     @property
     def client_status(self) -> str: ...
     @property
+    def client_description(self) -> str: ...
+    @property
     def deployment_status(self) -> DeploymentStatus | None: ...
+
+
+def has_timed_out(allocation: _Reported) -> bool:
+    """Say whether its agent has killed the tasks because `max_run_duration` was over."""
+    return allocation.client_description == TIMED_OUT
+
+
+def was_cut_short(allocation: _Reported) -> bool:
+    """Say whether it is batch work that counts as failed because a stop killed its tasks."""
+    return allocation.client_description == CUT_SHORT
+
+
+def awaits_reboot(allocation: _Reported) -> bool:
+    """Say whether its node has shut down, and it is to start again when the node is back."""
+    return allocation.client_description.startswith(AWAITS_NODE)
 
 
 def present_health(allocation: _Reported) -> Health:
@@ -516,11 +589,23 @@ class Allocation(Record, frozen=True, kw_only=True):
         """Say whether it was told to stop, and its end has not been reported."""
         return self.is_server_terminal and not self.is_client_terminal
 
+    def was_stopped_for(self, reason: StopReason) -> bool:
+        return self.desired_description == reason
+
+    @property
+    def is_instance_wanted(self) -> bool:
+        """Say whether a deployment that places no new instances still replaces this one."""
+        return self.desired_description in _INSTANCE_WANTED
+
+    @property
+    def is_work_wanted(self) -> bool:
+        """Say whether it was stopped for a move or for its node, not to call its work off."""
+        return self.desired_description in _WORK_WANTED
+
     @property
     def is_unreplaced(self) -> bool:
         """Say whether it was stopped for a move or lost, and has no successor yet."""
-        is_wanted = self.desired_description in (MIGRATING, NODE_DOWN)
-        return is_wanted and not self.next_allocation
+        return self.desired_description in _LINK_WANTED and not self.next_allocation
 
     @property
     def instance(self) -> InstanceName:

@@ -15,7 +15,7 @@ from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.deployments import Census, next_step, presumed_healthy
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.state import State
-from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, Allocation
+from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
@@ -148,7 +148,7 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[str]:
         for one in newest.values()
         if one.client_status in (COMPLETE, LOST) and not one.next_allocation
     ]
-    wanted = [one.id for one in ended if one.desired_description in STILL_WANTED]
+    wanted = [one.id for one in ended if one.is_instance_wanted]
     # An allocation that was lost while an update stopped it delays its replacement too.
     return wanted or [one.id for one in ended if one.client_status == LOST]
 

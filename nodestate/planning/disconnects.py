@@ -8,7 +8,6 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from operator import attrgetter
-from typing import Final
 
 from nodestate.fsm.disconnects import disconnect_of, is_left_to_doubt
 from nodestate.model.allocation import (
@@ -26,8 +25,6 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import Node, NodeStatus
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
-
-RECONNECTED: Final = "alloc not needed due to disconnected client reconnect"
 
 
 class Absence(Enum):

@@ -20,12 +20,12 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
-    NOT_NEEDED,
     NOT_WORKING,
     PENDING,
     RUNNING,
     Allocation,
     Health,
+    StopReason,
     failure_text,
     has_attempts_left,
     present_health,
@@ -144,9 +144,9 @@ class _Judge:
         self, moved: Allocation, allocations: list[Allocation]
     ) -> Missing | None:
         newest = max(allocations, key=BY_CREATION)
-        if newest.desired_description == NOT_NEEDED or any(
-            map(self._serves, allocations)
-        ):
+        if newest.was_stopped_for(StopReason.NOT_NEEDED):
+            return None
+        if any(map(self._serves, allocations)):
             return None
         return self.lack(moved, newest)
 

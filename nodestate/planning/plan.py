@@ -17,13 +17,7 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import CPU, MEMORY
 from nodestate.fsm.deployments import is_stale
 from nodestate.fsm.state import SETTINGS, State
-from nodestate.model.allocation import (
-    FAILED,
-    NODE_DOWN,
-    UPDATING,
-    Allocation,
-    AllocMetric,
-)
+from nodestate.model.allocation import FAILED, Allocation, AllocMetric, StopReason
 from nodestate.model.deployment import has_deployments
 from nodestate.model.encoding import MSGPACK, TIME_NS_MAX
 from nodestate.model.evaluation import (
@@ -612,7 +606,7 @@ class _PlanBuilder:
             selector.keep(request.previous)
             changes.defer(1)
         else:
-            self.stops.append(stop(request.previous, UPDATING))
+            self.stops.append(stop(request.previous, StopReason.UPDATING))
             changes.updated -= 1
             changes.stopped += 1
 
@@ -646,9 +640,9 @@ class _PlanBuilder:
         self._count_bytes(placement)
         if self._system is not None:
             self._system.placed[request.group.name] += 1
-        if request.stop_text and previous is not None:
-            alone = stop(previous, request.stop_text)
-            is_lost = request.stop_text == NODE_DOWN
+        if request.stop_reason is not None and previous is not None:
+            alone = stop(previous, request.stop_reason)
+            is_lost = request.stop_reason is StopReason.NODE_DOWN
             self.stops.append(replace(alone, only_with=placement.id, is_lost=is_lost))
 
     def add_follow_ups(self, found: Reconciled) -> Steps[None]:

@@ -22,29 +22,19 @@ from nodestate.fsm.ends import has_done_its_work
 from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
 from nodestate.model.allocation import (
     COMPLETE,
-    DRAIN_CANCELLED,
     FAILED,
     LOST,
-    MIGRATING,
-    NODE_DOWN,
-    NOT_NEEDED,
-    RESCHEDULED,
-    TIMED_OUT,
-    UPDATING,
     Allocation,
     RescheduleEvent,
     RescheduleTracker,
+    StopReason,
+    has_timed_out,
 )
 from nodestate.model.evaluation import Evaluation, Stop
 from nodestate.model.job import Job, JobType, JobVersionKey, ReschedulePolicy, TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.model.start_first import is_exclusive, starts_first
-from nodestate.planning.disconnects import (
-    RECONNECTED,
-    Absence,
-    absence_of,
-    reconnect_losers,
-)
+from nodestate.planning.disconnects import Absence, absence_of, reconnect_losers
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
 
@@ -149,7 +139,7 @@ class ReconcilerInput(NamedTuple):
 
     def has_ended_early(self, allocation: Allocation) -> bool:
         """Say whether it is complete though its work is not done."""
-        if allocation.client_description == TIMED_OUT:
+        if has_timed_out(allocation):
             return False  # its tasks were killed, but not for a disconnect
         return has_ended_early(allocation, self.view.job_of(allocation))
 
@@ -157,7 +147,7 @@ class ReconcilerInput(NamedTuple):
 class PlacementRequest(NamedTuple):
     """An allocation to place, on `node_key` if that is given.
 
-    It replaces `previous`, which with a `stop_text` is stopped only if the placement
+    It replaces `previous`, which with a `stop_reason` is stopped only if the placement
     succeeds. With `is_update` it may take that one's room. `is_rescheduling` marks the
     replacement of a failed or unknown allocation. With `old_job` it runs that earlier version,
     to which `group` then belongs.
@@ -166,7 +156,7 @@ class PlacementRequest(NamedTuple):
     name: str
     group: TaskGroup
     previous: Allocation | None = None
-    stop_text: str = ""
+    stop_reason: StopReason | None = None
     is_update: bool = False
     is_rescheduling: bool = False
     node_key: NodeKey | None = None
@@ -291,18 +281,20 @@ def previous_ids(requests: Sequence[PlacementRequest]) -> Steps[set[str]]:
     return set((yield from mapped(attrgetter("previous.id"), replacing)))
 
 
-def lost_stop(allocation: Allocation, description: str = NODE_DOWN) -> Stop:
+def lost_stop(
+    allocation: Allocation, reason: StopReason = StopReason.NODE_DOWN
+) -> Stop:
     """Return the stop of an allocation whose node will never report it."""
     return Stop(
         id=allocation.id,
         node_key=allocation.node_key,
-        description=description,
+        description=str(reason),
         is_lost=True,
     )
 
 
-def stop(allocation: Allocation, description: str = NOT_NEEDED) -> Stop:
-    return Stop(id=allocation.id, node_key=allocation.node_key, description=description)
+def stop(allocation: Allocation, reason: StopReason = StopReason.NOT_NEEDED) -> Stop:
+    return Stop(id=allocation.id, node_key=allocation.node_key, description=str(reason))
 
 
 # A restore may have given several the same index.
@@ -325,8 +317,10 @@ def sweep_lost(
     is_job_wanted = inputs.job is not None and not inputs.job.stop
 
     def lost(one: Allocation) -> Stop:
-        is_surplus = is_job_wanted and one.desired_description == NOT_NEEDED
-        return lost_stop(one, NOT_NEEDED if is_surplus else NODE_DOWN)
+        is_surplus = is_job_wanted and one.was_stopped_for(StopReason.NOT_NEEDED)
+        return lost_stop(
+            one, StopReason.NOT_NEEDED if is_surplus else StopReason.NODE_DOWN
+        )
 
     swept = yield from filtered(
         lambda one: one.is_stopping and inputs.is_gone(one), allocations
@@ -621,11 +615,12 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         own = yield from filtered(
             lambda one: (
                 one.job_create_index == job.create_index
-                and one.desired_description != DRAIN_CANCELLED
+                and not one.was_stopped_for(StopReason.DRAIN_CANCELLED)
             ),
             allocations,
         )
-        newest = dict((yield from mapped(lambda one: (one.name, one), own)))
+        own_names = yield from mapped(attrgetter("name"), own)
+        newest = dict(zip(own_names, own, strict=True))
         left = yield from filtered(attrgetter("is_unreplaced"), list(newest.values()))
         found.unreplaced = {one.name: one for one in left}
     return found
@@ -639,8 +634,9 @@ def _classify(
         if count % STEP_RECORDS == 0:
             yield
         # A cancelled copy is newer than the allocation that stayed, yet replaces nothing.
-        if sets.vacated and allocation.desired_description != DRAIN_CANCELLED:
-            sets.vacated.pop(allocation.name, None)
+        is_vacated = allocation.name in sets.vacated
+        if is_vacated and not allocation.was_stopped_for(StopReason.DRAIN_CANCELLED):
+            del sets.vacated[allocation.name]
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)
         elif allocation.is_unknown and not (
@@ -726,7 +722,7 @@ def _classify_terminal(
 
 def _is_last_run(group: TaskGroup, stopped: Allocation) -> bool:
     """Say whether stopped batch work is done, or may not wait for room to run again."""
-    if stopped.desired_description != MIGRATING:
+    if not stopped.was_stopped_for(StopReason.MIGRATING):
         return stopped.is_successful
     policy = group.reschedule_policy
     if policy is not None and not (policy.attempts or policy.unlimited):
@@ -778,7 +774,7 @@ def _follow_copies(
         if inputs.runs_beside_copy(one):
             sets.outgoing.append(one)
         else:
-            found.stops.append(_stop_or_lose(inputs, one, MIGRATING))
+            found.stops.append(_stop_or_lose(inputs, one, StopReason.MIGRATING))
             found.changes_of(group.name).stopped += 1
     if alone := (yield from sets.without_copy(inputs.view, group)):
         sets.migrating += alone
@@ -802,7 +798,7 @@ def _stop_reconnect_losers(
     if losers:
         yield from sets.drop(losers)
         found.stops += yield from mapped(
-            lambda one: _stop_or_lose(inputs, one, RECONNECTED), losers
+            lambda one: _stop_or_lose(inputs, one, StopReason.RECONNECTED), losers
         )
         found.changes_of(group.name).stopped += len(losers)
 
@@ -840,11 +836,13 @@ def _stop_surplus(
 
 
 def _stop_or_lose(
-    inputs: ReconcilerInput, allocation: Allocation, text: str = NOT_NEEDED
+    inputs: ReconcilerInput,
+    allocation: Allocation,
+    reason: StopReason = StopReason.NOT_NEEDED,
 ) -> Stop:
     """Return a stop without replacement; as lost if the node is gone."""
     is_lost = not allocation.is_terminal and inputs.is_gone(allocation)
-    return lost_stop(allocation) if is_lost else stop(allocation, text)
+    return lost_stop(allocation) if is_lost else stop(allocation, reason)
 
 
 def _highest_first(allocations: list[Allocation]) -> Steps[list[Allocation]]:
@@ -881,7 +879,11 @@ def _update(
             changes.ignored += 1
             continue
         request = PlacementRequest(
-            allocation.name, group, allocation, stop_text=UPDATING, is_update=True
+            allocation.name,
+            group,
+            allocation,
+            stop_reason=StopReason.UPDATING,
+            is_update=True,
         )
         if versions.needs_replacement(allocation):
             found.replacements.append(request)
@@ -942,7 +944,11 @@ def _place(
     changes, steady = found.changes_of(group.name), inputs.steady_in(group)
     found.placements += yield from mapped(
         lambda failed: PlacementRequest(
-            failed.name, group, failed, stop_text=RESCHEDULED, is_rescheduling=True
+            failed.name,
+            group,
+            failed,
+            stop_reason=StopReason.RESCHEDULED,
+            is_rescheduling=True,
         ),
         (yield from ordered(sets.now, _by_number)),
     )
@@ -970,10 +976,11 @@ def _place(
         if inputs.runs_beside_copy(marked):
             found.outgoing_ids[marked.id] = marked.id
         elif inputs.needs_room_to_move(marked):
-            text = NODE_DOWN if is_gone else MIGRATING
-            request = request._replace(stop_text=text, is_update=True)
+            reason = StopReason.NODE_DOWN if is_gone else StopReason.MIGRATING
+            request = request._replace(stop_reason=reason, is_update=True)
         else:
-            found.stops.append((lost_stop if is_gone else stop)(marked, MIGRATING))
+            make_stop = lost_stop if is_gone else stop
+            found.stops.append(make_stop(marked, StopReason.MIGRATING))
         found.placements.append(request)
     changes.migrated += len(sets.migrating)
 

@@ -29,10 +29,9 @@ from nodestate.model.allocation import (
     NOT_WORKING,
     PENDING,
     RUNNING,
-    STILL_WANTED,
-    UPDATING,
     Allocation,
     Health,
+    StopReason,
     present_health,
 )
 from nodestate.model.deployment import (
@@ -379,7 +378,7 @@ class Rollout:
         changes.updated = len(chosen)
         replacements = yield from mapped(
             lambda one: PlacementRequest(
-                one.name, group, one, stop_text=UPDATING, is_update=True
+                one.name, group, one, stop_reason=StopReason.UPDATING, is_update=True
             ),
             chosen,
         )
@@ -524,10 +523,7 @@ class Rollout:
                 previous.next_allocation and not previous.is_outgoing
             ):
                 continue
-            if (
-                request.previous is None
-                and previous.desired_description not in STILL_WANTED
-            ):
+            if request.previous is None and not previous.is_instance_wanted:
                 continue
             repair = request._replace(previous=previous)
             repairs.append(

@@ -5,13 +5,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from nodestate.fsm.shutdowns import is_awaited
-from nodestate.model.allocation import (
-    NODE_TAINTED,
-    UPDATING,
-    Allocation,
-    Health,
-    present_health,
-)
+from nodestate.model.allocation import Allocation, Health, StopReason, present_health
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.planning.disconnects import Absence
@@ -102,9 +96,9 @@ def reconcile_system(
                 and previous.is_client_terminal
                 and not previous.is_server_terminal
             )
-            stop_text = UPDATING if is_rerun else ""
+            stop_reason = StopReason.UPDATING if is_rerun else None
             found.placements.append(
-                PlacementRequest(name, group, previous, stop_text, node_key=key)
+                PlacementRequest(name, group, previous, stop_reason, node_key=key)
             )
             found.changes_of(group.name).placed += 1
     return found
@@ -140,7 +134,12 @@ def _compare(
             is_ended = False
         else:
             update = PlacementRequest(
-                name, group, allocation, UPDATING, is_update=True, node_key=place[0]
+                name,
+                group,
+                allocation,
+                StopReason.UPDATING,
+                is_update=True,
+                node_key=place[0],
             )
             is_ended = not _reconcile_on_node(
                 inputs, job, update, stages.get(group.name), versions, found
@@ -196,7 +195,7 @@ def _reconcile_on_node(
         is_awaited(node)
         and present_health(allocation) in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)
     ):
-        found.stops.append(stop(allocation, NODE_TAINTED))
+        found.stops.append(stop(allocation, StopReason.NODE_TAINTED))
         changes.migrated += 1
         return False
     is_open = is_ready(node)

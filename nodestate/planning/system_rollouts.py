@@ -22,8 +22,8 @@ from nodestate.fsm.system_failures import failed_deployment
 from nodestate.model.allocation import (
     NOT_WORKING,
     RUNNING,
-    UPDATING,
     Allocation,
+    StopReason,
     present_health,
 )
 from nodestate.model.deployment import (
@@ -166,7 +166,12 @@ class SystemRollout:
                 return
             new_name = self._new_names.get(one.id, one.name)
             yield PlacementRequest(
-                new_name, group, one, UPDATING, is_update=True, node_key=one.node_key
+                new_name,
+                group,
+                one,
+                StopReason.UPDATING,
+                is_update=True,
+                node_key=one.node_key,
             )
 
     def plan(self, *, is_cut: bool) -> DeploymentPlan | None:

@@ -5,6 +5,7 @@ Logs of that release are replayed for ever, so the copies of its rules here must
 
 from itertools import product
 
+import pytest
 from msgspec import UNSET
 
 from nodestate.fsm.allocations import is_expendable
@@ -16,15 +17,18 @@ from nodestate.fsm.availability import (
     is_serving,
 )
 from nodestate.model.allocation import (
+    _STILL_WANTED,
     CLIENT_STATUSES,
     NOT_WORKING,
     UNKNOWN,
     Allocation,
     DeploymentStatus,
     Health,
+    StopReason,
     present_health,
 )
 from nodestate.model.node import NodeStatus
+from nodestate.planning.reconcile import lost_stop, stop
 from tests.build import node
 
 # Health, as released
@@ -122,3 +126,50 @@ def test_the_rules_on_health_decide_as_released():
         assert health_to_remember(one) is remembered, one
         assert is_available(view, one) is (is_running and health_now(one) is True), one
         assert is_serving(view, one) is (is_running and remembered is True), one
+
+
+# Reasons for a stop, as released
+
+MIGRATING = "alloc is being migrated"
+NODE_DOWN = "alloc is lost since its node is down"
+NODE_TAINTED = "alloc not needed as node is tainted"
+DRAIN_CANCELLED = "alloc not needed as the drain was cancelled"
+TEXTS = {
+    "",
+    MIGRATING,
+    NODE_DOWN,
+    NODE_TAINTED,
+    DRAIN_CANCELLED,
+    "alloc not needed due to job update",
+    "alloc is being updated due to job update",
+    "alloc was rescheduled because it failed",
+    "alloc not needed as its predecessor has finished the work",
+    "alloc not needed due to disconnected client reconnect",
+    "alloc is lost since its node's agent comes from another cluster",
+    "alloc not needed as the hold of its node rule has ended",
+}
+
+
+def test_the_reasons_are_the_released_texts_and_each_has_a_row():
+    assert set(StopReason) == TEXTS
+    assert set(_STILL_WANTED) == set(StopReason)
+
+
+@pytest.mark.parametrize("text", [*sorted(TEXTS), "a text of Nomad"])
+def test_the_same_is_still_wanted_as_released(text):
+    ended = Allocation(desired_description=text)
+    replaced = Allocation(desired_description=text, next_allocation="a2")
+
+    assert ended.is_instance_wanted is (
+        text in ("", NODE_DOWN, DRAIN_CANCELLED, MIGRATING)
+    )
+    assert ended.is_work_wanted is (text in (MIGRATING, NODE_DOWN, NODE_TAINTED))
+    assert ended.is_unreplaced is (text in (MIGRATING, NODE_DOWN))
+    assert not replaced.is_unreplaced
+
+
+@pytest.mark.parametrize("make", [stop, lost_stop])
+def test_a_stop_holds_the_plain_text_of_its_reason(make):
+    description = make(Allocation(), StopReason.MIGRATING).description
+
+    assert (type(description), description) == (str, MIGRATING)

@@ -3,8 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.ends import CUT_SHORT
-from nodestate.model.allocation import DONE_MEANWHILE, TIMED_OUT, TaskEvent, TaskState
+from nodestate.model.allocation import (
+    CUT_SHORT,
+    TIMED_OUT,
+    StopReason,
+    TaskEvent,
+    TaskState,
+)
 from nodestate.model.job import JobType, ReschedulePolicy
 from tests.build import new_state
 from tests.planning.clusters import JOB, roomy
@@ -152,7 +157,7 @@ def test_work_that_finishes_as_it_is_moved_does_not_run_again():
 
     site.report(site.old, **ending(FINISHED))
 
-    assert site.new.desired_description == DONE_MEANWHILE
+    assert site.new.desired_description == StopReason.DONE_MEANWHILE
     assert site.new.alloc_modify_index == site.index
     assert site.register(site.wanted).lead().live() == []
     assert site.rest().register(site.wanted).lead().job.status == "dead"
@@ -164,7 +169,7 @@ def test_finished_work_spares_the_last_of_a_chain_of_replacements():
 
     site.report(site.old, **ending(FINISHED))
 
-    assert site.new.desired_description == DONE_MEANWHILE
+    assert site.new.desired_description == StopReason.DONE_MEANWHILE
     assert site.rest().register(site.wanted).lead().job.status == "dead"
 
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.allocation import UPDATING
+from nodestate.model.allocation import StopReason
 from nodestate.model.command import UpdateSetting
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType, UpdateStrategy
 from nodestate.model.settings import SchedulerSettings
@@ -447,5 +447,5 @@ def test_a_finished_run_is_marked_as_stopped_when_the_next_version_runs():
     assert (new.name, new.task_group) == ("job.web[0]", "web")
     assert (new.node_key, new.previous_allocation) == (ended.node_key, ended.id)
     assert [(one.id, one.description) for one in found.plan.stops] == [
-        (ended.id, UPDATING)
+        (ended.id, StopReason.UPDATING)
     ]

@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
-    NOT_NEEDED,
     AllocMetric,
     DeploymentStatus,
     DesiredTransition,
+    StopReason,
     TaskEvent,
     TaskState,
 )
@@ -82,7 +82,7 @@ class Moved:
             "unhealthy",
         ),
         (SERVICE, {"client_status": "failed"}, "failed"),
-        (SERVICE, {"desired_description": NOT_NEEDED} | STOPPED, None),
+        (SERVICE, {"desired_description": StopReason.NOT_NEEDED} | STOPPED, None),
         (SERVICE, SETTLED | {"on": THIRD_PARTY}, None),
         (SERVICE, YOUNG | {"on": THIRD_PARTY}, "health"),
         (SERVICE, SETTLED | {"on": THIRD_PARTY, "has_reported_health": True}, "health"),

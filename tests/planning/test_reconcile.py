@@ -101,7 +101,7 @@ def test_what_is_replaced_stops_only_with_its_replacement():
 
     (wanted,) = found.found.replacements
     assert wanted.is_update
-    assert wanted.stop_text == "alloc is being updated due to job update"
+    assert wanted.stop_reason == "alloc is being updated due to job update"
     assert wanted.previous is not None
     assert not found.found.stops
 
@@ -154,7 +154,7 @@ def test_what_is_marked_moves(marked, count, stopped, placed):
         if stop.description == "alloc is being migrated"
     }
     assert migrating == {w.previous.id for w in moved if w.previous}
-    assert not any(w.stop_text for w in moved), "it stops whatever becomes of them"
+    assert not any(w.stop_reason for w in moved), "it stops whatever becomes of them"
 
 
 @pytest.mark.row("RC20", "RC21")
@@ -267,7 +267,7 @@ def test_what_is_due_is_replaced(kind, ago_s, is_now):
     if is_now:
         (placement,) = found.found.placements
         assert placement.is_rescheduling
-        assert placement.stop_text == "alloc was rescheduled because it failed"
+        assert placement.stop_reason == "alloc was rescheduled because it failed"
 
 
 @pytest.mark.row("RC30")

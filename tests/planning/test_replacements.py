@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.allocation import NOT_NEEDED, TIMED_OUT, TaskEvent, TaskState
+from nodestate.model.allocation import TIMED_OUT, StopReason, TaskEvent, TaskState
 from nodestate.model.node import NodeStatus
 from nodestate.planning.deployments import view_deployment
 from nodestate.planning.reconcile import COMPLETED_AGAIN_NS
@@ -308,5 +308,5 @@ def test_a_surplus_allocation_that_is_lost_does_not_come_back_beside_canaries():
 
     lost = cluster.state.allocations[surplus[0].id]
     assert (lost.client_status, lost.next_allocation) == ("lost", "")
-    assert lost.desired_description == NOT_NEEDED
+    assert lost.desired_description == StopReason.NOT_NEEDED
     assert len(cluster.instances()) == 2

@@ -5,7 +5,7 @@ from hypothesis import given, strategies as st
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from nodestate.model.allocation import DRAIN_CANCELLED, DesiredTransition
+from nodestate.model.allocation import DesiredTransition, StopReason
 from nodestate.model.command import (
     MarkAllocations,
     PromoteDeployment,
@@ -144,7 +144,9 @@ def test_a_cancel_stops_the_copy_unless_that_serves_already():
         cluster.now_ns += 1
         cluster.stop_drain(0)
 
-    assert waiting.state.allocations[copy.id] == stopped(waiting, copy, DRAIN_CANCELLED)
+    assert waiting.state.allocations[copy.id] == stopped(
+        waiting, copy, StopReason.DRAIN_CANCELLED
+    )
     assert waiting.old == replace(
         old,
         desired_transition=DesiredTransition(),

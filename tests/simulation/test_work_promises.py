@@ -7,7 +7,7 @@ from cluster.checkers.replacements import shown_as_live, unexplained_gaps
 from cluster.checkers.rollouts import check_entry
 from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.allocation import STOP, UPDATING
+from nodestate.model.allocation import STOP, StopReason
 from nodestate.model.command import UpdateEvaluations
 from nodestate.model.event import AllocationUpdated, StateRestored
 from tests.planning.rolling import running
@@ -119,7 +119,7 @@ def test_an_update_may_stop_up_to_its_limit(block, limit, stopped_count):
     before, stopped = cluster.state.shallow_copy(), cluster.live()[:stopped_count]
 
     events = change(
-        cluster, *stopped, desired_status=STOP, desired_description=UPDATING
+        cluster, *stopped, desired_status=STOP, desired_description=StopReason.UPDATING
     )
 
     found = list(check_entry(before, cluster.state, NOTHING, events))

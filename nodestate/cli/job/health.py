@@ -21,13 +21,14 @@ from nodestate.cli.terminal import columns, short_id
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.model.allocation import (
-    AWAITS_NODE,
     COMPLETE,
     FAILED,
     RUN,
     RUNNING,
     TIMED_OUT,
+    awaits_reboot,
     failing_task,
+    has_timed_out,
 )
 from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK
 from nodestate.model.evaluation import Trigger
@@ -65,13 +66,13 @@ def _is_unhealthy(one: Allocation) -> bool:
 
 
 def _failure_of(one: Allocation) -> _Failure | None:
-    if one.client_description == TIMED_OUT:
+    if has_timed_out(one):
         return _Failure(one, TIMED_OUT, "")
     is_down = one.client_status == FAILED
     is_up = one.desired_status == RUN and one.client_status in {"pending", RUNNING}
     if not (is_down or is_up):
         return None
-    if is_up and one.client_description.startswith(AWAITS_NODE):
+    if is_up and awaits_reboot(one):
         return _Failure(one, one.client_description, "")
     if found := failing_task(one.task_states):
         task, event = found
@@ -309,7 +310,7 @@ async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
     ailing_ids = {one.alloc_id for one in instances if not one.is_healthy}
     sample_ids = {one.task_group: one.id for one in current if not rollout}.values()
     for one in current:
-        is_done = one.client_status == COMPLETE and one.client_description != TIMED_OUT
+        is_done = one.client_status == COMPLETE and not has_timed_out(one)
         if (is_batch and is_done) or not (group := job.group(one.task_group)):
             continue
         name, status = f'allocation "{one.id}"', one.deployment_status

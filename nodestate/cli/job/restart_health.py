@@ -15,8 +15,8 @@ from nodestate.model.allocation import (
     PENDING,
     RUN,
     RUNNING,
-    TIMED_OUT,
     TaskState,
+    has_timed_out,
 )
 from nodestate.model.job import POSTSTOP, TaskGroup
 from nodestate.model.text import NANOSECONDS, excerpt
@@ -35,7 +35,7 @@ def starts_of(allocation: Allocation) -> Starts:
 def ending(allocation: Allocation, *, may_complete: bool) -> str:
     """Return why an allocation can no longer get healthy; "" if it still can."""
     status = allocation.client_status
-    if status in {FAILED, LOST} or allocation.client_description == TIMED_OUT:
+    if status in {FAILED, LOST} or has_timed_out(allocation):
         return ": ".join(filter(None, (f"is {status}", cause_of(allocation))))
     if allocation.desired_status != RUN:
         return ": ".join(filter(None, ("was stopped", allocation.desired_description)))

@@ -45,6 +45,7 @@ from nodestate.model.allocation import (
     TaskState,
     devices_of,
     failure_text,
+    has_timed_out,
 )
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
@@ -104,7 +105,7 @@ def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
 
 def cause_of(allocation: Allocation) -> str:
     """Return why an allocation has failed, or restarts a task; "" if it does neither."""
-    if allocation.client_description == TIMED_OUT:
+    if has_timed_out(allocation):
         return TIMED_OUT
     has_failed = allocation.client_status == FAILED
     return failure_text(allocation.task_states) or (
