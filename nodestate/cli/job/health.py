@@ -12,8 +12,18 @@ from typing import Final, NamedTuple
 
 from nodestate.cli.flags import duration
 from nodestate.cli.job.failures import stderr_lines
-from nodestate.cli.job.restart_health import awaited_check, awaited_task, ending
 from nodestate.cli.job.shortages import node_shortage
+from nodestate.cli.job.wait_verdict import (
+    Done,
+    Failed,
+    Observed,
+    Verdict,
+    Waiting,
+    judge,
+    judge_allocation,
+    judge_version,
+    needs_checks,
+)
 from nodestate.cli.job.work import CHECKS_S_MAX, cause_of, failure_report, newest_first
 from nodestate.cli.lookup import act_on_job
 from nodestate.cli.session import CommandError, Session, command, duration_flag
@@ -30,9 +40,7 @@ from nodestate.model.allocation import (
     failing_task,
     has_timed_out,
 )
-from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK
-from nodestate.model.evaluation import Trigger
-from nodestate.model.job import DEFAULT_UPDATE, Job, TaskGroup, version_key
+from nodestate.model.job import DEFAULT_UPDATE, Job, TaskGroup
 from nodestate.model.service import CRITICAL, PASSING, WARNING
 from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import CheckResult
@@ -61,7 +69,7 @@ class _Failure(NamedTuple):
     """The task whose stderr may say more, if any."""
 
 
-def _is_unhealthy(one: Allocation) -> bool:
+def _was_judged_unhealthy(one: Allocation) -> bool:
     return one.deployment_status is not None and one.deployment_status.healthy is False
 
 
@@ -80,9 +88,9 @@ def _failure_of(one: Allocation) -> _Failure | None:
         return _Failure(one, cause_of(one), logging_task)
     for task, state in sorted((one.task_states or {}).items()):
         for event in reversed(state.events or ()):
-            if event.type == _UNHEALTHY and _is_unhealthy(one):
+            if event.type == _UNHEALTHY and _was_judged_unhealthy(one):
                 return _Failure(one, f'task "{task}": {event.cause}', task)
-    if is_down or _is_unhealthy(one):
+    if is_down or _was_judged_unhealthy(one):
         return _Failure(one, cause_of(one) or "its node has reported no cause", "")
     return None
 
@@ -99,8 +107,8 @@ def _failures(
         slot = one.name, one.node_id if job.type.runs_on_every_node else ""
         is_replaced = newest_index.setdefault(slot, one.create_index) > one.create_index
         if failure := _failure_of(one):
-            is_over = job.stop or one.desired_status != RUN
-            is_over |= is_replaced and one.client_status in {FAILED, COMPLETE}
+            is_superseded = is_replaced and one.client_status in {FAILED, COMPLETE}
+            is_over = job.stop or one.desired_status != RUN or is_superseded
             key = one.task_group, failure.cause
             (past if is_over else current).setdefault(key, failure)
     others = [one for key, one in past.items() if key not in current]
@@ -173,7 +181,9 @@ async def show_services(
         return
     checked = [
         one.id
-        for one in sorted(newest_first(allocations), key=_is_unhealthy, reverse=True)
+        for one in sorted(
+            newest_first(allocations), key=_was_judged_unhealthy, reverse=True
+        )
         if one.client_status == RUNNING
         and (
             one.version != job.version
@@ -249,7 +259,7 @@ def _show_checks(
 )
 async def _wait(session: Session, client: Client, job: str) -> None:
     """Wait until a job's current version is healthy, or has done all its work."""
-    clock, said, known, since_s = session.clock, "", set[int](), 0.0
+    clock = session.clock
     end_s = clock.monotonic_s() + duration_flag(session, "timeout") / NANOSECONDS
     read = partial(client.jobs.read, query=_LATEST)
     first = await act_on_job(client, job, read, kind="job")
@@ -257,88 +267,79 @@ async def _wait(session: Session, client: Client, job: str) -> None:
         raise CommandError(f'Job "{first.id}" runs nothing itself: wait for a child')
     updates = (one.update or DEFAULT_UPDATE for one in first.task_groups)
     steady_s = max(one.min_healthy_time for one in updates) / NANOSECONDS
+    last_awaited = ""
+    known_starts = frozenset[int]()
+    steady_since_s = 0.0
     while True:
-        try:
-            awaited, starts = await _look(client, first)
-        except NodestateError as error:
-            if "job not found" in str(error):
-                raise CommandError("The job was purged") from error
-            if not is_temporary(error):
-                raise
-            awaited, starts = f"an answer ({error})", set()
-        if awaited or starts != known:  # a task may crash and start between two looks
-            known, since_s = starts, clock.monotonic_s()
-        if starts and clock.monotonic_s() < since_s + steady_s:
+        verdict = await _read_verdict(client, first)
+        if isinstance(verdict, Failed):
+            raise CommandError(verdict.reason)
+        awaited = verdict.awaited if isinstance(verdict, Waiting) else ""
+        starts = verdict.unjudged_starts if isinstance(verdict, Done) else frozenset()
+        # A task may crash and start again between two rounds: only its start time tells.
+        if awaited or starts != known_starts:
+            known_starts = starts
+            steady_since_s = clock.monotonic_s()
+        if starts and clock.monotonic_s() < steady_since_s + steady_s:
             awaited = f"tasks to run for {steady_s:g}s without a restart"
         if not awaited:
             break
         if clock.monotonic_s() >= end_s:
             raise CommandError(f"Timed out waiting for {awaited}", EXIT_TIMEOUT)
-        if awaited != said:
+        if awaited != last_awaited:
             session.console.output(f"{session.now()}: Waiting for {awaited}")
-        said = awaited
+        last_awaited = awaited
         await clock.sleep(LOOK_EVERY_S)
     end = "is complete" if first.type.runs_to_completion else "is healthy"
     end = end if any(x.count for x in first.task_groups) else "wants no allocations"
     session.console.output(f'Version {first.version} of job "{first.id}" {end}')
 
 
-async def _look(client: Client, first: Job) -> tuple[str, set[int]]:
-    """Raise a failure; return what is awaited, or else the starts that no verdict covers."""
-    before = await client.jobs.evaluations(first.id, _LATEST)
-    listed = await client.jobs.allocations(first.id, _LATEST)
-    job = await client.jobs.read(first.id, _LATEST)
-    evaluations = await client.jobs.evaluations(job.id, _LATEST)
-    is_settled = before == evaluations and all(one.is_terminal for one in evaluations)
-    deployments = await client.jobs.deployments(job.id, _LATEST)
-    own = (one for one in deployments if one.job_version == first.version)
-    rollout = max(own, key=lambda one: one.create_index, default=None)
-    active = rollout if rollout and rollout.is_active else None
-    recent = [x for x in evaluations if x.modify_index >= job.job_modify_index]
-    is_submitted = any(x.triggered_by == Trigger.JOB_REGISTER for x in recent)
-    for ended in (x for x in deployments if x.status == DEPLOYMENT_FAILED):
-        why, age = ended.status_description, job.version - ended.job_version
-        is_undone = age == 1 and ROLLING_BACK.format("") in why
-        if ended is rollout or (is_undone and not is_submitted):
-            raise CommandError(f"The deployment has ended: {why}")
-    if job.stop or version_key(job) != version_key(first):
-        raise CommandError(f"The job was {'stopped' if job.stop else 'changed'}")
-    is_batch, starts = job.type.runs_to_completion, set[int]()
-    current = [x for x in listed if x.version == job.version and not x.next_allocation]
-    current = [x for x in current if is_batch or x.desired_status == RUN]
-    instances = await client.services.of_job(job.id, _LATEST)
-    ailing_ids = {one.alloc_id for one in instances if not one.is_healthy}
-    sample_ids = {one.task_group: one.id for one in current if not rollout}.values()
-    for one in current:
-        is_done = one.client_status == COMPLETE and not has_timed_out(one)
-        if (is_batch and is_done) or not (group := job.group(one.task_group)):
-            continue
-        name, status = f'allocation "{one.id}"', one.deployment_status
-        if is_settled and not active and (why := ending(one, may_complete=False)):
-            raise CommandError(f"The {name} {why}")
-        if task := awaited_task(one, group, {}, may_complete=is_batch):
-            return f"{task} in {name}", set()
-        was_never_well = status and status.healthy is False and not status.checks
-        # The registry counts checks that updates ignore, and lags behind a changed one.
-        is_asked = not is_batch and (one.id in ailing_ids or one.id in sample_ids)
-        results = await _checks_of(client, one.id) if is_asked else None
-        states = one.task_states or {}
-        up = {"", *(task for task in states if states[task].state == RUNNING)}
-        if check := awaited_check((x for x in results or () if x.task in up), {}):
-            return f"{check} in {name}", set()
-        if is_batch or was_never_well or (one.id in ailing_ids and not results):
-            return f"{name} to {'end' if is_batch else 'pass its checks'}", set()
-        judged_ns = status.timestamp.ns if status and status.healthy else 0
-        starts |= {ns for x in states.values() if (ns := x.started_at.ns) > judged_ns}
-    if active and not any(x.is_blocked for x in evaluations):
-        return f"the deployment: {active.status_description}", set()
-    counts = Counter(one.task_group for one in current)
-    is_short = any(counts[one.name] < one.count for one in job.task_groups)
-    # Only the scheduler knows on how many nodes a job for every node is to run.
-    if not (is_short or active) and (is_settled or not job.type.runs_on_every_node):
-        return "", starts
-    failed = next((x.failed_tg_allocs for x in recent if x.failed_tg_allocs), None)
-    why = await failure_report(client, failed, job) or await node_shortage(client, job)
-    if is_batch and is_settled:
-        raise CommandError(f"Not all work of version {job.version} has run\n{why}")
-    return f"version {job.version} to be placed\n{why}".strip(), set()
+async def _read_verdict(client: Client, awaited_job: Job) -> Verdict:
+    """Read and judge once; servers that cannot answer for now are waited for."""
+    try:
+        observed = await _observe(client, awaited_job)
+        verdict = judge(observed)
+        if isinstance(verdict, Done) or not verdict.is_unplaced:
+            return verdict
+        why = await _why_unplaced(client, observed)
+    except NodestateError as error:
+        if "job not found" in str(error):
+            raise CommandError("The job was purged") from error
+        if not is_temporary(error):
+            raise
+        return Waiting(f"an answer ({error})")
+    if isinstance(verdict, Failed):
+        return Failed(f"{verdict.reason}\n{why}")
+    return Waiting(f"{verdict.awaited}\n{why}".strip())
+
+
+async def _observe(client: Client, awaited_job: Job) -> Observed:
+    """Read what `judge` needs. Stop at the first problem, which decides the verdict."""
+    id_ = awaited_job.id
+    observed = Observed(
+        awaited_job=awaited_job,
+        evaluations_before=await client.jobs.evaluations(id_, _LATEST),
+        allocations=await client.jobs.allocations(id_, _LATEST),
+        job=await client.jobs.read(id_, _LATEST),
+        evaluations=await client.jobs.evaluations(id_, _LATEST),
+        deployments=await client.jobs.deployments(id_, _LATEST),
+    )
+    if judge_version(observed):
+        return observed
+    instances = await client.services.of_job(id_, _LATEST)
+    observed.failing_ids = {one.alloc_id for one in instances if not one.is_healthy}
+    for one in observed.unfinished:
+        if needs_checks(observed, one):
+            observed.checks[one.id] = await _checks_of(client, one.id) or []
+        if judge_allocation(observed, one):
+            break
+    return observed
+
+
+async def _why_unplaced(client: Client, observed: Observed) -> str:
+    failures = (one.failed_tg_allocs for one in observed.recent_evaluations)
+    report = await failure_report(
+        client, next(filter(None, failures), None), observed.job
+    )
+    return report or await node_shortage(client, observed.job)

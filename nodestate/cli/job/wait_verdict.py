@@ -1,0 +1,239 @@
+"""The verdict of `job wait` on what it has read: done, failed or waiting.
+
+Nothing here reads from a server or a clock; `health` does that.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from nodestate.cli.job.restart_health import awaited_check, awaited_task, ending
+from nodestate.model.allocation import (
+    COMPLETE,
+    RUN,
+    RUNNING,
+    Health,
+    has_timed_out,
+    present_health,
+)
+from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK, Deployment
+from nodestate.model.evaluation import Evaluation, Trigger
+from nodestate.model.job import Job, version_key
+from nodestate.wire.agent_proxy import CheckResult
+from nodestate.wire.work import Allocation
+
+
+@dataclass(frozen=True)
+class Done:
+    """The version is healthy, or has done all its work."""
+
+    unjudged_starts: frozenset[int] = frozenset()
+    """The start times of tasks, in ns, that no healthy verdict has followed."""
+
+
+@dataclass(frozen=True)
+class Failed:
+    """The version can no longer become healthy, or finish its work."""
+
+    reason: str
+    is_unplaced: bool = False
+    """Allocations are missing; the caller can read why."""
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """The version may yet become healthy; `awaited` completes "Waiting for ..."."""
+
+    awaited: str
+    is_unplaced: bool = False
+    """Allocations are missing; the caller can read why."""
+
+
+Verdict = Done | Failed | Waiting
+
+
+@dataclass
+class Observed:
+    """What one round of reads has found, in the order of the reads."""
+
+    awaited_job: Job
+    """The job as it was when the wait began."""
+    evaluations_before: Sequence[Evaluation]
+    allocations: Sequence[Allocation]
+    job: Job
+    evaluations: Sequence[Evaluation]
+    deployments: Sequence[Deployment]
+    failing_ids: set[str] = field(default_factory=set)
+    """The allocations that have an unhealthy instance in the service registry."""
+    checks: dict[str, list[CheckResult]] = field(default_factory=dict)
+    """By allocation, the results from its agent; none if that was not asked or is silent."""
+
+    @cached_property
+    def is_settled(self) -> bool:
+        """Say whether the scheduler had nothing to do while the allocations were read."""
+        if self.evaluations_before != self.evaluations:
+            return False
+        return all(one.is_terminal for one in self.evaluations)
+
+    @cached_property
+    def recent_evaluations(self) -> list[Evaluation]:
+        """Return the evaluations that were written with the job's last change, or later."""
+        changed_index = self.job.job_modify_index
+        return [one for one in self.evaluations if one.modify_index >= changed_index]
+
+    @cached_property
+    def deployment(self) -> Deployment | None:
+        """Return the latest deployment of the awaited version."""
+        version = self.awaited_job.version
+        own = (one for one in self.deployments if one.job_version == version)
+        return max(own, key=lambda one: one.create_index, default=None)
+
+    @cached_property
+    def active_deployment(self) -> Deployment | None:
+        latest = self.deployment
+        return latest if latest and latest.is_active else None
+
+    @cached_property
+    def current(self) -> list[Allocation]:
+        """Return the version's allocations that are not replaced, nor stopped unless batch."""
+        is_batch = self.job.type.runs_to_completion
+        return [
+            one
+            for one in self.allocations
+            if one.version == self.job.version
+            and not one.next_allocation
+            and (is_batch or one.desired_status == RUN)
+        ]
+
+    @cached_property
+    def unfinished(self) -> list[Allocation]:
+        """Return the current allocations of the job's groups, without batch work that is done."""
+        is_batch = self.job.type.runs_to_completion
+        found = []
+        for one in self.current:
+            is_done = (
+                is_batch and one.client_status == COMPLETE and not has_timed_out(one)
+            )
+            if not is_done and self.job.group(one.task_group):
+                found.append(one)
+        return found
+
+    @cached_property
+    def sample_ids(self) -> set[str]:
+        """Return one allocation of each group, unless a deployment judges the checks."""
+        if self.deployment:
+            return set()
+        return set({one.task_group: one.id for one in self.current}.values())
+
+
+def judge(observed: Observed) -> Verdict:
+    """Judge the version, then each allocation, then the placement; the first problem counts."""
+    if failed := judge_version(observed):
+        return failed
+    for allocation in observed.unfinished:
+        if problem := judge_allocation(observed, allocation):
+            return problem
+    return _judge_placement(observed) or Done(_unjudged_starts(observed.unfinished))
+
+
+def judge_version(observed: Observed) -> Failed | None:
+    """Return a failure if the version's deployment has failed, or the version is gone."""
+    job = observed.job
+    is_submitted = any(
+        one.triggered_by == Trigger.JOB_REGISTER for one in observed.recent_evaluations
+    )
+    for deployment in observed.deployments:
+        if deployment.status != DEPLOYMENT_FAILED:
+            continue
+        why = deployment.status_description
+        # A rollback makes a new version, which may be healthy before the wait begins. It
+        # counts as a failure until somebody submits the job again.
+        is_previous = deployment.job_version == job.version - 1
+        is_rolled_back = is_previous and ROLLING_BACK.format("") in why
+        if deployment is observed.deployment or (is_rolled_back and not is_submitted):
+            return Failed(f"The deployment has ended: {why}")
+    if job.stop:
+        return Failed("The job was stopped")
+    if version_key(job) != version_key(observed.awaited_job):
+        return Failed("The job was changed")
+    return None
+
+
+def judge_allocation(
+    observed: Observed, allocation: Allocation
+) -> Failed | Waiting | None:
+    """Return what is wrong with an unfinished allocation, `None` if it works."""
+    return _judge_tasks(observed, allocation) or _judge_checks(observed, allocation)
+
+
+def needs_checks(observed: Observed, allocation: Allocation) -> bool:
+    """Say whether to ask the agent of an unfinished allocation for the results of its checks.
+
+    The registry is not enough: it counts checks that updates ignore, and lags behind a
+    changed check.
+    """
+    if observed.job.type.runs_to_completion or _judge_tasks(observed, allocation):
+        return False
+    return allocation.id in observed.failing_ids or allocation.id in observed.sample_ids
+
+
+def _judge_tasks(observed: Observed, allocation: Allocation) -> Failed | Waiting | None:
+    name = f'allocation "{allocation.id}"'
+    may_be_replaced = observed.active_deployment or not observed.is_settled
+    why = ending(allocation, may_complete=False)
+    if why and not may_be_replaced:
+        return Failed(f"The {name} {why}")
+    group = observed.job.group(allocation.task_group)
+    assert group is not None, "an unfinished allocation is of one of the job's groups"
+    is_batch = observed.job.type.runs_to_completion
+    task = awaited_task(allocation, group, {}, may_complete=is_batch)
+    return Waiting(f"{task} in {name}") if task else None
+
+
+def _judge_checks(observed: Observed, allocation: Allocation) -> Waiting | None:
+    """Judge an allocation whose tasks run; batch work is waited for until it ends."""
+    name = f'allocation "{allocation.id}"'
+    if observed.job.type.runs_to_completion:
+        return Waiting(f"{name} to end")
+    results = observed.checks.get(allocation.id, [])
+    states = allocation.task_states or {}
+    running = {task for task, state in states.items() if state.state == RUNNING}
+    # The check of a group's service has no task.
+    relevant = [one for one in results if not one.task or one.task in running]
+    if check := awaited_check(relevant, {}):
+        return Waiting(f"{check} in {name}")
+    fails_in_registry = allocation.id in observed.failing_ids and not results
+    if fails_in_registry or present_health(allocation) is Health.NEVER_HEALTHY:
+        return Waiting(f"{name} to pass its checks")
+    return None
+
+
+def _judge_placement(observed: Observed) -> Failed | Waiting | None:
+    """Return what is missing though all allocations that exist work, `None` if nothing is."""
+    job = observed.job
+    active = observed.active_deployment
+    if active and not any(one.is_blocked for one in observed.evaluations):
+        return Waiting(f"the deployment: {active.status_description}")
+    counts = Counter(one.task_group for one in observed.current)
+    is_short = any(counts[group.name] < group.count for group in job.task_groups)
+    # Only the scheduler knows on how many nodes a job for every node is to run.
+    may_be_short = job.type.runs_on_every_node and not observed.is_settled
+    if not (active or is_short or may_be_short):
+        return None
+    if job.type.runs_to_completion and observed.is_settled:
+        return Failed(
+            f"Not all work of version {job.version} has run", is_unplaced=True
+        )
+    return Waiting(f"version {job.version} to be placed", is_unplaced=True)
+
+
+def _unjudged_starts(allocations: Sequence[Allocation]) -> frozenset[int]:
+    starts = set()
+    for allocation in allocations:
+        status = allocation.deployment_status
+        judged_ns = status.timestamp.ns if status and status.healthy else 0
+        for state in (allocation.task_states or {}).values():
+            if state.started_at.ns > judged_ns:
+                starts.add(state.started_at.ns)
+    return frozenset(starts)
