@@ -4,7 +4,8 @@ Drains and rolling updates share one budget: each counts what the other has take
 The leader plans by these rules, and the state machine checks them again when it applies
 the entry, since a drain and an update may both have been planned from the same state.
 
-These rules are applied to samples: what they read must be part of a likeness in `buckets`.
+These rules judge one sample for a whole bucket of allocations. So every field that they read
+must be part of `buckets._likeness`.
 """
 
 from collections.abc import Callable
@@ -37,13 +38,16 @@ class NodeView(Protocol):
 
 
 def is_canary(allocation: Allocation) -> bool:
-    """Say whether it was placed as a canary and has not been promoted."""
+    """Say whether the allocation was placed as a canary and has not been promoted."""
     status = allocation.deployment_status
     return status is not None and status.canary and bool(allocation.deployment_id)
 
 
 def first_verdict(allocation: Allocation | None) -> bool | None:
-    """Return its first verdict, by which deployments are judged; `None` without one."""
+    """Return whether the allocation was judged healthy, `None` if it has no verdict yet.
+
+    Deployments go by this verdict. Later results of checks change only `present_health`.
+    """
     if allocation is None or allocation.deployment_status is None:
         return None
     return allocation.deployment_status.healthy
@@ -64,18 +68,28 @@ def health_to_remember(allocation: Allocation) -> bool | UnsetType:
 
 
 def is_deployed(view: NodeView, allocation: Allocation) -> bool:
-    """Say whether it is available by its first verdict, which no suspicion takes back."""
+    """Say whether the allocation's first verdict was healthy, and it runs on a node that is up.
+
+    It must not be told to stop or move. Unlike in `is_available`, neither checks that fail later
+    nor a suspected node count against the allocation.
+    """
     return allocation.is_healthy and _keeps_running(view, allocation)
 
 
 def is_available(view: NodeView, allocation: Allocation) -> bool:
-    """Say whether it is healthy, runs on a node that is up, and is not to stop or move."""
+    """Say whether the allocation is healthy now, runs, and is not told to stop or move.
+
+    Its node must be up, and not suspected.
+    """
     is_healthy = present_health(allocation) is Health.HEALTHY
     return is_healthy and _is_relied_on(view, allocation)
 
 
 def is_serving(view: NodeView, allocation: Allocation) -> bool:
-    """Say whether it is available, or would be had an in-place update not reset its health."""
+    """Say whether the allocation is available, or would be but for an in-place update.
+
+    Such an update resets the verdict, though the tasks run on.
+    """
     health = present_health(allocation)
     if health is Health.UNJUDGED:
         is_healthy = allocation.was_healthy is True
@@ -102,10 +116,10 @@ def unavailable_count(
     headcount: Headcount,
     is_up: Callable[[NodeView, Allocation], bool] = is_available,
 ) -> int:
-    """Return how many of the group's instances do not serve; canaries are no instances.
+    """Return how many allocations the group lacks to have its count up; canaries do not count.
 
-    Allocations beyond the group's count make up for none that moves: the next plan stops
-    the surplus, and may pick the healthy ones.
+    The result is at least the number of migrating allocations. A surplus does not make up for
+    those, because the next plan stops the surplus, and may pick the healthy allocations.
     """
     members = [
         (one, count)

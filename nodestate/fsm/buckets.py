@@ -1,7 +1,7 @@
 """A job's allocations, in buckets of those that the rules of rollouts and drains treat alike.
 
-A rule judges one allocation of a bucket for all. So counting what is available costs the same
-for a job of 50,000 as for a job of five.
+A rule judges one allocation, the sample, for its whole bucket. So counting what is available
+costs the same for a job of 50,000 allocations as for a job of five.
 
 Alike means equal in all that `_likeness` reads, and on nodes of the same `Host` that are all
 suspected or all not. A rule that is applied to a sample must read nothing else.
@@ -25,16 +25,16 @@ _KNOWN_AGENTS: Final = frozenset({"nomad.revision", "nodestate.version"})
 """The node attributes that Nomad's agent and ours set. Both report health."""
 
 Headcount = list[tuple[Allocation, int]]
-"""Allocations, each with how many it stands for; -1 takes one out of the count."""
+"""Samples, each with the number of allocations that it stands for; -1 subtracts one allocation."""
 
 _Likeness = tuple[object, ...]
 
 
 class Host(IntEnum):
-    """What the rules ask of an allocation's node."""
+    """Whether an allocation's node is gone, or else whether its agent is known to report health."""
 
     GONE = 0
-    """It is down, disconnected or purged."""
+    """The node is down, disconnected or purged."""
     KNOWN_AGENT = 1
     THIRD_PARTY_AGENT = 2
 
@@ -48,6 +48,7 @@ def host_of(node: Node | None) -> Host:
 
 
 def _likeness(one: Allocation, hosts: dict[NodeKey, tuple[Host, bool]]) -> _Likeness:
+    """Return the key of the allocation's bucket. `has_version` reads the first two items."""
     status = one.deployment_status
     return (
         one.job_create_index,
@@ -73,7 +74,7 @@ class Bucket:
     def __init__(self, sample: Allocation, members: Mapping[str, int]) -> None:
         self.sample = sample
         self.members = members
-        """Each one's `modify_index`, by id."""
+        """The `modify_index` of each allocation in the bucket, by id."""
 
     @cached_property
     def modify_index(self) -> int:
@@ -81,24 +82,25 @@ class Bucket:
 
 
 class JobBuckets:
-    """The ids of each job's allocations; copy-on-write, like a `GroupIndex`."""
+    """The ids of each job's allocations, in buckets; copy-on-write, like a `GroupIndex`."""
 
     __slots__ = ("_allocations", "_by_job", "_by_node", "_hosts", "_owned")
 
     def __init__(self) -> None:
         self._by_job: dict[JobKey, dict[_Likeness, dict[str, int]]] = {}
         self._owned: set[JobKey] = set()
+        """The jobs whose buckets no copy shares, so that they may be changed in place."""
         self._hosts: dict[NodeKey, tuple[Host, bool]] = {}
-        """With whether it is unreachable; without the nodes that are gone."""
+        """Each node's `Host`, and whether it is unreachable. Nodes that are gone are left out."""
 
     def attach(
         self, allocations: Mapping[str, Allocation], by_node: GroupIndex[NodeKey, str]
     ) -> None:
-        """Say where a node's allocations are found when its `Host` changes."""
+        """Keep the table and the index in which `set_host` looks up a node's allocations."""
         self._allocations, self._by_node = allocations, by_node
 
     def copy(self) -> "JobBuckets":
-        """Return an index that stays as this one is now, only for reading."""
+        """Return a read-only copy, which later writes to this index do not change."""
         copy = JobBuckets()
         copy._by_job = self._by_job.copy()
         self._owned = set()
@@ -115,7 +117,7 @@ class JobBuckets:
         return self._by_job[key].values() if key in self._by_job else ()
 
     def group(self, key: JobKey) -> Iterable[str]:
-        """Return the ids of the job's allocations, in no fixed order; do not keep it."""
+        """Return the ids of the job's allocations, in no fixed order; use them before any write."""
         return chain.from_iterable(self.buckets(key))
 
     def count(self, key: JobKey) -> int:
@@ -149,6 +151,7 @@ class JobBuckets:
             self._owned.remove(key)
 
     def set_host(self, key: NodeKey, node: Node | None) -> None:
+        """Move the node's allocations to other buckets if its `Host` or reachability changed."""
         kind = host_of(node)
         host = (kind, node.is_unreachable) if node and kind is not Host.GONE else None
         if host == self._hosts.get(key):
@@ -164,7 +167,7 @@ class JobBuckets:
             self.put(None, one)
 
     def _own(self, key: JobKey) -> dict[_Likeness, dict[str, int]]:
-        """Give the job buckets that no copy shares."""
+        """Copy the job's buckets, which a copy of the index may share, and return the new ones."""
         shared = self._by_job.get(key, {})
         self._by_job[key] = {one: ids.copy() for one, ids in shared.items()}
         self._owned.add(key)
@@ -178,7 +181,10 @@ class JobBuckets:
 
 
 class InBuckets(Index[JobBuckets]):
-    """The one index of two tables: a node that goes down takes its allocations along."""
+    """Keeps `JobBuckets` up to date. It is the only index that follows two tables.
+
+    A change of a node, such as going down, moves the node's allocations to other buckets.
+    """
 
     def __init__(
         self, allocations: Table[str, Allocation], nodes: Table[NodeKey, Node]

@@ -1,4 +1,4 @@
-"""Stopped is not finished: whether batch work that is reported `complete` has been done.
+"""Whether batch work that is reported `complete` has finished, or was only stopped.
 
 Agents, Nomad's and ours, report as `complete` whatever they were told to stop. Only the
 events of the tasks tell a stop from an end, so a report without events is believed.
@@ -29,10 +29,10 @@ _OF_RUNS: Final = frozenset({"Started", "Terminated", "Restarting", TASK_KILLED}
 def failed_if_cut_short(
     state: State, stored: Allocation, sent: ReportedAllocation
 ) -> ReportedAllocation:
-    """Return a report, as a failure if it calls unfinished batch work complete.
+    """Return the report, changed to `failed` if it calls killed batch work `complete`.
 
-    That is work which was stopped for a move or the loss of its node, or for a stop that a
-    restore has undone since. Work that its job does not want any more stays complete.
+    This applies to work that was stopped for a move or the loss of its node, or by a stop that
+    a restore has undone since. Work that its job does not want any more stays complete.
     """
     if (
         sent.client_status != COMPLETE
@@ -68,7 +68,7 @@ def failed_if_cut_short(
 
 
 def has_done_its_work(view: WorkView, one: Allocation) -> bool:
-    """Say whether the events of its tasks show that batch work has run to its end."""
+    """Say whether the allocation is complete batch work whose tasks' events show exit code 0."""
     if not one.job_type.runs_to_completion or one.client_status != COMPLETE:
         return False
     tasks = [(one.task_states or {}).get(name) for name in _needed_tasks(view, one)]
@@ -81,7 +81,7 @@ def _is_still_wanted(state: State, stopped: Allocation) -> bool:
 
 
 def _needed_tasks(view: WorkView, one: Allocation) -> list[str]:
-    """Return the tasks that do the work: the leader, or else all main tasks."""
+    """Return the names of the tasks that do the work: the leader task, or else all main tasks."""
     job = view.job_of(one)
     specs = group.tasks if job and (group := job.group(one.task_group)) else ()
     needed = [x for x in specs if x.leader] or [x for x in specs if not x.lifecycle]
@@ -93,7 +93,7 @@ def _was_killed(task: TaskState) -> bool:
 
 
 def _is_unfinished(task: TaskState) -> bool:
-    """Say whether its events lack a last run that has ended by itself, with 0."""
+    """Say whether the task has events, and they show no last run that exited by itself with 0."""
     if not task.events:
         return False
     last = next((x for x in reversed(task.events) if x.type in _OF_RUNS), None)

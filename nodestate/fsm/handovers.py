@@ -1,8 +1,8 @@
 """Drains that start first: an outgoing allocation runs until its copy is healthy.
 
 The outgoing allocation is marked to migrate, with `start_first`. Its `next_allocation` names
-the latest copy. It is stopped here and not by a plan, so that the copy's health is judged
-in the very entry that stops it.
+the latest copy. The state machine stops the outgoing allocation, and no plan does, so that the
+copy's health is judged in the same entry as the stop.
 """
 
 from collections.abc import Iterable
@@ -31,7 +31,10 @@ from nodestate.model.versions import NO_GAP_VERSION, START_FIRST_VERSION
 
 
 def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
-    """Say whether this drain, before its deadline, keeps the allocation beside a copy."""
+    """Say whether the drain would keep the allocation running until a copy is healthy.
+
+    The drain's deadline is not considered.
+    """
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
     if is_canary(one) or present_health(one) in (
@@ -43,6 +46,7 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
 
 
 def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
+    """Say whether the job or the drain asks to start first, and the group allows it."""
     job, running = state.job(one.job_key), state.job_of(one)
     if job is None or running is None:
         return False
@@ -51,13 +55,13 @@ def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
 
 
 def copy_ids_of(state: State, key: JobKey) -> list[str]:
-    """Return the allocations that a job's outgoing ones wait for."""
+    """Return the ids of the copies that the job's outgoing allocations wait for."""
     found = state.allocations_like(key, lambda x: x.is_outgoing and x.next_allocation)
     return [one.next_allocation for one in found]
 
 
 def is_relieved(state: State, one: Allocation) -> bool:
-    """Say whether an allocation is outgoing, and its copy serves."""
+    """Say whether an allocation is outgoing and may stop, because its copy is available."""
     copy = state.allocations.get(one.next_allocation)
     return one.is_outgoing and copy is not None and is_available(state, copy)
 
@@ -65,6 +69,7 @@ def is_relieved(state: State, one: Allocation) -> bool:
 def decide_handovers(
     state: State, allocations: Iterable[Allocation], cause: Cause
 ) -> list[Event]:
+    """Stop those of the allocations that are outgoing and whose copy is available."""
     return [
         _stopped(x, StopReason.MIGRATING, cause)
         for x in allocations
@@ -73,12 +78,14 @@ def decide_handovers(
 
 
 def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Event]:
-    """Leave one of each pair when a drain is cancelled; the jobs then need evaluations.
+    """When a node's drain is cancelled, keep either each outgoing allocation or its copy.
 
-    The old allocation stays, unless its copy serves already or its own node is gone.
+    The old allocation stays and its copy is stopped, unless the copy is available already or
+    the old allocation's node is gone. The caller must create evaluations for the jobs.
     """
     events: list[Event] = []
-    is_shutdown = is_awaited(state.nodes[key])  # whose marked work waits for room
+    # In a shutdown, an allocation that is marked to migrate runs on until there is room for it.
+    is_shutdown = is_awaited(state.nodes[key])
     for one in state.allocations_on(key):
         if is_relieved(state, one):
             events.append(_stopped(one, StopReason.MIGRATING, cause))
@@ -105,7 +112,11 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
 def decide_changed_moves(
     state: State, key: NodeKey, strategy: DrainStrategy, cause: Cause
 ) -> list[Event]:
-    """Let those stop first for which nobody asks any more; the jobs then need evaluations."""
+    """Clear `start_first` where neither the node's changed drain nor the job asks for it now.
+
+    Such an allocation then stops without waiting for its copy. The caller must create
+    evaluations for the jobs.
+    """
     if state.version < NO_GAP_VERSION:
         return []
     return [

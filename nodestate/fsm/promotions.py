@@ -1,7 +1,8 @@
-"""The tags of a canary's service instances, from the entry that promotes it.
+"""Changes a canary's service instances from `canary_tags` to `tags` as it is promoted.
 
 The old allocation may leave the registry before the canary's agent has registered the new
-tags. Only that agent can fill in `${…}`; until it has, the old instance's tags stand in.
+tags, so the state machine does not wait for that agent. But only the agent can fill in `${…}`;
+until it has, the canary gets the tags of the old allocation's instance.
 """
 
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ class _Block(msgspec.Struct):
     canarytags: tuple[str, ...] | None = None
 
     def has_tagged(self, one: ServiceInstance) -> bool:
+        """Say whether the instance has this block's name and `canary_tags`; `${…}` fits any."""
         written = (self.name or one.service_name, *(self.canarytags or ()))
         found = (one.service_name, *one.tags)
         return len(written) == len(found) > 1 and all(
@@ -33,7 +35,7 @@ class _Block(msgspec.Struct):
 
 
 def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstance]:
-    """Yield the canaries' instances that have `canary_tags`, with their new tags."""
+    """Yield the canaries' service instances that carry `canary_tags`, with `tags` instead."""
     keys = sorted({one.job_key for one in canaries})
     ids = (id_ for key in keys for id_ in sorted(state.services_by_job.group(key)))
     old_tags = {
@@ -53,11 +55,12 @@ def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstan
 
 
 def _role(one: ServiceInstance) -> tuple[JobKey, str]:
-    """Return what the instances of one `service` block have in common."""
+    """Return a key that is equal for the instances of one `service` block in all allocations."""
     return one.job_key, one.id.removeprefix(id_prefix(one.alloc_id))
 
 
 def _blocks(state: State, canary: Allocation) -> list[_Block]:
+    """Return the `service` blocks of the canary's group and tasks; none if one is malformed."""
     job = state.job_of(canary)
     group = job.group(canary.task_group) if job else None
     lists = (group.services, *(x.services for x in group.tasks)) if group else ()

@@ -1,8 +1,8 @@
-"""A node's own shutdown: what stays on the node, and waits for its return.
+"""A node that shuts itself down: which allocations stay on it, and wait for its return.
 
-The wait is the shutdown's hold, which gets its end when the node goes down. Until the hold
-ends, no allocation is lost, and a stateless one moves only if it finds room. The wait also ends
-with anybody else's drain (`with_holds`).
+The wait is stored in the node's `SHUTDOWN` hold, whose end time is set when the node goes down.
+Until the hold ends, no allocation is lost, and a stateless one moves only if it finds room. A
+drain by anybody else also ends the wait (`with_holds`).
 """
 
 from typing import Protocol
@@ -23,13 +23,13 @@ from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
 
 
 class WorkView(Protocol):
-    """What is read of the state besides an allocation's own record."""
+    """The part of the state that gives an allocation's node and job."""
 
     def node(self, key: NodeKey) -> Node | None:
         """Return the node, `None` if there is none."""
 
     def job_of(self, allocation: Allocation) -> Job | None:
-        """Return the job as the allocation runs it."""
+        """Return the version of the job that the allocation runs."""
 
 
 def is_awaited(node: Node | None) -> bool:
@@ -41,7 +41,10 @@ def is_awaited(node: Node | None) -> bool:
 
 
 def stays(view: WorkView, one: Allocation) -> bool:
-    """Say whether the allocation waits for its node, even if another node has room."""
+    """Say whether the allocation stays on its node through a shutdown, even with room elsewhere.
+
+    That holds for system and sysbatch jobs, and for groups with state.
+    """
     if not is_awaited(view.node(one.node_key)):
         return False
     job = view.job_of(one)
@@ -52,7 +55,11 @@ def stays(view: WorkView, one: Allocation) -> bool:
 def decide_wait(
     state: State, key: NodeKey, silent: Node, cause: Cause
 ) -> tuple[Node, list[Event]]:
-    """Begin the wait for a node that has just fallen silent, if it was shutting down."""
+    """Begin the wait for a node that has just fallen silent, if it was shutting down.
+
+    Return the node with the end time in its hold, and events that set its allocations to
+    `pending`. Any other node is returned unchanged.
+    """
     hold = hold_of(silent, SHUTDOWN)
     if hold is None or hold.wait is UNSET:
         return silent, []
@@ -69,7 +76,7 @@ def decide_wait(
             )
         )
         for one in state.allocations_on(key)
-        # On a disconnected node, the same entry makes some of them unknown.
+        # On a disconnected node, the same entry makes some allocations unknown.
         if silent.status is NodeStatus.DOWN and not (one.is_terminal or one.is_unknown)
     ]
     return with_hold(silent, replace(hold, until=Timestamp(until_ns))), waiting

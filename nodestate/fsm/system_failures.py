@@ -1,7 +1,7 @@
 """Which nodes count against a system job's deployment, and when it may be tried again.
 
-A node that its agent or a rule has closed may be the new version's victim. One that an
-operator has closed is left out on purpose.
+A node is closed when it is ineligible. If its agent or a node rule has closed it, the job's new
+version may have broken the node. A node that an operator has closed is left out on purpose.
 """
 
 from nodestate.fsm.availability import first_verdict, is_failed_or_judged_unhealthy
@@ -18,7 +18,10 @@ from nodestate.model.versions import SYSTEM_FAILURES_VERSION
 
 
 def is_departure(event: NodeChanged) -> bool:
-    """Say whether the node is purged, dead, shutting down, or drained by no operator."""
+    """Say whether the event's node is purged, dead, shutting down, or drained automatically.
+
+    Dead means down or disconnected, and not in doubt. An operator's drain is no departure.
+    """
     node = event.node
     is_dead = node.is_silent and not node.doubted_until
     if isinstance(event, NodePurged) or is_dead or hold_of(node, SHUTDOWN):
@@ -27,12 +30,16 @@ def is_departure(event: NodeChanged) -> bool:
 
 
 def _is_closed_by_operator(node: Node | None, since_ns: int) -> bool:
+    """Say whether the node is ineligible, and not just because of its agent or a node rule.
+
+    A drain by the agent that was last updated before `since_ns` does not explain the closing.
+    """
     if node is None or node.scheduling_eligibility == ELIGIBLE:
         return False
     if node.holds:
         owners = {one.owner for one in node.holds} - {AGENT, SHUTDOWN}
         return not all(one.startswith(OWNER_PREFIX) for one in owners)
-    # Nomad's agent leaves its node closed when it has drained it for a shutdown.
+    # Nomad's agent leaves the node ineligible after its own drain for a shutdown.
     drain = node.last_drain
     if drain is None or drain.updated_at.ns + NANOSECONDS <= since_ns:
         return True
@@ -52,8 +59,8 @@ def failed_deployment(state: State, job: Job) -> Deployment | None:
 def may_try_again(state: State, job: Job) -> bool:
     """Say whether an operator has closed every node on which the deployment has failed.
 
-    Nothing less will do: a tool that submits the job again and again would give a bad
-    version to one more node each time.
+    Only then does submitting the same job start a new deployment. Otherwise a tool that submits
+    the job again and again would give a bad version to one more node each time.
     """
     failed = failed_deployment(state, job)
     if failed is None or failed.status_description.startswith(FAILED_BY_OPERATOR):

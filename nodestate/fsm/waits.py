@@ -1,7 +1,7 @@
-"""Told to stop is not stopped: a new allocation waits for the earlier ones of its instance.
+"""A new allocation waits until the earlier allocations of its instance have really stopped.
 
-The instance is found by name, since a job that is stopped and run again links nothing. The
-wait is part of the allocation, and ends in the entry that ends the allocation waited for.
+Those are found by name: after a job is stopped and run again, no `previous_allocation` names
+them. The wait is part of the new allocation, and ends in the entry that ends the awaited one.
 A wait may have a limit, which the agent counts down: no server has a timer for it.
 
 A change of the wait must not raise `alloc_modify_index`. Nomad's agent would fetch the
@@ -43,13 +43,19 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import WAITS_VERSION
 
 OVERDUE_NS: Final = 30 * NANOSECONDS
-"""A stop is overdue this long after its delays and timeouts; a silent node is down by then."""
+"""A stop is overdue this long after its shutdown delays and kill timeouts have run out.
+
+By then a node that has stopped sending heartbeats is marked as down.
+"""
 
 
 def with_waits(
     state: State, events: Sequence[Event], index: int, at_ns: int
 ) -> Sequence[Event]:
-    """Return an entry's events with the waits that begin, change or end in the entry."""
+    """Return an entry's events, with `waits_for` set, changed or cleared in its allocations.
+
+    An event is added for a waiting allocation that changes, but that the entry did not write.
+    """
     if state.version < WAITS_VERSION:
         return events
     instances: dict[InstanceName, dict[str, Allocation]] = {}
@@ -89,9 +95,11 @@ def _followed(
     index: int,
     at_ns: int,
 ) -> Allocation | None:
-    """Return an allocation that is new or waits as it is to be written, `None` if unchanged.
+    """Return a new or waiting allocation with its wait brought up to date, `None` if unchanged.
 
-    `namesakes` has those of its instance that the entry writes, or that wait, stop or are lost.
+    The allocation is stopped instead if another one has finished the same batch work.
+    `namesakes` has the instance's allocations that the entry writes, or that wait, are stopping
+    or are lost.
     """
     if one.is_terminal or one.client_status == RUNNING:
         return replace(one, waits_for=UNSET)
@@ -115,7 +123,7 @@ def _followed(
 
 
 def _ends_now(state: State, written: Allocation) -> bool:
-    """Say whether the entry reports its end, or marks it as lost."""
+    """Say whether this entry makes the allocation complete, failed or lost."""
     before = state.allocations[written.id].client_status
     return written.is_client_terminal and written.client_status != before
 
@@ -127,7 +135,7 @@ def _length_ns(wait: Wait) -> int:
 def _wait_for(
     state: State, old: Allocation, new: Allocation, at_ns: int
 ) -> Wait | None:
-    """Return how `new` waits for `old`, `None` if it does not."""
+    """Return the wait of `new` for the end of `old`, `None` if `new` need not wait for it."""
     if not (old.is_stopping or old.client_status == LOST):
         return None
     job, running = state.job_of(new), state.job_of(old)
@@ -164,7 +172,10 @@ def _overdue_after_ns(group: TaskGroup) -> int:
 
 
 def wait_end_ns(state: State, awaited_id: str) -> int | None:
-    """Return when the limit of a wait for the allocation runs out, `None` without a limit."""
+    """Return when the wait for the allocation `awaited_id` runs out, in Unix nanoseconds.
+
+    Return 0 if the wait's limit is 0, and `None` if no allocation waits for it with a limit.
+    """
     old = state.allocations.get(awaited_id)
     for id_ in sorted(state.allocations_in_transit.group(old.instance)) if old else ():
         one = state.allocations[id_]
@@ -178,7 +189,10 @@ def wait_end_ns(state: State, awaited_id: str) -> int | None:
 def decide_start_allocation(
     state: State, command: StartAllocation, index: int
 ) -> list[Event] | Refused:
-    """End a wait; the allocation waited for is written too, since Nomad's agent watches it."""
+    """Let a waiting allocation start now, by setting the limit of its wait to 0.
+
+    The awaited allocation gets a new index too, since that is the one Nomad's agent watches.
+    """
     one = state.allocations.get(command.id)
     if one is None:
         return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)

@@ -29,19 +29,22 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, ordered
 STEP_NODES: Final = 64
 
 _Place = tuple[NodeKey, str]
-"""A node and a name on it."""
+"""A node and an allocation's name. Each place is to have one allocation."""
 
 
 class Stage(Enum):
-    """How far the deployment of a group is; a proven version runs well on some node."""
+    """How far the deployment of a group is."""
 
     HALTED = auto()
+    """The deployment is paused or has failed."""
     UNPROVEN = auto()
+    """The group's new version does not run well on any node yet."""
     PROVEN = auto()
+    """The group's new version runs well on some node."""
 
 
 def system_names(job: Job) -> dict[str, TaskGroup]:
-    """Return the names that each node is to have, with their groups."""
+    """Return the names of the allocations that each node is to run, with their groups."""
     return {
         f"{job.name}.{group.name}[{number}]": group
         for group in job.task_groups
@@ -50,7 +53,10 @@ def system_names(job: Job) -> dict[str, TaskGroup]:
 
 
 def renames(old: Job, new: Job) -> dict[str, str]:
-    """Pair the names that only `old` has with those that only `new` has, in their order."""
+    """Map the allocation names that only `old` has to those that only `new` has, in order.
+
+    So a renamed group is replaced node by node, and not stopped everywhere at once.
+    """
     before, after = system_names(old), system_names(new)
     added = (name for name in after if name not in before)
     return dict(
@@ -63,7 +69,7 @@ def reconcile_system(
 ) -> Steps[Reconciled]:
     """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets.
 
-    `stages` has the groups with deployments.
+    `stages` has the stage of each group that has deployments, by the group's name.
     """
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
     found = Reconciled(stops=(yield from sweep_lost(inputs, allocations)))
@@ -105,7 +111,7 @@ def reconcile_system(
 
 
 class _Places(NamedTuple):
-    """The places with an allocation that stays, and the last ended one of each place."""
+    """The places that need no new allocation, and each place's last allocation that has ended."""
 
     taken: set[_Place]
     ended: dict[_Place, Allocation]
@@ -118,6 +124,7 @@ def _compare(
     allocations: list[Allocation],
     found: Reconciled,
 ) -> Steps[_Places]:
+    """Add the stops and updates of existing allocations to `found`, and return their places."""
     places, names = _Places(set(), {}), system_names(job)
     versions = VersionComparer(job, inputs.view)
     for count, allocation in enumerate(allocations):
@@ -159,7 +166,10 @@ def _keep_finished(
     versions: VersionComparer,
     found: Reconciled,
 ) -> Steps[None]:
-    """Run a sysbatch job once in each place, however it ended, until its tasks change."""
+    """Mark each place as taken where a sysbatch job has run, successfully or not.
+
+    The job runs there again only after a change that needs a replacement.
+    """
     for count, (place, ended) in enumerate(places.ended.items()):
         if count % STEP_RECORDS == 0:
             yield
@@ -177,7 +187,10 @@ def _reconcile_on_node(
     versions: VersionComparer,
     found: Reconciled,
 ) -> bool:
-    """Reconcile the live allocation that `update` would replace; say whether it stays."""
+    """Add to `found` what becomes of `update.previous`, a live allocation.
+
+    Return `False` if the allocation is stopped, and `True` if it is kept, updated or replaced.
+    """
     allocation, group = update.previous, update.group
     assert allocation is not None
     node = inputs.view.node(allocation.node_key)
@@ -190,7 +203,8 @@ def _reconcile_on_node(
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1
         return False
-    # The version may be what shuts the node down, and would do so again at each boot.
+    # An unhealthy allocation does not wait for its node's return: its version may be what shut
+    # the node down, and would do so again at each boot.
     if allocation.is_migrating or (
         is_awaited(node)
         and present_health(allocation) in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)
@@ -202,8 +216,9 @@ def _reconcile_on_node(
     if is_open:
         stays = job.is_for(node)
     else:
-        # Nothing could take its place there, so it runs on in the version that it has.
-        # What is left of a purged job of that id would hold a drain up for ever.
+        # Nothing can be placed on a closed node, so the allocation runs on in its old version.
+        # But an allocation of a purged job with the same id stops: it would hold a drain up
+        # for ever.
         is_own = allocation.job_create_index == job.create_index
         stays = is_own and (node.is_draining or job.is_in_pool_of(node))
     if not stays and stage in (Stage.HALTED, Stage.UNPROVEN):
