@@ -97,7 +97,8 @@ class JobBuckets:
         self, allocations: Mapping[str, Allocation], by_node: GroupIndex[NodeKey, str]
     ) -> None:
         """Keep the table and the index in which `set_host` looks up a node's allocations."""
-        self._allocations, self._by_node = allocations, by_node
+        self._allocations = allocations
+        self._by_node = by_node
 
     def copy(self) -> "JobBuckets":
         """Return a read-only copy, which later writes to this index do not change."""
@@ -126,10 +127,12 @@ class JobBuckets:
     def has_version(self, version: JobVersionKey) -> bool:
         """Say whether any allocation is of this version of its job."""
         wanted = version.create_index, version.version
-        return any(one[:2] == wanted for one in self._by_job.get(version.job_key, ()))
+        likenesses = self._by_job.get(version.job_key, ())
+        return any(likeness[:2] == wanted for likeness in likenesses)
 
     def put(self, before: Allocation | None, after: Allocation) -> None:
-        key, likeness = after.job_key, _likeness(after, self._hosts)
+        key = after.job_key
+        likeness = _likeness(after, self._hosts)
         buckets = self._by_job[key] if key in self._owned else self._own(key)
         members = buckets.get(likeness)
         if members is None:
@@ -140,7 +143,8 @@ class JobBuckets:
             self.remove(before)
 
     def remove(self, one: Allocation) -> None:
-        key, likeness = one.job_key, _likeness(one, self._hosts)
+        key = one.job_key
+        likeness = _likeness(one, self._hosts)
         buckets = self._by_job[key] if key in self._owned else self._own(key)
         members = buckets[likeness]
         del members[one.id]

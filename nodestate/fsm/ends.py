@@ -23,7 +23,9 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.versions import CUT_SHORT_VERSION, UNDONE_STOPS_VERSION
 
-_OF_RUNS: Final = frozenset({"Started", "Terminated", "Restarting", TASK_KILLED})
+_RUN_EVENT_TYPES: Final = frozenset(
+    {"Started", "Terminated", "Restarting", TASK_KILLED}
+)
 
 
 def failed_if_cut_short(
@@ -52,11 +54,11 @@ def failed_if_cut_short(
     else:
         return sent
     states = sent.task_states or {}
-    killed = {
-        name: replace(task, failed=True)
-        for name in _needed_tasks(state, stored)
-        if (task := states.get(name)) and is_cut(task)
-    }
+    killed: dict[str, TaskState] = {}
+    for name in _needed_tasks(state, stored):
+        task = states.get(name)
+        if task and is_cut(task):
+            killed[name] = replace(task, failed=True)
     if not killed or has_timed_out(sent):
         return sent
     return replace(
@@ -83,9 +85,11 @@ def _is_still_wanted(state: State, stopped: Allocation) -> bool:
 def _needed_tasks(view: WorkView, one: Allocation) -> list[str]:
     """Return the names of the tasks that do the work: the leader task, or else all main tasks."""
     job = view.job_of(one)
-    specs = group.tasks if job and (group := job.group(one.task_group)) else ()
-    needed = [x for x in specs if x.leader] or [x for x in specs if not x.lifecycle]
-    return [spec.name for spec in needed]
+    group = job.group(one.task_group) if job else None
+    if group is None:
+        return []
+    leaders = [task.name for task in group.tasks if task.leader]
+    return leaders or [task.name for task in group.tasks if not task.lifecycle]
 
 
 def _was_killed(task: TaskState) -> bool:
@@ -96,5 +100,5 @@ def _is_unfinished(task: TaskState) -> bool:
     """Say whether the task has events, and they show no last run that exited by itself with 0."""
     if not task.events:
         return False
-    last = next((x for x in reversed(task.events) if x.type in _OF_RUNS), None)
+    last = next((x for x in reversed(task.events) if x.type in _RUN_EVENT_TYPES), None)
     return last is None or last.type != "Terminated" or last.exit_code != 0

@@ -37,17 +37,15 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
     """
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
-    if is_canary(one) or present_health(one) in (
-        Health.NEVER_HEALTHY,
-        Health.TASKS_FAILED,
-    ):
+    if is_canary(one) or present_health(one) is Health.NEVER_HEALTHY:
         return False
     return _is_wished(state, one, strategy)
 
 
 def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
     """Say whether the job or the drain asks to start first, and the group allows it."""
-    job, running = state.job(one.job_key), state.job_of(one)
+    job = state.job(one.job_key)
+    running = state.job_of(one)
     if job is None or running is None:
         return False
     is_asked = strategy.start_first is True
@@ -98,7 +96,8 @@ def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Eve
                 copy = state.allocations.get(next_id)
                 if copy is not None and not copy.is_server_terminal:
                     events.append(_stopped(copy, StopReason.DRAIN_CANCELLED, cause))
-                transition, next_id = replace(transition, migrate=None), ""
+                transition = replace(transition, migrate=None)
+                next_id = ""
             unmarked = replace(
                 one,
                 desired_transition=transition,

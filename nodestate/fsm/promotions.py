@@ -24,11 +24,16 @@ class _Block(msgspec.Struct):
     tags: tuple[str, ...] | None = None
     canarytags: tuple[str, ...] | None = None
 
-    def has_tagged(self, one: ServiceInstance) -> bool:
-        """Say whether the instance has this block's name and `canary_tags`; `${…}` fits any."""
+    def matches_canary(self, one: ServiceInstance) -> bool:
+        """Say whether the instance has this block's name and `canary_tags`.
+
+        A text with `${…}` matches any text.
+        """
         written = (self.name or one.service_name, *(self.canarytags or ()))
         found = (one.service_name, *one.tags)
-        return len(written) == len(found) > 1 and all(
+        if not one.tags or len(written) != len(found):
+            return False
+        return all(
             "${" in text or text == filled
             for text, filled in zip(written, found, strict=True)
         )
@@ -39,7 +44,7 @@ def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstan
     keys = sorted({one.job_key for one in canaries})
     ids = (id_ for key in keys for id_ in sorted(state.services_by_job.group(key)))
     old_tags = {
-        _role(one): one.tags
+        _block_key(one): one.tags
         for one in map(state.services.__getitem__, ids)
         if not is_canary(state.allocations[one.alloc_id])
     }
@@ -47,14 +52,19 @@ def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstan
         blocks = _blocks(state, canary)
         for id_ in sorted(state.services_by_allocation.group(canary.id)):
             one = state.services[id_]
-            if found := {x.tags or () for x in blocks if x.has_tagged(one)}:
-                tags = min(found)
-                if len(found) > 1 or any("${" in tag for tag in tags):
-                    tags = old_tags.get(_role(one), one.tags)
-                yield replace(one, tags=tags)
+            candidates = {
+                block.tags or () for block in blocks if block.matches_canary(one)
+            }
+            if not candidates:
+                continue
+            tags = min(candidates)
+            is_ambiguous = len(candidates) > 1
+            if is_ambiguous or any("${" in tag for tag in tags):
+                tags = old_tags.get(_block_key(one), one.tags)
+            yield replace(one, tags=tags)
 
 
-def _role(one: ServiceInstance) -> tuple[JobKey, str]:
+def _block_key(one: ServiceInstance) -> tuple[JobKey, str]:
     """Return a key that is equal for the instances of one `service` block in all allocations."""
     return one.job_key, one.id.removeprefix(id_prefix(one.alloc_id))
 
@@ -63,10 +73,14 @@ def _blocks(state: State, canary: Allocation) -> list[_Block]:
     """Return the `service` blocks of the canary's group and tasks; none if one is malformed."""
     job = state.job_of(canary)
     group = job.group(canary.task_group) if job else None
-    lists = (group.services, *(x.services for x in group.tasks)) if group else ()
-    sent = [x for each in lists if isinstance(each, list) for x in each]
+    if group is None:
+        return []
+    lists = (group.services, *(task.services for task in group.tasks))
+    stored = [block for each in lists if isinstance(each, list) for block in each]
     lowered = [
-        {k.lower(): x[k] for k in sorted(x)} for x in sent if isinstance(x, dict)
+        {key.lower(): block[key] for key in sorted(block)}
+        for block in stored
+        if isinstance(block, dict)
     ]
     try:
         return msgspec.convert(lowered, list[_Block])

@@ -34,7 +34,10 @@ class WorkView(Protocol):
 
 def is_awaited(node: Node | None) -> bool:
     """Say whether the node is shutting down or has shut down, and keeps its work."""
-    if node is None or (hold := hold_of(node, SHUTDOWN)) is None or hold.wait is UNSET:
+    if node is None:
+        return False
+    hold = hold_of(node, SHUTDOWN)
+    if hold is None or hold.wait is UNSET:
         return False
     # A hold that was placed on a silent node never gets an end, so nothing may wait for it.
     return bool(hold.until.ns) or not node.is_silent

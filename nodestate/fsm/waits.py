@@ -62,44 +62,51 @@ def with_waits(
     for event in events:
         if isinstance(event, AllocationChanged):
             one = event.allocation
-            if (namesakes := instances.get(name := one.instance)) is None:
+            name = one.instance
+            same_instance = instances.get(name)
+            if same_instance is None:
                 ids = sorted(state.allocations_in_transit.group(name))
-                namesakes = instances[name] = {x: state.allocations[x] for x in ids}
-            namesakes[one.id] = one
+                same_instance = {id_: state.allocations[id_] for id_ in ids}
+                instances[name] = same_instance
+            same_instance[one.id] = one
             if isinstance(event, AllocationRemoved):
-                del namesakes[one.id]
-    written = {
-        one.id: replace(changed, modify_index=index, modify_time=at_ns)
-        for namesakes in instances.values()
-        for one in namesakes.values()
-        if one.waits_for or (len(namesakes) > 1 and one.id not in state.allocations)
-        if (changed := _followed(state, one, namesakes, index, at_ns))
-    }
+                del same_instance[one.id]
+    written: dict[str, Allocation] = {}
+    for same_instance in instances.values():
+        for one in same_instance.values():
+            is_new = one.id not in state.allocations
+            if one.waits_for or (is_new and len(same_instance) > 1):
+                changed = _with_updated_wait(state, one, same_instance, index, at_ns)
+                if changed:
+                    written[one.id] = replace(
+                        changed, modify_index=index, modify_time=at_ns
+                    )
     if not written:
         return events
     added = dict(written)
     rewritten: list[Event] = []
     for event in events:
         if isinstance(event, AllocationChanged) and event.allocation.id in written:
-            added.pop(id_ := event.allocation.id, None)
+            id_ = event.allocation.id
+            added.pop(id_, None)
             rewritten.append(replace(event, allocation=written[id_]))
         else:
             rewritten.append(event)
     return [*rewritten, *map(AllocationUpdated, added.values())]
 
 
-def _followed(
+def _with_updated_wait(
     state: State,
     one: Allocation,
-    namesakes: Mapping[str, Allocation],
+    same_instance: Mapping[str, Allocation],
     index: int,
     at_ns: int,
 ) -> Allocation | None:
     """Return a new or waiting allocation with its wait brought up to date, `None` if unchanged.
 
     The allocation is stopped instead if another one has finished the same batch work.
-    `namesakes` has the instance's allocations that the entry writes, or that wait, are stopping
-    or are lost.
+    `same_instance` has the instance's allocations that the entry writes, or that wait, are
+    stopping or are lost.
     """
     if one.is_terminal or one.client_status == RUNNING:
         return replace(one, waits_for=UNSET)
@@ -107,17 +114,19 @@ def _followed(
         return None
     if any(
         other.version_key == one.version_key and has_done_its_work(state, other)
-        for other in namesakes.values()
+        for other in same_instance.values()
     ):
         spared = replace(
             one, desired_status=STOP, desired_description=str(StopReason.DONE_MEANWHILE)
         )
         return replace(spared, waits_for=UNSET, alloc_modify_index=index)
-    if known := one.waits_for:
-        awaited, is_freed = namesakes.get(known.alloc_id), known.limit == 0
+    known = one.waits_for
+    if known:
+        awaited = same_instance.get(known.alloc_id)
+        is_freed = known.limit == 0
         if is_freed or (awaited and not _ends_now(state, awaited)):
             return None
-    waits = (_wait_for(state, other, one, at_ns) for other in namesakes.values())
+    waits = (_wait_for(state, other, one, at_ns) for other in same_instance.values())
     wait = max(filter(None, waits), key=_length_ns, default=UNSET)
     return None if wait == known else replace(one, waits_for=wait)
 
@@ -138,14 +147,18 @@ def _wait_for(
     """Return the wait of `new` for the end of `old`, `None` if `new` need not wait for it."""
     if not (old.is_stopping or old.client_status == LOST):
         return None
-    job, running = state.job_of(new), state.job_of(old)
-    if not (job and running and (group := running.group(old.task_group))):
+    new_job = state.job_of(new)
+    old_job = state.job_of(old)
+    if new_job is None or old_job is None:
+        return None
+    group = old_job.group(old.task_group)
+    if group is None:
         return None
     is_asked = old.desired_transition.start_first is True
-    if starts_first(job, running, old.task_group, is_asked=is_asked):
+    if starts_first(new_job, old_job, old.task_group, is_asked=is_asked):
         return None
-    new_group = job.group(new.task_group) or group
-    is_strict = is_exclusive(running, group) or is_exclusive(job, new_group)
+    new_group = new_job.group(new.task_group) or group
+    is_strict = is_exclusive(old_job, group) or is_exclusive(new_job, new_group)
     wait = Wait(alloc_id=old.id, node_name=old.node_name)
     node = state.node(old.node_key)
     if node and not node.is_silent and old.is_stopping:
@@ -153,10 +166,10 @@ def _wait_for(
             return wait
         limit_ns = old.modify_time + _overdue_after_ns(group) - at_ns
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
-    is_single = is_strict or old.job_type.runs_to_completion
-    if is_single and old.is_stopping and is_in_doubt(state, old):
+    must_run_alone = is_strict or old.job_type.runs_to_completion
+    if must_run_alone and old.is_stopping and is_in_doubt(state, old):
         return wait  # at the latest until the doubt ends, and `old` is lost
-    end_ns = stopped_by_agent_at_ns(old, running, at_ns)
+    end_ns = stopped_by_agent_at_ns(old, old_job, at_ns)
     if node and not node.is_silent and is_strict and old.node_key != new.node_key:
         # The node is back, and stops the lost allocation. This wait needs a limit: an agent
         # that has no record of the allocation reports no end.
@@ -177,7 +190,9 @@ def wait_end_ns(state: State, awaited_id: str) -> int | None:
     Return 0 if the wait's limit is 0, and `None` if no allocation waits for it with a limit.
     """
     old = state.allocations.get(awaited_id)
-    for id_ in sorted(state.allocations_in_transit.group(old.instance)) if old else ():
+    if old is None:
+        return None
+    for id_ in sorted(state.allocations_in_transit.group(old.instance)):
         one = state.allocations[id_]
         wait = one.waits_for
         if wait and wait.alloc_id == awaited_id and wait.limit is not None:
@@ -196,7 +211,8 @@ def decide_start_allocation(
     one = state.allocations.get(command.id)
     if one is None:
         return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)
-    if not (wait := one.waits_for):
+    wait = one.waits_for
+    if not wait:
         return []
     freed = replace(
         one,

@@ -57,11 +57,11 @@ def renames(old: Job, new: Job) -> dict[str, str]:
 
     So a renamed group is replaced node by node, and not stopped everywhere at once.
     """
-    before, after = system_names(old), system_names(new)
+    before = system_names(old)
+    after = system_names(new)
+    removed = (name for name in before if name not in after)
     added = (name for name in after if name not in before)
-    return dict(
-        zip((name for name in before if name not in after), added, strict=False)
-    )
+    return dict(zip(removed, added, strict=False))
 
 
 def reconcile_system(
@@ -80,9 +80,10 @@ def reconcile_system(
     names = system_names(job)
     for group in job.task_groups:
         found.changes_of(group.name)
-    places = yield from _compare(inputs, job, stages, allocations, found)
-    may_wait = places.ended and job.type.is_daemon
-    completed_ids = (yield from ids_of_completed(allocations)) if may_wait else set()
+    places = yield from _reconcile_existing(inputs, job, stages, allocations, found)
+    completed_ids: set[str] = set()
+    if places.ended and job.type.is_daemon:
+        completed_ids = yield from ids_of_completed(allocations)
     for count, key in enumerate(ready_keys):
         if count % STEP_NODES == 0:
             yield
@@ -117,7 +118,7 @@ class _Places(NamedTuple):
     ended: dict[_Place, Allocation]
 
 
-def _compare(
+def _reconcile_existing(
     inputs: ReconcilerInput,
     job: Job,
     stages: Mapping[str, Stage],
@@ -125,15 +126,19 @@ def _compare(
     found: Reconciled,
 ) -> Steps[_Places]:
     """Add the stops and updates of existing allocations to `found`, and return their places."""
-    places, names = _Places(set(), {}), system_names(job)
+    places = _Places(taken=set(), ended={})
+    names = system_names(job)
     versions = VersionComparer(job, inputs.view)
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
         name = allocation.name
-        if stages and name not in names and (old := inputs.view.job_of(allocation)):
-            name = renames(old, job).get(name, name)
-        place, group = (allocation.node_key, name), names.get(name)
+        if stages and name not in names:
+            old = inputs.view.job_of(allocation)
+            if old:
+                name = renames(old, job).get(name, name)
+        place = (allocation.node_key, name)
+        group = names.get(name)
         if allocation.is_terminal:
             is_ended = not allocation.next_allocation
         elif group is None or place in places.taken:
@@ -146,7 +151,7 @@ def _compare(
                 allocation,
                 StopReason.UPDATING,
                 is_update=True,
-                node_key=place[0],
+                node_key=allocation.node_key,
             )
             is_ended = not _reconcile_on_node(
                 inputs, job, update, stages.get(group.name), versions, found
@@ -176,7 +181,9 @@ def _keep_finished(
         is_wanted = ended.name in names and place not in places.taken
         if is_wanted and not versions.needs_replacement(ended):
             places.taken.add(place)
-            found.changes_of(ended.task_group).ignored += ended.is_terminal
+            changes = found.changes_of(ended.task_group)
+            if ended.is_terminal:
+                changes.ignored += 1
 
 
 def _reconcile_on_node(
@@ -191,7 +198,8 @@ def _reconcile_on_node(
 
     Return `False` if the allocation is stopped, and `True` if it is kept, updated or replaced.
     """
-    allocation, group = update.previous, update.group
+    allocation = update.previous
+    group = update.group
     assert allocation is not None
     node = inputs.view.node(allocation.node_key)
     changes = found.changes_of(group.name)
@@ -203,11 +211,10 @@ def _reconcile_on_node(
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1
         return False
-    # An unhealthy allocation does not wait for its node's return: its version may be what shut
-    # the node down, and would do so again at each boot.
+    # An allocation that was never healthy does not wait for its node's return: its version may
+    # be what shut the node down, and would do so again at each boot.
     if allocation.is_migrating or (
-        is_awaited(node)
-        and present_health(allocation) in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)
+        is_awaited(node) and present_health(allocation) is Health.NEVER_HEALTHY
     ):
         found.stops.append(stop(allocation, StopReason.NODE_TAINTED))
         changes.migrated += 1
