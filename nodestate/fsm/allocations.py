@@ -160,10 +160,9 @@ class MoveLimit(NamedTuple):
 
 def is_expendable(allocation: Allocation) -> bool:
     """Say whether a group with rolling updates does not rely on it."""
-    return is_canary(allocation) or present_health(allocation) in (
-        Health.NEVER_HEALTHY,
-        Health.TASKS_FAILED,
-    )
+    if is_canary(allocation):
+        return True
+    return present_health(allocation) in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)
 
 
 def _awaits_node(state: State, one: Allocation) -> bool:

@@ -460,11 +460,10 @@ class Rollout:
             kept,
         )
         new_down = yield from filtered(is_current, down)
-        if (
-            yield from filtered(
-                lambda one: is_current(one) and is_failed_or_judged_unhealthy(one), kept
-            )
-        ):
+        new_unhealthy = yield from filtered(
+            lambda one: is_current(one) and is_failed_or_judged_unhealthy(one), kept
+        )
+        if new_unhealthy:
             return []
         in_turn = yield from ordered(list(candidates.values()), self._replacement_order)
 
@@ -476,11 +475,10 @@ class Rollout:
         count = max(0, min(len(not_working), limit - len(new_down)), limit - len(down))
         # One that has only just begun to pass is no reason to stop another that may serve.
         chosen, left = in_turn[:count], in_turn[count:]
-        if (
-            yield from filtered(
-                lambda one: present_health(one) is Health.RECOVERING, left
-            )
-        ):
+        recovering = yield from filtered(
+            lambda one: present_health(one) is Health.RECOVERING, left
+        )
+        if recovering:
             return (yield from filtered(does_not_work, chosen))
         return chosen
 
