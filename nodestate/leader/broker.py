@@ -1,4 +1,4 @@
-"""The evaluation broker: which evaluation a worker gets next, and when it gets one again."""
+"""The evaluation broker: the queues from which the scheduler's workers take evaluations."""
 
 import heapq
 from collections.abc import Callable, Sequence
@@ -46,25 +46,26 @@ class _Outstanding:
 
 
 Rank = tuple[int, int, str]
-"""The order of a queue: the highest priority, then the oldest; and the evaluation's id."""
+"""A queue's sort key: the negated priority, a log index (oldest first), the evaluation's id."""
 
 
 def rank_of(evaluation: Evaluation) -> Rank:
-    """Return its rank; a blocked one is as old as its job.
+    """Return the evaluation's sort key in a queue.
 
-    By its own index, one that follows a plan conflict would go to the back, and take along
-    the whole line that it heads.
+    A blocked evaluation is ranked by its job's modify index, not by its own create index.
+    Otherwise one that was created after a plan conflict would go to the back of the queue, and
+    delay all the blocked evaluations that wait behind it (see `blocked`).
     """
     job_index = evaluation.job_modify_index if evaluation.is_blocked else 0
     return -evaluation.priority, job_index or evaluation.create_index, evaluation.id
 
 
 class EvaluationBroker:
-    """A priority queue of evaluations, with at most one ready or outstanding per job.
+    """Priority queues of evaluations, with at most one ready or outstanding per job.
 
-    A worker answers a delivery with `ack` or `nack`. After a nack or a timeout it is
-    delivered again, and after `DELIVERIES_MAX` it goes to `FAILED_QUEUE`. There are no
-    timers: calls check the clock.
+    An evaluation is outstanding from `dequeue` until the worker calls `ack` or `nack`. After a
+    nack or a timeout it is delivered again, and after `DELIVERIES_MAX` deliveries it goes to
+    `FAILED_QUEUE`. The broker has no timers: its methods check the clock when they are called.
     """
 
     def __init__(self, clock: Clock, ids: IdSource) -> None:
@@ -73,10 +74,12 @@ class EvaluationBroker:
         self._evaluations: dict[str, Evaluation] = {}
         self._ready: dict[str, list[Rank]] = {}
         self._ready_ids: set[str] = set()
+        # By job: the id of the one evaluation whose turn it is, and those that wait behind it.
         self._slots: dict[JobKey, str] = {}
         self._waiting: dict[JobKey, list[tuple[int, str]]] = {}
         self._outstanding: dict[str, _Outstanding] = {}
         self._delivery_counts: dict[str, int] = {}
+        # Heaps of delayed evaluations, as (due time, create index, id).
         self._parked: list[tuple[float, int, str]] = []  # by the monotonic clock
         self._scheduled: list[tuple[int, int, str]] = []  # by the wall clock
 
@@ -87,11 +90,15 @@ class EvaluationBroker:
         return eval_id in self._evaluations
 
     def is_ready(self, eval_id: str) -> bool:
-        """Say whether only other ready evaluations stand between this one and a worker."""
+        """Say whether the evaluation is queued for a worker.
+
+        It is not if it is delayed, outstanding, in `FAILED_QUEUE`, or waiting for another
+        evaluation of its job.
+        """
         return eval_id in self._ready_ids
 
     def in_line(self, queue: str) -> list[Evaluation]:
-        """Return the first ready evaluation of a queue, and all outstanding ones."""
+        """Return the head of `queue`, if any, and the outstanding evaluations of all queues."""
         first = [self._evaluations[id_] for *_, id_ in self._ready.get(queue, [])[:1]]
         return first + [one.evaluation for one in self._outstanding.values()]
 
@@ -115,7 +122,10 @@ class EvaluationBroker:
         self._evaluations[evaluation.id] = evaluation
 
     def hurry(self, job_key: JobKey) -> None:
-        """End the delay of a job's evaluation that was nacked, which holds up its others."""
+        """Make the job's nacked evaluation ready now, without waiting for its retry delay.
+
+        The job's other evaluations cannot be delivered before that one.
+        """
         holder = self._slots.get(job_key)
         kept = [entry for entry in self._parked if entry[2] != holder]
         if holder is not None and len(kept) < len(self._parked):
@@ -128,7 +138,7 @@ class EvaluationBroker:
         heapq.heappush(self._parked, (due_s, evaluation.create_index, evaluation.id))
 
     def _admit(self, evaluation: Evaluation) -> None:
-        """Make it ready, or have it wait for another one of its job."""
+        """Queue the evaluation, or make it wait if another evaluation holds its job's slot."""
         holder = self._slots.setdefault(evaluation.job_key, evaluation.id)
         if holder == evaluation.id:
             self._make_ready(str(evaluation.type), evaluation)
@@ -166,11 +176,12 @@ class EvaluationBroker:
     def ack(self, eval_id: str, token: str) -> None:
         """Finish a delivery, and admit the job's next evaluation.
 
-        Raises `DeliveryError` if it is not outstanding under this token.
+        Raises `DeliveryError` if the evaluation is not outstanding under this token.
         """
         self._forget(self._end_delivery(eval_id, token).evaluation)
 
     def _forget(self, evaluation: Evaluation) -> None:
+        """Remove the evaluation, and pass its job's slot to the oldest waiting evaluation."""
         del self._evaluations[evaluation.id]
         self._delivery_counts.pop(evaluation.id, None)
         key = evaluation.job_key
@@ -185,7 +196,10 @@ class EvaluationBroker:
             self._admit(self._evaluations[next_id])
 
     def nack(self, eval_id: str, token: str) -> None:
-        """Redeliver after a delay; the job's later ones keep waiting. Errors as for `ack`."""
+        """Give up a delivery, so that the evaluation is delivered again after a delay.
+
+        The job's later evaluations keep waiting. Raises `DeliveryError` as `ack` does.
+        """
         self._redeliver(self._end_delivery(eval_id, token).evaluation)
 
     def _redeliver(self, evaluation: Evaluation) -> None:
@@ -204,6 +218,7 @@ class EvaluationBroker:
         return outstanding
 
     def _held(self, eval_id: str, token: str) -> _Outstanding:
+        """Return the outstanding delivery with this id and token, or raise `DeliveryError`."""
         outstanding = self._outstanding.get(eval_id)
         if outstanding is None:
             raise DeliveryError(NOT_FOUND)
@@ -214,28 +229,34 @@ class EvaluationBroker:
     # Outstanding deliveries
 
     def reset(self, eval_id: str, token: str) -> None:
-        """Restart the nack timeout. Errors as for `ack`."""
+        """Restart a delivery's timeout. Raises `DeliveryError` as `ack` does."""
         self._handle_due()
         due_s = self._clock.monotonic_s() + NACK_TIMEOUT_S
         self._held(eval_id, token).due_s = due_s
 
     def pause(self, eval_id: str, token: str) -> None:
-        """Suspend the nack timeout until `reset`."""
+        """Suspend a delivery's timeout until `reset` is called."""
         self._handle_due()
         self._held(eval_id, token).due_s = None
 
     def take_superseded(self, job_key: JobKey) -> list[Evaluation]:
-        """Remove and return a job's waiting evaluations, but for the newest.
+        """Remove and return the job's waiting evaluations that a newer one makes needless.
 
-        Each evaluation covers the whole job, so the newest is enough. Registrations and
-        scalings stay: their clients wait for `complete`, and for the deployment to follow.
+        Each evaluation covers the whole job, so the newest is enough. Evaluations for a
+        registration or a scaling stay, because their clients wait for `complete` and then
+        follow the deployment. Those for a rolling update stay too.
         """
         older = sorted(self._waiting.get(job_key, ()))[:-1]
         staying = (Trigger.ROLLING_UPDATE, *AWAITED)
         return self._take(job_key, older, lambda one: one.triggered_by not in staying)
 
     def take_answered(self, ended: Evaluation) -> list[Evaluation]:
-        """Remove and return the registrations and scalings that were planned with this one."""
+        """Remove and return the job's waiting evaluations that can share the result of `ended`.
+
+        Those are the registrations and scalings that were already in the state from which
+        `ended` was planned. There are none unless `ended` is a completed registration or
+        scaling itself.
+        """
         if ended.status != EVAL_COMPLETE or ended.triggered_by not in AWAITED:
             return []
         return self._take(
@@ -252,7 +273,10 @@ class EvaluationBroker:
         entries: list[tuple[int, str]],
         is_taken: Callable[[Evaluation], bool],
     ) -> list[Evaluation]:
-        """Remove waiting evaluations; never a delayed one, since allocations refer to it."""
+        """Remove and return the pending evaluations among `entries` that `is_taken` selects.
+
+        An evaluation with a `wait_until` is never taken, because allocations refer to it.
+        """
         taken = [
             self._evaluations.pop(one.id)
             for one in (self._evaluations[eval_id] for _, eval_id in entries)
@@ -280,7 +304,7 @@ class EvaluationBroker:
         return max(0.0, min(due)) if due else None
 
     def _handle_due(self) -> None:
-        """Handle the timeouts and delays that have ended."""
+        """Nack the deliveries that have timed out, and admit evaluations whose delay is over."""
         now_s, now_ns = self._clock.monotonic_s(), self._clock.now_ns()
         late = [
             one

@@ -1,4 +1,4 @@
-"""Marks conditions as unknown when their life time is over."""
+"""Marks a node's condition as unknown when the condition's TTL has run out."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -21,7 +21,10 @@ REST_S: Final = 0.5
 
 
 class ConditionExpiry(LeaderService):
-    """A pass reads only the earliest ends, from an index of the state."""
+    """Expires node conditions that were not reported again within their TTL.
+
+    A pass does not read all nodes: the state has an index of them by their next expiry.
+    """
 
     name = "conditions"
     tables: tuple[str, ...] = (NODES,)
@@ -45,6 +48,7 @@ class ConditionExpiry(LeaderService):
         return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
 
     async def _expire(self, now_ns: int, keys: Sequence[NodeKey]) -> bool:
+        """Propose to expire these nodes' conditions; say whether the state changed."""
         command = ExpireConditions(at_ns=now_ns, asked_by=SERVER, keys=tuple(keys))
         outcome = await self.try_to_propose(command, "conditions not expired")
         return isinstance(outcome, Accepted) and bool(outcome.index)

@@ -20,15 +20,19 @@ from nodestate.planning.drains import in_batches
 from nodestate.planning.guard import of_owner
 
 DEPLOYMENTS_PER_COMMAND_MAX: Final = 16
-"""Every server takes a census of each when it applies the entry."""
+"""Every server counts the allocations of each of these deployments when it applies the entry."""
 REST_S_MIN: Final = 0.25
-"""Between two passes, so that reports that come close together share an evaluation."""
+"""The shortest pause between passes, so that health reports close together share an evaluation."""
 REST_S_MAX: Final = 5.0
-"""A pass also seems long when the process was stopped in the middle of it."""
+"""The longest pause between passes.
+
+The pause grows with a pass's duration, and a pass also seems long when the process was frozen
+in the middle of it.
+"""
 
 
 class DeploymentWatcher(LeaderService):
-    """The active deployments of one term."""
+    """Proposes `AdvanceDeployments` for each active deployment that has a step due."""
 
     name = "deployments"
 
@@ -70,6 +74,7 @@ class DeploymentWatcher(LeaderService):
         return min(IDLE_S_MAX, left_ns / NANOSECONDS)
 
     async def _advance(self, ids: Sequence[str]) -> bool:
+        """Propose these deployments' next steps; say whether the command was accepted."""
         term = self._term
         command = AdvanceDeployments(
             at_ns=self.trusted_now_ns(),

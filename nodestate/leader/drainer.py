@@ -25,7 +25,11 @@ REST_S_MIN: Final = 0.02
 REST_SHARE: Final = 20
 """The pause after a pass, as a multiple of its duration: short passes take 5 % of the time."""
 REST_S_MAX: Final = 0.5
-"""A pass may be long only because it waited for its turns, behind the scheduler."""
+"""The longest pause between passes.
+
+The pause grows with a pass's duration, and a pass may be long only because it shared the event
+loop with the scheduler.
+"""
 
 
 class DrainMetrics:
@@ -42,7 +46,7 @@ class DrainMetrics:
 
 
 class Drainer(LeaderService):
-    """The drains of one term."""
+    """Marks the allocations of draining nodes for migration, and completes finished drains."""
 
     name = "drainer"
     tables: tuple[str, ...] = (NODES, ALLOCATIONS, JOBS)
@@ -69,7 +73,9 @@ class Drainer(LeaderService):
             elif self._guard.blame_count == blame_count:
                 is_written = await self._complete(command)
             else:
-                break  # plan again: a forced drain must not end with work that is unmarked
+                # Marking has raised for some record. Plan again: a forced drain must not
+                # complete while allocations on its node are still unmarked.
+                break
             if not is_written:
                 return None
         else:
@@ -85,14 +91,18 @@ class Drainer(LeaderService):
     async def _plan(self) -> DrainPlan:
         state, clock = self._term.view.state(), self._term.clock
         if not state.draining_keys:
-            self._waiting.close()  # observing costs every write a little
+            # Stop observing the state, because an observer slows every write a little.
+            self._waiting.close()
             return DrainPlan()
         work = plan_drains(state, clock.now_ns(), self._waiting, self._guard)
         return await in_slices(work, clock)
 
     async def _mark(self, command: MarkAllocations) -> bool:
+        """Propose the marks, leaving out jobs that raise; say whether the rest was written."""
+
         async def attempt(ids: Sequence[str]) -> bool:
-            # The ids of evaluations follow from the seed, so each part needs its own.
+            # Evaluation ids are derived from the seed. If the guard splits the batch, each part
+            # needs its own seed.
             seed = command.seed if ids == command.ids else self._term.ids.new_seed()
             return await self._propose(replace(command, ids=tuple(ids), seed=seed))
 
@@ -107,7 +117,7 @@ class Drainer(LeaderService):
         )
 
     async def _propose(self, command: MarkAllocations | CompleteDrains) -> bool:
-        """Say whether at least one allocation was marked, or one drain ended."""
+        """Propose the command; say whether it marked an allocation or completed a drain."""
         outcome = await self.try_to_propose(command, "drains not written")
         if outcome is None:
             return False

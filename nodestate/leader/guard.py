@@ -1,8 +1,8 @@
-"""What goes wrong in one of the leader's services: records set aside, and failed passes.
+"""Error handling for the leader's services: records that are set aside, and failed passes.
 
-A record that raises is left out of the service's passes. `StatusWriter` makes it due when it
-changes or its back-off is over. The next pass tries it, and it is released unless it raises
-again.
+A record (a job or a node, say) that makes a service raise is set aside: the service's passes
+skip it. `StatusWriter` makes the record due for a retry when the record changes or its back-off
+is over. The next pass then tries the record, and releases it unless it raises again.
 """
 
 from collections.abc import Awaitable, Callable, KeysView, Sequence
@@ -32,13 +32,17 @@ RETRY_S_MIN: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 REASON_LENGTH_MAX: Final = 256
 ERRORS_MAX: Final = 3
+"""A service counts as failing after this many passes in a row have raised."""
 STALLS_MAX: Final = 10
-"""A service counts as failing after so many passes in a row that raised, or achieved nothing."""
+"""A service also counts as failing after this many passes in a row have made no progress."""
 
 
 @dataclass(slots=True)
 class _SetAside:
-    """Why a record is left out, and until when; `seen` is the record as it was then."""
+    """Why a record is skipped, and when it is retried.
+
+    `seen` is the record's fingerprint at the time when it was set aside.
+    """
 
     reason: str
     seen: object
@@ -47,9 +51,10 @@ class _SetAside:
 
 
 class ServiceGuard(Guard):
-    """The guard of one service in one term.
+    """Tracks the records that one service has set aside in one term, and its failed passes.
 
-    `wake` starts the service's next pass, and `on_change` that of `StatusWriter`.
+    `wake` starts the service's next pass. `on_change` is called when a record is set aside or
+    released, and wakes `StatusWriter`.
     """
 
     def __init__(
@@ -71,6 +76,7 @@ class ServiceGuard(Guard):
         self._failures = failures
         self._on_change = on_change
         self._aside: dict[Subject, _SetAside] = {}
+        # Ordered subsets of `_aside`: waiting for the next pass, and being retried now.
         self._due: dict[Subject, None] = {}
         self._tried: dict[Subject, None] = {}
         self._error_count = self._stall_count = 0
@@ -80,14 +86,14 @@ class ServiceGuard(Guard):
 
     @property
     def subjects(self) -> KeysView[Subject]:
-        """Return all that is set aside, also while it is tried again."""
+        """Return all records that are set aside, including those that are being retried."""
         return self._aside.keys()
 
     def reason_of(self, subject: Subject) -> str:
         return self._aside[subject].reason
 
     def is_open(self, subject: Subject) -> bool:
-        """Say whether it is due or being tried, so that its reason may be outdated."""
+        """Say whether the record's retry is due or under way, so its reason may be outdated."""
         return subject in self._due or subject in self._tried
 
     @override
@@ -102,13 +108,18 @@ class ServiceGuard(Guard):
         event: str = SERVICE_FAILED,
         **details: object,
     ) -> None:
-        """Set a record aside; an error that comes again is not logged again."""
+        """Count and log an error, and set aside the record that caused it.
+
+        A record that fails again for the same reason is not logged again. If `subject` is
+        `None`, no record is set aside.
+        """
         self.blame_count += 1
         self._failures.add(label=self.name)
         if subject is None:
             self._logger.exception(event, exc_info=error)  # noqa: LOG004  the caller handles it
             return
-        # A foreign error's text may quote a secret, and one of ours may quote a job.
+        # The reason is shown in the record's status. The text of a library's error may quote a
+        # secret, and the text of our own may quote a job, so only a job shows our own text.
         is_shown = isinstance(error, NodestateError) and subject[0] == JOBS
         reason = str(error) if is_shown else type(error).__name__
         reason = " ".join(reason.split())[:REASON_LENGTH_MAX]
@@ -121,11 +132,11 @@ class ServiceGuard(Guard):
             self._logger.exception(event, exc_info=error, **details)  # noqa: LOG004  as above
 
     def adopt(self, subject: Subject, reason: str) -> None:
-        """Take over what an earlier leader has set aside; it is due at once."""
+        """Take over a record that an earlier leader set aside; its retry has no back-off."""
         self._aside.setdefault(subject, _SetAside(reason, None, 0.0, 0.0))
 
     def keep(self, subject: Subject) -> None:
-        """Leave a record set aside that this pass could not try."""
+        """Keep a record set aside, with a longer back-off, when this pass could not retry it."""
         self._postpone(subject, self.reason_of(subject))
 
     def release(self, subject: Subject) -> None:
@@ -136,7 +147,7 @@ class ServiceGuard(Guard):
             self._on_change()
 
     def check_due(self, subject: Subject) -> None:
-        """Have the next pass try a record, if it has changed or its back-off is over."""
+        """Have the next pass retry the record, if it has changed or its back-off is over."""
         one = self._aside[subject]
         if not self.is_open(subject) and (
             one.due_s <= self._clock.monotonic_s() or one.seen != self._seen(subject)
@@ -145,17 +156,21 @@ class ServiceGuard(Guard):
             self.wake()
 
     def begin_retries(self) -> list[Subject]:
-        """Stop skipping what is due; return all that is being tried."""
+        """Stop skipping the records that are due; return all records now being retried."""
         self._tried |= self._due
         self._due = {}
         return list(self._tried)
 
     def end_retries(self) -> None:
-        """Release what has not raised again; call when all work that was due is done."""
+        """Release the retried records that have not raised again.
+
+        Call this only once the service has done all the work that was due.
+        """
         for subject in list(self._tried):
             self.release(subject)
 
     def _postpone(self, subject: Subject, reason: str) -> None:
+        """Set the record aside, and double its back-off if it was set aside already."""
         last_s = self._aside[subject].pause_s if subject in self._aside else 0.0
         pause_s = min(max(2 * last_s, RETRY_S_MIN), RETRY_S_MAX)
         due_s = self._clock.monotonic_s() + pause_s
@@ -164,7 +179,11 @@ class ServiceGuard(Guard):
         self._tried.pop(subject, None)
 
     def _seen(self, subject: Subject) -> object:
-        """Return what counts as a change of a record: not the writing of its reason."""
+        """Return a fingerprint of the record, which differs once the record has changed.
+
+        The fingerprint ignores the status description. Otherwise writing the reason there would
+        count as a change, and make the record due again.
+        """
         table, key = subject
         record = getattr(self._view.state(), table).get(key)
         if isinstance(record, Job):
@@ -181,10 +200,14 @@ class ServiceGuard(Guard):
         subject_of: Callable[[T], Subject],
         attempt: Callable[[Sequence[T]], Awaitable[bool]],
     ) -> bool:
-        """Propose a batch with `attempt`; say whether all that is not set aside was written.
+        """Call `attempt` to propose a batch, and set aside the records that make it raise.
 
-        A command is decided before it enters the log, and one record that raises there
-        fails the whole command. Halving the batch finds the record.
+        A command is checked before it enters the log, and one record that raises there fails
+        the whole command. The batch is therefore halved until the record is found, and the
+        other parts are proposed without it.
+
+        Return false if any call of `attempt` returned false. `NoLeaderError` and
+        `OutcomeUnknownError` are no record's fault, and are raised.
         """
         blame_count = self.blame_count
         try:
@@ -201,10 +224,12 @@ class ServiceGuard(Guard):
             of_whole = error
         subjects, is_written = list(groups), True
         for half in subjects[: len(subjects) // 2], subjects[len(subjects) // 2 :]:
-            await self._clock.sleep(0)  # an attempt that raises has not waited
+            # Let other tasks run: an attempt that raises has not yielded to the event loop.
+            await self._clock.sleep(0)
             part = [item for subject in half for item in groups[subject]]
             is_written &= await self.each(part, subject_of, attempt)
-        if self.blame_count == blame_count:  # it takes several records to raise
+        if self.blame_count == blame_count:
+            # Neither half raised, so no single record is to blame. Only log the error.
             with self.around(None):
                 raise of_whole
         return is_written
@@ -217,21 +242,24 @@ class ServiceGuard(Guard):
         return self._error_count > 0
 
     def note_pass(self, *, is_stalled: bool = False) -> None:
-        """Count a pass that has not raised."""
+        """Count a pass that has not raised; `is_stalled` says that it made no progress."""
         self._error_count = 0
         self._stall_count = self._stall_count + 1 if is_stalled else 0
         if self._stall_count == STALLS_MAX:
             self._logger.error("leader service makes no progress")
 
     def note_error(self, error: Exception) -> int:
-        """Count a pass that has raised; return how many did in a row."""
+        """Count and log a pass that has raised; return how many passes in a row have raised."""
         self._error_count += 1
         self._error = type(error).__name__
         self.blame(None, error)
         return self._error_count
 
     def trouble(self) -> Trouble | None:
-        """Return what operators are shown, `None` if all is well."""
+        """Return the service's report for operators.
+
+        Return `None` if the service is not failing and has set no record aside.
+        """
         failure = NO_PROGRESS if self._stall_count >= STALLS_MAX else ""
         failure = self._error if self._error_count >= ERRORS_MAX else failure
         if not (failure or self._aside):
@@ -240,6 +268,7 @@ class ServiceGuard(Guard):
 
 
 def _names_of(subject: Subject) -> dict[str, Any]:
+    """Return the fields that identify the record in a log line."""
     table, key = subject
     if table == JOBS:
         return {"namespace": key[0], "job_id": key[1]}

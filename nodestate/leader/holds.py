@@ -1,4 +1,4 @@
-"""Ends the holds on nodes when their time has come."""
+"""Removes a hold from a node when the hold's end time has come."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -16,11 +16,18 @@ from nodestate.planning.guard import of_node
 
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5
-"""The pause after a pass. Each reads all nodes: an index would cost every write of a node."""
+"""The pause after a pass.
+
+Each pass reads all nodes, because an index of end times would slow every write of a node.
+"""
 
 
 class HoldExpiry(LeaderService):
-    """The ends are in the nodes' records, so a new leader ends what the last one did not."""
+    """Proposes `EndHolds` for the nodes that have an expired hold.
+
+    The end times are stored in the nodes, so a new leader ends the holds that the last one
+    missed.
+    """
 
     name = "holds"
     tables: tuple[str, ...] = (NODES,)
@@ -31,7 +38,8 @@ class HoldExpiry(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        # A clock that jumps ahead must not open a node that is being worked on.
+        # A clock that jumps ahead must not end a hold early: the node would take work again
+        # while it is still under maintenance.
         term, now_ns = self._term, self.trusted_now_ns()
         ends: list[tuple[int, NodeKey]] = []
         for key, node in term.view.state().nodes.items():
@@ -49,12 +57,18 @@ class HoldExpiry(LeaderService):
         return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
 
     def _end_ns(self, hold: Hold) -> int:
-        """Give a node that has shut down time to boot: the servers may have been off too."""
+        """Return when the hold ends, which is normally its `until`.
+
+        The hold of a node that has shut down (`hold.wait`) also lasts for a grace period from
+        the start of this term. The servers may have been off too, and the node needs time to
+        boot.
+        """
         grace_ns = round(self._term.config.failover_heartbeat_ttl_s * NANOSECONDS)
         earliest_ns = self._began_ns + min(hold.wait, grace_ns) if hold.wait else 0
         return max(hold.until.ns, earliest_ns)
 
     async def _end(self, now_ns: int, keys: Sequence[NodeKey]) -> bool:
+        """Propose to end these nodes' expired holds; say whether the state changed."""
         seed = self._term.ids.new_seed()
         command = EndHolds(at_ns=now_ns, asked_by=SERVER, keys=tuple(keys), seed=seed)
         outcome = await self.try_to_propose(command, "holds not ended")

@@ -53,13 +53,15 @@ from nodestate.ports import Metrics
 REST_S_MIN: Final = 0.02
 """The minimum pause between two batches; a slow batch is followed by an equal pause."""
 SWEEPS_MAX: Final = 2
-"""Sweeps over the tables in one pass: the second finds what the first has made garbage.
+"""The most sweeps over the tables in one pass.
 
-In a busy cluster every sweep finds something, so a pass cannot go on until one does not.
+The second sweep finds the records that became garbage through the first one's removals. In a
+busy cluster every sweep finds something, so a pass cannot sweep until nothing is left.
 """
 ANSWER_S_MAX: Final = 2.0
-"""How long a forced collection is waited for; the pass continues after that."""
+"""How long a caller waits for a forced collection; the collection continues after that."""
 DEMANDS_MAX: Final = 64
+"""The most callers that may wait for the next forced collection."""
 TOO_MANY: Final = "too many garbage collections asked for at once"
 
 KINDS: Final = ("jobs", "allocations", "evaluations", "nodes", "deployments")
@@ -73,7 +75,7 @@ _FIELDS: Final = {
 }
 """The field of `CollectGarbage` for each table."""
 _Garbage = tuple[str, Any]
-"""A table, and an item of its field."""
+"""One record to remove: its table's name, and its item in that table's field of the command."""
 
 _NOT_YET: Final = CollectedAnswer(is_whole=False)
 
@@ -141,7 +143,10 @@ class GarbageCollector(LeaderService):
             demand.settle(NotAnswered(TERM_OVER, may_apply=False))
 
     async def collect_now(self, question: CollectNow) -> CollectedAnswer | NotAnswered:
-        """Force a collection, and wait up to `ANSWER_S_MAX` for its end."""
+        """Force a collection, and wait up to `ANSWER_S_MAX` for its end.
+
+        If the collection is still running then, the answer has `is_whole=False`.
+        """
         if behind := await self._term.catch_up():
             return behind
         if len(self._demands) >= DEMANDS_MAX:
@@ -165,7 +170,7 @@ class GarbageCollector(LeaderService):
     async def _make_pass(
         self, ages: Ages, asked: CollectNow
     ) -> CollectedAnswer | NotAnswered:
-        """Remove a batch after the other; what fails is left for the next pass."""
+        """Remove garbage in batches; after a failed proposal, leave the rest to the next pass."""
         self._metrics.passes.add()
         counts = dict.fromkeys(KINDS, 0)
         answer: CollectedAnswer | NotAnswered = CollectedAnswer(is_whole=True)
@@ -186,7 +191,11 @@ class GarbageCollector(LeaderService):
     async def _sweep(
         self, ages: Ages, asked: CollectNow, counts: dict[str, int]
     ) -> bool:
-        """Look at each record once; say whether another sweep may find more."""
+        """Go through the tables once, remove their garbage, and add the removals to `counts`.
+
+        Say whether another sweep may find more: this one removed something, and no batch
+        failed.
+        """
         clock, has_removed = self._term.clock, False
         sweep: Sweep = {}
         while True:
@@ -212,6 +221,7 @@ class GarbageCollector(LeaderService):
     async def _remove(
         self, batch: CollectGarbage, counts: dict[str, int], part: Sequence[_Garbage]
     ) -> bool:
+        """Propose `batch` with only the records in `part`; say whether the state changed."""
         fields = {
             name: tuple(one for of, one in part if of == table)
             for table, name in _FIELDS.items()
@@ -229,6 +239,7 @@ class GarbageCollector(LeaderService):
 
 
 def _subject_of(state: State, garbage: _Garbage) -> Subject:
+    """Return the record that the guard sets aside if removing this garbage raises."""
     table, one = garbage
     return (table, one.key) if table in (JOBS, NODES) else of_owner(state, table, one)
 
@@ -244,7 +255,7 @@ def _ages(term: LeaderTerm) -> Ages:
 
 
 def _removed(state: State, command: CollectGarbage) -> tuple[int, ...]:
-    """Return how much of a batch is gone, in the order of `KINDS`."""
+    """Count the command's records that are no longer in the state, in the order of `KINDS`."""
     return (
         sum(seen.key not in state.jobs for seen in command.jobs),
         sum(id_ not in state.allocations for id_ in command.allocation_ids),
@@ -259,7 +270,10 @@ REST_S: Final = 0.02
 
 
 class TokenExpiry(LeaderService):
-    """Removes expired tokens every `gc_interval_s`; they are already rejected before."""
+    """Deletes expired ACL tokens every `gc_interval_s`.
+
+    This only cleans up: a token is rejected from the moment that it expires.
+    """
 
     name = "tokens"
 
@@ -273,13 +287,13 @@ class TokenExpiry(LeaderService):
 
     @override
     async def look(self) -> float:
-        """Remove all expired tokens; what fails is left for the next pass."""
+        """Remove all expired tokens; after a failed batch, leave the rest to the next pass."""
         while await self._remove_some():
             await self._term.clock.sleep(REST_S)
         return self._term.config.gc_interval_s
 
     async def _remove_some(self) -> bool:
-        """Remove one batch; say whether to try another."""
+        """Remove one batch of expired tokens; say whether to try another batch."""
         now_ns, guard = self.trusted_now_ns(), self._guard
         limit = EXPIRED_PER_ENTRY_MAX + len(guard.subjects)
         found = expired_accessors(self._term.view.state(), now_ns, limit)
@@ -300,7 +314,7 @@ class TokenExpiry(LeaderService):
         if isinstance(outcome, Refused):
             self._logger.error("expiry refused", reason=outcome.reason)
             return False
-        self._metrics.expired_tokens.add(count)  # without one-time tokens
+        self._metrics.expired_tokens.add(count)  # one-time tokens are not counted
         return outcome.index != 0
 
 
@@ -309,7 +323,10 @@ POLICIES_REST_S: Final = 86_400.0
 
 
 class PolicyReview(LeaderService):
-    """Names in the log, each day, the policies that all tasks of a namespace have unasked."""
+    """Logs a daily warning about ACL policies whose `JobACL` names a namespace but no job.
+
+    Every task in that namespace has such a policy, which its author may not have meant.
+    """
 
     name = "policies"
 
@@ -322,14 +339,16 @@ class PolicyReview(LeaderService):
 
 
 KEY_SAMPLES: Final = 24
-"""How often the newest idempotency key is noted within `KEY_AGE_NS`."""
+"""How many passes `KeyExpiry` makes within `KEY_AGE_NS`."""
 
 
 class KeyExpiry(LeaderService):
     """Expires the idempotency keys that this leader has known for a day.
 
-    It counts timer intervals and reads no wall clock: a key that expires early lets a
-    retried write be applied twice. A new leader starts counting again.
+    Each pass notes the log index of the newest key, and expires the keys up to the index that
+    was noted `KEY_SAMPLES` passes ago. The wall clock is not used, because it may jump, and a
+    key that expires early lets a retried write be applied twice. A new leader starts counting
+    again.
     """
 
     name = "keys"
@@ -356,14 +375,18 @@ class KeyExpiry(LeaderService):
 
 LOOK_S: Final = 10.0
 SILENT_LOOKS_MAX: Final = 9
-"""Checks without a new piece before a restore is abandoned. Together they exceed the
-longest `propose_timeout_s`, within which a live restore adds a piece."""
+"""A restore is abandoned after this many passes in a row have seen no new piece of it.
+
+Together these passes last longer than the longest `propose_timeout_s`, within which a live
+restore adds a piece.
+"""
 
 
 class RestoreExpiry(LeaderService):
     """Abandons stalled restores, which block snapshots and log compaction.
 
-    It counts checks, not seconds: no piece can be added while this process is paused.
+    The service counts its passes, not seconds. No piece can be added while this process is
+    frozen, so that time must not count against the restore.
     """
 
     name = "restores"
@@ -403,7 +426,7 @@ class RestoreExpiry(LeaderService):
         outcome = await self.try_to_propose(
             command, "silent restore not given up", **progress
         )
-        # A refusal says that it has ended meanwhile.
+        # A refusal means that the restore has ended in the meantime.
         if isinstance(outcome, Accepted):
             self._logger.warning("silent restore given up", **progress)
 
@@ -414,9 +437,9 @@ LOOK_S_MAX: Final = 1.0
 
 
 class VersionRaiser(LeaderService):
-    """Raises the version of the state, once every member knows its rules.
+    """Raises the state's version to the highest one that every server supports.
 
-    After an upgrade that is when the last server has come back with the new release. A
+    After an upgrade, that happens when the last server has come back with the new release. A
     state that is restored from an older snapshot is raised again.
     """
 
@@ -451,14 +474,15 @@ ReadFile = Callable[[str], bytes | None]
 
 
 def no_file(_: str) -> None:
-    """Read no file: for a server without a data directory."""
+    """Return `None` for every file: the `ReadFile` of a server without a data directory."""
 
 
 def read_reset_file(read_file: ReadFile) -> ResetFileAnswer:
-    """Return the number with which an operator allows another ACL bootstrap, else 0.
+    """Return the index in the ACL bootstrap reset file, 0 if there is no valid file.
 
-    After losing every management token, write the reset index from the bootstrap error into
-    `acl-bootstrap-reset` in the leader's data directory. It is read for each bootstrap.
+    An operator who has lost every management token writes the reset index from the bootstrap
+    error into `acl-bootstrap-reset` in the leader's data directory. That allows another
+    bootstrap. The file is read anew for each bootstrap.
     """
     try:
         content = read_file(RESET_FILE)

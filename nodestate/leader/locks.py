@@ -1,4 +1,4 @@
-"""Frees the locks whose holders have not renewed them for two TTLs and their delay."""
+"""Frees a lock once its holder has not renewed it for two TTLs plus the lock's delay."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -13,19 +13,25 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.model.variable import VariableKey
 
 TTLS_KEPT: Final = 2
-"""Nomad's Go package renews after 0.7 of a TTL, and works on while it retries for another."""
+"""How many TTLs a lock is kept after its last renewal.
+
+One would be too few: Nomad's Go package renews after 0.7 of a TTL, and lets the holder keep
+working while it retries a failed renewal for another TTL.
+"""
 LOCKS_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.25
-"""The pause between passes while any lock is held: a renewal wakes nobody."""
+"""The pause between passes while any lock is held. A renewal does not wake this service."""
 
 _Renewal = tuple[VariableKey, int]
+"""A lock's variable, and the log index of the lock's latest renewal."""
 
 
 class LockExpiry(LeaderService):
-    """Counts on the monotonic clock, from when this term first saw each renewal.
+    """Expires locks, timing each from when this leader first saw its latest renewal.
 
-    That is later than the holder sent it, so the holder's own count ends first. No wall
-    clock has a part, and a new leader counts from the start.
+    The leader sees a renewal after the holder sent it, so the holder's own timer runs out
+    first. Only the monotonic clock is used, and a new leader gives every lock its full time
+    again.
     """
 
     name = "locks"

@@ -18,16 +18,17 @@ from nodestate.model.variable import Variable
 
 VARIABLES_PER_COMMAND_MAX: Final = 128
 BYTES_PER_COMMAND_MAX: Final = 256 << 10
-"""A command takes no more variables once it has so many bytes of ciphertext."""
+"""A command takes no more variables once it has this many bytes of ciphertext."""
 NOT_REKEYED: Final = "variables not encrypted again"
 
 _ROOT_KEYS: Final = State.root_keys.name
 
 
 class Rekeyer(LeaderService):
-    """What is left to do is in the keys' records, so a new leader goes on with it.
+    """Moves the variables of each root key that is marked `is_rekeying` to the active key.
 
-    A variable that cannot be decrypted is set aside, and so is a key that is missing.
+    The mark is in the replicated state, so a new leader continues the work. A variable that
+    cannot be decrypted is set aside, and so is a root key that the keyring cannot fetch.
     """
 
     name = "rekeying"
@@ -74,6 +75,7 @@ class Rekeyer(LeaderService):
         return 0.0 if is_written else None
 
     def _next_batch(self, key_ids: Sequence[str]) -> list[Variable]:
+        """Return as many variables encrypted with these root keys as fit in one command."""
         state, byte_count = self._term.view.state(), 0
         batch: list[Variable] = []
         for key_id in key_ids:

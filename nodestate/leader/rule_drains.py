@@ -1,6 +1,7 @@
-"""Begins the drains of node rules, each once a preview has found room.
+"""Begins the drains that node rules ask for, each once there is room for the node's work.
 
-It is a service of its own, so that a slow preview delays no hold.
+A preview simulates the drain to find that out. This is a service of its own, so that a slow
+preview does not delay the holds that node rules put on nodes.
 """
 
 from collections.abc import Iterable
@@ -32,7 +33,11 @@ _ROOM_TABLES: Final = (NODES, ALLOCATIONS, JOBS, SETTINGS)
 
 @dataclass(slots=True)
 class _Wanted:
-    """A drain that is due; `tried_index` is the state in which it last found no room."""
+    """A drain that a rule asks for, and that has not begun.
+
+    `tried_index` is the `_room_index` of its last preview. The drain is not previewed again
+    until that index changes.
+    """
 
     command: TakeRuleStep
     backoff: Backoff
@@ -40,11 +45,16 @@ class _Wanted:
 
 
 def _room_index(state: State) -> int:
+    """Return the index of the last write that may have changed the cluster's free room."""
     return max(map(state.table_index, _ROOM_TABLES))
 
 
 class RuleDrains(LeaderService):
-    """Each preview sees the drains that were begun before it, so none counts on their room."""
+    """Previews each drain that a rule asks for, and begins or postpones it.
+
+    Previews run one after the other, and each sees the drains that began before it. Two drains
+    therefore never count on the same free room.
+    """
 
     name = "rule drains"
 
@@ -53,7 +63,10 @@ class RuleDrains(LeaderService):
         self._wanted: dict[str, _Wanted] = {}
 
     def want(self, commands: Iterable[TakeRuleStep]) -> None:
-        """Replace the drains that are due; one that was due before keeps its back-off."""
+        """Replace the set of wanted drains with `commands`.
+
+        A drain that was already wanted, on the same grounds, keeps its back-off.
+        """
         known, self._wanted = self._wanted, {}
         for command in commands:
             key = case_key(command.rule, command.key)
@@ -79,17 +92,19 @@ class RuleDrains(LeaderService):
         ]
         if not candidates:
             return IDLE_S_MAX
-        # The longest due is first, so a drain whose outcome is unknown is settled before
-        # the next preview.
+        # The drain that has been due longest goes first. A drain whose proposal had an unknown
+        # outcome is therefore settled before any other drain is previewed.
         candidates.sort()
         began_s = clock.monotonic_s()
         if (due_s := candidates[0][0]) > began_s:
-            with self._term.watch.waiter() as self._waiter:  # no write ends a back-off
+            # This waiter watches no table: a write must not cut the back-off short.
+            with self._term.watch.waiter() as self._waiter:
                 await self.rest(due_s - began_s)
             return 0.0
         due = self._still_due(key for due_s, key in candidates if due_s <= began_s)
         cases = self._term.view.state().rule_cases
-        # A node that had no room last time would only spoil the preview of others.
+        # Neighbouring drains of one rule share a preview. A drain that found no room last time
+        # is previewed alone, because it would make the shared preview fail.
         batches = groupby(
             due, lambda key: key if cases[key].postponed else cases[key].rule
         )
@@ -99,7 +114,10 @@ class RuleDrains(LeaderService):
         return 0.0
 
     def _still_due(self, keys: Iterable[str]) -> dict[str, _Wanted]:
-        """Return the drains among these that have not begun, and forget the others."""
+        """Return, by case key, the drains among `keys` that are still to begin.
+
+        Forget a drain if it has begun, or if its rule no longer holds the node.
+        """
         state, due = self._term.view.state(), {}
         for key in keys:
             case = state.rule_cases.get(key)
@@ -110,10 +128,13 @@ class RuleDrains(LeaderService):
         return due
 
     async def _try(self, keys: list[str]) -> bool:
-        """Drain nodes of one rule, or write down why not; say whether all outcomes are known.
+        """Begin these drains of one rule, or record why each is postponed.
 
-        One preview serves all of the nodes if their work fits. Otherwise each half is tried:
-        a preview for each node would be quadratic, since it plays all drains under way.
+        One preview serves all of the nodes if their work fits elsewhere. Otherwise each half is
+        tried in turn. A preview for each node would take quadratic time, because every preview
+        simulates all drains under way.
+
+        Return false if a proposal got no answer.
         """
         if not (due := self._still_due(keys)):
             return True
@@ -153,7 +174,12 @@ class RuleDrains(LeaderService):
         return await in_slices(work, clock)
 
     async def _take_step(self, key: str, command: TakeRuleStep, room: Room) -> bool:
-        """Propose what the preview has found; say whether the outcome is known."""
+        """Propose to begin the drain, or to postpone it if the preview found no room.
+
+        Nothing is proposed if the case is gone, if a node that the preview counted on is no
+        longer ready and reachable, or if the drain is already postponed for the same reason.
+        Return false only if a proposal got no answer.
+        """
         term = self._term
         case = term.view.state().rule_cases.get(key)
         targets = map(term.view.state().node, room.targets)
@@ -180,5 +206,5 @@ class RuleDrains(LeaderService):
 
 
 def _grounds(command: TakeRuleStep) -> object:
-    """Return what the state machine compares before it takes a drain's step."""
+    """Return the fields by which the state machine checks that the drain is still called for."""
     return command.rule_index, command.cause, command.computed_class

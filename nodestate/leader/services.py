@@ -1,4 +1,4 @@
-"""Starts the leader's services when this server is ready to lead, and ends them after."""
+"""Starts the leader's services when this server is ready to lead, and stops them afterwards."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -61,7 +61,7 @@ _QUESTION: Final[msgspec.msgpack.Decoder[Question]] = msgpack_decoder(Question) 
 
 
 class LeaderServices:
-    """The services of one server, running or not."""
+    """Runs the leader's services while this server leads, and answers questions to the leader."""
 
     def __init__(  # noqa: PLR0913  handed everything at once, and hands it on
         self,
@@ -141,7 +141,7 @@ class LeaderServices:
         )
 
     async def run(self) -> None:
-        """Serve one term of leadership after the other, for ever."""
+        """Run the services during each term in which this server leads, until cancelled."""
         self._leadership.on_change(self._is_changed.set)
         while True:
             self._is_changed.clear()
@@ -151,7 +151,10 @@ class LeaderServices:
                 await self._is_changed.wait()
 
     def answer_at_once(self, question: bytes) -> bytes | None:
-        """Answer without waiting, as for most heartbeats; `None` if `answer` is needed."""
+        """Answer an encoded question if that needs no waiting, as for most heartbeats.
+
+        Otherwise return `None`; the caller must then await `answer`.
+        """
         heartbeats = self._heartbeats
         if heartbeats is None or not self._is_term_on():
             return None
@@ -169,7 +172,7 @@ class LeaderServices:
         return None if answer is None else MSGPACK.encode(answer)
 
     async def answer(self, question: bytes) -> bytes:
-        """Answer what another server, or this one, asks the leader."""
+        """Answer an encoded question that a server, maybe this one, has sent to the leader."""
         return MSGPACK.encode(await self._answer(question))
 
     async def _answer(self, question: bytes) -> Answer:
@@ -195,7 +198,7 @@ class LeaderServices:
                 return TroublesAnswer(self._troubles())
 
     async def _serve(self, number: int) -> None:
-        """Run the services until the term is over; then none of their tasks is left."""
+        """Run the services until term `number` is over; return when all their tasks have ended."""
         term: LeaderTerm
         term = self._term = LeaderTerm(
             number=number,
@@ -258,6 +261,7 @@ class LeaderServices:
         term.logger.info("leader services stopped")
 
     def _is_term_on(self) -> bool:
+        """Say whether this server still leads in the term for which the services were started."""
         leadership = self._leadership
         is_same = (
             self._term is not None and leadership.status().term == self._term.number
@@ -278,8 +282,8 @@ async def _supervise(
 ) -> None:
     """Run a service until it is cancelled, and restart it after an exception.
 
-    The cause is probably in the state, so stopping would bring down each new leader in
-    turn.
+    The exception must not stop the server. Its cause is probably in the replicated state, so it
+    would bring down each new leader in turn.
     """
     while True:
         try:

@@ -1,4 +1,7 @@
-"""Writes the conditions that the servers find: flapping, drivers, devices and failing starts."""
+"""Writes the node conditions that the servers detect themselves.
+
+Those are a flapping node, unhealthy drivers or devices, and tasks that fail to start.
+"""
 
 from typing import Final
 
@@ -17,11 +20,11 @@ from nodestate.planning.symptoms import ChangedNodes, diagnose
 REST_S_MIN: Final = 0.5
 REST_S_MAX: Final = 5.0
 REVIEW_S: Final = 5.0
-"""How often a node is examined whose verdict can change while the node does not."""
+"""How often to examine a node whose diagnosis may change without a write to the node."""
 
 
 class SymptomWatcher(LeaderService):
-    """Examines all nodes once in a term, and then those that change."""
+    """Examines all nodes at the start of a term, and after that the nodes that change."""
 
     name = "symptoms"
     tables: tuple[str, ...] = (NODES, ALLOCATIONS, SETTINGS)
@@ -29,6 +32,7 @@ class SymptomWatcher(LeaderService):
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._changed = ChangedNodes(self._guard)
+        # The nodes to examine every `REVIEW_S`, and when that is next due.
         self._open: set[NodeKey] = set()
         self._review_s = 0.0
 
@@ -64,9 +68,12 @@ class SymptomWatcher(LeaderService):
         return IDLE_S_MAX
 
     async def _write(self, key: NodeKey, reports: tuple[ConditionReport, ...]) -> bool:
-        """Return false if there was no answer; a refusal means that the node has changed."""
+        """Propose the node's conditions; return false only if the proposal got no answer.
+
+        A refusal is no failure: it means that the node has changed since it was examined.
+        """
         if key in self._changed.keys:
-            return True  # the next pass knows better
+            return True  # the node has changed again, and the next pass examines it
         command = SetConditions(
             at_ns=self._term.clock.now_ns(),
             asked_by=SERVER,

@@ -18,17 +18,17 @@ from nodestate.ports import Counter, Proposer, StateView
 from nodestate.watch import Waiter, Watch, table_key
 
 IDLE_S_MAX: Final = 60.0
-"""The rest of a service that has nothing to do, unless it is woken."""
+"""How long a service with nothing to do sleeps, unless it is woken."""
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
 CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS
 CLOCK_DISTRUST_S: Final = 3600.0
 """For how long a forward jump of the wall clock is ignored."""
 CATCH_UP_S_MAX: Final = 1.0
-"""How long a question waits for the leader's replica; then the asking server tries again."""
+"""How long `catch_up` waits; after that the server that asked the leader tries again."""
 TERM_OVER: Final = "this server no longer leads"
 STATUSES: Final = "statuses"
-"""The name of the service that shows what the others have set aside."""
+"""The name of `StatusWriter`, the service that shows which records the others have set aside."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -48,7 +48,7 @@ class LeaderTerm:
     guards: dict[str, ServiceGuard] = field(default_factory=dict)
 
     def guard(self, name: str) -> ServiceGuard:
-        """Return the guard of a service, by the service's name."""
+        """Return the guard of the service with this name, creating the guard on first use."""
         if name not in self.guards:
             self.guards[name] = ServiceGuard(
                 name,
@@ -61,24 +61,27 @@ class LeaderTerm:
         return self.guards[name]
 
     async def propose(self, command: Command) -> Outcome:
-        """Propose for this term alone: once it is over, `NoLeaderError`.
+        """Propose a command in this term only; it is never forwarded to a later leader.
 
-        Raises `OutcomeUnknownError` if the command may still be applied later.
+        Raises `NoLeaderError` once the term is over, and `OutcomeUnknownError` if the command
+        may still be applied later.
         """
         return await self.proposer.propose_as_leader(
             command, term=self.number, deadline_s=self.config.propose_timeout_s
         )
 
     async def catch_up(self) -> NotAnswered | None:
-        """Wait until every acknowledged write is applied here; else return what to answer.
+        """Wait until this server has applied every write that any server has acknowledged.
 
-        A follower acknowledges a write once it has applied it, which may be before the leader.
+        A follower acknowledges a write once it has applied it, which may be before the leader
+        has. Return `None` on success. If the wait fails or the term has ended, return the
+        `NotAnswered` to send to the caller.
         """
         try:
             await self.view.wait_until_linearizable(deadline_s=CATCH_UP_S_MAX)
         except NoLeaderError as error:
             return NotAnswered(str(error), may_apply=False)
-        # The wait also succeeds under the next leader.
+        # The wait also succeeds if another server has become the leader meanwhile.
         return None if self.is_on() else NotAnswered(TERM_OVER, may_apply=False)
 
     async def pause(self, failure_count: int) -> None:
@@ -89,15 +92,17 @@ class LeaderTerm:
 
 
 class LeaderService:
-    """A loop for one term: `look` for work, then wait for a change or a timeout.
+    """A loop for one term: run a pass (`look`), then wait for a change or a timeout.
 
-    Each pass reads the current state, so no change has to be observed as it happens. What
-    concerns one record runs under `_guard`. Its retries end with a pass that leads to a rest; a
-    service that may not rest for long calls `end_retries` itself.
+    Each pass reads the current state, so no change has to be observed as it happens. Work on a
+    single record runs under `_guard`, which sets the record aside if the work raises.
+
+    The loop ends the guard's retries after each pass that returns a wait above zero. A service
+    that may return zero for a long time must call `end_retries` itself.
     """
 
     name: ClassVar[str]
-    """As logs, metrics and statuses show it."""
+    """The service's name in logs, metrics and statuses."""
     tables: tuple[str, ...] = ()
     """The tables whose change starts another pass."""
 
@@ -112,14 +117,15 @@ class LeaderService:
         self.trust_clock()
 
     def trust_clock(self) -> None:
-        """Take the wall clock as right; `trusted_now_ns` measures jumps from here."""
+        """Accept the wall clock's present time; `trusted_now_ns` measures jumps from it."""
         self._trusted = self._term.clock.now_ns(), self._term.clock.monotonic_s()
 
     def trusted_now_ns(self) -> int:
-        """Return the wall time, without a forward jump of the last `CLOCK_DISTRUST_S`.
+        """Return the wall time, ignoring a forward jump of the clock for `CLOCK_DISTRUST_S`.
 
-        For what may happen late but cannot be undone: removing records, failing
-        deployments. A jump that lasts is taken for a correction of the clock.
+        Use this for actions that may happen late but cannot be undone, such as removing records
+        or failing deployments. A jump that lasts longer is accepted as a correction of the
+        clock.
         """
         now_ns, now_s = self._term.clock.now_ns(), self._term.clock.monotonic_s()
         then_ns, then_s = self._trusted
@@ -135,15 +141,18 @@ class LeaderService:
         return 0.0
 
     def watched_tables(self) -> tuple[str, ...]:
-        """Return `tables`, unless the service chooses them anew for each pass."""
+        """Return the tables whose change starts another pass; called before each pass."""
         return self.tables
 
     async def look(self) -> float | None:
-        """Do one pass; return the seconds until the next, or `None` to retry with back-off."""
+        """Do one pass of the service's work; return the most seconds to wait before the next.
+
+        Return `None` if the pass made no progress: the loop then retries with a back-off.
+        """
         raise NotImplementedError
 
     def clean_up(self) -> None:
-        """Let go of what the service holds; `run` ends with the term, or by an error."""
+        """Release the service's resources when `run` ends, with the term or by an exception."""
 
     async def run(self) -> None:
         try:
@@ -169,7 +178,7 @@ class LeaderService:
             self.clean_up()
 
     async def rest(self, rest_s: float) -> None:
-        """Wait until woken, at most `rest_s`."""
+        """Wait until `wake` is called or a watched table changes, for at most `rest_s`."""
         assert self._waiter is not None
         await self._waiter.wait(self._term.clock, rest_s)
 
@@ -181,7 +190,11 @@ class LeaderService:
     async def try_to_propose(
         self, command: Command, failure: str, **details: object
     ) -> Outcome | None:
-        """Propose; on failure log `failure` and return `None`, for a later pass to retry."""
+        """Propose a command and return its outcome, which may be a refusal.
+
+        If the term is over or the outcome is unknown, log the message `failure` and return
+        `None`. A later pass can then try again.
+        """
         try:
             return await self._term.propose(command)
         except (NoLeaderError, OutcomeUnknownError) as error:

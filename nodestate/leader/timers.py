@@ -33,7 +33,7 @@ class NodeTimers:
         return self._due_ticks.keys()
 
     def start(self, key: NodeKey, due_s: float) -> None:
-        """Start a timer, or move the one that runs."""
+        """Set the node's timer to fire at `due_s`, replacing any timer that the node has."""
         self.stop(key)
         tick = self._tick_of(due_s)
         self._due_ticks[key] = tick
@@ -49,13 +49,16 @@ class NodeTimers:
             del self._buckets[tick]
 
     def put_off(self, keys: Iterable[NodeKey], due_s: float) -> None:
-        """Have the timers of these nodes run, at least until `due_s`."""
+        """Start or delay these nodes' timers, so that none fires before `due_s`.
+
+        A timer that is already set to a later time stays as it is.
+        """
         tick = self._tick_of(due_s)
         for key in [key for key in keys if self._due_ticks.get(key, 0) < tick]:
             self.start(key, due_s)
 
     def take_due(self, now_s: float) -> list[NodeKey]:
-        """Take out the timers whose time is up, the earliest first."""
+        """Remove the timers that have run out, and return their nodes, the earliest first."""
         tick = floor(now_s / TICK_S)
         due: list[NodeKey] = []
         for passed in range(self._taken_tick + 1, tick + 1):
@@ -66,5 +69,6 @@ class NodeTimers:
         return due
 
     def _tick_of(self, due_s: float) -> int:
-        # A tick that has been taken does not come again.
+        # `take_due` never returns to a tick that it has passed, so a timer that is already
+        # overdue goes into the next tick.
         return max(ceil(due_s / TICK_S), self._taken_tick + 1)
