@@ -99,7 +99,8 @@ class EvaluationBroker:
 
     def in_line(self, queue: str) -> list[Evaluation]:
         """Return the head of `queue`, if any, and the outstanding evaluations of all queues."""
-        first = [self._evaluations[id_] for *_, id_ in self._ready.get(queue, [])[:1]]
+        head = self._ready.get(queue, [])[:1]
+        first = [self._evaluations[eval_id] for *_, eval_id in head]
         return first + [one.evaluation for one in self._outstanding.values()]
 
     # Enqueueing
@@ -127,7 +128,11 @@ class EvaluationBroker:
         The job's other evaluations cannot be delivered before that one.
         """
         holder = self._slots.get(job_key)
-        kept = [entry for entry in self._parked if entry[2] != holder]
+        kept = [
+            (due_s, create_index, eval_id)
+            for due_s, create_index, eval_id in self._parked
+            if eval_id != holder
+        ]
         if holder is not None and len(kept) < len(self._parked):
             heapq.heapify(kept)
             self._parked = kept
@@ -161,7 +166,7 @@ class EvaluationBroker:
         ]
         if not heads:
             return None
-        highest = min(priority for priority, _ in heads)
+        highest = min(priority for priority, _ in heads)  # a rank negates the priority
         best = sorted(name for priority, name in heads if priority == highest)
         queue = best[int(self._ids.jitter() * len(best))]
         *_, eval_id = heapq.heappop(self._ready[queue])
@@ -277,13 +282,17 @@ class EvaluationBroker:
 
         An evaluation with a `wait_until` is never taken, because allocations refer to it.
         """
-        taken = [
-            self._evaluations.pop(one.id)
-            for one in (self._evaluations[eval_id] for _, eval_id in entries)
-            if one.status == EVAL_PENDING and not one.wait_until.ns and is_taken(one)
-        ]
-        waiting = self._waiting.pop(job_key, ())
-        if kept := sorted(one for one in waiting if one[1] in self._evaluations):
+        taken = []
+        for _, eval_id in entries:
+            one = self._evaluations[eval_id]
+            if one.status == EVAL_PENDING and not one.wait_until.ns and is_taken(one):
+                taken.append(self._evaluations.pop(eval_id))
+        kept = sorted(
+            (create_index, eval_id)
+            for create_index, eval_id in self._waiting.pop(job_key, ())
+            if eval_id in self._evaluations
+        )
+        if kept:
             self._waiting[job_key] = kept
         return taken
 

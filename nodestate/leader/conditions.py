@@ -31,19 +31,24 @@ class ConditionExpiry(LeaderService):
 
     @override
     async def look(self) -> float | None:
+        term = self._term
         # A clock that jumps ahead must not make the whole fleet's conditions unknown.
-        term, now_ns = self._term, self.trusted_now_ns()
+        now_ns = self.trusted_now_ns()
         open_ends = (
-            end
-            for end in term.view.state().condition_ends
-            if not self._guard.skips(of_node(end[1]))
+            (until_ns, key)
+            for until_ns, key in term.view.state().condition_ends
+            if not self._guard.skips(of_node(key))
         )
         ends = [*islice(open_ends, NODES_PER_COMMAND_MAX)]
-        if due := [key for until_ns, key in ends if until_ns <= now_ns]:
+        due = [key for until_ns, key in ends if until_ns <= now_ns]
+        if due:
             expire = partial(self._expire, now_ns)
             return 0.0 if await self._guard.each(due, of_node, expire) else None
         self._guard.end_retries()
-        left_s = (ends[0][0] - now_ns) / NANOSECONDS if ends else IDLE_S_MAX
+        left_s = IDLE_S_MAX
+        if ends:
+            next_end_ns, _ = ends[0]
+            left_s = (next_end_ns - now_ns) / NANOSECONDS
         await term.clock.sleep(REST_S)
         return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
 

@@ -49,7 +49,8 @@ class DeploymentWatcher(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        clock, state = self._term.clock, self._term.view.state()
+        clock = self._term.clock
+        state = self._term.view.state()
         if self._is_idle:
             self.trust_clock()  # new deadlines are set by the clock as it is now
         self._is_idle = not state.active_deployment_ids

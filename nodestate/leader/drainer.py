@@ -86,10 +86,12 @@ class Drainer(LeaderService):
             return 0.0
         if plan.next_deadline_ns is None:
             return IDLE_S_MAX
-        return min(IDLE_S_MAX, max(0, plan.next_deadline_ns - clock.now_ns()) / 1e9)
+        left_ns = max(0, plan.next_deadline_ns - clock.now_ns())
+        return min(IDLE_S_MAX, left_ns / 1e9)
 
     async def _plan(self) -> DrainPlan:
-        state, clock = self._term.view.state(), self._term.clock
+        state = self._term.view.state()
+        clock = self._term.clock
         if not state.draining_keys:
             # Stop observing the state, because an observer slows every write a little.
             self._waiting.close()

@@ -39,13 +39,10 @@ STALLS_MAX: Final = 10
 
 @dataclass(slots=True)
 class _SetAside:
-    """Why a record is skipped, and when it is retried.
-
-    `seen` is the record's fingerprint at the time when it was set aside.
-    """
+    """Why a record is skipped, its fingerprint when it was set aside, and its back-off."""
 
     reason: str
-    seen: object
+    fingerprint: object
     pause_s: float
     due_s: float
 
@@ -79,7 +76,8 @@ class ServiceGuard(Guard):
         # Ordered subsets of `_aside`: waiting for the next pass, and being retried now.
         self._due: dict[Subject, None] = {}
         self._tried: dict[Subject, None] = {}
-        self._error_count = self._stall_count = 0
+        self._error_count = 0
+        self._stall_count = 0
         self._error = ""
 
     # Records
@@ -120,10 +118,12 @@ class ServiceGuard(Guard):
             return
         # The reason is shown in the record's status. The text of a library's error may quote a
         # secret, and the text of our own may quote a job, so only a job shows our own text.
-        is_shown = isinstance(error, NodestateError) and subject[0] == JOBS
+        table, _ = subject
+        is_shown = isinstance(error, NodestateError) and table == JOBS
         reason = str(error) if is_shown else type(error).__name__
         reason = " ".join(reason.split())[:REASON_LENGTH_MAX]
         known = self._aside.get(subject)
+        # Only an adopted record has no back-off, and this leader has not logged its error yet.
         is_new = known is None or known.reason != reason or not known.pause_s
         self._postpone(subject, reason)
         self._on_change()
@@ -148,10 +148,11 @@ class ServiceGuard(Guard):
 
     def check_due(self, subject: Subject) -> None:
         """Have the next pass retry the record, if it has changed or its back-off is over."""
-        one = self._aside[subject]
-        if not self.is_open(subject) and (
-            one.due_s <= self._clock.monotonic_s() or one.seen != self._seen(subject)
-        ):
+        aside = self._aside[subject]
+        if self.is_open(subject):
+            return
+        has_waited = aside.due_s <= self._clock.monotonic_s()
+        if has_waited or aside.fingerprint != self._fingerprint(subject):
             self._due[subject] = None
             self.wake()
 
@@ -174,11 +175,12 @@ class ServiceGuard(Guard):
         last_s = self._aside[subject].pause_s if subject in self._aside else 0.0
         pause_s = min(max(2 * last_s, RETRY_S_MIN), RETRY_S_MAX)
         due_s = self._clock.monotonic_s() + pause_s
-        self._aside[subject] = _SetAside(reason, self._seen(subject), pause_s, due_s)
+        fingerprint = self._fingerprint(subject)
+        self._aside[subject] = _SetAside(reason, fingerprint, pause_s, due_s)
         self._due.pop(subject, None)
         self._tried.pop(subject, None)
 
-    def _seen(self, subject: Subject) -> object:
+    def _fingerprint(self, subject: Subject) -> object:
         """Return a fingerprint of the record, which differs once the record has changed.
 
         The fingerprint ignores the status description. Otherwise writing the reason there would
@@ -221,17 +223,20 @@ class ServiceGuard(Guard):
             if len(groups) == 1:
                 self.blame(next(iter(groups)), error)
                 return True
-            of_whole = error
-        subjects, is_written = list(groups), True
-        for half in subjects[: len(subjects) // 2], subjects[len(subjects) // 2 :]:
+            batch_error = error
+        subjects = list(groups)
+        middle = len(subjects) // 2
+        is_written = True
+        for half in subjects[:middle], subjects[middle:]:
             # Let other tasks run: an attempt that raises has not yielded to the event loop.
             await self._clock.sleep(0)
             part = [item for subject in half for item in groups[subject]]
-            is_written &= await self.each(part, subject_of, attempt)
+            if not await self.each(part, subject_of, attempt):
+                is_written = False
         if self.blame_count == blame_count:
             # Neither half raised, so no single record is to blame. Only log the error.
             with self.around(None):
-                raise of_whole
+                raise batch_error
         return is_written
 
     # Whole passes
@@ -260,8 +265,11 @@ class ServiceGuard(Guard):
 
         Return `None` if the service is not failing and has set no record aside.
         """
-        failure = NO_PROGRESS if self._stall_count >= STALLS_MAX else ""
-        failure = self._error if self._error_count >= ERRORS_MAX else failure
+        failure = ""
+        if self._error_count >= ERRORS_MAX:
+            failure = self._error
+        elif self._stall_count >= STALLS_MAX:
+            failure = NO_PROGRESS
         if not (failure or self._aside):
             return None
         return Trouble(self.name, failure, len(self._aside))

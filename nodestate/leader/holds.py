@@ -38,21 +38,27 @@ class HoldExpiry(LeaderService):
 
     @override
     async def look(self) -> float | None:
+        term = self._term
         # A clock that jumps ahead must not end a hold early: the node would take work again
         # while it is still under maintenance.
-        term, now_ns = self._term, self.trusted_now_ns()
+        now_ns = self.trusted_now_ns()
         ends: list[tuple[int, NodeKey]] = []
         for key, node in term.view.state().nodes.items():
             if node.holds and not self._guard.skips(of_node(key)):
                 with self._guard.around(of_node(key)):
-                    ends += [(self._end_ns(x), key) for x in node.holds if x.until.ns]
+                    timed = [hold for hold in node.holds if hold.until.ns]
+                    ends += [(self._end_ns(hold), key) for hold in timed]
         ends.sort()
         due = tuple(dict.fromkeys(key for until_ns, key in ends if until_ns <= now_ns))
         if due:
-            keys, end = due[:NODES_PER_COMMAND_MAX], partial(self._end, now_ns)
+            keys = due[:NODES_PER_COMMAND_MAX]
+            end = partial(self._end, now_ns)
             return 0.0 if await self._guard.each(keys, of_node, end) else None
         self._guard.end_retries()
-        left_s = (ends[0][0] - now_ns) / NANOSECONDS if ends else IDLE_S_MAX
+        left_s = IDLE_S_MAX
+        if ends:
+            next_end_ns, _ = ends[0]
+            left_s = (next_end_ns - now_ns) / NANOSECONDS
         await term.clock.sleep(min(REST_S, left_s))
         return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
 

@@ -196,11 +196,13 @@ class GarbageCollector(LeaderService):
         Say whether another sweep may find more: this one removed something, and no batch
         failed.
         """
-        clock, has_removed = self._term.clock, False
+        clock = self._term.clock
+        has_removed = False
         sweep: Sweep = {}
         while True:
             began_s = clock.monotonic_s()
-            state, now_ns = self._term.view.state(), self.trusted_now_ns()
+            state = self._term.view.state()
+            now_ns = self.trusted_now_ns()
             work = plan_garbage(state, now_ns, ages, guard=self._guard, sweep=sweep)
             command = await in_slices(work, clock)
             if command is None:
@@ -223,7 +225,7 @@ class GarbageCollector(LeaderService):
     ) -> bool:
         """Propose `batch` with only the records in `part`; say whether the state changed."""
         fields = {
-            name: tuple(one for of, one in part if of == table)
+            name: tuple(item for item_table, item in part if item_table == table)
             for table, name in _FIELDS.items()
         }
         command = replace(batch, **fields)
@@ -294,11 +296,15 @@ class TokenExpiry(LeaderService):
 
     async def _remove_some(self) -> bool:
         """Remove one batch of expired tokens; say whether to try another batch."""
-        now_ns, guard = self.trusted_now_ns(), self._guard
+        now_ns = self.trusted_now_ns()
+        guard = self._guard
+        # Ask for enough tokens to fill a batch after those that are set aside are left out.
         limit = EXPIRED_PER_ENTRY_MAX + len(guard.subjects)
         found = expired_accessors(self._term.view.state(), now_ns, limit)
         due = [id_ for id_ in found if not guard.skips((ACL_TOKENS, id_))]
-        return bool(due) and await guard.each(
+        if not due:
+            return False
+        return await guard.each(
             due[:EXPIRED_PER_ENTRY_MAX],
             lambda id_: (ACL_TOKENS, id_),
             partial(self._remove, now_ns),
@@ -393,7 +399,7 @@ class RestoreExpiry(LeaderService):
 
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
-        self._seen: tuple[str, int] | None = None
+        self._last_progress: tuple[str, int] | None = None
         self._silent_count = 0
 
     @override
@@ -404,11 +410,14 @@ class RestoreExpiry(LeaderService):
     async def look(self) -> float:
         restore = self._term.view.state().restore
         if not isinstance(restore, StagedRestore):
-            self._seen = None
+            self._last_progress = None
             return LOOK_S
         progress = restore.restore_id, restore.next_number
-        self._silent_count = self._silent_count + 1 if progress == self._seen else 0
-        self._seen = progress
+        if progress == self._last_progress:
+            self._silent_count += 1
+        else:
+            self._silent_count = 0
+        self._last_progress = progress
         if self._silent_count >= SILENT_LOOKS_MAX:
             await self._abandon(restore)
         return LOOK_S
@@ -449,7 +458,7 @@ class VersionRaiser(LeaderService):
     def __init__(self, term: LeaderTerm, known_version: Callable[[], int]) -> None:
         super().__init__(term)
         self._known_version = known_version
-        self._looks = Backoff(LOOK_S_MIN, LOOK_S_MAX)
+        self._backoff = Backoff(LOOK_S_MIN, LOOK_S_MAX)
 
     @override
     async def look(self) -> float:
@@ -463,7 +472,7 @@ class VersionRaiser(LeaderService):
             assert not isinstance(outcome, Refused), outcome
             if outcome is not None:
                 self._logger.info("state version raised", version=version)
-        return self._looks.next_pause_s()
+        return self._backoff.next_pause_s()
 
 
 RESET_FILE: Final = "acl-bootstrap-reset"

@@ -44,8 +44,10 @@ class LockExpiry(LeaderService):
     @override
     async def look(self) -> float | None:
         term = self._term
-        leases, now_s = term.view.state().leases, term.clock.monotonic_s()
-        known, self._ends_s = self._ends_s, {}
+        leases = term.view.state().leases
+        now_s = term.clock.monotonic_s()
+        known = self._ends_s
+        self._ends_s = {}
         for key, lease in leases.items():
             renewal = key, lease.renew_index
             lasts_ns = TTLS_KEPT * lease.lock.ttl_ns + lease.lock.delay_ns
@@ -53,9 +55,9 @@ class LockExpiry(LeaderService):
         if not leases:
             return IDLE_S_MAX
         due = [
-            renewal
-            for renewal, end_s in self._ends_s.items()
-            if end_s <= now_s and not self._guard.skips((LEASES, renewal[0]))
+            (key, renew_index)
+            for (key, renew_index), end_s in self._ends_s.items()
+            if end_s <= now_s and not self._guard.skips((LEASES, key))
         ]
         if due:
             is_written = await self._guard.each(

@@ -40,13 +40,15 @@ class Rekeyer(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        term, keyring = self._term, self._keyring
+        term = self._term
+        keyring = self._keyring
         key_ids = [
             key_id
             for key_id, key in sorted(term.view.state().root_keys.items())
             if key.is_rekeying and not self._guard.skips((_ROOT_KEYS, key_id))
         ]
-        for key_id in sorted(await keyring.fetch(key_ids)):
+        missing_ids = await keyring.fetch(key_ids)
+        for key_id in sorted(missing_ids):
             missing = NodestateError(KEY_MISSING.format(key_id))
             self._guard.blame((_ROOT_KEYS, key_id), missing, NOT_REKEYED)
             key_ids.remove(key_id)
@@ -69,14 +71,17 @@ class Rekeyer(LeaderService):
                 ciphertext = cipher.encrypt(variable.key, items).ciphertext
                 digest = sha256(variable.ciphertext).digest()
                 rekeyed.append(Rekeyed(variable.key, ciphertext, digest))
-        is_written = not rekeyed or await self._guard.each(
+        if not rekeyed:
+            return 0.0
+        is_written = await self._guard.each(
             rekeyed, lambda one: (VARIABLES, one.key), partial(self._write, cipher)
         )
         return 0.0 if is_written else None
 
     def _next_batch(self, key_ids: Sequence[str]) -> list[Variable]:
         """Return as many variables encrypted with these root keys as fit in one command."""
-        state, byte_count = self._term.view.state(), 0
+        state = self._term.view.state()
+        byte_count = 0
         batch: list[Variable] = []
         for key_id in key_ids:
             for key in state.variables_by_root_key.group(key_id):

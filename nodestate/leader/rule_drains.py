@@ -67,7 +67,8 @@ class RuleDrains(LeaderService):
 
         A drain that was already wanted, on the same grounds, keeps its back-off.
         """
-        known, self._wanted = self._wanted, {}
+        known = self._wanted
+        self._wanted = {}
         for command in commands:
             key = case_key(command.rule, command.key)
             one = known.get(key)
@@ -83,7 +84,8 @@ class RuleDrains(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        clock, index = self._term.clock, _room_index(self._term.view.state())
+        clock = self._term.clock
+        index = _room_index(self._term.view.state())
         candidates = [
             (one.backoff.due_s, key)
             for key, one in self._wanted.items()
@@ -96,19 +98,21 @@ class RuleDrains(LeaderService):
         # outcome is therefore settled before any other drain is previewed.
         candidates.sort()
         began_s = clock.monotonic_s()
-        if (due_s := candidates[0][0]) > began_s:
+        first_due_s, _ = candidates[0]
+        if first_due_s > began_s:
             # This waiter watches no table: a write must not cut the back-off short.
             with self._term.watch.waiter() as self._waiter:
-                await self.rest(due_s - began_s)
+                await self.rest(first_due_s - began_s)
             return 0.0
         due = self._still_due(key for due_s, key in candidates if due_s <= began_s)
         cases = self._term.view.state().rule_cases
         # Neighbouring drains of one rule share a preview. A drain that found no room last time
         # is previewed alone, because it would make the shared preview fail.
-        batches = groupby(
+        groups = groupby(
             due, lambda key: key if cases[key].postponed else cases[key].rule
         )
-        for keys in [list(keys) for _, keys in batches]:
+        batches = [list(keys) for _, keys in groups]
+        for keys in batches:
             if not await self._try(keys):
                 return None
         return 0.0
@@ -118,7 +122,8 @@ class RuleDrains(LeaderService):
 
         Forget a drain if it has begun, or if its rule no longer holds the node.
         """
-        state, due = self._term.view.state(), {}
+        state = self._term.view.state()
+        due = {}
         for key in keys:
             case = state.rule_cases.get(key)
             if case is None or case.is_drained or not is_held(state, case):
@@ -136,10 +141,14 @@ class RuleDrains(LeaderService):
 
         Return false if a proposal got no answer.
         """
-        if not (due := self._still_due(keys)):
+        due = self._still_due(keys)
+        if not due:
             return True
-        keys, clock, room = list(due), self._term.clock, None
-        began_s, room_index = clock.monotonic_s(), _room_index(self._term.view.state())
+        keys = list(due)
+        clock = self._term.clock
+        began_s = clock.monotonic_s()
+        room_index = _room_index(self._term.view.state())
+        room = None  # stays `None` if the preview raises
         try:
             room = await self._preview([one.command for one in due.values()])
         except Exception as error:  # noqa: BLE001  the halves lead to the case to blame
@@ -164,7 +173,8 @@ class RuleDrains(LeaderService):
         return True
 
     async def _preview(self, commands: list[TakeRuleStep]) -> Room:
-        view, clock = self._term.view, self._term.clock
+        view = self._term.view
+        clock = self._term.clock
         strategy = strategy_of(view.state().node_rules[commands[0].rule])
         keys = [one.key for one in commands]
         # By the wall clock, since the drainer compares the drain's deadline with that.
@@ -183,26 +193,29 @@ class RuleDrains(LeaderService):
         term = self._term
         case = term.view.state().rule_cases.get(key)
         targets = map(term.view.state().node, room.targets)
-        is_stale = not all(x and is_ready(x) and not x.is_unreachable for x in targets)
-        if case and not is_stale and (not room.lack or room.lack != case.postponed):
-            command = replace(
-                command,
-                at_ns=term.clock.now_ns(),
-                step=Step.POSTPONE if room.lack else Step.DRAIN,
-                reason=room.lack,
-                seed=term.ids.new_seed(),
+        are_targets_ready = all(
+            node and is_ready(node) and not node.is_unreachable for node in targets
+        )
+        if case is None or not are_targets_ready:
+            return True
+        if room.lack and room.lack == case.postponed:
+            return True
+        command = replace(
+            command,
+            at_ns=term.clock.now_ns(),
+            step=Step.POSTPONE if room.lack else Step.DRAIN,
+            reason=room.lack,
+            seed=term.ids.new_seed(),
+        )
+        outcome = await self.try_to_propose(command, "step of node rule not taken")
+        if isinstance(outcome, Accepted):
+            self._logger.info(
+                "step of node rule taken",
+                rule=command.rule,
+                step=command.step.value,
+                node_id=hyphenated(command.key),
             )
-            outcome = await self.try_to_propose(command, "step of node rule not taken")
-            if outcome is None:
-                return False
-            if isinstance(outcome, Accepted):
-                self._logger.info(
-                    "step of node rule taken",
-                    rule=command.rule,
-                    step=command.step.value,
-                    node_id=hyphenated(command.key),
-                )
-        return True
+        return outcome is not None
 
 
 def _grounds(command: TakeRuleStep) -> object:

@@ -180,7 +180,8 @@ class LeaderServices:
             asked = _QUESTION.decode(question)
         except msgspec.DecodeError as error:
             return NotAnswered(f"no such question: {error}", may_apply=False)
-        heartbeats, collector = self._heartbeats, self._collector
+        heartbeats = self._heartbeats
+        collector = self._collector
         if heartbeats is None or collector is None or not self._is_term_on():
             return NotAnswered(NOT_LEADER, may_apply=False)
         match asked:
@@ -270,7 +271,8 @@ class LeaderServices:
 
     def _troubles(self) -> tuple[Trouble, ...]:
         guards = {} if self._term is None else self._term.guards
-        return tuple(filter(None, (guards[name].trouble() for name in sorted(guards))))
+        troubles = (guards[name].trouble() for name in sorted(guards))
+        return tuple(one for one in troubles if one is not None)
 
     def _suspended_count(self) -> int:
         rules = () if self._term is None else self._view.state().node_rules.values()

@@ -42,16 +42,19 @@ class SymptomWatcher(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        state, clock = self._term.view.state(), self._term.clock
+        state = self._term.view.state()
+        clock = self._term.clock
         if state.version < CONDITIONS_VERSION:
             await clock.sleep(REST_S_MIN)
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        keys = set(state.nodes) if self._changed.follow(state) else set()
+        has_started_anew = self._changed.follow(state)
+        keys = set(state.nodes) if has_started_anew else set()
         keys |= self._changed.keys | {key for _, key in self._retried}
         self._changed.keys.clear()
         if began_s >= self._review_s:
-            keys, self._review_s = keys | self._open, began_s + REVIEW_S
+            keys |= self._open
+            self._review_s = began_s + REVIEW_S
         work = diagnose(state, sorted(keys), clock.now_ns(), self._guard)
         found = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s

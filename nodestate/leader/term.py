@@ -156,16 +156,21 @@ class LeaderService:
 
     async def run(self) -> None:
         try:
+            # A service that is restarted after an exception does not wait for its first pass.
             first_rest_s = 0.0 if self._guard.has_raised else self.first_look_s()
             while True:
                 # Watch before reading, so that no change is missed.
                 keys = map(table_key, self.watched_tables())
                 with self._term.watch.waiter(*keys) as self._waiter:
                     self._retried = self._guard.begin_retries()
-                    rest_s = first_rest_s or await self.look()
-                    if rest_s and not first_rest_s:
-                        self._guard.end_retries()
-                    first_rest_s = 0.0
+                    rest_s: float | None
+                    if first_rest_s:
+                        rest_s = first_rest_s
+                        first_rest_s = 0.0
+                    else:
+                        rest_s = await self.look()
+                        if rest_s:
+                            self._guard.end_retries()
                     self._guard.note_pass(is_stalled=rest_s is None)
                     if rest_s is None:
                         self._failure_count += 1
