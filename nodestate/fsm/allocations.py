@@ -108,14 +108,17 @@ from nodestate.model.versions import (
 
 # Drain limits
 #
-# The drainer plans by these rules, and the state machine checks them again: a stale mark,
-# or a deposed leader's, must not move one allocation too many.
+# The drainer plans by these rules, and the state machine checks them again. A command that was
+# planned from an old state, or by a deposed leader, must not move one allocation too many.
 
 NO_BUDGET: Final = 0
 
 
 def is_settled(allocation: Allocation) -> bool:
-    """Say whether it runs, is not about to move, and its agent has judged its health."""
+    """Say whether the allocation is live, is not migrating or unknown, and has a health verdict.
+
+    The verdict may be either healthy or unhealthy.
+    """
     return (
         not allocation.is_terminal
         and not allocation.is_migrating
@@ -134,9 +137,11 @@ def settled_count(group_name: str, headcount: Headcount) -> int:
 
 
 def group_budget(group: TaskGroup, headcount: Headcount) -> int:
-    """Return how many more of the group's allocations may be told to move, at least 0.
+    """Return how many more of the group's allocations a drain may mark to migrate, at least 0.
 
-    `headcount` is of its job, on whatever nodes; other groups do not count.
+    The group must keep `count - max_parallel` allocations that are settled and have no trouble
+    with their checks. `headcount` has the job's allocations on all nodes; other groups are
+    ignored.
     """
     if group.migrate is None:
         return NO_BUDGET
@@ -150,23 +155,34 @@ def group_budget(group: TaskGroup, headcount: Headcount) -> int:
 
 
 class MoveLimit(NamedTuple):
-    """How many of a group a drain may move now, and whether expendable ones move besides."""
+    """How many of a group's allocations a drain may move now.
+
+    With `frees_expendable`, the allocations that are `is_expendable` move too, outside of
+    `budget`.
+    """
 
     budget: int
     frees_expendable: bool = False
     harmless_budget: int = 0
-    """How many may move in all, if those beyond `budget` take no healthy instance down."""
+    """How many may move in total, provided that those beyond `budget` stop no healthy instance."""
 
 
 def is_expendable(allocation: Allocation) -> bool:
-    """Say whether a group with rolling updates does not rely on it."""
+    """Say whether a group with rolling updates loses nothing if the allocation moves.
+
+    That is so for a canary, and for an allocation that has failed or was found unhealthy and
+    has not passed its checks since.
+    """
     if is_canary(allocation):
         return True
     return present_health(allocation) in (Health.NEVER_HEALTHY, Health.TASKS_FAILED)
 
 
 def _awaits_node(state: State, one: Allocation) -> bool:
-    """Say whether it is to start when its node is back; it keeps its verdict meanwhile."""
+    """Say whether the allocation is pending on a node that is away, to start again there.
+
+    Such an allocation keeps its old health verdict, though it does not run.
+    """
     is_away = host_of(state.node(one.node_key)) is Host.GONE
     return state.version >= REBOOTS_VERSION and is_away and one.client_status == PENDING
 
@@ -176,7 +192,12 @@ def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
 
 
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
-    """In a group with rolling updates, whatever does not serve uses up the budget."""
+    """Return how many of the group's allocations drains may move now.
+
+    The limit is `migrate.max_parallel`, less the instances that are missing already. In a group
+    with rolling updates, every instance that is not available counts as missing. In other
+    groups, `group_budget` decides.
+    """
     if group.migrate is None:
         return MoveLimit(NO_BUDGET)
     headcount, limit = state.headcount(job.key), group.migrate.max_parallel
@@ -193,9 +214,10 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
             if not (_awaits_node(state, x) or state.is_suspected(x.node_key))
         ]
         budget = group_budget(group, present)
-    # To move an allocation whose checks fail, or to start a copy first, takes no healthy
-    # instance down. Such moves wait only for the verdicts on earlier replacements: without
-    # that, a check that fails everywhere for a moment would stop the whole group.
+    # Moving an allocation whose checks fail, or starting a copy first, stops no healthy
+    # instance. Such moves have a budget of their own, and wait only until earlier replacements
+    # have a health verdict. Without that wait, a check that fails everywhere for a moment would
+    # stop the whole group.
     harmless = NO_BUDGET
     members = (one for one, _ in headcount if one.task_group == group.name)
     if any(
@@ -204,7 +226,8 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         for one in members
     ):
         harmless = limit - unavailable_count(state, group, headcount, _is_judged_and_up)
-    # An allocation whose copy has started first is one too many until it has ended.
+    # An allocation whose copy starts first uses up budget until it has ended, because the group
+    # runs one allocation too many until then.
     if extra_count := sum(
         count
         for one, count in headcount
@@ -219,7 +242,12 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
 def within_limit(
     state: State, limit: MoveLimit, in_turn: Iterable[Allocation]
 ) -> Iterator[Allocation]:
-    """Yield which of the allocations on draining nodes may move now."""
+    """Yield those of the allocations that may move now, taking them in the order of `in_turn`.
+
+    All of them must be of one group, and on draining nodes. An allocation whose checks fail
+    takes nothing from `limit.budget`, and one whose copy would start first may exceed that
+    budget.
+    """
     budget = limit.budget
     for _, one in zip(range(max(budget, limit.harmless_budget)), in_turn, strict=False):
         drain = state.nodes[one.node_key].drain_strategy
@@ -231,7 +259,7 @@ def within_limit(
 
 
 def deadline_ns(strategy: DrainStrategy) -> int | None:
-    """Return when the drain is forced; 0 for at once, `None` for never."""
+    """Return the wall time at which the drain is forced; 0 for at once, `None` for never."""
     if strategy.deadline < 0:
         return 0
     return strategy.force_deadline.ns or None
@@ -244,7 +272,7 @@ def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
 
 
 def is_unfinished(allocation: Allocation) -> bool:
-    """Say whether the allocation holds a drain up."""
+    """Say whether a drain must wait for the allocation to end; it waits for no system job."""
     return not allocation.job_type.is_daemon and not allocation.is_client_terminal
 
 
@@ -259,9 +287,10 @@ _ENDED_BY_AGENT: Final = frozenset({COMPLETE, FAILED})
 def decide_report_allocations(
     state: State, command: ReportAllocations, index: int
 ) -> Decision | Refused:
-    """Record what changed; an agent may report only allocations on its own node.
+    """Record agents' reports on their allocations; one on another node's allocation is ignored.
 
-    Each agent's report is refused on its own; if it is the only one, so is the entry.
+    The command may hold the reports of several agents, and each is accepted or refused on its
+    own. If it holds only one report and that is refused, the whole command is refused.
     """
     reported: dict[str, Allocation] = {}
     refused: list[RefusedReport] = []
@@ -330,8 +359,9 @@ def _reported(
 def _is_overtaken(stored: Allocation, sent: ReportedAllocation) -> bool:
     """Say whether a report is older than the stored one, going by the tasks' events.
 
-    An agent that gets no answer reports through another server, and the first report may
-    enter the log after that. It would stay for good, since agents report only changes.
+    An agent that gets no answer sends a newer report through another server, and the first
+    report may enter the log after that. Its outdated status would then stay for good, since
+    agents report only changes.
     """
     live = (PENDING, RUNNING)
     if stored.client_status not in live or sent.client_status not in live:
@@ -357,6 +387,7 @@ def _task_states(
 
 
 def _bounded(state: TaskState) -> TaskState:
+    """Return the task's state with only its newest `TASK_EVENTS_MAX` events."""
     events = state.events
     if events is None or len(events) <= TASK_EVENTS_MAX:
         return state
@@ -366,7 +397,10 @@ def _bounded(state: TaskState) -> TaskState:
 def _health(
     stored: Allocation, sent: ReportedAllocation, index: int, version: int
 ) -> DeploymentStatus | None:
-    """Return the new deployment status; a report without health keeps the known one."""
+    """Return the allocation's deployment status after the report.
+
+    A report without a health verdict leaves the stored status as it is.
+    """
     told, known = sent.deployment_status, stored.deployment_status
     if told is None:
         return known
@@ -379,12 +413,14 @@ def _health(
     if told.healthy is None:
         return known
     known = replace(known, checks=checks)
-    # News of checks repeats the agent's verdict, which an operator may have overruled.
+    # A report about checks repeats the agent's first verdict. It must not replace the stored
+    # verdict, which an operator may have set.
     if told.healthy is known.healthy or (checks and known.healthy is not None):
         return known
     is_final = stored.job_type.is_daemon and version >= SYSTEM_FAILURES_VERSION
     if is_final and known.healthy is False:
-        # Its node went away: what the agent finds later does not undo that.
+        # A system allocation is marked unhealthy when its node goes away during a deployment. A
+        # later verdict of its agent does not undo that.
         return known
     return replace(
         known, healthy=told.healthy, timestamp=told.timestamp, modify_index=index
@@ -394,7 +430,7 @@ def _health(
 def _report_evaluations(
     state: State, reported: dict[str, Allocation], cause: Cause
 ) -> list[Event]:
-    """Return one evaluation per job that a report calls for, sorted by job."""
+    """Return one new evaluation for each job whose reported allocations need one, sorted by job."""
     wanted: dict[JobKey, EvaluationCreated] = {}
     for allocation in reported.values():
         trigger = _trigger_of(state, allocation, cause.at_ns)
@@ -408,6 +444,7 @@ def _report_evaluations(
 
 
 def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | None:
+    """Return why the reported allocation needs an evaluation, `None` if it needs none."""
     if allocation.is_client_terminal and _leaves_gap(state, allocation):
         return Trigger.ALLOC_FAILURE
     if allocation.is_server_terminal:
@@ -429,10 +466,12 @@ def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
 
 
 def _leaves_gap(state: State, ended: Allocation) -> bool:
-    """Say whether this report of its end calls for a replacement that no policy covers.
+    """Say whether an allocation that has just ended needs an evaluation, whatever its policy.
 
-    It is complete though still wanted. Or it was lost, and its replacement has been waiting
-    for the agent to stop it. Or it was cut short, and either waits for room or has failed.
+    The reschedule policy covers only failures. An evaluation is also needed for an allocation
+    without a replacement that completed while its job still wants it, or was lost and its
+    replacement had to wait for the agent to stop it, or is batch work that was killed before it
+    was done.
     """
     stored = state.allocations[ended.id]
     if state.version < DEFAULT_DEPLOYMENTS_VERSION or ended.next_allocation:
@@ -453,7 +492,10 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
 def decide_mark_allocations(
     state: State, command: MarkAllocations, index: int
 ) -> list[Event] | Refused:
-    """Mark allocations, and create one evaluation per job, sorted by job."""
+    """Set the allocations' desired transition, and create one evaluation per job.
+
+    For a drain, only the allocations that the drain's limits allow to move now are marked.
+    """
     found = [
         state.allocations[id_]
         for id_ in dict.fromkeys(command.ids)
@@ -497,10 +539,10 @@ def decide_mark_allocations(
 def _drainable(
     state: State, allocations: list[Allocation], command: MarkAllocations
 ) -> tuple[list[Allocation], set[str]]:
-    """Return the allocations that drains may move now, and the ids of those that start first.
+    """Return the allocations that drains may move now, and the ids whose copy would start first.
 
-    A drain that was planned as forced may have got a later deadline since; then it is
-    paced.
+    Past its deadline, a drain moves allocations regardless of `migrate` limits. The deadline is
+    checked again here, because it may have been extended since the leader planned the command.
     """
     unpaced: list[Allocation] = []
     paced: list[Allocation] = []
@@ -521,7 +563,8 @@ def _drainable(
             paced.append(allocation)
             if would_start_first(state, allocation, strategy):
                 first_ids.add(allocation.id)
-        elif not is_available(state, allocation):  # else it takes over, and moves then
+        elif not is_available(state, allocation):
+            # This is a copy. An available copy first takes over, and only moves after that.
             paced.append(allocation)
     last = [one for one in paced if _is_system_due(state, one, command)]
     drainable_ids = {one.id for one in (*unpaced, *last, *_paced(state, paced))}
@@ -531,14 +574,17 @@ def _drainable(
 def _is_system_due(
     state: State, allocation: Allocation, command: MarkAllocations
 ) -> bool:
-    """Say whether it is a system allocation, and nothing else is left on its node."""
+    """Say whether it is the turn of a system job's allocation: the node's other work has ended.
+
+    A paced command never moves such allocations.
+    """
     if command.is_paced or not allocation.job_type.is_daemon:
         return False
     return not any(map(is_unfinished, state.allocations_on(allocation.node_key)))
 
 
 def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
-    """Return the first allocations of each group, as far as its `migrate` limit allows."""
+    """Return the allocations that may move now within their groups' `migrate` limits."""
     candidates: dict[tuple[JobKey, str], list[Allocation]] = {}
     for one in allocations:
         if not (one.is_terminal or one.is_migrating):
@@ -559,6 +605,7 @@ def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
 
 
 def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransition:
+    """Return the transition `known`, updated with the flags that are set in `more`."""
     return DesiredTransition(
         migrate=known.migrate if more.migrate is None else more.migrate,
         reschedule=known.reschedule if more.reschedule is None else more.reschedule,
@@ -653,7 +700,10 @@ def decide_collect_garbage(
 
 
 def is_job_over(state: State, job: Job) -> bool:
-    """Say whether it is a stopped or batch job with no live allocation or evaluation."""
+    """Say whether the job is dead, is stopped or a batch job, and has no work left.
+
+    Work is a live allocation or an open evaluation.
+    """
     work = state.work_of(job.key)
     return (
         job.status is JobStatus.DEAD
@@ -676,10 +726,11 @@ def is_seen_job_over(state: State, seen: SeenJob) -> bool:
 def is_allocation_spent(
     state: State, id_: str, removed_jobs: frozenset[JobKey] = _NO_JOBS
 ) -> bool:
-    """Say whether nobody needs the allocation any more.
+    """Say whether garbage collection may remove the allocation.
 
-    What a batch job has finished is kept for as long as the job is: else it would run
-    again. A failed allocation that was not replaced keeps its place, too.
+    A batch job's allocations are kept as long as the job is, or the finished work would run
+    again. A failed allocation that was not replaced is kept too. `removed_jobs` has the jobs
+    that the same entry removes.
     """
     allocation = state.allocations.get(id_)
     if allocation is None or not is_off_its_node(state, allocation):
@@ -690,7 +741,7 @@ def is_allocation_spent(
         return True
     failed = failed_deployment(state, job)
     if failed is not None and failed.id == allocation.deployment_id:
-        return False  # it tells on which nodes that deployment has failed
+        return False  # these allocations record on which nodes the deployment failed
     if allocation.job_type.runs_to_completion or _awaits_repair(state, job, allocation):
         return False
     return (
@@ -701,9 +752,10 @@ def is_allocation_spent(
 
 
 def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
-    """Say whether an unfinished deployment may still need it, to place its replacement.
+    """Say whether an unfinished deployment may still need the record of an ended allocation.
 
-    One that is paused, failed or has canaries places an instance only for such a record.
+    A deployment that is paused, has failed or has canaries places an instance only as the
+    replacement of such a record. If the record were collected, the instance would stay missing.
     """
     if ended.next_allocation:
         return False
@@ -716,13 +768,17 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
     if latest is None or latest.status == DEPLOYMENT_SUCCESSFUL:
         return False
     if is_canary(ended):
-        # The watcher has to see that it ended.
+        # The deployment watcher has to see that the canary has ended.
         return latest.is_active and ended.deployment_id == latest.id
     return has_deployments(job, state.version) and not job.stop
 
 
 def is_off_its_node(state: State, allocation: Allocation) -> bool:
-    """Say whether it is client-terminal, or stopped on a node that is down or gone."""
+    """Say whether the allocation no longer counts as running on its node.
+
+    That is so if it is client-terminal. It is also so if it was told to stop, its node is down
+    or purged, and no doubt about the network covers it.
+    """
     if allocation.is_client_terminal:
         return True
     node = state.node(allocation.node_key)
@@ -734,7 +790,7 @@ def is_off_its_node(state: State, allocation: Allocation) -> bool:
 def is_evaluation_spent(
     state: State, id_: str, removed_allocations: frozenset[str] = frozenset()
 ) -> bool:
-    """Say whether an evaluation is terminal, and none of its allocations remains."""
+    """Say whether an evaluation is terminal, and has no allocations but `removed_allocations`."""
     evaluation = state.evaluations.get(id_)
     if evaluation is None or not evaluation.is_terminal:
         return False
@@ -745,9 +801,9 @@ def is_evaluation_spent(
 
 
 def is_deployment_spent(state: State, id_: str) -> bool:
-    """Say whether a deployment is of an earlier job version, and nothing of it runs.
+    """Say whether a deployment is of an earlier job version, and all its allocations are terminal.
 
-    That of the current version stays even if it failed: without it the scheduler would
+    The current version's deployment stays even if it failed: without it the scheduler would
     start the same rollout again.
     """
     deployment = state.deployments.get(id_)
@@ -763,7 +819,11 @@ def is_deployment_spent(state: State, id_: str) -> bool:
 
 
 def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
-    """Say whether the node is unchanged, down, not held or doubted, and without work."""
+    """Say whether garbage collection may remove the node.
+
+    The node must be unchanged since the leader saw it, and down. It must have no live
+    allocation, and no hold or doubt may keep it.
+    """
     node = state.node(seen.key)
     return (
         node is not None

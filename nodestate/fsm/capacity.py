@@ -1,7 +1,8 @@
 """A node's free capacity: CPU, cores, memory, disk, ports, bandwidth and devices.
 
-The scheduler chooses nodes by it, and the state machine checks plans by it. Amounts are
-integers, so that all servers agree. Reserved resources count as taken.
+The scheduler uses these rules to choose nodes, and the state machine to check plans. Amounts
+are integers, so that all servers agree. Resources that a node reserves for itself count as
+taken.
 """
 
 import re
@@ -51,7 +52,11 @@ DEVICE_COLLISION: Final = "device oversubscribed"
 
 
 class Claim(Struct, frozen=True, gc=False):
-    """What one allocation takes: MHz, MiB and MiB, networks with ports, cores, devices."""
+    """The resources that one allocation takes on its node.
+
+    `cpu` is in MHz. `allocations` is 1 for a whole allocation, and 0 for a part of one or for
+    the node's own reservation.
+    """
 
     cpu: int = 0
     memory_mb: int = 0
@@ -63,6 +68,7 @@ class Claim(Struct, frozen=True, gc=False):
 
 
 def claim_of(resources: AllocatedResources) -> Claim:
+    """Add up the resources of an allocation's group and tasks."""
     cpu = memory_mb = 0
     cores: tuple[int, ...] = ()
     devices: tuple[InstanceKey, ...] = ()
@@ -100,10 +106,10 @@ def by_address(
 
 
 def held_part(claim: Claim) -> Claim | None:
-    """Return the part of a claim that a plan does not free by stopping its allocation.
+    """Return the part of a claim that stays taken while its allocation is stopping.
 
-    Two tasks can share CPU time while one of them shuts down, but not a port, a core or
-    a device. `None` if it has none of those.
+    A new task can share CPU and memory with one that is shutting down, but not a port, a core
+    or a device. Return `None` if the claim has no networks, cores or devices.
     """
     if not (claim.networks or claim.cores or claim.devices):
         return None
@@ -112,19 +118,20 @@ def held_part(claim: Claim) -> Claim | None:
 
 
 def takes_room(allocation: Allocation) -> bool:
-    """Say whether it holds its resources, which it does until it is client-terminal."""
+    """Say whether the allocation holds its resources, as it does until it is client-terminal."""
     return not allocation.is_client_terminal
 
 
 class Usage(Struct, frozen=True, gc=False):
-    """The sum of the claims on a node; the state keeps it, so that nobody adds them up.
+    """The sum of the claims on a node, which the state keeps up to date for each node.
 
     `networked` counts the claims with networks. `ports` has the ports by address, and `mbits`
-    the bandwidth by device. All is sorted. A port, core or instance is there twice while an
-    allocation waits for its predecessor to end.
+    the bandwidth by device. All sequences are sorted. A port, core or device instance appears
+    twice while a new allocation waits for its predecessor to end.
 
-    An address's ports are a string with one character for each: of the immutable sequences,
-    only a string is copied and searched without touching an object for each item.
+    An address's ports are stored as a string, with `chr(port)` for each port. That is for
+    speed: a string is the only immutable sequence that is copied and searched without touching
+    an object for each item.
     """
 
     cpu: int = 0
@@ -138,7 +145,7 @@ class Usage(Struct, frozen=True, gc=False):
     allocations: int = 0
 
     def plus(self, claim: Claim, sign: int = 1) -> "Usage":
-        """Return the usage with the claim, or without it if `sign` is -1."""
+        """Return this usage with the claim added, or subtracted if `sign` is -1."""
         networked, ports, mbits = self.networked, self.ports, self.mbits
         cores, devices = self.cores, self.devices
         if claim.networks:
@@ -166,7 +173,7 @@ class Usage(Struct, frozen=True, gc=False):
         )
 
     def has_port(self, value: int, address: str | None = None) -> bool:
-        """Say whether the port is taken on the address, or on any."""
+        """Say whether the port is taken on `address`; if that is `None`, on any address."""
         character = _character_of(value)
         for known, taken in self.ports:
             if character in taken and address in (None, known):
@@ -178,19 +185,21 @@ NO_USAGE: Final = Usage()
 
 
 def _with_items(items: tuple[S, ...], more: tuple[S, ...], sign: int) -> tuple[S, ...]:
+    """Return `items` sorted, with `more` added, or removed if `sign` is -1."""
     counts = Counter(items)
     (counts.update if sign > 0 else counts.subtract)(more)
     return tuple(sorted(counts.elements()))
 
 
 def _character_of(port: int) -> str:
-    """Return the port's character; all impossible ports share one."""
+    """Return the character for a port in `Usage.ports`; all ports out of range share one."""
     return chr(port if 0 <= port <= PORT_MAX else PORT_MAX + 1)
 
 
 def _with_ports(
     ports: tuple[tuple[str, str], ...], network: NetworkResource, sign: int
 ) -> tuple[tuple[str, str], ...]:
+    """Return `Usage.ports` with the network's ports added, or removed if `sign` is -1."""
     taken = dict(ports).get(network.ip, "")
     for port in network.ports:
         character = _character_of(port.value)
@@ -206,7 +215,7 @@ def _with_ports(
 def _with_entry(
     entries: tuple[tuple[str, V], ...], name: str, value: V
 ) -> tuple[tuple[str, V], ...]:
-    """Return sorted pairs with a new value for the name, or without it if that is empty."""
+    """Return the sorted pairs with `name` set to `value`, or removed if `value` is 0 or empty."""
     values = dict(entries)
     values[name] = value
     if not value:
@@ -245,6 +254,7 @@ def totals_of(node: Node) -> Totals:
 
 
 def _all_of(node: Node) -> tuple[int, int, int, list[NetworkResource]]:
+    """Return the node's CPU, memory, disk and networks, including what it reserves."""
     found = node.node_resources
     if found is not None:
         return (
@@ -262,14 +272,14 @@ def _with_device(networks: list[NetworkResource] | None) -> list[NetworkResource
 
 
 def reservable_cores(node: Node) -> set[int]:
-    """Return the cores that tasks may have to themselves."""
+    """Return the cores that a task may reserve for its exclusive use."""
     found, kept = node.node_resources, node.reserved_resources
     cores = set(found.cpu.reservable_cpu_cores or ()) if found else set()
     return cores.difference(kept.cpu.reserved_cpu_cores or ()) if kept else cores
 
 
 def core_count(node: Node) -> int:
-    """Return how many cores the node has, 0 if it does not say."""
+    """Return how many cores the node has, 0 if the node does not report that."""
     cpu = node.node_resources.cpu if node.node_resources else CpuResources()
     count = max(cpu.total_cpu_cores, len(cpu.reservable_cpu_cores or ()))
     text = (node.attributes or {}).get("cpu.numcores", "")
@@ -277,7 +287,7 @@ def core_count(node: Node) -> int:
 
 
 def shares_per_core(node: Node) -> int:
-    """Return the MHz that a core counts for; the node has a `core_count`."""
+    """Return the MHz of one core. The node's `core_count` must not be 0."""
     cpu, *_ = _all_of(node)
     return cpu // core_count(node)
 
@@ -297,9 +307,9 @@ def healthy_instances(node: Node) -> set[InstanceKey]:
 
 @lru_cache(maxsize=PORT_TEXTS_KEPT_MAX)
 def parse_ports(text: str) -> frozenset[int]:
-    """Return the ports of a text such as `22,80,8000-9000`; none if it cannot be read.
+    """Return the ports of a text such as `22,80,8000-9000`; none if the text is invalid.
 
-    Each port is looked at once, however many parts of the text have it.
+    Overlapping ranges are merged, so a text that repeats a large range takes no longer.
     """
     ranges: list[tuple[int, int]] = []
     for part in text.split(","):
@@ -319,9 +329,9 @@ def parse_ports(text: str) -> frozenset[int]:
 
 
 class Room:
-    """What is left of one node, as allocations come and go.
+    """The free capacity of one node, which `add` and `remove` change.
 
-    As in Nomad, bandwidth is no resource on a node that reports `NodeNetworks`.
+    As in Nomad, bandwidth is not limited on a node that reports `NodeNetworks`.
     """
 
     __slots__ = ("_kept_ports", "_usage", "node", "totals")
@@ -342,11 +352,14 @@ class Room:
         return reservable_cores(self.node).difference(self._usage.cores)
 
     def has_too_many(self, more: int = 0) -> bool:
-        """Say whether `NodeMaxAllocs` is exceeded; that prevents only placements."""
+        """Say whether the node would exceed its `NodeMaxAllocs` with `more` allocations added.
+
+        The limit only prevents placements: it stops no allocation.
+        """
         return 0 < (self.node.node_max_allocs or 0) < self._usage.allocations + more
 
     def add(self, claim: Claim) -> None:
-        """Take the resources, even if they do not fit."""
+        """Count the claim's resources as taken, even if they do not fit."""
         self._usage = self._usage.plus(claim)
 
     def remove(self, claim: Claim) -> None:
@@ -357,6 +370,7 @@ class Room:
         return self._usage.has_port(value, address) or self._is_kept(address, value)
 
     def _is_kept(self, address: str, value: int) -> bool:
+        """Say whether the node reserves the port for itself, or the port is out of range."""
         kept = self._kept_ports.get(address)
         if kept is None:
             kept = self._kept_ports[address] = _kept_ports(self.node, address)
@@ -366,7 +380,7 @@ class Room:
         return not 0 <= value <= PORT_MAX
 
     def shortfall_of(self, cpu: int, memory_mb: int, disk_mb: int) -> str | None:
-        """Return the resource that this much more would exhaust, `None` if it fits."""
+        """Return the first resource that is too short for these further amounts, or `None`."""
         totals, usage = self.totals, self._usage
         if usage.cpu + cpu > totals.cpu:
             return CPU
@@ -377,7 +391,10 @@ class Room:
         return None
 
     def shortfall_for(self, claim: Claim) -> str | None:
-        """Return what the claim lacks; a collision in which it has no part is ignored."""
+        """Return the resource that is too short for the claim, or `None` if the claim fits.
+
+        A collision of ports, cores or devices among the node's other claims is ignored.
+        """
         cores, devices = claim.cores, claim.devices
         if devices and (
             _has_twice(devices) or not set(devices).isdisjoint(self._usage.devices)
@@ -398,14 +415,17 @@ class Room:
         return None
 
     def is_any_instance_held(self, devices: Sequence[InstanceKey]) -> bool:
-        """Say whether one of the instances is taken, under whatever vendor and model."""
+        """Say whether any of these device instances is taken, comparing only type and id.
+
+        Vendor and model are ignored, because a node may have renamed a device that is in use.
+        """
         held = held_instances(self.node, self._usage.devices)
         return not held.isdisjoint(map(instance_id, devices))
 
     def shortfall(self, *, counts_held: bool = True) -> str | None:
-        """Return the resource that is overcommitted, `None` if everything fits.
+        """Return a resource that is overcommitted already, or `None` if everything fits.
 
-        Without `counts_held`, ports and cores are not looked at. Devices never are.
+        Ports and cores are checked only if `counts_held` is true. Devices are never checked.
         """
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
@@ -445,7 +465,7 @@ def room_left(node: Node, allocations: Iterable[Allocation]) -> Room:
 
 
 def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
-    """Say whether the node's allocations fit once those that were told to stop have ended."""
+    """Say whether the allocations fit on the node once those that are told to stop have ended."""
     wanted = (one for one in allocations if not one.is_terminal)
     return room_left(node, wanted).shortfall() is None
 
@@ -453,11 +473,15 @@ def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
 def shortfall_of_changes(
     room: Room, freed: Iterable[Allocation], taken: Sequence[tuple[Claim, str, bool]]
 ) -> str | None:
-    """Return what a plan's share of a node lacks, `None` if it fits; `room` is used up.
+    """Return the resource that a plan's changes on one node lack, or `None` if they fit.
 
-    `taken` has each new claim with the id of its predecessor. It may have the ports, cores
-    and devices of that allocation, if freed, and of no other: an agent waits only for the
-    predecessor to end. The flag says that the claim's devices are compared by id too.
+    `freed` has the allocations that the plan stops or updates. `taken` has, for each new claim:
+    the claim, the id of its predecessor, and whether to check its devices with
+    `is_any_instance_held` too. This function changes `room`, which must not be used afterwards.
+
+    A new claim may reuse the ports, cores and devices of its own predecessor, if that is freed,
+    but not those of any other freed allocation. The agent waits only for the predecessor to
+    end.
     """
     held: dict[str, Claim] = {}
     for allocation in filter(takes_room, freed):

@@ -1,7 +1,7 @@
-"""The children of periodic and parameterized jobs: launched on time, forced, dispatched.
+"""Creates the children of periodic and parameterized jobs: by timetable, force or dispatch.
 
-A child is a job of its own, made with its evaluation in one entry. No cron spec is read
-here: the leader works out each launch, and the command carries its time.
+A child is a job of its own, created with its evaluation in one entry. No cron spec is read
+here: the leader works out the time of each launch, and the command carries that time.
 """
 
 from base64 import b64encode
@@ -33,10 +33,12 @@ from nodestate.model.versions import TIMETABLES_VERSION
 
 @decides(LaunchJobs)
 def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Event]:
-    """Move each cursor past its launch, and make the child unless overlap forbids it.
+    """Move each job's launch cursor past the launch, and create the child.
 
-    A launch whose cursor has moved is passed over: it was made before, by this leader or
-    another, or the job has a new timetable. A forced child of that second stands for it.
+    A launch is skipped if the cursor has changed since the leader saw it: the launch was made
+    already, or the job has a new timetable. The cursor moves without a child if
+    `prohibit_overlap` forbids one, or if a forced launch has already created the child for that
+    second.
     """
     cause = Cause(index, command.at_ns, command.seed)
     events: list[Event] = []
@@ -57,7 +59,7 @@ def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Ev
 
 
 def _has_running_child(state: State, key: JobKey) -> bool:
-    """Say whether a child is not dead, or has an allocation that is still stopping."""
+    """Say whether the job has a child that is not dead, or whose allocation is still stopping."""
     if state.live_children.count(key):
         return True
     if state.version < TIMETABLES_VERSION:
@@ -74,7 +76,10 @@ def _has_running_child(state: State, key: JobKey) -> bool:
 def decide_force_launch(
     state: State, command: ForceLaunch, index: int
 ) -> list[Event] | Refused:
-    """Launch a child now, with the next second in its id that no other child has."""
+    """Launch a child of a periodic job now.
+
+    The child's id ends in the current second, or in the first later second whose id is free.
+    """
     parent = state.job(command.key)
     if parent is None:
         return Refused(RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
@@ -106,9 +111,11 @@ def _child_of(parent: Job, id_: str, **changes: Any) -> Job:
 
 
 def _register(state: State, child: Job, trigger: Trigger, cause: Cause) -> list[Event]:
+    """Create the child job and, unless it only launches children itself, its evaluation."""
     events = decide_version(state, child, cause)
     if child.is_parent:
-        return events  # dispatched from a job that is periodic, too
+        # The dispatched child of a job that is both parameterized and periodic is periodic.
+        return events
     index = cause.entry_index
     return [
         *events,
@@ -120,7 +127,10 @@ def _register(state: State, child: Job, trigger: Trigger, cause: Cause) -> list[
 def decide_dispatch_job(
     state: State, command: DispatchJob, index: int
 ) -> Decision | Refused:
-    """Make a child with the payload and the meta, unless one has the idempotency token."""
+    """Create a child of a parameterized job, with the command's payload and meta.
+
+    If a child with the same idempotency token exists, answer with that child and write nothing.
+    """
     parent, (namespace, id_) = state.job(command.key), command.key
     if parent is None:
         return Refused(RefusalCode.NOT_FOUND, "parameterized job not found")
@@ -152,6 +162,7 @@ def decide_dispatch_job(
 
 
 def _dispatch_faults(block: Parameterized, command: DispatchJob) -> Iterator[str]:
+    """Yield each way in which the dispatch breaks the job's `parameterized` block."""
     size = len(command.payload)
     if block.payload == PAYLOAD_REQUIRED and not size:
         yield "Payload is not provided but required by parameterized job"

@@ -1,6 +1,8 @@
-"""Deployments: their counters, operators' commands, the watcher's steps, and plans.
+"""Deployments: their counters, operators' commands, the watcher's steps, and checks of plans.
 
-A plan creates and completes a deployment; a new job version cancels it (`jobs`).
+A scheduler's plan creates and completes a deployment. A new job version cancels it (see
+`jobs`). An allocation's verdict is the first judgement of its health, by which a deployment
+goes.
 """
 
 from collections import Counter, defaultdict
@@ -112,7 +114,7 @@ NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy alloca
 
 
 def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
-    """Return the deployment if it is active, else the refusal to do `verb` to it."""
+    """Return the deployment if it is active, else a refusal: "can't `verb` terminal deployment"."""
     deployment = state.deployments.get(id_)
     if deployment is None:
         return Refused(RefusalCode.NOT_FOUND, DEPLOYMENT_NOT_FOUND)
@@ -130,7 +132,7 @@ def _evaluation(
 
 
 def _extended(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
-    """Start the progress deadline again, if it has started at all."""
+    """Return the group with its progress deadline restarted, if that deadline is running."""
     return with_new_deadline(group, at_ns) if group.require_progress_by.ns else group
 
 
@@ -140,9 +142,10 @@ def _extended(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
 def with_counters(
     state: State, events: list[Event], index: int, at_ns: int
 ) -> list[Event]:
-    """Return an entry's events, with its allocations counted in their deployments.
+    """Return an entry's events, with the deployments' counters updated for its allocations.
 
-    Each allocation and each deployment is in at most one of the events, before and after.
+    A deployment's existing event is updated, or else a `DeploymentCounted` is added. No
+    allocation or deployment may be in more than one of the events; the result keeps that rule.
     """
     written = {
         event.deployment.id: event.deployment
@@ -179,6 +182,7 @@ def with_counters(
 def _counted(
     deployment: Deployment, before: Allocation | None, after: Allocation, at_ns: int
 ) -> DeploymentGroup:
+    """Return the allocation's deployment group, with counters and deadline after the change."""
     group = deployment.task_groups[after.task_group]
     if before is None or before.deployment_id != deployment.id:
         group = replace(group, placed_allocs=group.placed_allocs + 1)
@@ -198,20 +202,24 @@ def _counted(
     # promotion. Its replacement needs time of its own.
     has_left = deployment.is_active and is_done(before) and not is_done(after)
     if has_left or (now and not was):
-        # The server's time: an agent's clock may be ahead or behind.
+        # Use the server's time, because an agent's clock may be ahead or behind.
         return with_new_deadline(group, at_ns)
     return group
 
 
 def is_done(allocation: Allocation) -> bool:
-    """Say whether it counts as progress: it was found healthy, and is not ended or replaced."""
+    """Say whether the allocation counts as progress: found healthy, and not ended or replaced."""
     return allocation.is_healthy and not (
         allocation.is_terminal or allocation.next_allocation
     )
 
 
 def _is_awaited(deployment: Deployment, one: Allocation) -> bool:
-    """Say whether the deployment counts on it: a canary until promotion, then any instance."""
+    """Say whether the deployment's progress depends on the allocation.
+
+    The allocation must be in the deployment, and not told to stop. While its group waits for
+    promotion only canaries count, and otherwise only allocations that are not canaries.
+    """
     group = deployment.task_groups.get(one.task_group)
     return (
         group is not None
@@ -222,7 +230,11 @@ def _is_awaited(deployment: Deployment, one: Allocation) -> bool:
 
 
 class Census:
-    """What the watcher needs to know of a deployment's allocations; read it at once."""
+    """Counts, by group, the allocations on which a deployment's progress depends.
+
+    `done` counts those that are `is_done`, and `available` those that are `is_deployed`. An
+    instance is valid only until the state changes.
+    """
 
     def __init__(self, state: State, deployment: Deployment) -> None:
         self._state = state
@@ -235,19 +247,25 @@ class Census:
                 self.available[one.task_group] += count * is_deployed(state, one)
 
     def awaited(self, is_wanted: Callable[[Allocation], bool]) -> list[Allocation]:
-        """Return some of those that the deployment counts on, judging them by samples."""
+        """Return the allocations that the deployment depends on and that `is_wanted` selects.
+
+        `is_wanted` is called with one sample of each bucket, so it must read only what all
+        allocations of a bucket share (see `buckets`).
+        """
         return self._state.allocations_like(
             self.deployment.job_key,
             lambda one: _is_awaited(self.deployment, one) and is_wanted(one),
         )
 
     def changed_index(self) -> int:
-        """Return the last index at which an allocation became available or complete.
+        """Return the index of the last change of an allocation that the scheduler must act on.
 
-        That, or news of its checks, gives the scheduler something to do.
+        Those are allocations that are deployed, that have a status of their checks, or that
+        completed without a replacement. Return 0 if there is none.
         """
         state, deployment = self._state, self.deployment
-        # A paused deployment's gaps get their evaluation from the agent's report.
+        # In a paused deployment, an allocation that completes gets its evaluation from the
+        # agent's report.
         is_running = deployment.status == DEPLOYMENT_RUNNING
         index = 0
         for bucket in state.buckets_of(deployment.job_key):
@@ -259,12 +277,16 @@ class Census:
             )
             is_news = is_gap or is_deployed(state, one) or one.checks
             if is_news and bucket.modify_index:
-                # Not the record's own index: a restore makes those incomparable.
+                # After a restore, a record's own index cannot be compared with this log's
+                # indexes.
                 index = max(index, state.record_index(ALLOCATIONS, bucket))
         return index
 
     def deadlines(self) -> dict[str, int]:
-        """Return when the deployment fails, in ns, by group that lacks healthy allocations."""
+        """Return the progress deadline, in ns, of each group that still lacks healthy allocations.
+
+        There are none while the deployment is paused, or while the network is in doubt.
+        """
         if self.deployment.status != DEPLOYMENT_RUNNING or self._state.doubted_keys:
             return {}
         return {
@@ -275,7 +297,11 @@ class Census:
 
 
 def decide_rested(state: State, index: int, at_ns: int) -> Iterator[Event]:
-    """Restart the deadlines that a doubt holds: a revert would stop work for a cut."""
+    """Restart the progress deadlines of all active deployments, when a doubt ends for some nodes.
+
+    Time during a doubt about the network must not count. Otherwise a network cut would fail the
+    deployments, and their reverts would stop work that is fine.
+    """
     for one in map(state.deployments.__getitem__, sorted(state.active_deployment_ids)):
         fresh = {name: _extended(x, at_ns) for name, x in one.task_groups.items()}
         rested = changed_deployment(one, index, at_ns, task_groups=fresh)
@@ -283,6 +309,7 @@ def decide_rested(state: State, index: int, at_ns: int) -> Iterator[Event]:
 
 
 def _staying(state: State, key: JobKey, stopped_ids: AbstractSet[str]) -> Headcount:
+    """Return the job's headcount, with a count of -1 added for each of `stopped_ids`."""
     stopped = (state.allocations[id_] for id_ in stopped_ids)
     return state.headcount(key) + [(one, -1) for one in stopped if one.job_key == key]
 
@@ -290,7 +317,11 @@ def _staying(state: State, key: JobKey, stopped_ids: AbstractSet[str]) -> Headco
 def system_members(
     state: State, deployment: Deployment, leaving_ids: AbstractSet[str]
 ) -> dict[str, Headcount]:
-    """Return by group the allocations of a system job's deployment on nodes that are up."""
+    """Return, by group, the allocations that count for a system job's deployment.
+
+    Those in `leaving_ids` do not count. Neither does one that is replaced, is migrating, or is
+    on a node that is gone, unless it has failed or was found unhealthy.
+    """
     if state.version >= CLOSED_GAPS_VERSION:
         ended = state.completed_allocations_of(deployment.job_key)
         leaving_ids = leaving_ids | {x.id for x in ended if _is_abandoned(state, x)}
@@ -299,7 +330,8 @@ def system_members(
     members: dict[str, Headcount] = defaultdict(list)
     for one, count in _staying(state, deployment.job_key, leaving_ids):
         is_gone = host_of(state.node(one.node_key)) is Host.GONE
-        # What a doubt waits for keeps its turn: the version may have killed the node.
+        # An allocation that a doubt covers still counts, so that the rollout does not go on to
+        # the next node: the new version may be what has killed this one.
         is_gone &= not (one.is_unknown and is_left_to_doubt(one, state.job_of(one)))
         has_left = is_gone or one.next_allocation or one.is_migrating
         if _is_awaited(deployment, one) and (
@@ -310,7 +342,7 @@ def system_members(
 
 
 def _is_abandoned(state: State, ended: Allocation) -> bool:
-    """Say whether it ended on a node that takes no replacement."""
+    """Say whether the node takes no replacement: it is ineligible, or the job excludes it."""
     node, job = state.node(ended.node_key), state.job(ended.job_key)
     if node is None or job is None:
         return False
@@ -320,7 +352,10 @@ def _is_abandoned(state: State, ended: Allocation) -> bool:
 def is_rolled_out(
     state: State, deployment: Deployment, stopped_ids: AbstractSet[str] = frozenset()
 ) -> bool:
-    """Say whether every group is promoted and fully available, without `stopped_ids`."""
+    """Say whether no group waits for promotion, and each has all its allocations deployed.
+
+    The allocations in `stopped_ids` do not count.
+    """
     counts: Counter[str] = Counter()
     for one, count in _staying(state, deployment.job_key, stopped_ids):
         if _is_awaited(deployment, one) and is_deployed(state, one):
@@ -332,7 +367,11 @@ def is_rolled_out(
 
 
 def _deployment_decision(deployment: Deployment, events: list[Event]) -> Decision:
-    """Tell the deployment's index after the events, and the version that its job reverts to."""
+    """Return the events together with the answer for the caller.
+
+    The answer has the deployment's modify index after the events, and the version to which its
+    job was reverted, if any.
+    """
     reverted = None
     for event in events:
         if isinstance(event, DeploymentChanged):
@@ -383,7 +422,7 @@ def decide_pause(
 def decide_promote(
     state: State, command: PromoteDeployment, index: int
 ) -> Decision | Refused:
-    """Promote the chosen groups, all or none; unknown names are passed over, as in Nomad."""
+    """Promote all of the chosen groups, or none; unknown names are ignored, as in Nomad."""
     found = find_active(state, command.id, "promote")
     if isinstance(found, Refused):
         return found
@@ -401,6 +440,7 @@ def decide_promote(
 def _promote(
     state: State, census: Census, names: list[str], cause: Cause
 ) -> list[Event] | Refused:
+    """Return the events that promote the named groups; refuse if one lacks healthy canaries."""
     index, at_ns = cause.entry_index, cause.at_ns
     deployment, counts = census.deployment, census.available
     groups = dict(deployment.task_groups)
@@ -432,6 +472,7 @@ def _promote(
 
 
 def _with_status(allocation: Allocation, cause: Cause, **fields: object) -> Allocation:
+    """Return the allocation with these fields of its deployment status changed."""
     status = allocation.deployment_status or DeploymentStatus()
     return replace(
         allocation,
@@ -464,7 +505,7 @@ def _fail(
     group_names: Iterable[str],
     cause: Cause,
 ) -> list[Event]:
-    """Fail it because of these groups; revert the job if one of them has `auto_revert`."""
+    """Fail the deployment, and revert its job if one of the named groups has `auto_revert`."""
     reverted: list[Event] = []
     reverted_version = None
     if any(deployment.task_groups[name].auto_revert for name in group_names):
@@ -497,9 +538,11 @@ def _fail(
 def with_departures(
     state: State, events: Sequence[Event], index: int, at_ns: int
 ) -> Sequence[Event]:
-    """Add the failure of each system job's deployment whose node goes away before its verdict.
+    """Return the events, adding the failure of system deployments that lose a node in them.
 
-    The watcher would be too late: the scheduler gives the node's turn to the next one.
+    A deployment fails if a node goes away before its new allocation there is healthy, because
+    the new version may have killed the node. This must happen in the same entry. The deployment
+    watcher would be too late: the scheduler would go on to update the next node.
     """
     if state.version < SYSTEM_FAILURES_VERSION:
         return events
@@ -515,10 +558,11 @@ def with_departures(
     rested = {x.deployment.id: x for x in events if isinstance(x, DeploymentCounted)}
     written = {x.allocation.id: x for x in events if isinstance(x, AllocationChanged)}
     for id_, members in unjudged.items():
-        if id_ in rested:  # by the end of a doubt; an entry has one event for it
+        # The end of a doubt writes the deployment too, and an entry may write it only once.
+        if id_ in rested:
             kept.remove(rested[id_])
         for one in members:
-            # A disconnect writes it too, and an entry has one event for an allocation.
+            # A disconnect writes the allocation too, and an entry may write it only once.
             if event := written.get(one.id):
                 kept.remove(event)
             event = event or AllocationHealthSet(one)
@@ -531,7 +575,10 @@ def with_departures(
 
 
 def _is_on_trial(state: State, one: Allocation) -> bool:
-    """Say whether its tasks are new in a system job's deployment, and not yet healthy."""
+    """Say whether the allocation is new in an active system deployment, and not yet healthy.
+
+    The deployment fails if the node of such an allocation goes away.
+    """
     if (
         not one.job_type.is_daemon
         or one.deployment_id not in state.active_deployment_ids
@@ -544,7 +591,8 @@ def _is_on_trial(state: State, one: Allocation) -> bool:
         or one.next_allocation
     ):
         return False
-    # A revert must get past the nodes that are dead, but not yet marked down.
+    # A pending allocation of a stable version does not count. Otherwise a revert would fail at
+    # the first node that is dead, but not yet marked down.
     return not (one.client_status == PENDING and state.jobs[one.job_key].stable)
 
 
@@ -552,7 +600,7 @@ def _is_on_trial(state: State, one: Allocation) -> bool:
 def decide_set_health(
     state: State, command: SetAllocationHealth, index: int
 ) -> Decision | Refused:
-    """Set health on an operator's word; an unhealthy allocation fails the deployment."""
+    """Set allocations' health as an operator says; an unhealthy one fails the deployment."""
     verdicts = dict.fromkeys(command.healthy_ids, True)
     verdicts |= dict.fromkeys(command.unhealthy_ids, False)
     if not verdicts:
@@ -605,7 +653,11 @@ def decide_advance(
 
 
 def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
-    """Return what is due for an active deployment: health, failure, promotion, evaluation."""
+    """Return the events of the step that is due for an active deployment; none if no step is due.
+
+    The first of these that applies is taken: mark allocations healthy that get no verdict from
+    their agent, fail the deployment, promote it, or have the scheduler evaluate it.
+    """
     deployment = census.deployment
     now = Timestamp(cause.at_ns)
     presumed: list[Event] = [
@@ -624,8 +676,8 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
         return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
     is_due = deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted
-    # A promotion stops the old allocations. Only an operator may do that while a canary's
-    # checks fail or have only just recovered, or its node is suspected.
+    # A promotion stops the old allocations. If a canary has trouble with its checks, or its
+    # node is suspected, only an operator may do that.
     if is_due and not census.awaited(
         lambda one: (
             is_canary(one)
@@ -655,10 +707,11 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
 
 
 def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation]]:
-    """Return the allocations that count as healthy without a report, each with from when.
+    """Return the allocations that will count as healthy without a report, each after its time.
 
-    An agent that was written against the HTTP API may never report health, or not again
-    after an in-place update. In a group without an update block of its own, running for
+    Each item is the wall time from which the allocation counts as healthy, and the allocation.
+    An agent that was written against the HTTP API may never report health, or not again after
+    an in-place update. In a group without an update block of its own, running for
     `min_healthy_time` is enough then.
     """
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
@@ -695,7 +748,11 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
 def _presumed_of_system(
     state: State, job: Job, census: Census
 ) -> list[tuple[int, Allocation]]:
-    """Nomad's agent and our earlier ones judge no system job, whatever its update block."""
+    """Return `presumed_healthy` for a system job: its allocations whose agent gives no verdict.
+
+    Nomad's agent, and nodestate's without the feature `SYSTEM_HEALTH`, never judge the health
+    of a system job, whatever its update block says.
+    """
     waits_ns = {
         group.name: update.min_healthy_time
         for group in job.task_groups
@@ -717,7 +774,7 @@ def _presumed_of_system(
 
 
 def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
-    """Say whether a broken allocation gets no second chance, and so fails the deployment."""
+    """Say whether a failed or unhealthy allocation gets no retry, and so fails the deployment."""
     group = state.jobs[deployment.job_key].group(broken.task_group)
     if group is None or deployment.task_groups[group.name].progress_deadline <= 0:
         return True
@@ -725,7 +782,11 @@ def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
 
 
 def _has_unseen_health(state: State, census: Census) -> bool:
-    """Say whether no evaluation of the job has seen the last change, and none is about to."""
+    """Say whether the job needs an evaluation for the latest change of its allocations.
+
+    It needs none if an evaluation has already seen that change, or if a pending one is about
+    to.
+    """
     key = census.deployment.job_key
     if any(
         one.status == EVAL_PENDING and not one.is_delayed
@@ -759,7 +820,10 @@ def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
 
 
 def is_stale(state: State, rollout: DeploymentPlan) -> bool:
-    """Say whether the job, or its deployment's status or promotion, changed since the plan."""
+    """Say whether the job, or its deployment's status or promotion, changed since the plan.
+
+    A plan that creates a deployment is also stale if another plan has begun that rollout.
+    """
     seen = rollout.deployment
     job = state.job(seen.job_key)
     if job is None or version_key(job) != seen.version_key:
@@ -783,9 +847,11 @@ def _phase(deployment: Deployment) -> tuple[str, dict[str, bool]]:
 
 
 def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
-    """Return the destructive updates that would now take too many of a group down.
+    """Return the ids of the plan's destructive updates that must be dropped.
 
-    A drain's mark, a failure or a lost node may have come between the plan and its entry.
+    Those would take more of a group down than `max_parallel` allows, or are on a suspected
+    node. The planner kept to the limit, but a drain's mark, a failure or a lost node may have
+    come between the plan and its entry.
     """
     if plan.rollout is None:
         return []
@@ -811,8 +877,9 @@ def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
             and (update := update_of(job, group, state.version)) is not None
         ):
             ids += [x.id for x in updated[group.name] if state.is_suspected(x.node_key)]
-            # After an in-place update, allocations serve without being available. They may
-            # be replaced, but do not make up for an available one that is.
+            # After an in-place update, an allocation serves but is not available until its next
+            # verdict. Such an allocation may be replaced, but cannot make up for an available
+            # one that is replaced. So the limit is checked by both measures.
             for is_up in (is_available, is_serving):
                 down_count = unavailable_count(state, group, left, is_up)
                 taken = [one.id for one in updated[group.name] if is_up(state, one)]
@@ -823,10 +890,12 @@ def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
 def _over_system_budget(
     state: State, plan: Plan, deployment: Deployment, stops: list[Stop]
 ) -> list[str]:
+    """Return `over_budget` for a system job."""
     job, leaving_ids = state.jobs[deployment.job_key], {stop.id for stop in stops}
     if state.version >= CLOSED_GAPS_VERSION:
-        # Only the planner knows that a node is full or ruled out. If work that it saw
-        # completed and did not replace counted here, every further step would be dropped.
+        # Leave out completed allocations that the planner saw and did not replace: only the
+        # planner knows that their node is full or ruled out. If they counted as down here,
+        # every further step of the rollout would be dropped.
         renewed_ids = {one.previous_allocation for one in plan.placements}
         for one in state.completed_allocations_of(job.key):
             is_seen = state.record_index(ALLOCATIONS, one) <= plan.snapshot_index
@@ -844,7 +913,11 @@ def _over_system_budget(
 
 
 def _recounted(stored: Deployment, planned: Deployment, at_ns: int) -> Deployment:
-    """Take a system job's totals from a plan. A node that joins needs time of its own."""
+    """Return a system job's deployment with each group's `desired_total` taken from the plan.
+
+    A group whose total changes gets a new progress deadline, because a node that joins needs
+    time.
+    """
     groups = dict(stored.task_groups)
     for name, group in stored.task_groups.items():
         total = planned.task_groups[name].desired_total
@@ -860,7 +933,11 @@ def decide_rollout(
     index: int,
     at_ns: int,
 ) -> list[Event]:
-    """Create the deployment, change it, or complete it and make its version stable."""
+    """Return the events by which a plan creates, changes or completes its deployment.
+
+    Completion also marks the job version as stable. A system job's deployment that has no node
+    left is cancelled instead.
+    """
     planned = rollout.deployment
     stored = state.deployments.get(planned.id)
     job = state.jobs[planned.job_key]

@@ -1,9 +1,13 @@
 """Disconnected nodes and unknown allocations (`max_client_disconnect`, `disconnect`).
 
-The entry that records a missed heartbeat also makes the allocations that may outlast it
-`unknown`, with an evaluation that waits until their time is up. So no timer lives outside
-the state. The node is `disconnected` as long as it has such allocations, and then `down`.
-What is replaced and what stops is up to the scheduler (`planning.disconnects`).
+When a node misses its heartbeat, the same entry marks as `unknown` the allocations that may
+outlast a disconnect. It also creates delayed evaluations for the end of their time, so no timer
+lives outside the state. The node is `disconnected` as long as it has unknown allocations, and
+`down` after that. The scheduler decides what to replace and what to stop
+(`planning.disconnects`).
+
+A doubt is the leader's suspicion that the network has failed, because most nodes fell silent at
+once. It makes the allocations of groups without a `disconnect` block unknown too.
 """
 
 from collections.abc import Iterable, Mapping
@@ -54,16 +58,17 @@ TASK_KILLED: Final = "Killed"
 
 
 def disconnect_of(allocation: Allocation, job: Job | None) -> Disconnect:
-    """Return the block of the allocation's group, in the job version that it runs."""
+    """Return the `disconnect` block of the allocation's group; `job` is the version it runs."""
     group = None if job is None else job.group(allocation.task_group)
     return Disconnect() if group is None else group.on_disconnect
 
 
 def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
-    """Say whether it is complete though its work is not done; `job` is the version it runs.
+    """Say whether the allocation is `complete` though its work is not done.
 
-    A service's work is never done. Batch work is, unless its agent killed all its main
-    tasks for `stop_after_client_disconnect`: agents report that as complete, too.
+    A service's work is never done. Batch work is done, unless its agent killed all its main
+    tasks because of `stop_after_client_disconnect`, which agents report as complete too. `job`
+    is the version that the allocation runs.
     """
     if allocation.client_status != COMPLETE:
         return False
@@ -81,10 +86,11 @@ def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
 
 
 def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int) -> int:
-    """Return by when the agent of a lost allocation has stopped it on its own.
+    """Return the time by which a cut-off agent will have stopped the allocation by itself.
 
-    That is 0 without `stop_after_client_disconnect` in `job`, the version that it runs. An
-    allocation that is not marked as lost yet counts as lost at `now_ns`.
+    Return 0 if the group has no `stop_after_client_disconnect` in `job`, the version that the
+    allocation runs. The time counts from when the allocation became unknown or lost, or from
+    `now_ns` if it is neither yet.
     """
     group = None if job is None else job.group(allocation.task_group)
     if group is None or not (after_ns := group.on_disconnect.stop_on_client_after):
@@ -102,13 +108,16 @@ def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int)
 
 
 def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
-    """Say whether a doubt about the network covers it: a group's own block wins."""
+    """Say whether a doubt about the network would keep the allocation from being lost.
+
+    It would unless the group has a `disconnect` block of its own, which takes precedence.
+    """
     group = None if job is None else job.group(allocation.task_group)
     return group is not None and not group.has_disconnect
 
 
 def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
-    """Say whether it may well run though its node is silent, and so must not be lost yet."""
+    """Say whether a doubt covers the allocation: it may still run, and must not be lost yet."""
     node = view.node(allocation.node_key)
     if node is None or not node.doubted_until:
         return False
@@ -118,7 +127,11 @@ def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
 def decide_silence(
     state: State, key: NodeKey, cause: Cause, *, is_doubted: bool = False
 ) -> tuple[NodeStatus, list[Event]]:
-    """Return the status of a node that missed its heartbeat, and what follows on it."""
+    """Return the new status of a node that missed its heartbeat, and the events that follow.
+
+    The events mark allocations as unknown, and create the evaluations for their timeouts. The
+    status is `disconnected` if any allocation on the node is then unknown, else `down`.
+    """
     status = NodeStatus.DOWN
     events: list[Event] = []
     timeouts: dict[str, EvaluationCreated] = {}
@@ -127,7 +140,7 @@ def decide_silence(
         is_covered = is_doubted and is_left_to_doubt(allocation, job)
         if allocation.is_terminal or (allocation.is_migrating and not is_covered):
             continue
-        if allocation.is_unknown:  # since an earlier disconnect, whose time runs on
+        if allocation.is_unknown:  # from an earlier disconnect, whose timeout stays
             status = NodeStatus.DISCONNECTED
             continue
         block = disconnect_of(allocation, job)
@@ -145,7 +158,7 @@ def decide_silence(
             client_description=IN_DOUBT if is_covered else NODE_DISCONNECTED,
             followup_eval_id=timeout_id,
             modify_index=cause.entry_index,
-            # Its agent fetches it again for that, sees `unknown`, and reports.
+            # This makes the agent fetch the allocation again, see `unknown`, and report on it.
             alloc_modify_index=cause.entry_index,
             modify_time=cause.at_ns,
         )
@@ -154,6 +167,10 @@ def decide_silence(
 
 
 def _timeout(allocation: Allocation, after_ns: int, cause: Cause) -> EvaluationCreated:
+    """Create the delayed evaluation that runs when an unknown allocation's time is up.
+
+    Allocations of one job on one node with the same `after_ns` get the same evaluation id.
+    """
     key, kind = allocation.job_key, (allocation.job_type, allocation.job_priority)
     made = make_evaluation(key, kind, Trigger.MAX_DISCONNECT_TIMEOUT, cause)
     return EvaluationCreated(
@@ -167,13 +184,17 @@ def _timeout(allocation: Allocation, after_ns: int, cause: Cause) -> EvaluationC
 
 
 def _with_state(allocation: Allocation, at_ns: int) -> Allocation:
+    """Return the allocation with its client status appended to its `alloc_states`."""
     newest = AllocState(value=allocation.client_status, time=Timestamp(at_ns))
     states = (*(allocation.alloc_states or ()), newest)
     return replace(allocation, alloc_states=states[-ALLOC_STATES_MAX:])
 
 
 def refuse_report(state: State, key: NodeKey) -> Refused | None:
-    """Make an agent send a heartbeat first: what runs on a disconnected node is lost."""
+    """Refuse the allocation reports of a disconnected node, until it has sent a heartbeat.
+
+    The scheduler would take an allocation that runs on a disconnected node for lost.
+    """
     node = state.nodes[key]
     if node.status is not NodeStatus.DISCONNECTED:
         return None
@@ -184,10 +205,11 @@ def refuse_report(state: State, key: NodeKey) -> Refused | None:
 
 
 def reconnected(reported: Allocation, at_ns: int) -> Allocation:
-    """Return an allocation that was unknown until this report.
+    """Record the reconnect of an allocation that was unknown until this report.
 
-    Unless it has failed it competes with its replacement, so it has no successor any more.
-    An outgoing one, which only a doubt makes unknown, still waits for its copy.
+    A live allocation now competes with its replacement, so its `next_allocation` is cleared. A
+    failed or stopped allocation keeps that link. So does an outgoing one, which still waits for
+    its copy; only a doubt makes such an allocation unknown.
     """
     is_replaced = reported.client_status == FAILED or reported.is_server_terminal
     is_replaced = is_replaced or reported.is_outgoing
@@ -205,11 +227,12 @@ def restore_index(state: State) -> int:
 
 
 def is_unconfirmed(state: State, allocation: Allocation) -> bool:
-    """Say whether a restore has brought it back as not ended, and its agent has not reported since.
+    """Say whether a restore brought the allocation back as live, and no report has come since.
 
-    Its tasks may have ended after the snapshot was saved, and agents report only changes.
-    So the agent is sent it as `unknown`, takes that for a reconnect, and reports how it is.
-    That holds for a stopped one too, which would else keep its resources and its node's drain.
+    Its tasks may have ended after the snapshot was saved, and agents report only changes. So
+    the agent is sent the allocation as `unknown`, takes that for a reconnect, and reports the
+    true status. This includes an allocation that is told to stop, which would otherwise hold
+    its resources and its node's drain for ever.
     """
     index = restore_index(state)
     return (
@@ -222,13 +245,16 @@ def is_unconfirmed(state: State, allocation: Allocation) -> bool:
 def after_report(
     state: State, stored: Allocation, updated: Allocation | None, index: int
 ) -> Allocation | None:
-    """Return a reported allocation, which its agent fetches again if it was sent `unknown`.
+    """Return the allocation to store after a report, or `None` if nothing changes.
 
-    On seeing `unknown`, Nomad's agent stores the allocation without its job, and crashes on
-    that at its next start. Fetching repairs its copy. `None` means that nothing changes.
+    `updated` is the result of the report, `None` if the report changed nothing. If the agent
+    had been sent the allocation as `unknown`, raise `alloc_modify_index` so that the agent
+    fetches it again. On seeing `unknown`, Nomad's agent stores the allocation without its job,
+    and crashes on that at its next start. Fetching repairs its copy.
     """
     if is_unconfirmed(state, stored):
-        # With the offset, which tells this restore from one in the snapshot's own cluster.
+        # The offset distinguishes this restore from one that happened at the same index in the
+        # cluster that the snapshot came from.
         restore = restore_index(state) + state.agent_index_offset
         return replace(
             updated or stored,
@@ -245,9 +271,10 @@ def after_report(
 def decide_register_again(
     state: State, allocations: Iterable[Allocation], index: int
 ) -> list[Event]:
-    """Make agents register the services of live allocations that the registry may lack.
+    """Make agents register the services of these allocations again, if the allocations are live.
 
-    An agent registers only when it starts an allocation or fetches it again.
+    An agent registers services only when it starts an allocation or fetches it again, so this
+    raises `alloc_modify_index`.
     """
     return [
         AllocationUpdated(replace(one, modify_index=index, alloc_modify_index=index))
@@ -266,7 +293,11 @@ def _has_services(job: Job | None, group_name: str) -> bool:
 def decide_no_longer_unknown(
     state: State, changed: Mapping[str, Allocation], index: int, at_ns: int
 ) -> list[Event]:
-    """Cancel the timeouts that changed allocations no longer need, and mark nodes down."""
+    """Return the events that follow when allocations in `changed` stop being unknown.
+
+    A timeout evaluation is cancelled once no unknown allocation needs it. A disconnected node
+    is marked down once it has no unknown allocation left.
+    """
     keys = {
         one.node_key
         for id_, one in changed.items()

@@ -41,7 +41,7 @@ _NO_NODE: Final = NodeKey("")
 
 
 class Cause(msgspec.Struct, frozen=True, gc=False):
-    """The entry that makes evaluations: its index, its time, its seed for their ids."""
+    """The log entry being applied: its index, its time, and the seed for new evaluations' ids."""
 
     entry_index: int
     at_ns: int
@@ -51,10 +51,10 @@ class Cause(msgspec.Struct, frozen=True, gc=False):
 def decide_node_evaluations(
     state: State, key: NodeKey, node: Node, cause: Cause, *, node_modify_index: int
 ) -> list[EvaluationCreated]:
-    """Return one evaluation per job that a node's change concerns, sorted by job.
+    """Return a new evaluation for each job that a change of the node affects, sorted by job.
 
-    Those are the jobs with an allocation there that is not finished, and the system jobs
-    that want the node's pool and datacenter and are not stopped.
+    Those are the jobs with an unfinished allocation on the node, and the system jobs that are
+    not stopped and want the node's pool and datacenter.
     """
     if not state.system_job_keys and not state.allocations_by_node.count(key):
         return []
@@ -89,15 +89,19 @@ def decide_node_evaluations(
 
 
 def _is_made(state: State, id_: str, cause: Cause) -> bool:
-    """Say whether this very entry has made it: a batch may name a node twice."""
+    """Say whether the current entry has already created this evaluation.
+
+    That happens when a batch of commands names the same node twice.
+    """
     made = state.evaluations.get(id_)
     return made is not None and made.create_index == cause.entry_index
 
 
 def derived_id(seed: bytes, key: NodeKey, job_key: JobKey) -> str:
-    """Return the UUID that the seed gives for a node and a job: the same everywhere."""
+    """Derive a UUID from a seed, a node and a job, so that every server computes the same id."""
     source = "\0".join((key, *job_key)).encode()
     digest = bytearray(hashlib.sha256(seed + source).digest()[:16])
+    # Set the version and variant bits of a random UUID (RFC 4122, section 4.4).
     digest[6] = digest[6] & 0x0F | 0x40
     digest[8] = digest[8] & 0x3F | 0x80
     text = digest.hex()
@@ -112,7 +116,7 @@ def decide_job_evaluation(
     job_modify_index: int = 0,
     priority: int = 0,
 ) -> EvaluationCreated:
-    """Create an evaluation of the job; `priority` 0 stands for the job's."""
+    """Create an evaluation of the job; if `priority` is 0, it gets the job's priority."""
     return make_evaluation(
         job.key,
         (job.type, priority or job.priority),
@@ -123,9 +127,10 @@ def decide_job_evaluation(
 
 
 def decide_cancel_follow_ups(state: State, key: JobKey, cause: Cause) -> list[Event]:
-    """Cancel the evaluations that wait to replace allocations of a job that is stopped.
+    """Cancel a stopped job's delayed evaluations that would replace its failed allocations.
 
-    The failed allocations forget them, and so get new ones if the job is started again.
+    Those allocations lose their `followup_eval_id`, so that they get new follow-up evaluations
+    if the job is started again.
     """
     if state.version < TRUE_COUNTS_VERSION:
         return []
@@ -159,7 +164,10 @@ def make_evaluation(
     *,
     job_modify_index: int = 0,
 ) -> EvaluationCreated:
-    """Create an evaluation; `kind` is the type and priority of the job, which may be gone."""
+    """Create an evaluation without needing the job's record, which may have been purged.
+
+    `kind` is the job's type and priority.
+    """
     return EvaluationCreated(
         Evaluation(
             id=derived_id(cause.seed, _NO_NODE, job_key),
@@ -181,7 +189,10 @@ def make_evaluation(
 def decide_update_evaluations(
     state: State, command: UpdateEvaluations, index: int
 ) -> list[Event] | Refused:
-    """Apply the changes, and skip those whose evaluation has changed since."""
+    """Create or update evaluations, skipping each change that is stale.
+
+    If the command is atomic, one stale change refuses the whole command.
+    """
     updates = _Updates(state, index, command.at_ns)
     for change in command.changes:
         if not updates.take(change) and command.is_atomic:
@@ -192,14 +203,14 @@ def decide_update_evaluations(
 def decide_evaluation_changed(
     state: State, change: EvaluationChange, index: int, at_ns: int
 ) -> list[Event]:
-    """Return the events of one change; none if it is stale."""
+    """Return the events that create or update one evaluation; none if the change is stale."""
     updates = _Updates(state, index, at_ns)
     updates.take(change)
     return updates.events
 
 
 class _Updates:
-    """The changes of one entry, one after the other."""
+    """Collects the events of one entry's evaluation changes; each sees the earlier ones."""
 
     def __init__(self, state: State, index: int, at_ns: int) -> None:
         self._state = state
@@ -209,7 +220,11 @@ class _Updates:
         self.events: list[Event] = []
 
     def take(self, change: EvaluationChange) -> bool:
-        """Add a change; return `False` if it is stale."""
+        """Add the events of a change; return false, and add none, if the change is stale.
+
+        A change is stale if its evaluation has ended, or was changed or removed since it was
+        read.
+        """
         evaluation = change.evaluation
         stored = self._written.get(evaluation.id) or self._state.evaluations.get(
             evaluation.id
@@ -229,6 +244,7 @@ class _Updates:
         return True
 
     def _next(self, stored: Evaluation, evaluation: Evaluation) -> Evaluation:
+        """Return `evaluation` with the times and indexes that it gets when it replaces `stored`."""
         return replace(
             evaluation,
             create_time=stored.create_time,
@@ -244,7 +260,7 @@ class _Updates:
         )
 
     def _cancel_blocked(self, successful: Evaluation) -> None:
-        """Cancel the job's blocked evaluations: nothing is left to place."""
+        """Cancel the job's blocked evaluations, since `successful` has placed everything."""
         for evaluation in self._of_job(successful.job_key):
             if evaluation.is_blocked:
                 canceled = replace(
@@ -255,6 +271,7 @@ class _Updates:
                 self._write(self._next(evaluation, canceled), is_new=False)
 
     def _of_job(self, key: JobKey) -> list[Evaluation]:
+        """Return the job's blocked evaluations and those that this entry wrote, sorted by id."""
         blocked = {
             evaluation.id: evaluation
             for evaluation in self._state.open_evaluations_of(key)
@@ -267,7 +284,7 @@ class _Updates:
 
 
 def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evaluation:
-    """Return a new evaluation as it is stored."""
+    """Return a new evaluation with the times and indexes of the entry that stores it."""
     create_time = evaluation.create_time or at_ns
     return replace(
         evaluation,
@@ -296,7 +313,11 @@ def decide_delete_evaluations(
 
 
 def is_safe_to_delete(state: State, evaluation: Evaluation) -> bool:
-    """Say whether its job is over, or nothing that it placed runs or awaits a replacement."""
+    """Say whether an operator may delete the evaluation.
+
+    That is so if its job is stopped, dead or gone. It is also so if none of the evaluation's
+    allocations is running, is unknown, or has failed without being replaced.
+    """
     job = state.job(evaluation.job_key)
     if job is None or job.stop or job.status is JobStatus.DEAD:
         return True

@@ -95,11 +95,14 @@ _SERVER_FIELDS: Final = {
     "job_modify_index": 0,
     "explicit_update": UNSET,
 }
-"""Fields that the servers set, with the values used to compare specifications."""
+"""The fields that the servers set, each with the neutral value that it has in a comparison."""
 
 
 def is_same_spec(one: Job, other: Job) -> bool:
-    """Compare two specifications; `1`, `1.0` and `true` all differ."""
+    """Say whether two jobs are equal, apart from the fields that the servers set.
+
+    Their encoded bytes are compared, so `1`, `1.0` and `true` all differ.
+    """
     return _specification(one) == _specification(other)
 
 
@@ -149,7 +152,11 @@ def decide_register_job(
 
 
 def _job_decision(known: Job | None, events: list[Event], index: int) -> Decision:
-    """Tell the job's `JobModifyIndex` after the events, and a namespace that they create."""
+    """Return the events together with the answer for the caller.
+
+    The answer has the job's `JobModifyIndex` after the events, and the name of any namespace
+    that the events create.
+    """
     if known is not None and not any(
         isinstance(one, JobRegistered | JobStopped | JobPurged) for one in events
     ):
@@ -159,6 +166,11 @@ def _job_decision(known: Job | None, events: list[Event], index: int) -> Decisio
 
 
 def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
+    """Return the events of a registration: a new version, if needed, and an evaluation.
+
+    An unchanged job gets a new version only to retry a system job's failed deployment. A
+    periodic or parameterized job gets no evaluation.
+    """
     known = state.job(sent.key)
     events: list[Event] = []
     if known is None or not is_same_spec(known, sent) or may_try_again(state, known):
@@ -176,17 +188,18 @@ def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[
 def decide_version(
     state: State, sent: Job, cause: Cause, *, is_rollback: bool = False
 ) -> list[Event]:
-    """Make the job's next version, and cancel the deployment of the one before.
+    """Create the job's next version, and cancel the active deployment of the previous version.
 
-    In a rollback that deployment fails instead. The new version is then stable from the
-    start, so that its own failure does not roll back again.
+    In a rollback, the caller fails that deployment instead. The new version is then stable from
+    the start, so that its own failure does not roll back again.
     """
     known = state.job(sent.key)
     job = _registered(
         known, with_released_pace(state, sent), cause.entry_index, cause.at_ns
     )
     if known is None and state.version >= DEFAULT_DEPLOYMENTS_VERSION:
-        # After a restore, a purged job whose allocations remain may have this index too.
+        # A purged job's versions are kept while its allocations remain. After a restore they
+        # may have the same create index as this new job, so number the new version after them.
         kept = (
             one
             for one in state.versions_of(job.key)
@@ -205,7 +218,11 @@ def decide_version(
 
 
 def with_released_pace(state: State, job: Job) -> Job:
-    """Return a system job that 0.3.0 stored as it was paced then, by the job's stagger."""
+    """Return the job, with `explicit_pace` set if it needs that to keep the pace of 0.3.0.
+
+    Release 0.3.0 paced a system job by its stagger, even the default one. Today a default
+    stagger counts only with `explicit_pace`. Any other job is returned unchanged.
+    """
     is_early = state.version >= EARLY_JOBS_VERSION and state.is_early_version(job)
     if is_early and job.type.is_daemon and job.update.stagger == DEFAULT_UPDATE.stagger:
         return with_explicit_pace(job, {group.name for group in job.task_groups})
@@ -213,7 +230,11 @@ def with_released_pace(state: State, job: Job) -> Job:
 
 
 def decide_same_source(state: State, origin: Job, events: list[Event]) -> list[Event]:
-    """Give the version that `events` begin with, if they do, the source of `origin`."""
+    """Return the event that gives a new job version the same source file as `origin`.
+
+    The new version is that of the first of `events`. Return nothing if that event creates no
+    version, or if `origin` has no source.
+    """
     source, made = state.job_sources.get(version_key(origin)), next(iter(events), None)
     if source is None or state.version < INHERITED_SOURCES_VERSION:
         return []
@@ -223,9 +244,10 @@ def decide_same_source(state: State, origin: Job, events: list[Event]) -> list[E
 
 
 def _decide_cursor(known: Job | None, job: Job | None) -> list[Event]:
-    """Start or end a periodic job's launches when `job` replaces `known`.
+    """Create, reset or remove a periodic job's launch cursor when `job` replaces `known`.
 
-    A new timetable counts from now. Any other change keeps a launch that is due.
+    A new timetable counts from the job's submission. Any other change leaves the cursor alone,
+    so a launch that is due still happens.
     """
     launching = known if known is not None and known.launches else None
     if job is None or not job.launches:
@@ -265,7 +287,10 @@ def _with_counts_of(known: Job, sent: Job) -> Job:
 
 
 def _with_resources_of(known: TaskGroup | None, sent: TaskGroup) -> TaskGroup:
-    """Networks stay as sent: the job's services were validated against those ports."""
+    """Return the group `sent`, with each task's resources taken from `known` if it has the task.
+
+    Networks stay as sent, because the job's services were validated against those ports.
+    """
     before = {task.name: task for task in known.tasks} if known else {}
     tasks = []
     for task in sent.tasks:
@@ -302,6 +327,10 @@ def _update_faults(known: Job, sent: Job) -> Iterator[str]:
 
 
 def _wrong_index(known: Job | None, enforced: int) -> str:
+    """Return why the job does not match the enforced modify index, `""` if it does.
+
+    An index of 0 demands that the job does not exist.
+    """
     text = f"Enforcing job modify index {enforced}: "
     if known is None:
         return text + "job does not exist" if enforced else ""
@@ -316,6 +345,7 @@ def _wrong_index(known: Job | None, enforced: int) -> str:
 
 
 def _registered(known: Job | None, sent: Job, index: int, at_ns: int) -> Job:
+    """Return `sent` as the version after `known`, with the fields that the servers set."""
     return replace(
         sent,
         status=JobStatus.PENDING if known is None else known.status,
@@ -352,7 +382,8 @@ def decide_deregister_job(state: State, command: DeregisterJob, index: int) -> D
             version=known.version + 1,
             modify_index=index,
             job_modify_index=index,
-            # Garbage collection counts from a job's last evaluation; a parent has none.
+            # Garbage collection takes a job's age from its last evaluation. A periodic or
+            # parameterized job has none, so its submit time has to record the stop.
             submit_time=command.at_ns if known.is_parent else known.submit_time,
         )
         stopped = with_policy_ids(state, stopped)
@@ -386,8 +417,9 @@ def decide_skip_shutdown_delay(
                     one.desired_transition, no_shutdown_delay=True
                 ),
                 modify_index=index,
-                # Nomad's agents fetch an allocation when this index moves. One that is still
-                # wanted is fetched when it is stopped.
+                # Nomad's agents fetch an allocation again when this index changes. An
+                # allocation that is not yet told to stop needs no change: it is fetched when it
+                # is stopped.
                 alloc_modify_index=(
                     index if one.is_server_terminal else one.alloc_modify_index
                 ),
@@ -441,10 +473,11 @@ def decide_revert_job(
 
 
 def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
-    """Return what to register to go back to an earlier version.
+    """Return the job to register in order to go back to the version `earlier`.
 
-    In a state without default deployments, a job with an update block still goes back step
-    by step to a version without one.
+    In old state versions, only a job with an update block has deployments. If `job` has them
+    and `earlier` does not, the result gets `explicit_update`, so that the revert is still a
+    rolling update. Return a refusal if `place_in_pool` refuses the result.
     """
     is_paced = has_deployments(job, state.version) and not job.type.is_daemon
     if is_paced and not has_deployments(earlier, state.version):
@@ -472,7 +505,7 @@ def _find_version(state: State, key: JobKey, number: int) -> Job | Refused:
 def decide_set_stability(
     state: State, command: SetJobStability, index: int
 ) -> list[Event] | Refused:
-    """Set the flag of that version alone."""
+    """Mark one version of a job as stable or not; its other versions stay as they are."""
     version = _find_version(state, command.key, command.version)
     if isinstance(version, Refused):
         return version
@@ -480,7 +513,7 @@ def decide_set_stability(
 
 
 def decide_stability(version: Job, index: int, *, is_stable: bool) -> list[Event]:
-    """Mark a job version as stable or not, unless it is so already."""
+    """Return the event that marks a job version as stable or not; none if nothing changes."""
     if version.stable is is_stable:
         return []
     return [JobStabilityUpdated(replace(version, stable=is_stable, modify_index=index))]
@@ -488,13 +521,18 @@ def decide_stability(version: Job, index: int, *, is_stable: bool) -> list[Event
 
 @evolves(JobStabilityUpdated)
 def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
-    """Write the version. The job's index moves in any case: its history has that index."""
+    """Store a job version's new `stable` flag.
+
+    The current job's modify index changes even for an older version, because reads of the job's
+    history use that index.
+    """
     version, job = event.job, state.jobs[event.job.key]
     is_stable = version.stable if version.version == job.version else job.stable
     state.put(
         State.jobs, replace(job, stable=is_stable, modify_index=version.modify_index)
     )
-    # Allocations show the kept version: it keeps the status of its registration.
+    # Allocations show the job from `job_versions`, where it keeps the status that it had when
+    # it was registered.
     kept = state.job_versions.get(version_key(version), version)
     state.put(State.job_versions, replace(version, status=kept.status))
     prune_versions(state, job.key)
@@ -505,7 +543,11 @@ def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
 
 @decides(ScaleJob)
 def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | Refused:
-    """Record the event; a count makes a version and an evaluation, even the same count."""
+    """Record a scaling event and, if the command has a count, scale the group.
+
+    Scaling always creates a new version, even if the count is unchanged. It also creates an
+    evaluation, unless the job is periodic or parameterized.
+    """
     job = state.job(command.key)
     if job is None:
         return _no_job(command.key)
@@ -569,7 +611,8 @@ def _scaling_faults(
     if total > JOB_COUNT_MAX:
         yield _TOO_MANY.format(total)
     deployment = state.latest_deployment(job.key)
-    # Programs that scale a job without an update block know nothing of its deployments.
+    # A job without an update block has deployments by default. They must not block scaling,
+    # because the programs that scale such a job do not expect any.
     may_block = state.version < DEFAULT_DEPLOYMENTS_VERSION or has_any_own_update(job)
     if deployment is not None and deployment.is_active and may_block:
         yield "job scaling blocked due to active deployment"
@@ -582,7 +625,7 @@ def _scaling_faults(
 def decide_evaluate_job(
     state: State, command: EvaluateJob, index: int
 ) -> Decision | Refused:
-    """Create an evaluation; `force_reschedule` also marks the failed allocations."""
+    """Create an evaluation; with `force_reschedule`, mark failed allocations for replacement."""
     job = state.job(command.key)
     if job is None:
         return Refused(RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
@@ -628,7 +671,7 @@ def evolve_job_version(state: State, event: JobChanged) -> None:
 
 @evolves(JobPurged)
 def evolve_job_purged(state: State, event: JobPurged) -> None:
-    """Remove the job and its summary; versions that allocations run stay."""
+    """Remove the job, its summary and scaling events; keep versions that allocations still use."""
     for table in State.jobs, State.job_summaries, State.scaling_events:
         state.remove(table, event.job.key)
     prune_versions(state, event.job.key)
@@ -650,7 +693,10 @@ def evolve_job_source(state: State, event: JobSourceKept) -> None:
 
 
 def prune_versions(state: State, key: JobKey) -> None:
-    """Drop a job's versions that are not in its history, unless an allocation runs them."""
+    """Drop the versions that have left the job's history, unless an allocation still uses them.
+
+    The source file of such a version is dropped in either case.
+    """
     job = state.job(key)
     kept = () if job is None else set(map(version_key, state.history_of(job)))
     for version in sorted(state.versions_by_job.group(key)):

@@ -1,7 +1,8 @@
-"""Applying a scheduler's plan, as far as it still fits.
+"""Applies a scheduler's plan, as far as it still fits.
 
-A plan may come from an old state, so it is checked again here. If a node cannot take its
-whole share of the plan, all of that share is dropped.
+A plan may have been made from an old state, so it is checked again here. The plan's parts are
+stops, placements, in-place updates and annotations. If a node cannot take all the parts that
+concern it, all of those parts are dropped, and the scheduler plans them again.
 """
 
 from collections import defaultdict
@@ -82,7 +83,7 @@ P = TypeVar("P", bound=Stop | Placement | InPlaceUpdate | Annotation)
 def decide_apply_plan(
     state: State, command: ApplyPlan, index: int
 ) -> Decision | Refused:
-    """Apply what fits; refuse the plan if its evaluation has changed since."""
+    """Apply the parts of the plan that fit; refuse it if its evaluation has changed since."""
     plan = command.plan
     evaluation = state.evaluations.get(plan.eval_id)
     if (
@@ -98,7 +99,9 @@ def decide_apply_plan(
         return Decision([], Accepted(plan=result))
     check.dropped |= dict.fromkeys(over_budget(state, plan, check.stops))
     check.settle()
-    # After a handover or a cancel, the plan might stop what is left of the pair.
+    # A placement with `beside` is a copy that starts beside an outgoing allocation. If that
+    # allocation is no longer outgoing (it has handed over, or its drain was cancelled), the
+    # plan might stop the only one of the two that is left.
     paired = (state.allocations.get(x.beside) for x in plan.placements if x.beside)
     is_overtaken = not all(one and one.is_outgoing for one in paired)
     if is_overtaken or (plan.is_all_at_once and check.dropped):
@@ -108,14 +111,21 @@ def decide_apply_plan(
 
 
 def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
+    """Say whether the whole plan must be made again, because of a change since its snapshot.
+
+    Such changes are a restore, a change of the job or its deployment, and a raised state
+    version.
+    """
     plan = command.plan
     if command.completed is not None and plan.snapshot_index < restore_index(state):
-        return True  # the restored job may need more, and would be left without an evaluation
+        # The plan would complete its evaluation, though the restored job may need more work.
+        return True
     if plan.rollout is not None:
         return is_stale(state, plan.rollout)
     if state.version < RAISED_PLANS_VERSION or not plan.stops:
         return False
-    # A new cluster begins without deployments, and would update a whole group at once.
+    # A new cluster begins at a state version without deployments. A plan that was made before
+    # the version was raised would update a whole group at once.
     return 0 < plan.snapshot_index < state.settings[VERSION].modify_index < index
 
 
@@ -158,6 +168,7 @@ class _Check:
             self.dropped.update(dict.fromkeys(part.id for part in self.updates))
 
     def earlier_job(self, placement: Placement) -> Job | None:
+        """Return the earlier job version that the placement names, `None` if it is gone."""
         assert self.job is not None, "without its job a placement is dropped"
         key = replace(version_key(self.job), version=placement.job_version)
         return self._state.job_versions.get(key)
@@ -175,6 +186,7 @@ class _Check:
         )
 
     def _is_to_stop(self, stop: Stop) -> bool:
+        """Say whether the stop is still needed: it stops the allocation, or marks it lost."""
         stored = self._state.allocations.get(stop.id)
         if stored is None or stored.node_key != stop.node_key:
             return False
@@ -191,6 +203,7 @@ class _Check:
         )
 
     def _runs(self, annotation: Annotation) -> bool:
+        """Say whether the annotated allocation is still on its node, and not told to stop."""
         stored = self._state.allocations.get(annotation.id)
         return (
             stored is not None
@@ -199,7 +212,7 @@ class _Check:
         )
 
     def _is_new(self, placement: Placement, known: set[str]) -> bool:
-        """Say whether its id is unused, and nothing else replaces its predecessor.
+        """Say whether the placement's id is unused, and its predecessor is not replaced already.
 
         `known` has the ids of the plan's earlier placements and of their predecessors.
         """
@@ -215,7 +228,11 @@ class _Check:
     # Node by node
 
     def settle(self) -> None:
-        """Drop what does not fit and what depends on it, until the rest fits."""
+        """Drop all parts on each node that cannot take them, until the remaining parts fit.
+
+        Dropping a placement also drops the stop that is paired with it, so another node may
+        have less room than before. That is why the check repeats.
+        """
         self._drop_unpaired()
         is_settled = False
         while not is_settled:
@@ -229,7 +246,7 @@ class _Check:
                     is_settled = False
 
     def _by_node(self) -> Iterable[tuple[NodeKey, list[Part]]]:
-        """Return the parts that are left of each node, nodes sorted by key."""
+        """Return the parts that are not dropped, grouped by node and sorted by node key."""
         parts: defaultdict[NodeKey, list[Part]] = defaultdict(list)
         found: list[Part] = [*self.stops, *self.updates]
         found += [*self.annotations, *self.placements]
@@ -238,10 +255,11 @@ class _Check:
         return sorted(parts.items())
 
     def left(self, parts: Iterable[P]) -> list[P]:
+        """Return those of the parts that are not dropped."""
         return [part for part in parts if part.id not in self.dropped]
 
     def _drop_unpaired(self) -> None:
-        """Drop a stop without its placement, and a placement without its stop."""
+        """Where a stop and a placement are paired by `only_with`, drop both if one is dropped."""
         for stop in self.stops:
             if stop.only_with and {stop.id, stop.only_with} & self.dropped.keys():
                 self.dropped[stop.id] = None
@@ -267,7 +285,9 @@ class _Check:
         shortfall = self._shortfall(node, key, parts)
         if not shortfall or not self._holds_ports:
             return shortfall
-        # Allocations that are still stopping must not block updates that take nothing new.
+        # The node may be overfull only because some allocations are still stopping. That must
+        # not block in-place updates that take nothing new, so check again without those
+        # updates.
         others = [part for part in parts if not self._takes_the_same(part)]
         if len(others) == len(parts) or not fits_once_stopped(
             node, self._state.allocations_on(key)
@@ -276,6 +296,7 @@ class _Check:
         return self._shortcoming(key, others)
 
     def _takes_the_same(self, part: Part) -> bool:
+        """Say whether the part is an in-place update that leaves the resources as they are."""
         if not isinstance(part, InPlaceUpdate):
             return False
         stored = self._state.allocations[part.id].allocated_resources
@@ -301,7 +322,8 @@ class _Check:
             elif not isinstance(part, Annotation):
                 freed.append(self._state.allocations[part.id])
                 if isinstance(part, InPlaceUpdate):
-                    # Two allocations that share a renamed instance already both stay.
+                    # Do not compare devices by id here. If two allocations already share a
+                    # device instance that was renamed, both may stay.
                     taken.append((self._claim_of(part.resources), part.id, False))
         room = Room(node, self._state.usage_of(key))
         is_limited = node.node_max_allocs and Placement in map(type, parts)
@@ -312,7 +334,11 @@ class _Check:
     def _shortfall_of_old_version(
         self, node: Node, key: NodeKey, parts: list[Part]
     ) -> str:
-        """Before `HELD_PORTS_VERSION` a stop frees ports, and any collision counts."""
+        """Return the exhausted resource, or `""`, by the rules before `HELD_PORTS_VERSION`.
+
+        By those rules a stop frees its ports at once. A port collision anywhere on the node
+        counts, even one that the plan did not cause.
+        """
         usage = self._state.usage_of(key)
         has_networks = usage.networked > 0
         for part in parts:
@@ -359,6 +385,7 @@ class _PlanEvents:
         self._placed: list[Allocation] = []
 
     def carry_out(self, evaluation: Evaluation) -> tuple[list[Event], PlanResult]:
+        """Return the events of the parts that are not dropped, and the result for the scheduler."""
         check = self._check
         stops = check.left(check.stops)
         updates = check.left(check.updates)
@@ -381,6 +408,7 @@ class _PlanEvents:
         return self._events(evaluation), result
 
     def _refresh_index(self) -> int:
+        """Return the index that the scheduler must see before it plans again, 0 if it need not."""
         if not self._check.dropped:
             return 0
         indexes = self._state.indexes
@@ -445,7 +473,7 @@ class _PlanEvents:
         job = self._job()
         deployment_id = self._deployment_id(stored.task_group)
         if deployment_id and deployment_id != stored.deployment_id:
-            # Its agent judges its health anew.
+            # The allocation joins a new deployment, so its agent judges its health again.
             stored = replace(
                 stored,
                 deployment_id=deployment_id,
@@ -506,17 +534,21 @@ class _PlanEvents:
         self._link_back(placement)
 
     def _link_back(self, placement: Placement) -> None:
-        """Set the predecessor's `next_allocation`, without waking its agent."""
+        """Point `next_allocation` of the allocations that the placement replaces at it.
+
+        Their `alloc_modify_index` stays, so that their agents do not fetch them again.
+        """
         for id_ in filter(None, (placement.previous_allocation, placement.beside)):
             previous = self._changed.get(id_) or self._state.allocations.get(id_)
-            # One that has reconnected since the plan was made may yet be the one that stays.
+            # Skip a predecessor that has reconnected since the plan was made: the scheduler may
+            # yet keep it, and stop the replacement.
             if previous and (id_ == placement.beside or not previous.is_reconnected):
                 self._changed[id_] = replace(
                     previous, next_allocation=placement.id, modify_index=self._index
                 )
 
     def _deployment_id(self, group_name: str) -> str:
-        """Return the active deployment that the group takes part in, `""` if there is none."""
+        """Return the id of the active deployment that includes the group, `""` if none does."""
         if self._plan.rollout is None:
             return ""
         deployment = self._plan.rollout.deployment

@@ -18,6 +18,7 @@ from nodestate.model.node import NodeKey
 
 
 def _as_written(scaling: Scaling) -> Scaling:
+    """Return the scaling block as its author wrote it, without the fields that servers set."""
     return replace(scaling, id="", target=None, create_index=0, modify_index=0)
 
 
@@ -31,7 +32,10 @@ def without_policy_ids(job: Job) -> Job:
 
 
 def with_policy_ids(state: State, job: Job) -> Job:
-    """Return a new job version with the id, target and indexes of each scaling policy."""
+    """Return the job with the id, target and indexes filled in for each scaling block.
+
+    A policy that has not changed keeps its modify index.
+    """
     groups = tuple(_with_policy_id(state, job, one) for one in job.task_groups)
     return replace(job, task_groups=groups)
 
@@ -57,7 +61,10 @@ def _with_policy_id(state: State, job: Job, group: TaskGroup) -> TaskGroup:
 
 
 def _current_id(state: State, job: Job, group: TaskGroup) -> str:
-    """Return the id that the policy has now: the derived one, unless Nomad gave it one."""
+    """Return the id of the group's policy in the stored job, `""` if it has none of this type.
+
+    That id may differ from the derived one, if Nomad created the policy.
+    """
     current = state.job(job.key)
     known = None if current is None else current.group(group.name)
     if known is None or known.scaling is None or group.scaling is None:
@@ -66,12 +73,15 @@ def _current_id(state: State, job: Job, group: TaskGroup) -> str:
 
 
 def _policy(job: Job, scaling: Scaling) -> Scaling:
-    """Return the policy that autoscalers read: a stopped job's is disabled."""
+    """Return the scaling block as autoscalers read it: disabled if the job is stopped."""
     return replace(scaling, enabled=False) if job.stop else scaling
 
 
 def decide_policies(state: State, known: Job | None, job: Job | None) -> list[Event]:
-    """Return the changes of policies when `job` replaces `known`; `None` is no job."""
+    """Return the events that update the scaling policies when `job` replaces `known`.
+
+    `known` is `None` for a new job, and `job` is `None` for a purge.
+    """
     stored = state.scaling_policies
     wanted = policies_of(job)
     return [
@@ -89,6 +99,7 @@ def decide_policies(state: State, known: Job | None, job: Job | None) -> list[Ev
 
 
 def policies_of(job: Job | None) -> dict[str, Scaling]:
+    """Return the job's scaling policies by id."""
     if job is None:
         return {}
     blocks = (group.scaling for group in job.task_groups)
@@ -107,7 +118,10 @@ def evolve_policy_removed(state: State, event: ScalingPolicyRemoved) -> None:
 
 @evolves(ScalingEventAdded)
 def evolve_scaling_event_added(state: State, event: ScalingEventAdded) -> None:
-    """Put the event first; drop the oldest, and those of groups that the job has lost."""
+    """Add the event to the front of its group's history, which keeps `SCALING_EVENTS_MAX`.
+
+    The histories of groups that the job no longer has are dropped.
+    """
     known = state.scaling_events.get(event.key, ScalingHistory()).groups
     names = {group.name for group in state.jobs[event.key].task_groups}
     groups = {name: events for name, events in known.items() if name in names}

@@ -1,11 +1,13 @@
 """The service registry: agents register instances, which never outlive their allocation.
 
-An instance also goes when its node is down or purged. It stays while the node is
-`disconnected`, since its allocation may well be serving, but is not healthy then. Nor is
-it while the node is suspected or waited for in a doubt, but readers may keep it (`as_served`).
+An instance is also removed when its node is down or purged. While the node is `disconnected`,
+the instance stays, since its allocation may still be serving, but is not healthy. It is not
+healthy either while the node is suspected, or is waited for in a doubt (most nodes fell silent
+at once), but readers may then keep using it (`as_served`).
 
-A copy that starts first is withheld from its first registration on, for as long as it is not
-healthy and its original is listed. Once listed, it stays so.
+A drain with `start_first` runs a copy beside the original allocation. The copy's instances are
+withheld, which means shown as pending, until the copy is healthy or the original is no longer
+listed. An instance that has been listed once is never withheld again.
 """
 
 from collections import Counter
@@ -62,11 +64,11 @@ OTHER_NODE: Final = Refused(
 def decide_update_services(
     state: State, command: UpdateServices, index: int
 ) -> list[Event] | Refused:
-    """Write what has changed, and refuse only what no honest agent sends.
+    """Register and deregister a node's instances; refuse only what no honest agent sends.
 
-    Nomad's agent fails an allocation whose registration is refused. So an instance is
-    skipped if its allocation is stopped or gone: the agent may not know that yet. The node's
-    status does not matter either, as the call may have overtaken a heartbeat.
+    Nomad's agent fails an allocation whose registration is refused. So an instance is skipped,
+    not refused, if its allocation is stopped or gone: the agent may not know that yet. The
+    node's status is not checked either, because this call may have overtaken a heartbeat.
     """
     if refused := refuse_agent(state, command.key, command.secret_sha256):
         return refused
@@ -112,7 +114,8 @@ def decide_update_services(
             withheld=UNSET,
         )
         if known is not None and sent.check_status == PENDING:
-            # A restarted agent has no results yet, which is no news of the instance.
+            # A restarted agent reports `pending` because it has not run the checks yet. That
+            # says nothing about the instance, so keep the known status.
             instance = replace(instance, check_status=known.check_status)
         if (known is None or known.withheld) and _is_withheld(state, instance):
             instance = replace(instance, withheld=True)
@@ -124,7 +127,9 @@ def decide_update_services(
 
 
 def _is_withheld(state: State, one: ServiceInstance) -> bool:
-    # Not by its `check_status`: a service without a check passes before its task starts.
+    """Say whether the instance is of an unhealthy copy whose original still lists the service."""
+    # Go by the allocation's health, not the instance's `check_status`: a service without a
+    # check passes even before its task starts.
     if state.version < NO_GAP_VERSION or state.allocations[one.alloc_id].is_healthy:
         return False
     outgoing = state.allocations_like(one.job_key, lambda x: x.is_outgoing)
@@ -138,11 +143,13 @@ def _is_withheld(state: State, one: ServiceInstance) -> bool:
 def _health(
     state: State, instance: ServiceInstance, allocation: Allocation, node: Node
 ) -> str | UnsetType:
+    """Derive the instance's health from its checks, its allocation and its node."""
     health = instance.check_status
     if instance.withheld and health in (UNSET, PASSING):
         health = PENDING
     elif allocation.is_terminal and health:
-        # Nomad's agent takes its instances back itself, and their readers wake only for that.
+        # Nomad's agent reports no check status, and deregisters its instances itself. They do
+        # not become `stopping`, so that their readers wake only once, for the deregistration.
         health = STOPPING
     if health in (UNSET, PASSING) and _may_serve_unheard(state, node):
         return UNREACHABLE
@@ -150,13 +157,17 @@ def _health(
 
 
 def _may_serve_unheard(state: State, node: Node) -> bool:
-    """Say whether the node is only suspected, or is waited for in a doubt."""
+    """Say whether the servers do not hear the node, though its work may well be serving.
+
+    That is so while the node is suspected, or is silent but waited for in a doubt.
+    """
     if node.is_silent:
         return bool(node.doubted_until)
     return node.is_unreachable and state.version >= LIVENESS_VERSION
 
 
 def _is_elsewhere(state: State, instance: ServiceInstance, key: NodeKey) -> bool:
+    """Say whether the instance's allocation is on a node other than `key`."""
     allocation = state.allocations.get(instance.alloc_id)
     return allocation is not None and allocation.node_key != key
 
@@ -164,11 +175,16 @@ def _is_elsewhere(state: State, instance: ServiceInstance, key: NodeKey) -> bool
 def _decide_write(
     known: ServiceInstance | None, sent: ServiceInstance, index: int
 ) -> list[Event]:
+    """Return the events that replace the stored instance with `sent`; none if they are equal.
+
+    A change of only the check status, the health or `withheld` is a `ServiceHealthChanged`.
+    """
     written = replace(sent, create_index=index, modify_index=index)
     if known is None:
         return [ServiceRegistered(written)]
     if known.service_name != sent.service_name:
-        # Service `a-b` with port `c` has the id of `a` with `b-c`; the readers of both wake.
+        # Two services can have the same instance id: `a-b` with port `c`, and `a` with port
+        # `b-c`. Write two events, so that the readers of both names wake.
         return [ServiceDeregistered(known), ServiceRegistered(written)]
     written = replace(written, create_index=known.create_index)
     compared = replace(written, modify_index=known.modify_index)
@@ -199,7 +215,11 @@ def is_node_lost(event: NodeChanged) -> bool:
 
 
 def is_affected(state: State, event: NodeChanged) -> bool:
-    """Say whether the event loses a node, or begins or ends its instances' `unreachable`."""
+    """Say whether the node's event may remove its instances, or change their health.
+
+    That is so if the event purges the node, makes it `down`, or changes `_may_serve_unheard`.
+    Other changes of the node's status do not count here.
+    """
     was = _may_serve_unheard(state, state.nodes.get(event.key, event.node))
     return is_node_lost(event) or was != _may_serve_unheard(state, event.node)
 
@@ -207,7 +227,11 @@ def is_affected(state: State, event: NodeChanged) -> bool:
 def decide_followed_services(
     state: State, events: Sequence[Event], index: int
 ) -> list[Event]:
-    """Remove or change instances, as these events change allocations and nodes."""
+    """Return the changes of instances that follow from events of allocations and nodes.
+
+    Instances are removed when their allocation has ended or their node is lost. Otherwise their
+    health is derived again where the events may have changed it.
+    """
     touched_ids: set[str] = set()
     ended_ids: set[str] = set()
     allocations: dict[str, Allocation] = {}
@@ -244,7 +268,11 @@ def decide_followed_services(
 
 
 def _released(state: State, events: Sequence[Event]) -> dict[str, ServiceInstance]:
-    """Return by id the instances of copies and canaries that take over in these events."""
+    """Return, by id, the updated instances of the copies and canaries that take over now.
+
+    A copy's instances are no longer withheld once the copy is healthy, or its original has
+    stopped serving. A promoted canary's instances get their final tags.
+    """
     copy_ids: set[str] = set()
     gone_ids: set[str] = set()
     stopped_ids: set[str] = set()

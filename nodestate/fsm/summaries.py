@@ -55,12 +55,13 @@ _NO_CHILDREN: Final = ChildrenSummary()
 
 
 class _JobCounts:
-    """A job's summary and status after an entry."""
+    """Works out one job's summary and status from the changes in an entry."""
 
     def __init__(self, state: State, key: JobKey, index: int) -> None:
         self._index = index
         self._stored = state.job_summaries.get(key)
-        # A job without a summary predates job registration, and is left as it is.
+        # A stored job without a summary dates from before jobs could be registered. `job` stays
+        # `None` for it, so no summary or status is written.
         self.job = None if self._stored is None else state.jobs.get(key)
         work = state.work_of(key)
         self.live_count = work.live_allocations
@@ -74,7 +75,7 @@ class _JobCounts:
             }
 
     def take_job(self, job: Job) -> None:
-        """Switch to a new version; new groups start with zero counts."""
+        """Switch to a new version of the job; new groups start with zero counts."""
         self.job = job
         for group in job.task_groups:
             self._bins.setdefault(group.name, asdict(GroupSummary()))
@@ -85,6 +86,7 @@ class _JobCounts:
     def count_allocation(
         self, before: Allocation | None, after: Allocation | None
     ) -> None:
+        """Update the counts for a changed allocation; `None` means that it is new, or removed."""
         self.live_count += _live(after) - _live(before)
         bins = self._bins_of(before if after is None else after)
         if bins is None:
@@ -101,7 +103,10 @@ class _JobCounts:
             _increment(bins, after.client_status)
 
     def _bins_of(self, allocation: Allocation | None) -> dict[str, int] | None:
-        """Return its group's counts, `None` if it belongs to a purged job."""
+        """Return the counts of the allocation's group, or `None` if it is not counted.
+
+        An allocation of a purged job is not counted, even if a new job has the same id.
+        """
         if allocation is None or self.job is None:
             return None
         if allocation.job_create_index != self.job.create_index:
@@ -120,7 +125,7 @@ class _JobCounts:
                 self._bins[group]["queued"] = count
 
     def count_child(self, before: Job | None, status: JobStatus) -> None:
-        """Move a child to the count of its new status."""
+        """Move a child job from the count of its old status to that of `status`."""
         counts = asdict(self._children)
         if before is not None:
             counts[before.status] = max(0, counts[before.status] - 1)
@@ -128,6 +133,7 @@ class _JobCounts:
         self._children = ChildrenSummary(**counts)
 
     def events(self) -> Iterable[Event]:
+        """Yield the events that write the summary and the status, if they have changed."""
         if self.job is None:
             return
         summary = JobSummary(
@@ -160,7 +166,7 @@ class _JobCounts:
 
 
 def job_status(job: Job, live_count: int, open_count: int) -> JobStatus:
-    """Return a job's status by its live allocations and its open evaluations."""
+    """Return a job's status, given its numbers of live allocations and open evaluations."""
     if job.type.is_daemon or job.is_parent:
         return JobStatus.DEAD if job.stop else JobStatus.RUNNING
     if live_count:
@@ -170,11 +176,12 @@ def job_status(job: Job, live_count: int, open_count: int) -> JobStatus:
 
 
 def _live(record: Allocation | Evaluation | None) -> int:
+    """Return 1 for a record that exists and is not terminal, else 0."""
     return 0 if record is None or record.is_terminal else 1
 
 
 def _is_only_touched(before: Evaluation | None, after: Evaluation) -> bool:
-    """Say whether only its index and time changed, as when a plan is applied."""
+    """Say whether only the evaluation's index and time changed, as when a plan is applied."""
     return before is not None and after == replace(
         before, modify_index=after.modify_index, modify_time=after.modify_time
     )
@@ -235,12 +242,13 @@ class _JobChanges:
         return counts
 
     def _is_made_by(self, parent: Job, child: Job) -> bool:
-        """Say whether a child is this parent's, and not a purged one's with the same id."""
+        """Say whether this parent launched the child, and not a purged job with the same id."""
         if self._state.version < TRUE_COUNTS_VERSION:
             return parent.create_index <= child.create_index
         return _is_older(self._state, parent, child)
 
     def events(self) -> list[Event]:
+        """Count each child's new status in its parent; return all jobs' events, sorted by job."""
         for key, counts in list(self._jobs.items()):
             before = self._state.jobs.get(key)
             job = counts.job or before
@@ -258,9 +266,10 @@ class _JobChanges:
 
 
 def _is_older(state: State, parent: Job, child: Job) -> bool:
-    """Say whether the parent was there first, by the indexes of the two summaries.
+    """Say whether the parent was created no later than the child.
 
-    A restored job keeps the index of another cluster's log, and its summary does not.
+    The create indexes of their summaries are compared. The jobs' own cannot be: a restored job
+    keeps its index from another cluster's log, but its summary does not.
     """
     first, second = (state.job_summaries.get(one.key) for one in (parent, child))
     return bool(first and second and first.create_index <= second.create_index)
@@ -269,6 +278,7 @@ def _is_older(state: State, parent: Job, child: Job) -> bool:
 def _latest(
     drafted: Mapping[str, R | None], stored: Mapping[str, R], id_: str
 ) -> R | None:
+    """Return the record as this entry has left it so far, `None` if it does not exist."""
     return drafted[id_] if id_ in drafted else stored.get(id_)
 
 
@@ -285,7 +295,10 @@ def decide_job_summaries(
 
 
 def decide_children_recounted(state: State, index: int) -> list[JobSummaryUpdated]:
-    """Count the live children of every parent anew; any others that were counted are dead."""
+    """Correct each parent's counts of pending and running children by counting them again.
+
+    Children that were counted as pending or running, but no longer are, are added to the dead.
+    """
     live = Counter[tuple[JobKey, JobStatus]]()
     for child in state.jobs.values():
         parent = None if child.parent_key is None else state.jobs.get(child.parent_key)
