@@ -200,7 +200,8 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """
     if group.migrate is None:
         return MoveLimit(NO_BUDGET)
-    headcount, limit = state.headcount(job.key), group.migrate.max_parallel
+    headcount = state.headcount(job.key)
+    limit = group.migrate.max_parallel
     is_rolling = (
         state.version >= DEPLOYMENTS_VERSION
         and update_of(job, group, state.version) is not None
@@ -209,9 +210,9 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         budget = limit - unavailable_count(state, group, headcount)
     else:
         present = [
-            (x, n)
-            for x, n in headcount
-            if not (_awaits_node(state, x) or state.is_suspected(x.node_key))
+            (one, count)
+            for one, count in headcount
+            if not (_awaits_node(state, one) or state.is_suspected(one.node_key))
         ]
         budget = group_budget(group, present)
     # Moving an allocation whose checks fail, or starting a copy first, stops no healthy
@@ -228,15 +229,21 @@ def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
         harmless = limit - unavailable_count(state, group, headcount, _is_judged_and_up)
     # An allocation whose copy starts first uses up budget until it has ended, because the group
     # runs one allocation too many until then.
-    if extra_count := sum(
+    extra_count = sum(
         count
         for one, count in headcount
         if one.task_group == group.name
         and one.desired_transition.start_first
         and not one.is_client_terminal
-    ):
-        budget, harmless = (min(x, limit - extra_count) for x in (budget, harmless))
-    return MoveLimit(max(NO_BUDGET, budget), is_rolling and bool(limit), harmless)
+    )
+    if extra_count:
+        budget = min(budget, limit - extra_count)
+        harmless = min(harmless, limit - extra_count)
+    return MoveLimit(
+        budget=max(NO_BUDGET, budget),
+        frees_expendable=is_rolling and bool(limit),
+        harmless_budget=harmless,
+    )
 
 
 def within_limit(
@@ -249,9 +256,11 @@ def within_limit(
     budget.
     """
     budget = limit.budget
-    for _, one in zip(range(max(budget, limit.harmless_budget)), in_turn, strict=False):
+    count_max = max(budget, limit.harmless_budget)
+    for _, one in zip(range(count_max), in_turn, strict=False):
         drain = state.nodes[one.node_key].drain_strategy
-        if present_health(one) is Health.FAILING:  # it has used up budget already
+        if present_health(one) is Health.FAILING:
+            # The budget already counts this allocation as missing.
             yield one
         elif budget > 0 or (drain and would_start_first(state, one, drain)):
             budget -= 1
@@ -337,8 +346,8 @@ def _reported(
         return None
     if stored.is_client_terminal and sent.client_status not in _ENDED_BY_AGENT:
         return None
-    told = sent.deployment_status
-    is_judged = told is not None and told.healthy is not None
+    sent_status = sent.deployment_status
+    is_judged = sent_status is not None and sent_status.healthy is not None
     updated = replace(
         stored,
         has_reported_health=stored.has_reported_health
@@ -374,7 +383,8 @@ def _is_overtaken(stored: Allocation, sent: ReportedAllocation) -> bool:
         last = task.events[-1]
         if not last.time or last not in known.events:
             return False
-        is_behind |= last != known.events[-1]
+        if last != known.events[-1]:
+            is_behind = True
     return is_behind
 
 
@@ -401,7 +411,8 @@ def _health(
 
     A report without a health verdict leaves the stored status as it is.
     """
-    told, known = sent.deployment_status, stored.deployment_status
+    told = sent.deployment_status
+    known = stored.deployment_status
     if told is None:
         return known
     has_checks = told.healthy is not None and told.checks in tuple(Standing)
@@ -466,12 +477,11 @@ def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
 
 
 def _leaves_gap(state: State, ended: Allocation) -> bool:
-    """Say whether an allocation that has just ended needs an evaluation, whatever its policy.
+    """Say whether an allocation that has just ended needs an evaluation to get its replacement.
 
-    The reschedule policy covers only failures. An evaluation is also needed for an allocation
-    without a replacement that completed while its job still wants it, or was lost and its
-    replacement had to wait for the agent to stop it, or is batch work that was killed before it
-    was done.
+    These are the cases that the reschedule policy does not cover. The allocation completed
+    while its job still wants it. Or it was lost, and its replacement had to wait for the agent
+    to stop it. Or it is batch work that was killed before it was done.
     """
     stored = state.allocations[ended.id]
     if state.version < DEFAULT_DEPLOYMENTS_VERSION or ended.next_allocation:
@@ -566,8 +576,8 @@ def _drainable(
         elif not is_available(state, allocation):
             # This is a copy. An available copy first takes over, and only moves after that.
             paced.append(allocation)
-    last = [one for one in paced if _is_system_due(state, one, command)]
-    drainable_ids = {one.id for one in (*unpaced, *last, *_paced(state, paced))}
+    system = [one for one in paced if _is_system_due(state, one, command)]
+    drainable_ids = {one.id for one in (*unpaced, *system, *_paced(state, paced))}
     return [one for one in allocations if one.id in drainable_ids], first_ids
 
 
@@ -592,15 +602,17 @@ def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
     kept: list[Allocation] = []
     for (key, name), members in candidates.items():
         job = state.job(key)
-        if job is not None and (group := job.group(name)) is not None:
+        group = None if job is None else job.group(name)
+        if job is not None and group is not None:
             limit = move_limit(state, job, group)
-            free = {
+            expendable = {
                 one.id: one
                 for one in members
                 if limit.frees_expendable and is_expendable(one)
             }
-            kept += free.values()
-            kept += within_limit(state, limit, (x for x in members if x.id not in free))
+            others = (one for one in members if one.id not in expendable)
+            kept += expendable.values()
+            kept += within_limit(state, limit, others)
     return kept
 
 

@@ -86,7 +86,8 @@ def claim_of(resources: AllocatedResources) -> Claim:
         if task.devices:
             devices += instances_of(task)
     if resources.task_lifecycles:
-        cpu, memory_mb = total_cpu(resources), total_memory_mb(resources)
+        cpu = total_cpu(resources)
+        memory_mb = total_memory_mb(resources)
     return Claim(cpu, memory_mb, shared.disk_mb, tuple(networks), cores, devices, 1)
 
 
@@ -146,8 +147,11 @@ class Usage(Struct, frozen=True, gc=False):
 
     def plus(self, claim: Claim, sign: int = 1) -> "Usage":
         """Return this usage with the claim added, or subtracted if `sign` is -1."""
-        networked, ports, mbits = self.networked, self.ports, self.mbits
-        cores, devices = self.cores, self.devices
+        networked = self.networked
+        ports = self.ports
+        mbits = self.mbits
+        cores = self.cores
+        devices = self.devices
         if claim.networks:
             networked += sign
             for network in claim.networks:
@@ -187,7 +191,10 @@ NO_USAGE: Final = Usage()
 def _with_items(items: tuple[S, ...], more: tuple[S, ...], sign: int) -> tuple[S, ...]:
     """Return `items` sorted, with `more` added, or removed if `sign` is -1."""
     counts = Counter(items)
-    (counts.update if sign > 0 else counts.subtract)(more)
+    if sign > 0:
+        counts.update(more)
+    else:
+        counts.subtract(more)
     return tuple(sorted(counts.elements()))
 
 
@@ -273,7 +280,8 @@ def _with_device(networks: list[NetworkResource] | None) -> list[NetworkResource
 
 def reservable_cores(node: Node) -> set[int]:
     """Return the cores that a task may reserve for its exclusive use."""
-    found, kept = node.node_resources, node.reserved_resources
+    found = node.node_resources
+    kept = node.reserved_resources
     cores = set(found.cpu.reservable_cpu_cores or ()) if found else set()
     return cores.difference(kept.cpu.reserved_cpu_cores or ()) if kept else cores
 
@@ -321,10 +329,10 @@ def parse_ports(text: str) -> frozenset[int]:
             return frozenset()
         ranges.append((int(bounds[0]), int(bounds[1])))
     ports: set[int] = set()
-    following = 0
+    first_unseen = 0
     for begin, end in sorted(ranges):
-        ports.update(range(max(begin, following), end + 1))
-        following = max(following, end + 1)
+        ports.update(range(max(begin, first_unseen), end + 1))
+        first_unseen = max(first_unseen, end + 1)
     return frozenset(ports)
 
 
@@ -356,7 +364,8 @@ class Room:
 
         The limit only prevents placements: it stops no allocation.
         """
-        return 0 < (self.node.node_max_allocs or 0) < self._usage.allocations + more
+        limit = self.node.node_max_allocs or 0
+        return limit > 0 and self._usage.allocations + more > limit
 
     def add(self, claim: Claim) -> None:
         """Count the claim's resources as taken, even if they do not fit."""
@@ -381,7 +390,8 @@ class Room:
 
     def shortfall_of(self, cpu: int, memory_mb: int, disk_mb: int) -> str | None:
         """Return the first resource that is too short for these further amounts, or `None`."""
-        totals, usage = self.totals, self._usage
+        totals = self.totals
+        usage = self._usage
         if usage.cpu + cpu > totals.cpu:
             return CPU
         if usage.memory_mb + memory_mb > totals.memory_mb:
@@ -395,7 +405,8 @@ class Room:
 
         A collision of ports, cores or devices among the node's other claims is ignored.
         """
-        cores, devices = claim.cores, claim.devices
+        cores = claim.cores
+        devices = claim.devices
         if devices and (
             _has_twice(devices) or not set(devices).isdisjoint(self._usage.devices)
         ):
@@ -430,9 +441,8 @@ class Room:
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
             return short
-        ports, cores = (
-            (self._usage.ports, self._usage.cores) if counts_held else ((), ())
-        )
+        ports = self._usage.ports if counts_held else ()
+        cores = self._usage.cores if counts_held else ()
         for address, taken in ports:
             if _has_twice(taken) or any(self._is_kept(address, ord(c)) for c in taken):
                 return PORT_COLLISION
@@ -487,7 +497,8 @@ def shortfall_of_changes(
     for allocation in filter(takes_room, freed):
         claim = claim_of(allocation.allocated_resources)
         room.remove(claim)
-        if (kept := held_part(claim)) is not None:
+        kept = held_part(claim)
+        if kept is not None:
             held[allocation.id] = kept
             room.add(kept)
     for number, (claim, previous_id, is_by_id) in enumerate(taken, 1):

@@ -52,8 +52,9 @@ def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Ev
         events.append(LaunchCursorMoved(moved))
         parent = state.jobs[key]
         assert parent.periodic is not None, "only a periodic job has a cursor"
-        is_held = parent.periodic.prohibit_overlap and _has_running_child(state, key)
-        if not is_held and _launch_key(parent, launch.at_s) not in state.jobs:
+        if parent.periodic.prohibit_overlap and _has_running_child(state, key):
+            continue
+        if _launch_key(parent, launch.at_s) not in state.jobs:
             events += _launch(state, parent, launch.at_s, cause)
     return events
 
@@ -102,7 +103,8 @@ def _launch_key(parent: Job, at_s: int) -> JobKey:
 
 
 def _launch(state: State, parent: Job, at_s: int, cause: Cause) -> list[Event]:
-    child = _child_of(parent, _launch_key(parent, at_s)[1], periodic=None)
+    _, child_id = _launch_key(parent, at_s)
+    child = _child_of(parent, child_id, periodic=None)
     return _register(state, child, Trigger.PERIODIC_JOB, cause)
 
 
@@ -131,7 +133,8 @@ def decide_dispatch_job(
 
     If a child with the same idempotency token exists, answer with that child and write nothing.
     """
-    parent, (namespace, id_) = state.job(command.key), command.key
+    namespace, id_ = command.key
+    parent = state.job(command.key)
     if parent is None:
         return Refused(RefusalCode.NOT_FOUND, "parameterized job not found")
     if parent.parameterized_job is None or parent.dispatched:
@@ -141,10 +144,11 @@ def decide_dispatch_job(
         return Refused(RefusalCode.CONFLICT, f'Specified job "{id_}" is stopped')
     if fault := next(_dispatch_faults(parent.parameterized_job, command), ""):
         return Refused(RefusalCode.INVALID, fault)
-    if keys := state.children_by_token.group((command.key, command.idempotency_token)):
+    keys = state.children_by_token.group((command.key, command.idempotency_token))
+    if keys:
         found = state.jobs[min(keys)]
-        told = Accepted(job_modify_index=found.create_index, written_ids=(found.id,))
-        return Decision([], told)
+        answer = Accepted(job_modify_index=found.create_index, written_ids=(found.id,))
+        return Decision([], answer)
     if (namespace, command.child_id) in state.jobs:
         return Refused(RefusalCode.CONFLICT, f'job "{command.child_id}" already exists')
     child = _child_of(
@@ -171,9 +175,8 @@ def _dispatch_faults(block: Parameterized, command: DispatchJob) -> Iterator[str
     if size > PAYLOAD_BYTES_MAX:
         yield f"Payload exceeds maximum size; {size} > {PAYLOAD_BYTES_MAX}"
     required = {*(block.meta_required or ())}
-    if others := sorted(
-        command.meta.keys() - required - {*(block.meta_optional or ())}
-    ):
+    optional = {*(block.meta_optional or ())}
+    if others := sorted(command.meta.keys() - required - optional):
         yield f"Dispatch request included unpermitted metadata keys: [{' '.join(others)}]"
     if missing := sorted(required - command.meta.keys()):
         yield f"Dispatch did not provide required meta keys: [{' '.join(missing)}]"

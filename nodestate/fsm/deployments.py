@@ -7,6 +7,7 @@ goes.
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set as AbstractSet
+from functools import partial
 from itertools import chain
 from typing import Final
 
@@ -158,7 +159,8 @@ def with_counters(
         if not isinstance(event, AllocationChanged):
             continue
         allocation = event.allocation
-        id_, name = allocation.deployment_id, allocation.task_group
+        id_ = allocation.deployment_id
+        name = allocation.task_group
         deployment = written.get(id_) or state.deployments.get(id_)
         if deployment is None or name not in deployment.task_groups:
             continue
@@ -192,16 +194,25 @@ def _counted(
         if group.require_progress_by.ns:
             return group
         return with_new_deadline(group, at_ns)
-    was, now = first_verdict(before), first_verdict(after)
+    old_verdict = first_verdict(before)
+    new_verdict = first_verdict(after)
+    healthy_count = group.healthy_allocs
+    unhealthy_count = group.unhealthy_allocs
+    if old_verdict is True:
+        healthy_count -= 1
+    elif old_verdict is False:
+        unhealthy_count -= 1
+    if new_verdict is True:
+        healthy_count += 1
+    elif new_verdict is False:
+        unhealthy_count += 1
     group = replace(
-        group,
-        healthy_allocs=group.healthy_allocs + (now is True) - (was is True),
-        unhealthy_allocs=group.unhealthy_allocs + (now is False) - (was is False),
+        group, healthy_allocs=healthy_count, unhealthy_allocs=unhealthy_count
     )
     # A healthy canary may be drained or lost long after the deadline, while it waits for
     # promotion. Its replacement needs time of its own.
     has_left = deployment.is_active and is_done(before) and not is_done(after)
-    if has_left or (now and not was):
+    if has_left or (new_verdict and not old_verdict):
         # Use the server's time, because an agent's clock may be ahead or behind.
         return with_new_deadline(group, at_ns)
     return group
@@ -229,7 +240,7 @@ def _is_awaited(deployment: Deployment, one: Allocation) -> bool:
     )
 
 
-class Census:
+class ProgressCounts:
     """Counts, by group, the allocations on which a deployment's progress depends.
 
     `done` counts those that are `is_done`, and `available` those that are `is_deployed`. An
@@ -243,8 +254,10 @@ class Census:
         self.available: Counter[str] = Counter()
         for one, count in state.headcount(deployment.job_key):
             if _is_awaited(deployment, one):
-                self.done[one.task_group] += count * is_done(one)
-                self.available[one.task_group] += count * is_deployed(state, one)
+                if is_done(one):
+                    self.done[one.task_group] += count
+                if is_deployed(state, one):
+                    self.available[one.task_group] += count
 
     def awaited(self, is_wanted: Callable[[Allocation], bool]) -> list[Allocation]:
         """Return the allocations that the deployment depends on and that `is_wanted` selects.
@@ -263,7 +276,8 @@ class Census:
         Those are allocations that are deployed, that have a status of their checks, or that
         completed without a replacement. Return 0 if there is none.
         """
-        state, deployment = self._state, self.deployment
+        state = self._state
+        deployment = self.deployment
         # In a paused deployment, an allocation that completes gets its evaluation from the
         # agent's report.
         is_running = deployment.status == DEPLOYMENT_RUNNING
@@ -302,10 +316,14 @@ def decide_rested(state: State, index: int, at_ns: int) -> Iterator[Event]:
     Time during a doubt about the network must not count. Otherwise a network cut would fail the
     deployments, and their reverts would stop work that is fine.
     """
-    for one in map(state.deployments.__getitem__, sorted(state.active_deployment_ids)):
-        fresh = {name: _extended(x, at_ns) for name, x in one.task_groups.items()}
-        rested = changed_deployment(one, index, at_ns, task_groups=fresh)
-        yield DeploymentCounted(rested)
+    for id_ in sorted(state.active_deployment_ids):
+        deployment = state.deployments[id_]
+        groups = {
+            name: _extended(group, at_ns)
+            for name, group in deployment.task_groups.items()
+        }
+        restarted = changed_deployment(deployment, index, at_ns, task_groups=groups)
+        yield DeploymentCounted(restarted)
 
 
 def _staying(state: State, key: JobKey, stopped_ids: AbstractSet[str]) -> Headcount:
@@ -332,7 +350,8 @@ def system_members(
         is_gone = host_of(state.node(one.node_key)) is Host.GONE
         # An allocation that a doubt covers still counts, so that the rollout does not go on to
         # the next node: the new version may be what has killed this one.
-        is_gone &= not (one.is_unknown and is_left_to_doubt(one, state.job_of(one)))
+        if one.is_unknown and is_left_to_doubt(one, state.job_of(one)):
+            is_gone = False
         has_left = is_gone or one.next_allocation or one.is_migrating
         if _is_awaited(deployment, one) and (
             is_failed_or_judged_unhealthy(one) or not has_left
@@ -343,7 +362,8 @@ def system_members(
 
 def _is_abandoned(state: State, ended: Allocation) -> bool:
     """Say whether the node takes no replacement: it is ineligible, or the job excludes it."""
-    node, job = state.node(ended.node_key), state.job(ended.job_key)
+    node = state.node(ended.node_key)
+    job = state.job(ended.job_key)
     if node is None or job is None:
         return False
     return node.scheduling_eligibility != ELIGIBLE or not job.is_for(node)
@@ -378,10 +398,10 @@ def _deployment_decision(deployment: Deployment, events: list[Event]) -> Decisio
             deployment = event.deployment
         if isinstance(event, DeploymentStatusUpdated):
             reverted = event.reverted_job_version
-    told = Accepted(
+    answer = Accepted(
         deployment_modify_index=deployment.modify_index, reverted_job_version=reverted
     )
-    return Decision(events, told)
+    return Decision(events, answer)
 
 
 # Pausing
@@ -431,18 +451,20 @@ def decide_promote(
     if names and all(found.task_groups[name].promoted for name in names):
         return _deployment_decision(found, [])
     cause = Cause(index, command.at_ns, command.seed)
-    promoted = _promote(state, Census(state, found), names, cause)
+    promoted = _promote(state, ProgressCounts(state, found), names, cause)
     if isinstance(promoted, Refused):
         return promoted
     return _deployment_decision(found, promoted)
 
 
 def _promote(
-    state: State, census: Census, names: list[str], cause: Cause
+    state: State, progress: ProgressCounts, names: list[str], cause: Cause
 ) -> list[Event] | Refused:
     """Return the events that promote the named groups; refuse if one lacks healthy canaries."""
-    index, at_ns = cause.entry_index, cause.at_ns
-    deployment, counts = census.deployment, census.available
+    index = cause.entry_index
+    at_ns = cause.at_ns
+    deployment = progress.deployment
+    counts = progress.available
     groups = dict(deployment.task_groups)
     faults = [
         f'Task group "{name}" has {counts[name]}/{groups[name].desired_canaries} '
@@ -546,26 +568,31 @@ def with_departures(
     """
     if state.version < SYSTEM_FAILURES_VERSION:
         return events
-    left = {x.key: x for x in events if isinstance(x, NodeChanged) and is_departure(x)}
+    departed = {
+        x.key: x for x in events if isinstance(x, NodeChanged) and is_departure(x)
+    }
     unjudged: dict[str, list[Allocation]] = defaultdict(list)
-    for one in chain.from_iterable(map(state.allocations_on, left)):
+    for one in chain.from_iterable(map(state.allocations_on, departed)):
         if _is_on_trial(state, one):
             unjudged[one.deployment_id].append(one)
     if not unjudged:
         return events
     cause = Cause(index, at_ns, b"%d %d" % (index, at_ns))
-    kept, added = list(events), list[Event]()
-    rested = {x.deployment.id: x for x in events if isinstance(x, DeploymentCounted)}
+    kept = list(events)
+    added: list[Event] = []
+    counted = {x.deployment.id: x for x in events if isinstance(x, DeploymentCounted)}
     written = {x.allocation.id: x for x in events if isinstance(x, AllocationChanged)}
     for id_, members in unjudged.items():
         # The end of a doubt writes the deployment too, and an entry may write it only once.
-        if id_ in rested:
-            kept.remove(rested[id_])
+        if id_ in counted:
+            kept.remove(counted[id_])
         for one in members:
             # A disconnect writes the allocation too, and an entry may write it only once.
-            if event := written.get(one.id):
+            event = written.get(one.id)
+            if event is None:
+                event = AllocationHealthSet(one)
+            else:
                 kept.remove(event)
-            event = event or AllocationHealthSet(one)
             judged = _with_status(event.allocation, cause, healthy=False)
             added.append(replace(event, allocation=judged))
         text = FAILED_UNHEALTHY + NODE_WENT_AWAY.format(members[0].node_name)
@@ -644,50 +671,40 @@ def decide_advance(
 ) -> list[Event]:
     """Take the step that is due for each deployment that is still active."""
     cause = Cause(index, command.at_ns, command.seed)
-    return [
-        event
-        for id_ in dict.fromkeys(command.ids)
-        if id_ in state.active_deployment_ids
-        for event in next_step(state, Census(state, state.deployments[id_]), cause)
-    ]
+    events: list[Event] = []
+    for id_ in dict.fromkeys(command.ids):
+        if id_ in state.active_deployment_ids:
+            progress = ProgressCounts(state, state.deployments[id_])
+            events += next_step(state, progress, cause)
+    return events
 
 
-def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
+def next_step(state: State, progress: ProgressCounts, cause: Cause) -> list[Event]:
     """Return the events of the step that is due for an active deployment; none if no step is due.
 
     The first of these that applies is taken: mark allocations healthy that get no verdict from
     their agent, fail the deployment, promote it, or have the scheduler evaluate it.
     """
-    deployment = census.deployment
+    deployment = progress.deployment
     now = Timestamp(cause.at_ns)
     presumed: list[Event] = [
         AllocationHealthSet(_with_status(one, cause, healthy=True, timestamp=now))
-        for due_ns, one in presumed_healthy(state, census)
+        for due_ns, one in presumed_healthy(state, progress)
         if due_ns <= cause.at_ns
     ]
     if presumed:
         presumed.append(_evaluation(state, deployment, cause))
         return with_counters(state, presumed, cause.entry_index, cause.at_ns)
-    unhealthy = census.awaited(is_failed_or_judged_unhealthy)
+    unhealthy = progress.awaited(is_failed_or_judged_unhealthy)
     fatal = [one.task_group for one in unhealthy if _is_fatal(state, deployment, one)]
     if fatal:
         return _fail(state, deployment, FAILED_UNHEALTHY, fatal, cause)
-    deadlines = census.deadlines()
+    deadlines = progress.deadlines()
     if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
         return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
     is_due = deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted
-    # A promotion stops the old allocations. If a canary has trouble with its checks, or its
-    # node is suspected, only an operator may do that.
-    if is_due and not census.awaited(
-        lambda one: (
-            is_canary(one)
-            and (
-                present_health(one) in (Health.FAILING, Health.RECOVERING)
-                or state.is_suspected(one.node_key)
-            )
-        )
-    ):
-        promoted = _promote(state, census, sorted(deployment.task_groups), cause)
+    if is_due and not progress.awaited(partial(_blocks_auto_promotion, state)):
+        promoted = _promote(state, progress, sorted(deployment.task_groups), cause)
         if not isinstance(promoted, Refused):
             return promoted
     marks = [
@@ -701,12 +718,25 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
         for one in unhealthy
         if not one.desired_transition.reschedule
     ]
-    if marks or _has_unseen_health(state, census):
+    if marks or _has_unseen_health(state, progress):
         return [*marks, _evaluation(state, deployment, cause)]
     return []
 
 
-def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation]]:
+def _blocks_auto_promotion(state: State, one: Allocation) -> bool:
+    """Say whether this is a canary whose checks fail or recover, or whose node is suspected.
+
+    A promotion stops the old allocations. With such a canary, only an operator may do that.
+    """
+    if not is_canary(one):
+        return False
+    has_trouble = present_health(one) in (Health.FAILING, Health.RECOVERING)
+    return has_trouble or state.is_suspected(one.node_key)
+
+
+def presumed_healthy(
+    state: State, progress: ProgressCounts
+) -> list[tuple[int, Allocation]]:
     """Return the allocations that will count as healthy without a report, each after its time.
 
     Each item is the wall time from which the allocation counts as healthy, and the allocation.
@@ -716,15 +746,15 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
     """
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
-    job = state.jobs[census.deployment.job_key]
+    job = state.jobs[progress.deployment.job_key]
     if job.type.is_daemon:
-        return _presumed_of_system(state, job, census)
+        return _presumed_of_system(state, job, progress)
     waits_ns = {
         group.name: group.update.min_healthy_time
         for group in job.task_groups
         if group.update is not None and not has_own_update(job, group)
     }
-    unjudged = census.awaited(
+    unjudged = progress.awaited(
         lambda one: (
             one.task_group in waits_ns
             and one.client_status == RUNNING
@@ -733,6 +763,7 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
             and not state.is_suspected(one.node_key)
         )
     )
+    # The agents of these nodes have reported health before, so their verdict is awaited.
     judging = {
         key
         for key in {one.node_key for one in unjudged}
@@ -746,29 +777,28 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
 
 
 def _presumed_of_system(
-    state: State, job: Job, census: Census
+    state: State, job: Job, progress: ProgressCounts
 ) -> list[tuple[int, Allocation]]:
     """Return `presumed_healthy` for a system job: its allocations whose agent gives no verdict.
 
     Nomad's agent, and nodestate's without the feature `SYSTEM_HEALTH`, never judge the health
     of a system job, whatever its update block says.
     """
-    waits_ns = {
-        group.name: update.min_healthy_time
-        for group in job.task_groups
-        if (update := update_of(job, group, state.version))
-        and update.health_check != "manual"
-    }
+    waits_ns = {}
+    for group in job.task_groups:
+        update = update_of(job, group, state.version)
+        if update is not None and update.health_check != "manual":
+            waits_ns[group.name] = update.min_healthy_time
     presumed = []
-    for one in census.awaited(
+    unjudged = progress.awaited(
         lambda one: one.client_status == RUNNING and first_verdict(one) is None
-    ):
+    )
+    for one in unjudged:
         node = state.node(one.node_key)
         if node is not None and not node.is_silent and one.task_group in waits_ns:
             features = (node.attributes or {}).get("nodestate.features", "")
-            if not (
-                SYSTEM_HEALTH in features.split(",") or failing_task(one.task_states)
-            ):
+            agent_judges = SYSTEM_HEALTH in features.split(",")
+            if not agent_judges and not failing_task(one.task_states):
                 presumed.append((one.modify_time + waits_ns[one.task_group], one))
     return presumed
 
@@ -781,19 +811,19 @@ def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
     return not has_attempts_left(group.reschedule_policy, broken, broken.modify_time)
 
 
-def _has_unseen_health(state: State, census: Census) -> bool:
+def _has_unseen_health(state: State, progress: ProgressCounts) -> bool:
     """Say whether the job needs an evaluation for the latest change of its allocations.
 
     It needs none if an evaluation has already seen that change, or if a pending one is about
     to.
     """
-    key = census.deployment.job_key
+    key = progress.deployment.job_key
     if any(
         one.status == EVAL_PENDING and not one.is_delayed
         for one in state.open_evaluations_of(key)
     ):
         return False
-    index = census.changed_index()
+    index = progress.changed_index()
     evaluations = map(
         state.evaluations.__getitem__, state.evaluations_by_job.group(key)
     )
@@ -872,10 +902,10 @@ def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
     left = _staying(state, job.key, stopped)
     ids: list[str] = []
     for group in job.task_groups:
-        if (
-            group.name in updated
-            and (update := update_of(job, group, state.version)) is not None
-        ):
+        if group.name not in updated:
+            continue
+        update = update_of(job, group, state.version)
+        if update is not None:
             ids += [x.id for x in updated[group.name] if state.is_suspected(x.node_key)]
             # After an in-place update, an allocation serves but is not available until its next
             # verdict. Such an allocation may be replaced, but cannot make up for an available
@@ -883,7 +913,8 @@ def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
             for is_up in (is_available, is_serving):
                 down_count = unavailable_count(state, group, left, is_up)
                 taken = [one.id for one in updated[group.name] if is_up(state, one)]
-                ids += taken[max(0, update.max_parallel - down_count) :]
+                allowed_count = max(0, update.max_parallel - down_count)
+                ids += taken[allowed_count:]
     return ids
 
 
@@ -891,7 +922,8 @@ def _over_system_budget(
     state: State, plan: Plan, deployment: Deployment, stops: list[Stop]
 ) -> list[str]:
     """Return `over_budget` for a system job."""
-    job, leaving_ids = state.jobs[deployment.job_key], {stop.id for stop in stops}
+    job = state.jobs[deployment.job_key]
+    leaving_ids = {stop.id for stop in stops}
     if state.version >= CLOSED_GAPS_VERSION:
         # Leave out completed allocations that the planner saw and did not replace: only the
         # planner knows that their node is full or ruled out. If they counted as down here,
@@ -905,10 +937,12 @@ def _over_system_budget(
     replaced = [state.allocations[stop.id] for stop in stops if stop.only_with]
     ids: list[str] = []
     for group in job.task_groups:
-        if (update := update_of(job, group, state.version)) is not None:
+        update = update_of(job, group, state.version)
+        if update is not None:
             down = (n for one, n in members[group.name] if not is_serving(state, one))
             taken = [one.id for one in replaced if one.task_group == group.name]
-            ids += taken[max(0, update.max_parallel - sum(down)) :]
+            allowed_count = max(0, update.max_parallel - sum(down))
+            ids += taken[allowed_count:]
     return ids
 
 
@@ -943,7 +977,8 @@ def decide_rollout(
     job = state.jobs[planned.job_key]
     if stored is None:
         made = replace(planned, create_index=index, create_time=at_ns)
-        made = _recounted(made, made, at_ns) if job.type.is_daemon else made
+        if job.type.is_daemon:
+            made = _recounted(made, made, at_ns)  # this starts the progress deadlines
         return [DeploymentPlanned(changed_deployment(made, index, at_ns))]
     unfinished: list[Event] = []
     if rollout.is_changed and job.type.is_daemon:

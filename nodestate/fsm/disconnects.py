@@ -93,7 +93,10 @@ def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int)
     `now_ns` if it is neither yet.
     """
     group = None if job is None else job.group(allocation.task_group)
-    if group is None or not (after_ns := group.on_disconnect.stop_on_client_after):
+    if group is None:
+        return 0
+    after_ns = group.on_disconnect.stop_on_client_after
+    if not after_ns:
         return 0
     silent_since_ns = (
         allocation.modify_time if allocation.client_status == LOST else now_ns
@@ -171,7 +174,8 @@ def _timeout(allocation: Allocation, after_ns: int, cause: Cause) -> EvaluationC
 
     Allocations of one job on one node with the same `after_ns` get the same evaluation id.
     """
-    key, kind = allocation.job_key, (allocation.job_type, allocation.job_priority)
+    key = allocation.job_key
+    kind = (allocation.job_type, allocation.job_priority)
     made = make_evaluation(key, kind, Trigger.MAX_DISCONNECT_TIMEOUT, cause)
     return EvaluationCreated(
         replace(
@@ -211,8 +215,11 @@ def reconnected(reported: Allocation, at_ns: int) -> Allocation:
     failed or stopped allocation keeps that link. So does an outgoing one, which still waits for
     its copy; only a doubt makes such an allocation unknown.
     """
-    is_replaced = reported.client_status == FAILED or reported.is_server_terminal
-    is_replaced = is_replaced or reported.is_outgoing
+    is_replaced = (
+        reported.client_status == FAILED
+        or reported.is_server_terminal
+        or reported.is_outgoing
+    )
     return replace(
         _with_state(reported, at_ns),
         followup_eval_id="",
@@ -302,7 +309,8 @@ def decide_no_longer_unknown(
         one.node_key
         for id_, one in changed.items()
         if one.alloc_states and state.allocations[id_].client_status == UNKNOWN
-        # A handover stops an unknown allocation, and leaves its node disconnected.
+        # Since `LIVENESS_VERSION`, an unknown allocation that was already told to stop counts
+        # too: a handover to its copy stops it, and leaves its node disconnected.
         if state.allocations[id_].is_unknown or state.version >= LIVENESS_VERSION
     }
     events: list[Event] = []

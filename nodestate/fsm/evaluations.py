@@ -134,14 +134,14 @@ def decide_cancel_follow_ups(state: State, key: JobKey, cause: Cause) -> list[Ev
     """
     if state.version < TRUE_COUNTS_VERSION:
         return []
-    index, at_ns = cause.entry_index, cause.at_ns
+    index = cause.entry_index
     canceled = {
         one.id: replace(
             one,
             status=EVAL_CANCELED,
             status_description=JOB_IS_STOPPED,
             modify_index=index,
-            modify_time=at_ns,
+            modify_time=cause.at_ns,
         )
         for one in state.open_evaluations_of(key)
         if one.is_waiting_follow_up
@@ -168,13 +168,15 @@ def make_evaluation(
 
     `kind` is the job's type and priority.
     """
+    namespace, job_id = job_key
+    job_type, priority = kind
     return EvaluationCreated(
         Evaluation(
             id=derived_id(cause.seed, _NO_NODE, job_key),
-            namespace=job_key[0],
-            job_id=job_key[1],
-            type=kind[0],
-            priority=kind[1],
+            namespace=namespace,
+            job_id=job_id,
+            type=job_type,
+            priority=priority,
             triggered_by=trigger,
             job_modify_index=job_modify_index,
             create_time=cause.at_ns,
@@ -195,7 +197,8 @@ def decide_update_evaluations(
     """
     updates = _Updates(state, index, command.at_ns)
     for change in command.changes:
-        if not updates.take(change) and command.is_atomic:
+        is_taken = updates.take(change)
+        if command.is_atomic and not is_taken:
             return Refused(RefusalCode.CONFLICT, EVALUATION_IS_OLD)
     return updates.events
 

@@ -128,7 +128,8 @@ def decide_register_job(
         return sent
     if command.keeps_counts and known is not None:
         sent = _with_counts_of(known, sent)
-        if (total := sum(one.count for one in sent.task_groups)) > JOB_COUNT_MAX:
+        total = sum(one.count for one in sent.task_groups)
+        if total > JOB_COUNT_MAX:
             return Refused(RefusalCode.INVALID, _TOO_MANY.format(total))
     if command.keeps_resources and known is not None:
         groups = (
@@ -136,9 +137,11 @@ def decide_register_job(
         )
         sent = replace(sent, task_groups=tuple(groups))
     may_create = not command.needs_namespace
-    of_namespace = decide_namespace_of_job(state, sent, index, may_create=may_create)
-    if isinstance(of_namespace, Refused):
-        return of_namespace
+    namespace_events = decide_namespace_of_job(
+        state, sent, index, may_create=may_create
+    )
+    if isinstance(namespace_events, Refused):
+        return namespace_events
     cause = Cause(index, command.at_ns, command.seed)
     events = _register(state, sent, cause, command.eval_priority)
     registered = events[0] if events else None
@@ -148,7 +151,7 @@ def decide_register_job(
         and state.version >= NAMESPACES_VERSION
     ):
         events.append(JobSourceKept(version_key(registered.job), command.source))
-    return _job_decision(known, events + of_namespace, index)
+    return _job_decision(known, events + namespace_events, index)
 
 
 def _job_decision(known: Job | None, events: list[Event], index: int) -> Decision:
@@ -174,7 +177,8 @@ def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[
     known = state.job(sent.key)
     events: list[Event] = []
     if known is None or not is_same_spec(known, sent) or may_try_again(state, known):
-        events, job_index = decide_version(state, sent, cause), cause.entry_index
+        events = decide_version(state, sent, cause)
+        job_index = cause.entry_index
     else:
         job_index = known.job_modify_index
     if sent.is_parent:
@@ -208,13 +212,15 @@ def decide_version(
         job = replace(job, version=1 + max((one.version for one in kept), default=-1))
     job = with_policy_ids(state, replace(job, stable=is_rollback))
     cancelled = [] if is_rollback else _cancel_deployment(state, job, cause)
-    return [
+    events = [
         JobRegistered(job),
         *cancelled,
         *decide_policies(state, known, job),
         *_decide_cursor(known, job),
-        *(decide_cancel_follow_ups(state, job.key, cause) if job.stop else ()),
     ]
+    if job.stop:
+        events += decide_cancel_follow_ups(state, job.key, cause)
+    return events
 
 
 def with_released_pace(state: State, job: Job) -> Job:
@@ -235,7 +241,8 @@ def decide_same_source(state: State, origin: Job, events: list[Event]) -> list[E
     The new version is that of the first of `events`. Return nothing if that event creates no
     version, or if `origin` has no source.
     """
-    source, made = state.job_sources.get(version_key(origin)), next(iter(events), None)
+    source = state.job_sources.get(version_key(origin))
+    made = events[0] if events else None
     if source is None or state.version < INHERITED_SOURCES_VERSION:
         return []
     if not isinstance(made, JobRegistered | JobStopped):
@@ -306,7 +313,9 @@ def _refuse_registration(known: Job | None, command: RegisterJob) -> Refused | N
         reason = _wrong_index(known, command.enforced_index)
         if reason:
             return Refused(RefusalCode.CONFLICT, reason)
-    if known is not None and (fault := next(_update_faults(known, command.job), "")):
+    if known is None:
+        return None
+    if fault := next(_update_faults(known, command.job), ""):
         return Refused(RefusalCode.INVALID, fault)
     return None
 
@@ -486,7 +495,8 @@ def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
 
 
 def _no_job(key: JobKey) -> Refused:
-    return Refused(RefusalCode.NOT_FOUND, f'job "{key[1]}" not found')
+    _, job_id = key
+    return Refused(RefusalCode.NOT_FOUND, f'job "{job_id}" not found')
 
 
 def _find_version(state: State, key: JobKey, number: int) -> Job | Refused:
@@ -495,9 +505,10 @@ def _find_version(state: State, key: JobKey, number: int) -> Job | Refused:
         for version in (job, *state.history_of(job)):
             if version.version == number:
                 return version
+    namespace, job_id = key
     return Refused(
         RefusalCode.NOT_FOUND,
-        f'job "{key[1]}" in namespace "{key[0]}" at version {number} not found',
+        f'job "{job_id}" in namespace "{namespace}" at version {number} not found',
     )
 
 
@@ -526,7 +537,8 @@ def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
     The current job's modify index changes even for an older version, because reads of the job's
     history use that index.
     """
-    version, job = event.job, state.jobs[event.job.key]
+    version = event.job
+    job = state.jobs[version.key]
     is_stable = version.stable if version.version == job.version else job.stable
     state.put(
         State.jobs, replace(job, stable=is_stable, modify_index=version.modify_index)
@@ -576,8 +588,10 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
         return Refused(
             RefusalCode.INVALID, namespace_fault(state, job, may_create=False)
         )
-    if command.enforced_index and (fault := _wrong_index(job, command.enforced_index)):
-        return Refused(RefusalCode.CONFLICT, fault)
+    if command.enforced_index:
+        fault = _wrong_index(job, command.enforced_index)
+        if fault:
+            return Refused(RefusalCode.CONFLICT, fault)
     groups = tuple(
         replace(one, count=command.count) if one is group else one
         for one in job.task_groups

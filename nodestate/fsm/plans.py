@@ -102,8 +102,8 @@ def decide_apply_plan(
     # A placement with `beside` is a copy that starts beside an outgoing allocation. If that
     # allocation is no longer outgoing (it has handed over, or its drain was cancelled), the
     # plan might stop the only one of the two that is left.
-    paired = (state.allocations.get(x.beside) for x in plan.placements if x.beside)
-    is_overtaken = not all(one and one.is_outgoing for one in paired)
+    originals = (state.allocations.get(x.beside) for x in plan.placements if x.beside)
+    is_overtaken = not all(one and one.is_outgoing for one in originals)
     if is_overtaken or (plan.is_all_at_once and check.dropped):
         check.drop_everything()
     events, result = _PlanEvents(state, check, command, index).carry_out(evaluation)
@@ -126,7 +126,10 @@ def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
         return False
     # A new cluster begins at a state version without deployments. A plan that was made before
     # the version was raised would update a whole group at once.
-    return 0 < plan.snapshot_index < state.settings[VERSION].modify_index < index
+    if plan.snapshot_index <= 0:
+        return False
+    raised_index = state.settings[VERSION].modify_index
+    return plan.snapshot_index < raised_index < index
 
 
 class _Check:
@@ -157,7 +160,8 @@ class _Check:
         is_latest = latest is not None and version_key(latest) == plan.version
         known: set[str] = set()
         for placement in plan.placements:
-            # A newer version of the job may forbid two copies.
+            # Start a copy beside its original only for the job's latest version: a newer
+            # version may forbid running both.
             is_allowed = is_wanted and (is_latest or not placement.beside)
             if is_allowed and placement.job_version is not None:
                 is_allowed = self.earlier_job(placement) is not None
@@ -326,9 +330,10 @@ class _Check:
                     # device instance that was renamed, both may stay.
                     taken.append((self._claim_of(part.resources), part.id, False))
         room = Room(node, self._state.usage_of(key))
-        is_limited = node.node_max_allocs and Placement in map(type, parts)
-        if is_limited and room.has_too_many(len(taken) - sum(map(takes_room, freed))):
-            return ALLOCATION_COUNT
+        if node.node_max_allocs and Placement in map(type, parts):
+            freed_count = sum(map(takes_room, freed))
+            if room.has_too_many(len(taken) - freed_count):
+                return ALLOCATION_COUNT
         return shortfall_of_changes(room, freed, taken) or ""
 
     def _shortfall_of_old_version(
@@ -347,7 +352,8 @@ class _Check:
                 usage = usage.plus(claim, sign)
                 has_networks = has_networks or bool(claim.networks)
         room = Room(node, usage)
-        return (room.shortfall() if has_networks else room.shortfall_of(0, 0, 0)) or ""
+        shortfall = room.shortfall() if has_networks else room.shortfall_of(0, 0, 0)
+        return shortfall or ""
 
     def _changes(self, part: Part) -> Iterator[tuple[int, AllocatedResources]]:
         """Yield the resources that a part frees (-1) and takes (1)."""
@@ -419,7 +425,8 @@ class _PlanEvents:
             AllocationUpdated(item) for item in self._changed.values()
         ]
         events += [AllocationPlaced(item) for item in self._placed]
-        rollout, is_whole = self._plan.rollout, not self._check.dropped
+        rollout = self._plan.rollout
+        is_whole = not self._check.dropped
         if rollout is not None and (is_whole or not self._plan.is_all_at_once):
             rollout = replace(rollout, is_complete=rollout.is_complete and is_whole)
             stopped_ids = {stop.id for stop in self._check.stops}
@@ -435,7 +442,8 @@ class _PlanEvents:
             for sent in self._command.evaluations
             if sent.id not in self._state.evaluations
         ]
-        if is_whole and (completed := self._command.completed) is not None:
+        completed = self._command.completed
+        if is_whole and completed is not None:
             change = EvaluationChange(completed, evaluation.modify_index)
             ended = decide_evaluation_changed(
                 self._state, change, self._index, self._at_ns
@@ -491,13 +499,15 @@ class _PlanEvents:
         )
 
     def _place(self, placement: Placement) -> None:
-        job, deployment_id = self._job(), self._deployment_id(placement.task_group)
+        job = self._job()
+        deployment_id = self._deployment_id(placement.task_group)
         if placement.keeps_version:
             previous = self._state.allocations[placement.previous_allocation]
             job = self._state.job_of(previous) or job
             deployment_id = previous.deployment_id
         elif placement.job_version is not None:
-            job, deployment_id = self._check.earlier_job(placement) or job, ""
+            job = self._check.earlier_job(placement) or job
+            deployment_id = ""
         status = None
         if placement.is_canary:
             status = DeploymentStatus(canary=True, modify_index=self._index)

@@ -127,16 +127,19 @@ def decide_update_services(
 
 
 def _is_withheld(state: State, one: ServiceInstance) -> bool:
-    """Say whether the instance is of an unhealthy copy whose original still lists the service."""
+    """Say whether to withhold the instance, because its allocation is a copy that is not ready.
+
+    That is so while the copy is not yet healthy, and its original still lists the same service.
+    """
     # Go by the allocation's health, not the instance's `check_status`: a service without a
     # check passes even before its task starts.
     if state.version < NO_GAP_VERSION or state.allocations[one.alloc_id].is_healthy:
         return False
     outgoing = state.allocations_like(one.job_key, lambda x: x.is_outgoing)
-    ids = (x.id for x in outgoing if x.next_allocation == one.alloc_id)
+    original_ids = (x.id for x in outgoing if x.next_allocation == one.alloc_id)
     return any(
         x.service_name == one.service_name and x.health != DISCONNECTED
-        for x in _instances_of(state, ids)
+        for x in _instances_of(state, original_ids)
     )
 
 
@@ -220,8 +223,8 @@ def is_affected(state: State, event: NodeChanged) -> bool:
     That is so if the event purges the node, makes it `down`, or changes `_may_serve_unheard`.
     Other changes of the node's status do not count here.
     """
-    was = _may_serve_unheard(state, state.nodes.get(event.key, event.node))
-    return is_node_lost(event) or was != _may_serve_unheard(state, event.node)
+    was_unheard = _may_serve_unheard(state, state.nodes.get(event.key, event.node))
+    return is_node_lost(event) or was_unheard != _may_serve_unheard(state, event.node)
 
 
 def decide_followed_services(
@@ -238,7 +241,8 @@ def decide_followed_services(
     nodes: dict[NodeKey, Node] = {}
     for event in events:
         if isinstance(event, AllocationChanged):
-            one = allocations[event.allocation.id] = event.allocation
+            one = event.allocation
+            allocations[one.id] = one
             if type(event) is AllocationRemoved or one.is_client_terminal:
                 ended_ids.add(one.id)
             elif one.is_terminal:
@@ -260,7 +264,8 @@ def decide_followed_services(
     touched_ids.update(one.alloc_id for one in changed.values())
     for known in _instances_of(state, touched_ids - ended_ids):
         owner = allocations.get(known.alloc_id) or state.allocations[known.alloc_id]
-        if node := nodes.get(owner.node_key) or state.nodes.get(owner.node_key):
+        node = nodes.get(owner.node_key) or state.nodes.get(owner.node_key)
+        if node is not None:
             judged = changed.get(known.id, known)
             judged = replace(judged, health=_health(state, judged, owner, node))
             decided += _decide_write(known, judged, index)
@@ -273,8 +278,8 @@ def _released(state: State, events: Sequence[Event]) -> dict[str, ServiceInstanc
     A copy's instances are no longer withheld once the copy is healthy, or its original has
     stopped serving. A promoted canary's instances get their final tags.
     """
-    copy_ids: set[str] = set()
-    gone_ids: set[str] = set()
+    copy_ids: set[str] = set()  # allocations whose instances are released, if withheld
+    gone_ids: set[str] = set()  # allocations whose copy, if they have one, takes over
     stopped_ids: set[str] = set()
     for event in events:
         if isinstance(event, AllocationChanged):
@@ -296,7 +301,8 @@ def _released(state: State, events: Sequence[Event]) -> dict[str, ServiceInstanc
     copy_ids.update(one.next_allocation for one in gone if one.is_outgoing)
     found = _instances_of(state, copy_ids - stopped_ids)
     changed = [replace(one, withheld=UNSET) for one in found if one.withheld]
-    if canaries := [x.allocation for x in events if type(x) is AllocationPromoted]:
+    canaries = [x.allocation for x in events if type(x) is AllocationPromoted]
+    if canaries:
         changed += promoted(state, canaries)
     return {one.id: one for one in changed}
 

@@ -136,17 +136,15 @@ class _JobCounts:
         """Yield the events that write the summary and the status, if they have changed."""
         if self.job is None:
             return
+        stored = self._stored
         summary = JobSummary(
             job_id=self.job.id,
             namespace=self.job.namespace,
             summary={group: GroupSummary(**bins) for group, bins in self._bins.items()},
             children=self._children,
-            create_index=self._index
-            if self._stored is None
-            else self._stored.create_index,
+            create_index=self._index if stored is None else stored.create_index,
             modify_index=self._index,
         )
-        stored = self._stored
         if (
             stored is None
             or summary.summary != stored.summary
@@ -256,9 +254,10 @@ class _JobChanges:
             parent = None if parent_key is None else self._state.jobs.get(parent_key)
             if parent is not None and parent.is_parent:
                 status = counts.status()
-                if before is None or (
+                is_counted = before is None or (
                     before.status is not status and self._is_made_by(parent, before)
-                ):
+                )
+                if is_counted:
                     self._counts_of(parent.key).count_child(before, status)
         return [
             event for _, job in sorted(self._jobs.items()) for event in job.events()
@@ -271,8 +270,11 @@ def _is_older(state: State, parent: Job, child: Job) -> bool:
     The create indexes of their summaries are compared. The jobs' own cannot be: a restored job
     keeps its index from another cluster's log, but its summary does not.
     """
-    first, second = (state.job_summaries.get(one.key) for one in (parent, child))
-    return bool(first and second and first.create_index <= second.create_index)
+    parent_summary = state.job_summaries.get(parent.key)
+    child_summary = state.job_summaries.get(child.key)
+    if parent_summary is None or child_summary is None:
+        return False
+    return parent_summary.create_index <= child_summary.create_index
 
 
 def _latest(
@@ -310,7 +312,8 @@ def decide_children_recounted(state: State, index: int) -> list[JobSummaryUpdate
         if summary is None or not state.jobs[key].is_parent:
             continue
         known = summary.children
-        pending, running = live[key, JobStatus.PENDING], live[key, JobStatus.RUNNING]
+        pending = live[key, JobStatus.PENDING]
+        running = live[key, JobStatus.RUNNING]
         ended = max(0, known.pending + known.running - pending - running)
         children = ChildrenSummary(
             pending=pending, running=running, dead=known.dead + ended

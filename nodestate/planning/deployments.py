@@ -12,7 +12,7 @@ from nodestate.fsm.availability import (
     is_failed_or_judged_unhealthy,
 )
 from nodestate.fsm.buckets import Host, host_of
-from nodestate.fsm.deployments import Census, next_step, presumed_healthy
+from nodestate.fsm.deployments import ProgressCounts, next_step, presumed_healthy
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation
@@ -54,18 +54,18 @@ def plan_deployments(
         if guard.skips(subject := of_job(deployment.job_key)):
             continue
         with guard.around(subject):
-            census = Census(state, deployment)
-            presumed = presumed_healthy(state, census)
+            progress = ProgressCounts(state, deployment)
+            presumed = presumed_healthy(state, progress)
             if any(
                 due_ns <= now_ns and is_in_doubt(one.node_key, due_ns)
                 for due_ns, one in presumed
                 if one.job_type.is_daemon and one.was_healthy is not True
             ):
                 deadlines.append(now_ns + NANOSECONDS)
-            elif next_step(state, census, Cause(0, now_ns, b"")):
+            elif next_step(state, progress, Cause(0, now_ns, b"")):
                 ids.append(id_)
             else:
-                deadlines += census.deadlines().values()
+                deadlines += progress.deadlines().values()
                 deadlines += (due_ns for due_ns, _ in presumed)
     return DueDeployments(tuple(ids), min(deadlines, default=None))
 
@@ -101,7 +101,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
     if not deployment.is_active:
         return ()
     job = state.jobs[deployment.job_key]
-    counts = Census(state, deployment).available
+    counts = ProgressCounts(state, deployment).available
     without_room = groups_without_room(state, job.key)
     found: list[GroupProgress] = []
     for group in job.task_groups:

@@ -282,7 +282,7 @@ CASES = {
     "drainer marks": (migrations, (commands.MarkAllocations, marks_bad)),
     "deployments plans": (
         deadlines,
-        (deployments, "Census", lambda _, one: one.job_id == "bad"),
+        (deployments, "ProgressCounts", lambda _, one: one.job_id == "bad"),
     ),
     "deployments proposes": (
         deadlines,

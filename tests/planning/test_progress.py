@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.deployments import Census
+from nodestate.fsm.deployments import ProgressCounts
 from nodestate.model.command import FailDeployment, PauseDeployment
 from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType
 from nodestate.planning.deployments import plan_deployments, view_deployment
@@ -20,11 +20,11 @@ NOWHERE = (Constraint(l_target="${node.class}", operand="=", r_target="none"),)
 def view(cluster):
     """Return what each group waits for, with the counts and the deadline behind that."""
     state, deployment = cluster.state, cluster.deployment
-    census, found = Census(state, deployment), []
+    counted, found = ProgressCounts(state, deployment), []
     for name, waits, ids in view_deployment(state, deployment):
         paced = deployment.task_groups.get(name)
-        counts = census.available[name], paced.needed_count if paced else 0
-        found.append((name, waits, sorted(ids), *counts, census.deadlines().get(name)))
+        counts = counted.available[name], paced.needed_count if paced else 0
+        found.append((name, waits, sorted(ids), *counts, counted.deadlines().get(name)))
     return found
 
 
