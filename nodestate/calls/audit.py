@@ -94,12 +94,14 @@ class AuditFile:
 
     def _rotate(self) -> None:
         """Rotate the files, dropping the oldest at the limit, and open a new current file."""
-        for number in range(self._files_max - 1, 0, -1):
-            older = self._numbered(number - 1)
-            if older.exists():
-                older.replace(self._numbered(number))
-        if self._files_max == 1:
-            self._path.unlink()
+        # The current file is gone if an earlier try could not open the new one, as on a full
+        # disk. Shifting again would then drop one more old file at each try.
+        if self._path.exists():
+            for number in range(self._files_max - 1, 0, -1):
+                older = self._numbered(number - 1)
+                if older.exists():
+                    older.replace(self._numbered(number))
+            self._path.unlink(missing_ok=True)  # still there if it is the only file
         descriptor = _open(self._path)
         os.close(self._descriptor)
         self._descriptor = descriptor

@@ -128,3 +128,26 @@ def test_a_link_is_not_followed(tmp_path):
 
     with pytest.raises(OSError, match="symbolic links"):
         opened(tmp_path / "audit.jsonl")
+
+
+@pytest.mark.parametrize("files_max", [1, 4])
+def test_a_rotation_that_is_tried_again_loses_no_older_file(
+    tmp_path, monkeypatch, files_max
+):
+    path = tmp_path / "audit.jsonl"
+    file = opened(path, bytes_max=len(LINES[0]), files_max=files_max)
+    file.append(LINES[:4])
+
+    def fail(_):
+        raise OSError(errno.ENOSPC, "full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("nodestate.calls.audit._open", fail)
+        for _ in range(4):
+            with pytest.raises(OSError, match="full"):
+                file.append(LINES[4:5])
+    assert file.append(LINES[4:5]) == 1
+    file.close()
+
+    kept = sorted(one.read_bytes() for one in tmp_path.iterdir())
+    assert kept == LINES[5 - files_max : 5]
