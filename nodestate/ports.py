@@ -541,6 +541,9 @@ class Disk(Protocol):
         compressing them, summing them up. `work` may touch nothing that others change.
         """
 
+    def close(self) -> None:
+        """Give up the directory, when the server stops."""
+
 
 class Connection(Protocol):
     """One end of an open connection; nothing here waits."""

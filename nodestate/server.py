@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import structlog
 import uvloop
@@ -23,7 +23,7 @@ from nodestate.api.call import Services
 from nodestate.api.server import HttpListener
 from nodestate.calls.checkups import Checkups
 from nodestate.calls.sockets import most_with_clients
-from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.clock import Clock, IdSource, SystemClock, SystemIdSource
 from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import ServerConfig
@@ -36,7 +36,9 @@ from nodestate.history.recorder import History
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.portable import GC_THRESHOLDS, allow_open_files, started_pool
+from nodestate.ports import Disk, Network
 from nodestate.replication.administration import Administration
 from nodestate.replication.backups import Backups
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
@@ -49,7 +51,7 @@ from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
 from nodestate.rpc.server import RpcServer
 from nodestate.rpc.tunnels import Tunnels
-from nodestate.storage.disk import SystemDisk
+from nodestate.storage.disk import MakeRoom, SystemDisk
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.tls.contexts import PeerTls
 from nodestate.watch import Watch
@@ -65,6 +67,24 @@ PORT_IN_USE: Final = (
 )
 WORKER_THREADS: Final = 2
 """For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
+
+
+class Parts(NamedTuple):
+    """What a server takes from outside. Tests and the lab replace parts to inject faults."""
+
+    clock: Clock = SystemClock()
+    ids: IdSource = SystemIdSource()
+    make_disk: Callable[[Path, MakeRoom], Disk] = SystemDisk
+    make_history_file: Callable[[Path], HistoryFile] = HistoryFile
+    make_network: Callable[..., Network] = SystemNetwork
+    """Is called with the arguments of `SystemNetwork`."""
+    fault_of: Callable[[str], str] = lambda _: ""
+    """Returns the faults that the named server of a local cluster has now, as text."""
+    node_order: NodeOrder = shuffled
+
+
+SYSTEM_PARTS: Final = Parts()
+"""The parts of a server in production."""
 
 
 class TaskSpawner:
@@ -103,13 +123,17 @@ class Server:
     """One server, built and not yet started."""
 
     def __init__(
-        self, config: ServerConfig, spawner: TaskSpawner, logs: LogFeed
+        self,
+        config: ServerConfig,
+        spawner: TaskSpawner,
+        logs: LogFeed,
+        parts: Parts = SYSTEM_PARTS,
     ) -> None:
         self._config = config
         self._spawner = spawner
         self._logger = structlog.get_logger().bind(server_id=config.name)
-        self._clock = clock = ClusterClock(SystemClock())
-        ids = SystemIdSource()
+        self._clock = clock = ClusterClock(parts.clock)
+        ids = parts.ids
         self._peer_tls = PeerTls(config) if config.has_peer_tls else None
         metrics = nodestate_metrics.MetricsRegistry()
         self._stop_watching_gc = nodestate_metrics.watch_gc(metrics)
@@ -120,8 +144,8 @@ class Server:
             name="loop lag",
         )
         self._watch = Watch()
-        self._history_file = HistoryFile(Path(config.data_dir))
-        self._disk = SystemDisk(Path(config.data_dir), self._make_room)
+        self._history_file = parts.make_history_file(Path(config.data_dir))
+        self._disk = parts.make_disk(Path(config.data_dir), self._make_room)
         history = None
         if config.history_enabled:
             history = History(
@@ -138,7 +162,7 @@ class Server:
         self.replica = Replica(
             config,
             disk=self._disk,
-            network=self._network(metrics),
+            network=self._network(parts, metrics),
             clock=clock,
             ids=ids,
             spawner=spawner,
@@ -171,6 +195,7 @@ class Server:
             keyring=self.replica.keyring,
             known_version=self.replica.peers.known_version,
             read_file=self._disk.read_file,
+            node_order=parts.node_order,
         )
         self.replica.peer_requests.answer_with(
             self._services.answer, at_once=self._services.answer_at_once
@@ -209,6 +234,8 @@ class Server:
             logs=logs,
             agents=router,
             clock_warning=self._timekeeper.warning,
+            fault_of=parts.fault_of,
+            node_order=parts.node_order,
             checkups=self._checkups,
             logger=self._logger,
         )
@@ -246,7 +273,7 @@ class Server:
         questions.answer_with(checkups.answer, kind=CHECKUP)
         return checkups
 
-    def _route_to_agents(self, ids: SystemIdSource) -> Router:
+    def _route_to_agents(self, ids: IdSource) -> Router:
         replica, questions = self.replica, self.replica.peer_requests
         tunnels = Tunnels(
             lambda peer_id, body, deadline_s: questions.ask(
@@ -328,7 +355,9 @@ class Server:
             undoing.pop_all()
         self._checkups.read_certificates()
 
-    def _network(self, metrics: nodestate_metrics.MetricsRegistry) -> SystemNetwork:
+    def _network(
+        self, parts: Parts, metrics: nodestate_metrics.MetricsRegistry
+    ) -> Network:
         refused = metrics.counter(
             "nodestate_replication_tls_refused_total",
             "Connections between servers whose TLS handshake failed.",
@@ -339,7 +368,7 @@ class Server:
                 "Unix time at which the peer port's certificate expires.",
                 self._peer_tls.expires_at_s,
             )
-        return SystemNetwork(self._peer_tls, count_refused=refused.add)
+        return parts.make_network(self._peer_tls, count_refused=refused.add)
 
     async def _freeze_what_was_loaded(self) -> None:
         """Once the log is replayed, exempt the loaded objects from garbage collection."""
@@ -367,6 +396,7 @@ async def serve(
     *,
     logs: LogFeed,
     reload: asyncio.Event | None = None,
+    parts: Parts = SYSTEM_PARTS,
 ) -> None:
     """Run one server until `stop` is set; an error of any of its tasks is raised.
 
@@ -374,7 +404,7 @@ async def serve(
     """
     async with asyncio.TaskGroup() as group:
         spawner = TaskSpawner(group)
-        server = Server(config, spawner, logs)
+        server = Server(config, spawner, logs, parts)
         try:
             announce(await server.start())
             systemd.ready(server.status)
@@ -391,6 +421,7 @@ def run(
     config: ServerConfig,
     greet: Callable[[str], None] | None = None,
     settings: Path | None = None,
+    parts: Parts = SYSTEM_PARTS,
 ) -> int:
     """Run one server until SIGINT or SIGTERM, and return the process's exit code.
 
@@ -410,7 +441,7 @@ def run(
         logger.warning("check the keys for backups", advice=warning)
     gc.set_threshold(*GC_THRESHOLDS)
     try:
-        uvloop.run(_serve_until_signalled(config, logger, logs, greet))
+        uvloop.run(_serve_until_signalled(config, logger, logs, greet, parts))
     except Exception as error:  # noqa: BLE001  the process's top: report, then end
         _report(error, logger)
         return EXIT_FAILED
@@ -422,6 +453,7 @@ async def _serve_until_signalled(
     logger: structlog.stdlib.BoundLogger,
     logs: LogFeed,
     greet: Callable[[str], None] | None,
+    parts: Parts,
 ) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -444,7 +476,7 @@ async def _serve_until_signalled(
             greet(url)
 
     try:
-        await serve(config, stop, announce, logs=logs, reload=reload)
+        await serve(config, stop, announce, logs=logs, reload=reload, parts=parts)
     finally:
         # Closing the loop would start one more thread to end the pool, and a server that
         # is out of memory would hang there. Python ends the pool when it exits.

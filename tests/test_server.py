@@ -42,7 +42,7 @@ MEASURED = (
 
 
 class RunningServer:
-    def __init__(self, config):
+    def __init__(self, config, parts=server.SYSTEM_PARTS):
         # A server collects garbage once it has caught up. With all that earlier tests have
         # left in this process, that takes seconds, in which requests and elections time out.
         gc.collect()
@@ -56,6 +56,7 @@ class RunningServer:
                 self.address.set_result,
                 logs=LogFeed(),
                 reload=self.reload,
+                parts=parts,
             )
         )
 

@@ -1,9 +1,9 @@
 """A real server whose clock, disk and peer address the lab controls.
 
-`python -m cluster.inside agent --config FILE` is `nodestate agent --config FILE` with
-three ports replaced at startup. The wall clock can be moved. The disk's system calls
-can fail, be delayed, or kill the process. The server listens for peers on a private
-address, while a relay has the advertised one. A leader's `applying` can be delayed.
+`python -m cluster.inside agent --config FILE` runs the server of that file with
+other `Parts` than `nodestate agent` gives it. The wall clock can be moved. The disk's
+system calls can fail, be delayed, or kill the process. The server listens for peers on a
+private address, while a relay has the advertised one. A leader's `applying` can be delayed.
 
 The lab writes the faults to a file of `orders`, which the server rereads when it
 changes; their effects are recorded beside it. The disk also records what a power cut

@@ -11,13 +11,17 @@ from cluster.inside.orders import APPLY_ORDER, FLAW_VARIABLE, ORDERS_VARIABLE, O
 from cluster.inside.ports import LabCalls, LabClock, LabNetwork, LabPath
 from cluster.inside.power_loss import Shadow
 from nodestate import portable, server
-from nodestate.cli.main import main
+from nodestate.config.sources import load_config
+from nodestate.history.file import HistoryFile
+from nodestate.local.switches import with_switches
 from nodestate.raft.core import Engine
 from nodestate.storage import disk
 
 
 def run() -> int:
-    """Replace the clock, disk and network that `server` uses, and run the service."""
+    """Run a server with the lab's parts; the last argument is its configuration file."""
+    config_path = Path(sys.argv[-1])
+    config = load_config(config_path, os.environ, {})
     path = Path(os.environ[ORDERS_VARIABLE])
     orders = OrderFile(path)
     LabPath.calls = calls = LabCalls(orders, Shadow(path.with_suffix(".shadow")))
@@ -26,16 +30,20 @@ def run() -> int:
         lambda: orders.read().apply_delay_ms,
         lambda: orders.note_effect(APPLY_ORDER),
     )
+    parts = server.Parts(
+        clock=LabClock(orders),
+        make_disk=lambda folder, make_room: disk.SystemDisk(LabPath(folder), make_room),
+        make_history_file=lambda folder: HistoryFile(LabPath(folder)),
+        make_network=LabNetwork,
+    )
+    parts = with_switches(parts, os.environ)
     with (
         patch.object(Engine, "_apply_committed", lambda engine: delay.apply(engine)),  # noqa: PLW0108  only a function gets `self`
         _broken_on_purpose(os.environ.get(FLAW_VARIABLE, "")),
-        patch.object(server, "SystemClock", lambda: LabClock(orders)),
-        patch.object(server, "Path", LabPath),
-        patch.object(server, "SystemNetwork", LabNetwork),
         patch.object(disk, "os", calls),
         patch.object(portable, "os", calls),
     ):
-        return main()
+        return server.run(config, settings=config_path, parts=parts)
 
 
 def _broken_on_purpose(flaw: str) -> AbstractContextManager[None]:

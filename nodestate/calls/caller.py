@@ -83,6 +83,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.observers import Observer
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.ports import (
     AgentRouter,
     ClusterAdmin,
@@ -163,6 +164,7 @@ class Backend:
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
     fault_of: Callable[[str], str] = lambda _: ""
+    node_order: NodeOrder = shuffled
     history: History | None = None
     checkups: Checkups | None = None
 

@@ -179,7 +179,12 @@ class RuleDrains(LeaderService):
         keys = [one.key for one in commands]
         # By the wall clock, since the drainer compares the drain's deadline with that.
         work = find_room(
-            view.state(), view.applied_index(), clock.now_ns(), keys, strategy
+            view.state(),
+            view.applied_index(),
+            clock.now_ns(),
+            keys,
+            strategy,
+            self._term.node_order,
         )
         return await in_slices(work, clock)
 

@@ -143,7 +143,7 @@ class Scheduler(LeaderService):
         self._endings = Endings(self._guard)
         self._ended_waits = EndedWaits(self._guard)
         self._suspects = SuspectNodes(self._guard)
-        self._fleet = Fleet(self._suspects)
+        self._fleet = Fleet(self._suspects, term.node_order)
 
     def evaluation_count(self) -> int:
         """Return the number of evaluations in the broker."""
@@ -508,7 +508,8 @@ class Scheduler(LeaderService):
             raise _StaleError(RESTORED)
         job = view.job(key)
         if job is not None and (error := self._suspects.judge(view, job)):
-            self._fleet = Fleet(self._suspects)  # it remembers the nodes as left out
+            # The old fleet remembers the nodes as left out.
+            self._fleet = Fleet(self._suspects, self._term.node_order)
             raise error
         return command
 

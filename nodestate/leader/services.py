@@ -51,6 +51,7 @@ from nodestate.model.outcome import (
     Trouble,
     TroublesAnswer,
 )
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.ports import Leadership, Metrics, Proposer, StateView
 from nodestate.watch import Watch
 
@@ -78,6 +79,7 @@ class LeaderServices:
         keyring: Keyring,
         known_version: Callable[[], int],
         read_file: Callable[[str], bytes | None] = no_file,
+        node_order: NodeOrder = shuffled,
     ) -> None:
         """Set up the services without starting them.
 
@@ -88,6 +90,7 @@ class LeaderServices:
         self._keyring = keyring
         self._known_version = known_version
         self._read_file = read_file
+        self._node_order = node_order
         self._proposer = proposer
         self._view = view
         self._leadership = leadership
@@ -212,6 +215,7 @@ class LeaderServices:
             ids=self._ids,
             logger=self._logger.bind(term=number),
             failures=self._failures,
+            node_order=self._node_order,
         )
         heartbeats = self._heartbeats = Heartbeats(term, self._heartbeat_metrics)
         scheduler = self._scheduler = Scheduler(term, self._scheduler_metrics)

@@ -14,6 +14,7 @@ from nodestate.model.command import Command
 from nodestate.model.outcome import NotAnswered, Outcome
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import Subject
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.ports import Counter, Proposer, StateView
 from nodestate.watch import Waiter, Watch, table_key
 
@@ -45,6 +46,7 @@ class LeaderTerm:
     ids: IdSource
     logger: FilteringBoundLogger
     failures: Counter
+    node_order: NodeOrder = shuffled
     guards: dict[str, ServiceGuard] = field(default_factory=dict)
 
     def guard(self, name: str) -> ServiceGuard:

@@ -6,17 +6,22 @@ test's process, a busy test or a debugger would cause elections.
 
 import mmap
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from nodestate.clock import Clock
-from nodestate.planning import sampling
 from nodestate.ports import Connection, ConnectionHandler, Listener, Network
+
+if TYPE_CHECKING:
+    from nodestate.planning.randomness import SeededRandom
+    from nodestate.server import Parts
+
+T = TypeVar("T")
 
 SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 """The environment variable that tells a server where its switches are."""
@@ -123,20 +128,27 @@ class _Switched:
             self._connection.write(data)
 
 
-def obey_switches(parts: dict[str, Any], path: Path) -> None:
-    """Wrap the classes that a server is built from; `parts` is `vars(nodestate.server)`."""
+def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
+    """Return a server's parts, made to obey the switches that the environment names, if any."""
+    if not environment.get(SWITCHES_VARIABLE):
+        return parts
+    path = Path(environment[SWITCHES_VARIABLE])
     switches = Switches(path)
-    clock, network = parts["SystemClock"], parts["SystemNetwork"]
-    is_in_order, shuffled = path.with_name(IN_ORDER_NAME).exists, sampling.shuffled
-    sampling.shuffled = lambda items, rng: (
-        iter(items) if is_in_order() else shuffled(items, rng)
-    )
-    parts.update(
-        SystemClock=lambda: SwitchedClock(clock(), switches),
-        SystemNetwork=lambda *args, **kwargs: SwitchedNetwork(
-            network(*args, **kwargs), switches
-        ),
-        Services=partial(parts["Services"], fault_of=partial(_fault_of, path)),
+    in_order_path = path.with_name(IN_ORDER_NAME)
+
+    def make_network(*args: Any, **kwargs: Any) -> Network:
+        return SwitchedNetwork(parts.make_network(*args, **kwargs), switches)
+
+    def node_order(items: Sequence[T], rng: "SeededRandom") -> Iterator[T]:
+        if in_order_path.exists():
+            return iter(items)
+        return parts.node_order(items, rng)
+
+    return parts._replace(
+        clock=SwitchedClock(parts.clock, switches),
+        make_network=make_network,
+        fault_of=partial(_fault_of, path),
+        node_order=node_order,
     )
 
 

@@ -18,6 +18,7 @@ from nodestate.model.allocation import AllocMetric
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
 from nodestate.planning.steps import STEP_RECORDS, Steps
 
@@ -265,8 +266,11 @@ class Fleet:
     `guard` takes the error of a node that a search for room cannot judge, and so leaves out.
     """
 
-    def __init__(self, guard: Guard = UNGUARDED) -> None:
+    def __init__(
+        self, guard: Guard = UNGUARDED, node_order: NodeOrder = shuffled
+    ) -> None:
         self.guard = guard
+        self.node_order = node_order
         self._ready: dict[Hashable, _Partition[str, Ready]] = {}
         self._consul: dict[Hashable, _Partition[bool, bool]] = {}
         self._values: dict[Hashable, _Partition[str, None]] = {}

@@ -19,7 +19,9 @@ from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy
 from nodestate.model.text import format_duration
 from nodestate.model.versions import DEPLOYMENTS_VERSION
+from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import ComputedPlan, SchedulingAttempt, compute_plan
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
@@ -31,6 +33,7 @@ def dry_run(
     snapshot_index: int,
     now_ns: int,
     roster: Roster | None = None,
+    node_order: NodeOrder = shuffled,
 ) -> Steps[ComputedPlan]:
     """Return what registering the job would do now; nothing is changed.
 
@@ -47,7 +50,14 @@ def dry_run(
         annotate_plan=True,
     )
     attempt = SchedulingAttempt(
-        state, snapshot_index, evaluation, job, now_ns, is_whole=True, roster=roster
+        state,
+        snapshot_index,
+        evaluation,
+        job,
+        now_ns,
+        is_whole=True,
+        fleet=Fleet(node_order=node_order),
+        roster=roster,
     )
     return (yield from compute_plan(attempt))
 
@@ -59,6 +69,7 @@ def forecast(
     snapshot_index: int,
     now_ns: int,
     roster: Roster,
+    node_order: NodeOrder = shuffled,
 ) -> Steps[dict[str, GroupRollout]]:
     """Return the rollout of each group that has one; `first` is the job's dry run."""
     if job.stop or job is state.job(job.key):
@@ -68,7 +79,9 @@ def forecast(
         # Whether the later passes find room shows when all is replaced in one.
         groups = tuple(replace(one, update=None) for one in job.task_groups)
         at_once = replace(job, task_groups=groups, update=UpdateStrategy())
-        last = yield from dry_run(state, at_once, snapshot_index, now_ns, roster)
+        last = yield from dry_run(
+            state, at_once, snapshot_index, now_ns, roster, node_order
+        )
     draining: set[str] = set()
     for key in list(state.draining_keys):
         yield

@@ -445,14 +445,15 @@ class GroupSearches:
                 nodes = filter(None, map(state.nodes.get, touched))
                 yield from sampler.rank(scores, list(map(spreads.values_of, nodes)))
             return sampler
+        order = self._context.fleet.node_order
         if self._wants_findings:
             self._findings = yield from self._survey.findings(
                 state, self._context.fleet.guard
             )
             width = SCORE_ALL_NODES_MAX + self.needs.group.count
-            sampler = Sampler(self._findings.cohorts, rng, width)
+            sampler = Sampler(self._findings.cohorts, rng, order, width)
         else:
-            sampler = Sampler({None: [Cohort(self._ready.keys)]}, rng)
+            sampler = Sampler({None: [Cohort(self._ready.keys)]}, rng, order)
         yield from sampler.rank(scores)
         self._sampler = sampler
         return sampler

@@ -56,6 +56,7 @@ from nodestate.planning.drains import (
 )
 from nodestate.planning.fleet import Fleet, is_ready
 from nodestate.planning.gaps import Gap, GroupWatch, Verdict
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.reconcile import BY_CREATION
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
@@ -147,13 +148,17 @@ class Rehearsal:
     time give the same preview.
     """
 
-    def __init__(self, copy: State, index: int, now_ns: int) -> None:
+    def __init__(
+        self, copy: State, index: int, now_ns: int, node_order: NodeOrder = shuffled
+    ) -> None:
         self._state = copy
         self.index = index
         self._now_ns = now_ns
         self._seed_count = 0
         self.work = 0
-        self._fleet, self._rosters, self._waiting = Fleet(), Rosters(), WaitingDrains()
+        self._fleet = Fleet(node_order=node_order)
+        self._rosters = Rosters()
+        self._waiting = WaitingDrains()
         self._deadline_ns: int | None = None
         # What was asked about, and what has become of it.
         self._keys: Sequence[NodeKey] = ()
@@ -484,6 +489,7 @@ def preview_in_turns(
     strategy: DrainStrategy | None,
     parallel: int,
     work_max: int,
+    node_order: NodeOrder = shuffled,
 ) -> Steps[Preview]:
     """Play a roll on a `private_copy`: `parallel` nodes at a time, or fewer for lack of room.
 
@@ -494,7 +500,7 @@ def preview_in_turns(
     size = parallel
     while keys and work_max > 0:
         turn, copy = keys[:size], private_copy(state)
-        rehearsal = Rehearsal(copy, index, now_ns)
+        rehearsal = Rehearsal(copy, index, now_ns, node_order)
         yield from rehearsal.ask_about(turn)
         reopened = [key for key in turn if is_ready(state.nodes[key])]
         found = yield from rehearsal.preview(strategy, work_max, reopened=reopened)

@@ -5,7 +5,11 @@ so SplitMix64 is written out here.
 """
 
 import hashlib
-from typing import Final
+from collections.abc import Iterator, Sequence
+from math import gcd
+from typing import Final, Protocol, TypeVar
+
+T = TypeVar("T")
 
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF
 _STEP: Final = 0x9E37_79B9_7F4A_7C15
@@ -30,3 +34,26 @@ class SeededRandom:
         mixed = (mixed ^ (mixed >> 30)) * 0xBF58_476D_1CE4_E5B9 & _MASK
         mixed = (mixed ^ (mixed >> 27)) * 0x94D0_49BB_1331_11EB & _MASK
         return (mixed ^ (mixed >> 31)) * bound >> 64
+
+
+class NodeOrder(Protocol):
+    """The order in which a plan visits nodes, and cohorts of nodes.
+
+    It is `shuffled`, except in `nodestate test`, whose runs must all place work alike.
+    """
+
+    def __call__(self, items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
+        """Yield each item once."""
+
+
+def shuffled(items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
+    """Yield each item once, from a random start by a random stride; nothing is copied."""
+    count = len(items)
+    position = stride = 0
+    if count > 1:
+        position, stride = rng.below(count), 1 + rng.below(count - 1)
+        while gcd(stride, count) != 1:
+            stride += 1
+    for _ in range(count):
+        yield items[position]
+        position = (position + stride) % count

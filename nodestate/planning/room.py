@@ -8,6 +8,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.preview import Fate, Rehearsal, private_copy
+from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 
@@ -42,6 +43,7 @@ def find_room(
     now_ns: int,
     keys: Sequence[NodeKey],
     strategy: DrainStrategy,
+    node_order: NodeOrder = shuffled,
 ) -> Steps[Room]:
     """Rehearse drains beside those under way; the state may change after the first step.
 
@@ -57,7 +59,9 @@ def find_room(
     copy, asked = private_copy(state), set(keys)
     others = sorted(one for one in copy.draining_keys if one not in asked)
     yield
-    rehearsal = Rehearsal(private_copy(copy) if others else copy, index, now_ns)
+    rehearsal = Rehearsal(
+        private_copy(copy) if others else copy, index, now_ns, node_order
+    )
     yield from rehearsal.ask_about([*others, *keys])
     prospects, is_complete, _ = yield from rehearsal.preview(strategy, WORK_MAX, keys)
     if not is_complete:
@@ -69,7 +73,7 @@ def find_room(
         start = "no node fits" if is_ruled_out else "no room for"
         return Room(f"{start} {len(failures)} of its allocations")
     if homeless:
-        rehearsal = Rehearsal(copy, index, now_ns)
+        rehearsal = Rehearsal(copy, index, now_ns, node_order)
         yield from rehearsal.ask_about(others)
         alone = yield from rehearsal.preview(strategy, WORK_MAX, [])
         if sum(one.fate is Fate.NO_ROOM for one in alone.prospects) < len(homeless):

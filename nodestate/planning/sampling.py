@@ -9,29 +9,12 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
-from math import gcd
-from typing import TypeVar
 
 from nodestate.model.node import NodeKey
 from nodestate.planning.fleet import Cohort
-from nodestate.planning.randomness import SeededRandom
+from nodestate.planning.randomness import NodeOrder, SeededRandom
 from nodestate.planning.ranking import SpreadScores, SpreadValues
 from nodestate.planning.steps import STEP_RECORDS, Steps
-
-T = TypeVar("T")
-
-
-def shuffled(items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
-    """Yield each item once, from a random start by a random stride; nothing is copied."""
-    count = len(items)
-    position = stride = 0
-    if count > 1:
-        position, stride = rng.below(count), 1 + rng.below(count - 1)
-        while gcd(stride, count) != 1:
-            stride += 1
-    for _ in range(count):
-        yield items[position]
-        position = (position + stride) % count
 
 
 class _Walk:
@@ -39,10 +22,10 @@ class _Walk:
 
     __slots__ = ("again", "cohort", "fresh", "number", "rank")
 
-    def __init__(self, cohort: Cohort, number: int, rng: SeededRandom) -> None:
+    def __init__(self, cohort: Cohort, number: int, fresh: Iterator[NodeKey]) -> None:
         self.cohort = cohort
         self.number = number
-        self.fresh = shuffled(cohort.keys, rng)
+        self.fresh = fresh
         self.again: deque[NodeKey] = deque()
         self.rank: _Rank | None = None
 
@@ -62,11 +45,13 @@ class Sampler:
         self,
         cohorts: Mapping[float | None, Sequence[Cohort]],
         rng: SeededRandom,
+        order: NodeOrder,
         width: int = 1,
     ) -> None:
         self._rng = rng
+        self._order = order
         self._width = width
-        self._waiting = {level: shuffled(all_, rng) for level, all_ in cohorts.items()}
+        self._waiting = {level: order(all_, rng) for level, all_ in cohorts.items()}
         self._ranked_counts = dict.fromkeys(cohorts, 0)
         self._ranks: list[_Rank] = []  # the best one last
         self._walk_count = 0
@@ -131,7 +116,7 @@ class Sampler:
 
     def _admit(self, cohort: Cohort) -> None:
         self._walk_count += 1
-        walk = _Walk(cohort, -self._walk_count, self._rng)
+        walk = _Walk(cohort, -self._walk_count, self._order(cohort.keys, self._rng))
         for value in enumerate(cohort.values):
             self._by_value.setdefault(value, []).append(walk)
         self._ranked_counts[cohort.affinity] += 1

@@ -338,8 +338,8 @@ def test_a_paused_scheduler_is_ended_by_the_command_or_ignored():
 
 
 @asynccontextmanager
-async def serving(config):
-    running = RunningServer(config)
+async def serving(config, parts=server.SYSTEM_PARTS):
+    running = RunningServer(config, parts)
     try:
         running.at = await running.url()
         yield running
@@ -411,14 +411,13 @@ class HurriedClock(SystemClock):
         return time.monotonic() + self.ahead_s
 
 
-async def test_no_recent_backup_because_the_cluster_never_formed(tmp_path, monkeypatch):
+async def test_no_recent_backup_because_the_cluster_never_formed(tmp_path):
     settings = {"backup_dir": str(tmp_path), "backup_interval_s": 1.0, "join": True}
     port = free_ports()
     addresses = {"http": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}
     config = replace(lone(tmp_path), **settings, **addresses)
     clock = HurriedClock()
-    monkeypatch.setattr(server, "SystemClock", lambda: clock)
-    async with serving(config) as running:
+    async with serving(config, server.Parts(clock=clock)) as running:
         clock.ahead_s = 3.0
         said = await asyncio.to_thread(doctor, running.at)
 

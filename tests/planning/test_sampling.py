@@ -11,9 +11,8 @@ from nodestate.model.node import NetworkResource, Port
 from nodestate.planning import placement
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.placement import VISITS_MAX, NodeSearch
-from nodestate.planning.randomness import SeededRandom
+from nodestate.planning.randomness import SeededRandom, shuffled
 from nodestate.planning.ranking import Conditions, SpreadScores
-from nodestate.planning.sampling import shuffled
 from tests.build import new_state
 from tests.planning.fleets import (
     allocation,

@@ -407,14 +407,15 @@ def _rehearsed(
     now_ns = call.services.clock.now_ns()
     if not parallel:
         keys = sorted(keys)
-    rehearsal = Rehearsal(copy, index, now_ns)
+    order = call.services.node_order
+    rehearsal = Rehearsal(copy, index, now_ns, order)
     allocation_count = yield from rehearsal.ask_about(keys)
     if allocation_count > PREVIEW_ALLOCATIONS_MAX:
         what = "the number of allocations on the nodes"
         raise too_large(what, "PREVIEW_ALLOCATIONS_MAX", PREVIEW_ALLOCATIONS_MAX)
     if parallel:
         steps = preview_in_turns(
-            copy, index, now_ns, keys, strategy, parallel, work_max
+            copy, index, now_ns, keys, strategy, parallel, work_max, order
         )
     else:
         steps = rehearsal.preview(strategy, work_max)

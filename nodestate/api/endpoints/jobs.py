@@ -840,9 +840,11 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     proposed = _proposed(state, command, index + 1)
     roster = Roster(state, job.key)
     with JobViews().open(state, job.key) as view:
-        work = dry_run(view, proposed, index, now_ns, roster)
+        work = dry_run(view, proposed, index, now_ns, roster, services.node_order)
         found = await in_slices(work, services.clock)
-        later = forecast(view, proposed, found, index, now_ns, roster)
+        later = forecast(
+            view, proposed, found, index, now_ns, roster, services.node_order
+        )
         rollout = await in_slices(later, services.clock)
     diff = None
     if shows_diff:

@@ -166,9 +166,8 @@ def _run_server(
         from nodestate import server  # noqa: PLC0415  see above
         from nodestate.local import switches  # noqa: PLC0415  see above
 
-    if path := os.environ.get(switches.SWITCHES_VARIABLE):
-        switches.obey_switches(vars(server), Path(path))
-    return server.run(config, greet, settings)
+    parts = switches.with_switches(server.SYSTEM_PARTS, os.environ)
+    return server.run(config, greet, settings, parts)
 
 
 @command("version", does="read", asks="nobody")

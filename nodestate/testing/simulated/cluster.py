@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
-from unittest.mock import patch
 
 import structlog
 from typing_extensions import override
@@ -142,16 +141,14 @@ class SimulatedProcess(SwitchedProcess):
 
     async def _serve(self, spawner: SimulatedSpawner) -> None:
         network = SwitchedNetwork(self._loop.view(), self.switches)
-        with patch.multiple(
-            server,
-            SystemClock=lambda: SwitchedClock(SimulatedClock(), self.switches),
-            SystemIdSource=lambda: SeededIds(self._rng),
-            SystemDisk=lambda *_: self._disk,
-            HistoryFile=lambda _: HistoryFile(None),
-            SystemNetwork=lambda *_, **__: network,
-        ):
-            built = _GuestServer(self._config, spawner, LogFeed())
-        await built.start()
+        parts = server.Parts(
+            clock=SwitchedClock(SimulatedClock(), self.switches),
+            ids=SeededIds(self._rng),
+            make_disk=lambda *_: self._disk,
+            make_history_file=lambda _: HistoryFile(None),
+            make_network=lambda *_, **__: network,
+        )
+        await _GuestServer(self._config, spawner, LogFeed(), parts).start()
 
     def _fail(self, error: BaseException) -> None:
         self.log(f"server failed: {error!r}")

@@ -53,6 +53,9 @@ class MemoryDisk:
         # Each name's previous content, kept until its rename or removal is durable.
         self._replaced: dict[str, _Content | None] = {}
 
+    def close(self) -> None:
+        """Do nothing: the files stay in memory for the server's next start."""
+
     def lock(self) -> None:
         """Discard unfinished staged files, and sync the directory."""
         self.free(self.staged_bytes)
