@@ -11,9 +11,10 @@ any other test runner too:
 servers, everything may be called from tests with or without an event loop. `snapshots` lets
 servers begin with the state of a snapshot file.
 
-Request faults are declared in `faults` and injected by a `proxy`. Server faults are in
-`servers`, and use signals and `switches`. `schedules` draws both kinds, `simulated`
-runs everything in virtual time, and `relay` breaks TCP connections of any protocol.
+Request faults are declared in `faults` and injected by a `proxy`; those of connections and watches
+have their classes in `watch_faults`. Server faults are in `servers`, and use signals and
+`switches`. `schedules` draws both kinds, `simulated` runs everything in virtual time, and `relay`
+breaks TCP connections of any protocol.
 
 `nodestate test` needs no test code. A `testbed` starts `programs` again and again from one state,
 with `stubs` on their `PATH`. `runs` and `daemons` play one of the `trials`, `end_states` compares

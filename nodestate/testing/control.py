@@ -20,7 +20,7 @@ from aiohttp import web
 from nodestate.errors import NodestateError
 from nodestate.model.encoding import encode_json
 from nodestate.testing.faults import check_count, check_seconds
-from nodestate.testing.proxy import RequestFault
+from nodestate.testing.proxy import ProxyFault
 from nodestate.testing.testbed import SPEED, Testbed
 
 REQUESTS_KEPT_MAX: Final = 10_000
@@ -105,7 +105,7 @@ class Control:
             raise ValueError(f"fault={fault!r}: no such fault has begun and not ended")
         block, value = self._begun.pop(fault)
         block.__exit__(None, None, None)
-        return {"hits": value.hits} if isinstance(value, RequestFault) else {}
+        return {"hits": value.hits} if isinstance(value, ProxyFault) else {}
 
     def _beginning(
         self, make: Callable[..., AbstractContextManager[Any]]

@@ -16,7 +16,14 @@ from urllib.parse import urlsplit
 from nodestate.client.sync import LoopThread
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import take_free_ports
-from nodestate.testing.proxy import Exchange, Proxy, RequestFault, plain_answer
+from nodestate.testing.proxy import (
+    Exchange,
+    Proxy,
+    ProxyFault,
+    RequestFault,
+    plain_answer,
+)
+from nodestate.testing.watch_faults import Cut, NewIndex, Stale, Stall
 
 EXCHANGES_KEPT_MAX: Final = 40
 """The latest requests, which are shown below a test that failed."""
@@ -71,7 +78,7 @@ class HttpFaults:
     def __init__(self, run: Callable[[Awaitable[Any]], Any], *proxies: Proxy) -> None:
         self.run = run
         self._proxies = proxies
-        self.request_faults: list[RequestFault] = []
+        self.request_faults: list[ProxyFault] = []
         self.before_request: Callable[[Exchange], Awaitable[None]] | None = None
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
         self.key_salt = ""
@@ -115,38 +122,34 @@ class HttpFaults:
         check_seconds(seconds)
         return self._breaking(which, delay_s=seconds)
 
-    def cut(self) -> AbstractContextManager[RequestFault]:
+    def cut(self) -> AbstractContextManager[ProxyFault]:
         """Close all connections, and new ones at once."""
-        return self._breaking({}, kind="cut", is_due=False)
+        return self._breaking_watches(Cut())
 
-    def stall(self) -> AbstractContextManager[RequestFault]:
+    def stall(self) -> AbstractContextManager[ProxyFault]:
         """Silence the open watches, and close them when the block ends; new ones work."""
-        return self._breaking({}, kind="stall", is_due=False)
+        return self._breaking_watches(Stall())
 
-    def new_index(self) -> AbstractContextManager[RequestFault]:
+    def new_index(self) -> AbstractContextManager[ProxyFault]:
         """Close open watches, and show another cluster whose indexes are a million higher."""
-        return self._breaking({}, kind="new_index", is_due=False)
+        return self._breaking_watches(NewIndex())
 
     @fault_block
     def stale(
         self, seconds: float | timedelta = 10, *, required: bool = True
-    ) -> Iterator[RequestFault]:
+    ) -> Iterator[ProxyFault]:
         """At the end, wait for a read with `stale`, and give it its first answer again."""
-        check_seconds(seconds := in_seconds(seconds))
-        with self._breaking(Which(required=required), kind="stale", is_due=False) as it:
-            yield it
-            it.is_due = not it.ended.is_set()
-            self.run(self._spread(it))
+        seconds = in_seconds(seconds)
+        check_seconds(seconds)
+        fault = Stale()
+        with self._breaking_watches(fault):
+            yield fault
+            fault.is_due = not fault.ended.is_set()
+            self.run(self._strike(fault))
             with suppress(TimeoutError):
-                self.run(asyncio.wait_for(it.ended.wait(), seconds))
-
-    async def _spread(self, fault: RequestFault) -> None:
-        if not self._proxies:
-            raise ValueError(f"{fault.kind}: not with the setting http or TLS")
-        for proxy in self._proxies:
-            proxy.faults = self.request_faults
-            for passage in proxy.passages.values():
-                passage.suffer(fault)
+                self.run(asyncio.wait_for(fault.ended.wait(), seconds))
+        if required and fault.is_due:
+            self._expect_hit(fault, fault.name)
 
     @fault_block
     def _breaking(self, which: Which, **effect: Any) -> Iterator[RequestFault]:
@@ -155,36 +158,62 @@ class HttpFaults:
         options: dict[str, Any] = {**which}
         is_required = options.pop("required", True)
         fault = RequestFault(**options, **effect)
+        with self._in_force(fault):
+            yield fault
+        if is_required:
+            self._expect_hit(fault, options or "any kind")
+
+    @fault_block
+    def _breaking_watches(self, fault: ProxyFault) -> Iterator[ProxyFault]:
+        __tracebackhide__ = True
+        with self._in_force(fault):
+            self.run(self._strike(fault))
+            yield fault
+
+    @contextmanager
+    def _in_force(self, fault: ProxyFault) -> Iterator[None]:
+        __tracebackhide__ = True
         if not self.request_faults:
             self._seen.clear()
         self.request_faults.append(fault)
         try:
-            if fault.kind:
-                self.run(self._spread(fault))
-            yield fault
+            yield
         finally:
             self.run(self.end_request_fault(fault))
-        if is_required and fault.is_due and not fault.hits:
+
+    async def _strike(self, fault: ProxyFault) -> None:
+        """Let the fault act on every open connection."""
+        if not self._proxies:
+            raise ValueError(f"{fault.name}: not with the setting http or TLS")
+        for proxy in self._proxies:
+            proxy.faults = self.request_faults
+            for passage in proxy.passages.values():
+                fault.strike(passage)
+
+    def _expect_hit(self, fault: ProxyFault, wanted: object) -> None:
+        __tracebackhide__ = True
+        if not fault.hits:
             seen = ", ".join(tuple(self._seen)) or "none"
             raise AssertionError(
-                f"the fault hit no request of {options or fault.kind or 'any kind'},"
+                f"the fault hit no request of {wanted},"
                 f" so it tested nothing (required=False allows that); the last requests: {seen}"
             )
 
-    async def end_request_fault(self, fault: RequestFault) -> None:
+    async def end_request_fault(self, fault: ProxyFault) -> None:
         if fault in self.request_faults:
             self.request_faults.remove(fault)
         await fault.end()
 
     async def _choose(self, exchange: Exchange) -> RequestFault | None:
-        method, path = exchange.method, exchange.path
         exchange.key_salt = self.key_salt
         self.exchanges.append(exchange)
-        self._seen.append(f"{method} {path}")
+        self._seen.append(f"{exchange.method} {exchange.path}")
         if self.before_request is not None:
             await self.before_request(exchange)
-        newest_first = self.request_faults[::-1]
-        return next((one for one in newest_first if one.takes(method, path)), None)
+        for fault in self.request_faults[::-1]:
+            if isinstance(fault, RequestFault) and fault.takes(exchange):
+                return fault
+        return None
 
 
 class FaultProxy(HttpFaults):

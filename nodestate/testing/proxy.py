@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from hashlib import sha256
 from http.client import responses
-from typing import Final
+from typing import ClassVar, Final
 from urllib.parse import parse_qsl
+
+from typing_extensions import override
 
 from nodestate.config.settings import split_address
 from nodestate.testing.indexes import IN_JSON, raised, real_request, shifted_head
@@ -36,14 +38,43 @@ _CHUNKED: Final = re.compile(rb"(?im)^transfer-encoding:.*chunked")
 _EXPECT: Final = re.compile(rb"(?im)^expect:[ \t]*100-continue\r\n")
 _UPGRADE: Final = re.compile(rb"(?im)^upgrade:[ \t]*websocket")
 _KEY: Final = re.compile(rb"(?im)^idempotency-key:[ \t]*([!-~]{1,255})[ \t]*\r\n")
-_OK: Final = (b"HTTP/1.0 200", b"HTTP/1.1 200")
 _JSON: Final = re.compile(rb"(?im)^content-type:.*json")
 _BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 
 @dataclass(eq=False, kw_only=True)
-class RequestFault:
-    """A fault for some requests; `hits` lists those it hit, like `POST /v1/jobs`."""
+class ProxyFault:
+    """A fault that the proxies inject; `hits` lists the requests it hit, like `POST /v1/jobs`.
+
+    The methods are called on the proxies' event loop. A subclass overrides those it needs.
+    """
+
+    name: ClassVar[str] = ""
+    """The name of the fixtures' method, for messages."""
+    shifts_indexes: ClassVar[bool] = False
+    """Whether the proxies show another cluster during the fault; see `indexes`."""
+    hits: list[str] = field(default_factory=list)
+    ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
+
+    def strike(self, passage: "Passage") -> None:
+        """Act on a connection that is open when the fault begins, or becomes due."""
+
+    def on_connection(self, passage: "Passage") -> None:
+        """Act on a new connection."""
+
+    def on_request(self, passage: "Passage") -> None:
+        """Act on a connection's new request, before the server gets it."""
+
+    def on_answer(self, exchange: "Exchange", piece: bytes) -> None:
+        """Note a piece of an answer that was sent to the client."""
+
+    async def end(self) -> None:
+        self.ended.set()
+
+
+@dataclass(eq=False, kw_only=True)
+class RequestFault(ProxyFault):
+    """Delays or drops the requests that match, or replaces their answers."""
 
     method: str | None = None
     path: str = "*"
@@ -55,47 +86,25 @@ class RequestFault:
     """Sent in place of the server's answer; then the connection is closed."""
     before_answer: Callable[[], Awaitable[None]] | None = None
     """Is awaited when the server has handled the request."""
-    hits: list[str] = field(default_factory=list)
-    ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
-    kind: str = ""
-    """`cut`, `stall`, `new_index` or `stale`: see `_Passage.suffer`. None `takes` requests."""
-    is_due: bool = True
-    """Whether it is to hit a request: of those kinds only `stale`, at its end."""
-    stalled: list[asyncio.StreamWriter] = field(default_factory=list, repr=False)
-    """For `stall`: the clients that get nothing more."""
-    firsts: dict[str, "Exchange"] = field(default_factory=dict, repr=False)
-    """For `stale`: the first read of each subject; their answers share `room_bytes`."""
-    room_bytes: int = HELD_BYTES_MAX
 
-    def takes(self, method: str, path: str) -> bool:
+    def takes(self, exchange: "Exchange") -> bool:
         """Say whether the fault hits this request, and count the request."""
-        if self.kind or (self.method is not None and self.method.upper() != method):
+        if self.method is not None and self.method.upper() != exchange.method:
             return False
-        if not fnmatchcase(path, self.path) or len(self.hits) == self.times:
+        if not fnmatchcase(exchange.path, self.path) or len(self.hits) == self.times:
             return False
         if self.skip:
             self.skip -= 1
             return False
-        self.hits.append(f"{method} {path}")
+        self.hits.append(f"{exchange.method} {exchange.path}")
         return True
 
-    def keep(self, read: "Exchange", piece: bytes) -> None:
-        """Collect the first good answer to each stale read, while there is room."""
-        if read.is_stale and not read.is_stream and piece.startswith(_OK):
-            self.firsts.setdefault(read.subject, read)
-        if self.firsts.get(read.subject) is read:
-            read.kept += piece
-            self.room_bytes -= len(piece)
-            if self.room_bytes < 0:
-                self.firsts.pop(read.subject).kept.clear()
-
+    @override
     async def end(self) -> None:
         """Release held requests, and await the writes: none may reach the next test."""
-        self.ended.set()
-        for writer in self.stalled:
-            writer.close()
+        await super().end()
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S_MAX):
                 for write in self.writes:
@@ -131,6 +140,10 @@ class Exchange:
         """Say whether the client waits for the answer, or for more of a stream."""
         is_streaming = self.is_stream and self.status == "200"
         return (is_streaming or not self.status) and self.is_connected()
+
+    @property
+    def is_open_watch(self) -> bool:
+        return self.is_watch and self.is_open
 
     def note_answer(self, piece: bytes) -> None:
         if not self.status and (line := _STATUS_LINE.match(piece)):
@@ -177,8 +190,8 @@ class Proxy:
     """Listens at `front` for the server at `back`; both are `host:port`."""
 
     def __init__(self, front: str, back: str, choose: ChooseFault) -> None:
-        self.faults: list[RequestFault] = []
-        self.passages: dict[asyncio.Task[None], _Passage] = {}
+        self.faults: list[ProxyFault] = []
+        self.passages: dict[asyncio.Task[None], Passage] = {}
         self.name = front
         self._front = split_address(front)
         self.back = split_address(back)
@@ -187,8 +200,9 @@ class Proxy:
         self._opening = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def having(self, kind: str) -> list[RequestFault]:
-        return [fault for fault in self.faults if fault.kind == kind]
+    @property
+    def shifts_indexes(self) -> bool:
+        return any(fault.shifts_indexes for fault in self.faults)
 
     async def listen(self) -> None:
         """Accept connections; safe to call twice."""
@@ -231,9 +245,9 @@ class Proxy:
     def _accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        if self.having("cut"):
-            writer.close()
-        passage = _Passage(reader, writer, self)
+        passage = Passage(reader, writer, self)
+        for fault in self.faults:
+            fault.on_connection(passage)
         task = asyncio.create_task(passage.serve())
         self.passages[task] = passage
         task.add_done_callback(self.passages.pop)
@@ -248,17 +262,17 @@ class Proxy:
         task.add_done_callback(self._tasks.discard)
 
 
-class _Passage:
+class Passage:
     """A client's connection, and the proxy's matching connection to the server."""
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, proxy: Proxy
     ) -> None:
-        self._exchange = Exchange(proxy.name, "", "", "")
+        self.exchange = Exchange(proxy.name, "", "", "")
         self._reader = reader
-        self._writer = writer
+        self.client = writer
         self._proxy = proxy
-        self._is_stalled = False
+        self.is_stalled = False
         self._server: asyncio.StreamWriter | None = None
         self._answers: asyncio.Task[None] | None = None
 
@@ -268,7 +282,7 @@ class _Passage:
                 while await self._pass_request():
                     pass
             with suppress(OSError):
-                while self._is_stalled and await self._reader.read(PIECE_BYTES):
+                while self.is_stalled and await self._reader.read(PIECE_BYTES):
                     pass
             # The client may have closed only its own direction, and still be reading.
             if self._server is not None and self._answers is not None:
@@ -279,31 +293,17 @@ class _Passage:
         finally:
             self._hang_up_on_server()
 
-    def suffer(self, fault: RequestFault) -> None:
-        """Act on a fault that has begun, or become due."""
-        exchange, first = self._exchange, fault.firsts.get(self._exchange.subject)
-        is_watching = exchange.is_watch and exchange.is_open
-        if fault.kind == "cut" or (fault.kind == "new_index" and is_watching):
-            self._writer.close()
-        elif fault.kind == "stall" and is_watching:
-            self._is_stalled = True
-            fault.stalled.append(self._writer)
-        elif first and fault.is_due and exchange.is_open and not fault.hits:
-            fault.hits.append(f"{exchange.method} {exchange.path}")
-            self._send(bytes(first.kept).replace(b"\n", b"\nConnection: close\r\n", 1))
-            self._writer.close()
-            fault.ended.set()
-
     def _is_connected(self) -> bool:
-        is_gone = self._reader.at_eof() or self._writer.is_closing()
-        return not (is_gone or self._is_stalled)
+        is_gone = self._reader.at_eof() or self.client.is_closing()
+        return not (is_gone or self.is_stalled)
 
-    def _send(self, piece: bytes) -> None:
-        if not (self._is_stalled or self._writer.is_closing()):
-            self._exchange.note_answer(piece)
-            self._writer.write(piece)
-            for fault in self._proxy.having("stale"):
-                fault.keep(self._exchange, piece)
+    def send(self, piece: bytes) -> None:
+        """Send a piece of an answer to the client, unless it is stalled or gone."""
+        if not (self.is_stalled or self.client.is_closing()):
+            self.exchange.note_answer(piece)
+            self.client.write(piece)
+            for fault in self._proxy.faults:
+                fault.on_answer(self.exchange, piece)
 
     async def _pass_request(self) -> bool:
         """Handle one request, and say whether another can follow."""
@@ -312,14 +312,15 @@ class _Passage:
         # When a probe is sent depends on time, so it would shift the count of requests.
         if line is not None and PROBE_HEADER.encode() not in head:
             method, path, query = (part.decode("latin-1") for part in line.groups())
-            self._exchange = Exchange(self._proxy.name, method, path, query)
-            self._exchange.is_connected = self._is_connected
-            fault = await self._proxy.choose(self._exchange)
-            for stale in self._proxy.having("stale"):
-                self.suffer(stale)
-            if self._proxy.having("new_index") and not _UPGRADE.search(head):
+            self.exchange = Exchange(self._proxy.name, method, path, query)
+            self.exchange.is_connected = self._is_connected
+            fault = await self._proxy.choose(self.exchange)
+            for one in self._proxy.faults:
+                one.on_request(self)
+            if self._proxy.shifts_indexes and not _UPGRADE.search(head):
+                # Only a request that is held whole can be rewritten.
                 fault = fault or RequestFault()
-            if salt := self._exchange.key_salt.encode():
+            if salt := self.exchange.key_salt.encode():
                 head = _KEY.sub(lambda key: _salted(key[1], salt), head)
             if fault:
                 done = asyncio.Event()
@@ -348,7 +349,7 @@ class _Passage:
         # On a new connection, the first bytes that come are the answer to this request.
         self._hang_up_on_server()
         if _EXPECT.search(head):
-            self._writer.write(b"HTTP/1.1 100 Continue" + _HEAD_END)
+            self.client.write(b"HTTP/1.1 100 Continue" + _HEAD_END)
         head, body = _EXPECT.sub(b"", head), bytearray()
         async with aclosing(self._body(head)) as pieces:
             async for piece in pieces:
@@ -361,24 +362,24 @@ class _Passage:
                     await fault.ended.wait()
         if fault.is_forwarded:
             answers, self._server = await asyncio.open_connection(*self._proxy.back)
-            is_shifted = bool(self._proxy.having("new_index"))
+            is_shifted = self._proxy.shifts_indexes
             self._server.write(real_request(head, body) if is_shifted else head + body)
             first = await answers.readline()
             if fault.before_answer is not None:
                 await fault.before_answer()
             if fault.answer is None:
                 # The fault may have ended while the server waited.
-                is_shifted &= bool(self._proxy.having("new_index"))
+                is_shifted = is_shifted and self._proxy.shifts_indexes
                 if is_shifted:
                     first += await answers.readuntil(_HEAD_END)
-                self._send(shifted_head(first, head) if is_shifted else first)
+                self.send(shifted_head(first, head) if is_shifted else first)
                 shifts = is_shifted and bool(_JSON.search(first))
                 self._answers = asyncio.create_task(self._pass_answers(answers, shifts))
                 return True
         answer = fault.answer or b""
         if head.startswith(b"HEAD "):
             answer = b"".join(answer.partition(_HEAD_END)[:2])
-        self._send(answer)
+        self.send(answer)
         return False
 
     async def _body(self, head: bytes) -> AsyncGenerator[bytes, None]:
@@ -408,15 +409,15 @@ class _Passage:
             while piece := await answers.read(PIECE_BYTES):
                 while shifts and piece[-1] not in b",]}\n" and not answers.at_eof():
                     piece += await answers.read(PIECE_BYTES)  # the rest of an index
-                is_shifted = shifts and self._proxy.having("new_index")
-                self._send(IN_JSON.sub(raised, piece) if is_shifted else piece)
-                await self._writer.drain()
+                is_shifted = shifts and self._proxy.shifts_indexes
+                self.send(IN_JSON.sub(raised, piece) if is_shifted else piece)
+                await self.client.drain()
                 # A new cluster always breaks a stream, and tools check when they reconnect.
                 has_fallen = shifts and not is_shifted and IN_JSON.search(piece)
-                if has_fallen and self._exchange.is_stream and piece.endswith(b"\n"):
+                if has_fallen and self.exchange.is_stream and piece.endswith(b"\n"):
                     break
-        if not self._is_stalled:
-            self._writer.close()
+        if not self.is_stalled:
+            self.client.close()
 
     def _hang_up_on_server(self) -> None:
         if self._answers is not None:
