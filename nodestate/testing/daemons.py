@@ -1,11 +1,11 @@
 """Plays a tool that never ends: keeps it up, gives it something to do, and breaks its view."""
 
 import asyncio
+import math
 import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
 from typing import Final
 
 from nodestate.testing.end_states import POLL_S, Expectation
@@ -14,7 +14,7 @@ from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
 from nodestate.testing.stubs import as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
-from nodestate.testing.trials import OF_DAEMONS, OF_REQUESTS, Injector, is_write
+from nodestate.testing.trials import End, Injector, is_write
 
 WATCHING_S: Final = 0.5
 """A tool with an open watch is at rest once it has done nothing new for so long."""
@@ -29,12 +29,10 @@ class DaemonRun:
     def __init__(self, testbed: Testbed, tool: Tool, seen: Injector) -> None:
         self._testbed = testbed
         self._tool = tool
-        self._trial = seen.trial
         self._seen = seen
         self._program: Program | None = None
         self._endings: list[Ran] = []
         self._start_at_s = 0.0
-        self._fault = ExitStack()
         self._held: deque[Future[None]] = deque()
         self._other_write_count = 0
         self._recent: list[Exchange] = []
@@ -46,35 +44,29 @@ class DaemonRun:
 
     def play(self, expected: Expectation | None, limit_s: float) -> Played:
         """Run until the state is as expected, or the time is over."""
-        cluster, fault, began_s = self._testbed.cluster, self._trial.fault, now_s()
-        cluster.before_request = self._note
-        if fault == "crash":
-            self._seen.act = self._crash
+        seen = self._seen
+        began_s = now_s()
+        self._testbed.cluster.before_request = self._note
+        seen.crash_tool = self._crash
         other = None
         try:
-            with self._fault:
-                if fault == "new_index":
-                    self._fault.enter_context(cluster.new_index())
-                if fault == "stale":
-                    self._fault.enter_context(cluster.stale(seconds=limit_s))
-                self._until(self._is_at_rest, limit_s)
-                if self._tool.meanwhile and self._seen.exchanges:
-                    other = self._run_other()
-                if fault in ("cut", "down"):
-                    self._end_fault()
-                fed_s = now_s()
-                is_in_time = self._until_done(expected, limit_s)
-                # Calls by the clock match the first run's for a moment: let them differ.
-                if expected and is_in_time and not fault:
-                    self._until(lambda: False, now_s() - fed_s)
-                if fault == "stale":
-                    with suppress(AssertionError):  # no stale read has come
-                        self._end_fault()
-                        self._seen.hit = OF_DAEMONS[fault]
-                        is_in_time = self._until_done(expected, limit_s)
-                self._stop()  # while a stalled watch is still silent
+            seen.begin(limit_s)
+            self._until(self._is_at_rest, limit_s)
+            if self._tool.meanwhile and seen.exchanges:
+                other = self._run_other()
+            if seen.ends is End.WITH_MEANWHILE:
+                self._end_fault()
+            fed_s = now_s()
+            is_in_time = self._until_done(expected, limit_s)
+            # Calls by the clock match the first run's for a moment: let them differ.
+            if expected and is_in_time and seen.is_clean:
+                self._until(lambda: False, now_s() - fed_s)
+            if seen.ends is End.WHEN_CAUGHT_UP:
+                self._end_fault()
+                if seen.hit:
+                    is_in_time = self._until_done(expected, limit_s)
         finally:
-            self._stop()
+            self._stop()  # while a stalled watch is still silent
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
         ending = f"the command {'restarts and runs' if is_restarted else 'runs on'}"
@@ -83,9 +75,7 @@ class DaemonRun:
         return Played(ran, ending, is_restarted, other, self._other_write_count)
 
     def _run_other(self) -> Ran:
-        # Only `kill` takes the leader, and a follower may lag behind the tool's writes.
-        server = "follower" if self._trial.fault == "kill" else "leader"
-        with self._testbed.other_proxy(server) as proxy:
+        with self._testbed.other_proxy(self._seen.meanwhile_server) as proxy:
             proxy.before_request = self._hold
             other = self._testbed.start(self._tool.meanwhile, address=proxy.url)
             try:
@@ -99,39 +89,26 @@ class DaemonRun:
 
     def _pass_write(self) -> None:
         """Let a write of `-meanwhile` go once the tool is ready for it."""
-        trial = self._trial
+        seen = self._seen
         self._testbed.cluster.leader()  # `-meanwhile` is to meet no election
-        if not (self._seen.hit and trial.fault in ("cut", "stall", "down")):
+        if not (seen.hit and seen.blinds_daemon):
             self._until(self._is_at_rest, HOLD_S_MAX)
         self._other_write_count += 1
-        if trial.write == self._other_write_count and trial.fault != "stale":
-            self._strike()
+        seen.before_meanwhile_write(self._other_write_count)
+        if seen.hit and seen.kills_daemon:
+            self._stop()
+            self._start_at_s = math.inf
         self._forget_requests()
         self._held.popleft().set_result(None)
 
-    def _strike(self) -> None:
-        fault, cluster = self._trial.fault, self._testbed.cluster
-        if fault == "cut":
-            self._fault.enter_context(cluster.cut())
-        elif fault == "stall":
-            self._fault.enter_context(cluster.stall())
-        elif fault == "new_index":
-            self._fault.close()
-        elif fault == "down":
-            self._stop()
-            self._start_at_s = float("inf")
-        if fault in OF_DAEMONS:
-            self._seen.hit = OF_DAEMONS[fault].format(self._trial.write)
-
     def _end_fault(self) -> None:
         self._start_at_s = 0.0
-        self._fault.close()
+        self._seen.end()
         self._forget_requests()
 
     def _until_done(self, expected: Expectation | None, limit_s: float) -> bool:
         def has_caught_up() -> bool:
-            is_due = self._trial.fault in OF_REQUESTS and not self._seen.hit
-            if expected is None or is_due or not self._is_at_rest():
+            if expected is None or self._seen.awaits_request or not self._is_at_rest():
                 return False
             self._news_s = now_s()  # else look again after the next pause
             state = testbed.states.look()[0] | as_records(testbed.stubs.calls)
@@ -153,7 +130,7 @@ class DaemonRun:
             if self._program is not None and self._program.has_ended():
                 self._stop()
                 self._start_at_s = now_s() + RESTART_S
-                if not self._trial.fault:
+                if self._seen.is_clean:
                     self._endings[-1].expect_success("the command")
             if self._program is None and now_s() >= self._start_at_s:
                 if self._endings and self._endings[-1].exit_code != 0:

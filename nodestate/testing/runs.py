@@ -11,7 +11,7 @@ from nodestate.testing.end_states import EndState
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Testbed
-from nodestate.testing.trials import Injector, Trial
+from nodestate.testing.trials import Injector, Trial, injector_for
 
 HOLD_S_MAX: Final = 10.0
 """How long a write is held back for `-meanwhile`, which may wait for the tool's lock."""
@@ -74,13 +74,13 @@ def observed_run(
     """Reset the testbed, play a run, and look at what it has left."""
     cluster, began_s = testbed.cluster, now_s()
     testbed.reset()
-    seen = Injector(cluster, trial)
+    seen = injector_for(cluster, trial)
     cluster.before_request = seen.before_request
-    try:
-        played = play(seen)
-    finally:
-        cluster.before_request = None
-        seen.close()
+    with seen.undo:
+        try:
+            played = play(seen)
+        finally:
+            cluster.before_request = None
     cluster.heal()
     calls, code = [*testbed.stubs.calls], played.ran.exit_code
     state = testbed.states.at_rest() | as_records(calls)
@@ -124,7 +124,7 @@ class ScriptPlayer:
         return Played(ran, ran.ending)
 
     def play(self, seen: Injector, limit_s: float) -> Played:
-        testbed, tool, trial = self._testbed, self._tool, seen.trial
+        testbed, tool = self._testbed, self._tool
         others: list[Program] = []
         program = Future[Program]()  # its first write may come before its handle
 
@@ -136,13 +136,14 @@ class ScriptPlayer:
             others.append(other)
             await asyncio.to_thread(other.has_ended, self._hold_s)
 
+        seen.crash_tool = crash
+        seen.begin(limit_s)
         with ExitStack() as stack:
-            if trial.fault == "meanwhile":
+            if seen.runs_meanwhile:
                 address = stack.enter_context(testbed.other_proxy("leader")).url
                 stack.callback(lambda: [one.finish() for one in others])
-                seen.act, limit_s = run_other, limit_s + self._hold_s
-            elif trial.fault == "crash":
-                seen.act = crash
+                seen.run_meanwhile = run_other
+                limit_s += self._hold_s
             program.set_result(testbed.start(tool.command))
             ran = program.result().finish(limit_s)
             other = others[0].finish(CLEAN_S_MAX) if others else None

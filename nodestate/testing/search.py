@@ -9,20 +9,15 @@ from nodestate.testing.daemons import DaemonRun
 from nodestate.testing.end_states import EndState, Expectation, counted
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
-from nodestate.testing.servers import READY_S_MAX
 from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
-from nodestate.testing.trials import FAULTS, OF_DAEMONS, SLOW_DRAIN_S, Injector, Trial
+from nodestate.testing.trials import FAULTS, CleanRuns, Injector, Limit, Trial
 
 HANG_S_MIN: Final = 30.0
 HANG_FACTOR: Final = 5
 """By default a run hangs if it takes so many times as long as without faults."""
-STALL_S: Final = 90.0
-"""By default for a daemon whose watch is silent, which it notices only after the watch's wait."""
 DAEMON_WRITES_MAX: Final = 10
 """Of a daemon's first run, which is long and may be full of writes by the clock."""
-ELECTION_S: Final = 2.0
-RETRY_S: Final = 0.5
 CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
 DIFFERENCES_TOLD_MAX: Final = 3
@@ -101,16 +96,24 @@ class Search:
         self._limit_s = self._tool.timeout_s or max(HANG_S_MIN, HANG_FACTOR * slowest_s)
 
     def trials(self, faults: Iterable[str]) -> list[Trial]:
-        by_fault = {fault: self._trials(fault) for fault in faults}
+        runs = self._clean["alone"]
+        first, second = runs[:2]
+        clean = CleanRuns(
+            write_count=self.write_count,
+            meanwhile_write_count=first.played.other_write_count,
+            reads=first.seen.reads | second.seen.reads,
+            drain_writes=first.seen.drain_writes,
+            has_drained=any(one.maintenance.drained for one in runs),
+            has_stale_read=any(one.is_stale for one in first.seen.exchanges),
+        )
+        by_fault = {fault: FAULTS[fault].trials(fault, clean) for fault in faults}
         self._idle_faults = [fault for fault, some in by_fault.items() if not some]
         return [trial for some in by_fault.values() for trial in some]
 
     def estimate_s(self, trial: Trial) -> float:
         """Guess how long a trial takes if it finds nothing."""
         run = self._clean["alone"][1]
-        slow_s = SLOW_DRAIN_S * run.maintenance.drained
-        more_s = {"kill": ELECTION_S, "slow_drain": slow_s, "fail_read": slow_s / 3}
-        return run.seconds + more_s.get(trial.fault, RETRY_S)
+        return run.seconds + FAULTS[trial.fault].delay_s(run.maintenance.drained)
 
     def play(self, trial: Trial) -> Result:
         """Play a trial; a finding counts only if it comes again."""
@@ -146,27 +149,6 @@ class Search:
         if self._changed_files:
             yield f"files, which are not reset between runs: {', '.join(self._changed_files)}"
 
-    def _trials(self, fault: str) -> list[Trial]:
-        runs = self._clean["alone"]
-        if fault == "fail_read":
-            reads = runs[0].seen.reads | runs[1].seen.reads
-            return [
-                Trial(fault, write, number, path)
-                for (write, path), count in reads.items()
-                for number in (1, 2)
-                # A slow drain makes a tool ask again.
-                if number <= count + (write in runs[0].seen.drain_writes)
-                and write <= self.write_count
-            ]
-        count = self.write_count
-        if fault == "slow_drain":
-            count = int(any(one.maintenance.drained for one in runs))
-        elif fault == "stale":
-            count = int(any(one.is_stale for one in runs[0].seen.exchanges))
-        elif fault in OF_DAEMONS:
-            count = runs[0].played.other_write_count
-        return [Trial(fault, number + 1) for number in range(count)]
-
     def _judge(self, trial: Trial) -> Result:
         run = self._run(trial)
         played, text = run.played, _what_happened(trial, run)
@@ -175,7 +157,7 @@ class Search:
         if not run.seen.hit:
             return result._replace(verdict="unreached")
         self._has_other_failed |= bool(played.other and played.other.exit_code)
-        early, found = ([], []) if played.is_hung else self._harms(trial, run)
+        early, found = ([], []) if played.is_hung else self._harms(run)
         if harms := early + found:
             more = len(harms) - DIFFERENCES_TOLD_MAX
             harms[DIFFERENCES_TOLD_MAX:] = [f"and {more} more"] if more > 0 else []
@@ -190,18 +172,18 @@ class Search:
             result = result._replace(verdict="failed", left_behind=left)
         if not (is_wrong or early):
             return result
-        is_basic = trial.fault in FAULTS
+        is_basic = FAULTS[trial.fault].is_basic
         result = result._replace(text=text, needs_opt_in=is_basic and not is_wrong)
         counts = self._is_strict or (is_basic and is_wrong)
         return result._replace(verdict="finding" if counts else "warning")
 
-    def _harms(self, trial: Trial, run: Run) -> tuple[list[str], list[str]]:
+    def _harms(self, run: Run) -> tuple[list[str], list[str]]:
         """Return the harms on the way, and those of the end state.
 
         More clean runs are asked first: two may agree by chance, as on a node that they choose.
         """
         orders: tuple[Order, ...]
-        orders = ("before", "after") if trial.fault == "meanwhile" else ("alone",)
+        orders = ("before", "after") if run.seen.runs_meanwhile else ("alone",)
         while True:
             clean = [one for order in orders for one in self._clean[order]]
             expected = [self._expected[order] for order in orders]
@@ -233,13 +215,10 @@ class Search:
 
     def _run(self, trial: Trial | None, order: Order = "alone") -> Run:
         testbed, tool, limit_s = self._testbed, self._tool, self._limit_s
-        fault = trial and trial.fault
-        if fault in ("slow_drain", "fail_read"):
-            limit_s += SLOW_DRAIN_S * self._clean["alone"][0].maintenance.drained
-        elif fault == "kill":  # on a busy machine, the server is away for long
-            limit_s += READY_S_MAX
-        elif fault == "stall":
-            limit_s = tool.timeout_s or STALL_S
+        if trial is not None:
+            drained_count = self._clean["alone"][0].maintenance.drained
+            limit = Limit(limit_s, tool.timeout_s, drained_count)
+            limit_s = FAULTS[trial.fault].limit_s(limit)
 
         def play(seen: Injector) -> Played:
             if tool.daemon:

@@ -1,70 +1,48 @@
-"""The faults of the search, and how one of them is put into a program's requests.
+"""The faults of the search. Each is a row of `FAULTS`, and a class that puts it into a run.
 
-Runs are told apart by the number of the write that is hit. A program that waits makes a
-different number of reads each time, so a read is known by its path and the write before it.
+A trial names a fault and the number of the write that it hits. A program that waits makes a
+different number of reads in each run, so a read is named by its path and the write before it.
 """
 
 import re
 import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple
+from contextlib import ExitStack, suppress
+from enum import Enum, auto
+from typing import ClassVar, Final, NamedTuple
+
+from typing_extensions import override
 
 from nodestate.calls.problems import OUTCOME_UNKNOWN
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
-from nodestate.testing.servers import ServerFault
+from nodestate.testing.servers import READY_S_MAX, ServerFault
 
 REQUESTS_KEPT_MAX: Final = 1000
 SLOW_DRAIN_S: Final = 5.0
 HURRY_AFTER_S: Final = 1.0
-"""Under `fail_read`, a drain may end so long after the program has shown that it waits."""
-
-
-class _Kind(NamedTuple):
-    text: str
-    is_applied: bool = True
-    answer: bytes = b""
-
-
-FAULTS: Final = {
-    "lose_answers": _Kind("answer lost"),
-    "lose_requests": _Kind("request lost", is_applied=False),
-    "503": _Kind(
-        "answered 503",
-        is_applied=False,
-        answer=plain_answer(503, "No cluster leader", {"X-Nodestate-Outcome": "none"}),
-    ),
-    "504": _Kind(
-        "applied but answered 504",
-        answer=plain_answer(504, OUTCOME_UNKNOWN, {"X-Nodestate-Outcome": "unknown"}),
-    ),
-    "kill": _Kind("leader killed before its answer"),
-}
-"""The faults of a write that every program gets, those first that find the most."""
-OF_REQUESTS: Final = FAULTS | {
-    "fail_read": FAULTS["503"],
-    "crash": _Kind("the command killed before its answer"),
-    "meanwhile": _Kind("held back while -meanwhile ran"),
-}
-OF_DAEMONS: Final = {
-    "cut": "connections cut from write {} of -meanwhile to its end",
-    "stall": "open watches fell silent before write {} of -meanwhile",
-    "new_index": "indexes began anew before write {} of -meanwhile",
-    "down": "the command was dead from write {} of -meanwhile to its end",
-    "stale": "a stale read got its first answer again",
-}
+"""Under `fail_read`, slow drains end this long after the tool has shown that it waits."""
+STALL_S: Final = 90.0
+"""The default limit under `stall`: a daemon notices a silent watch only after the watch's wait."""
+ELECTION_S: Final = 2.0
+RETRY_S: Final = 0.5
 
 _ONLY_ASKS: Final = re.compile(
     r"/v1/(jobs/parse|validate/job|search(/fuzzy)?|job/.*/plan|nodes/preview|node-rule/.*/test)"
 )
+"""Paths that take a PUT or a POST, but change nothing."""
 _IDS: Final = re.compile(r"\b(\d{10}-)?[0-9a-f]{8}(-[0-9a-f]{4,12})*\b")
+
+Action = Callable[[], Awaitable[None]]
+ReadPlace = tuple[int, str]
+"""The number of writes before a read, and the read's path with `*` in place of ids."""
 
 
 class Trial(NamedTuple):
-    """A fault, and the write that it hits, counted from 1.
+    """A fault's name, and the number of the write that it hits, counted from 1.
 
-    `fail_read` hits the first or second `read` of a `path` after so many writes.
+    A fault of reads hits read number `read` (1 or 2) of `path` after `write` writes.
     """
 
     fault: str
@@ -83,86 +61,452 @@ def is_write(exchange: Exchange) -> bool:
     return not (is_read or _ONLY_ASKS.fullmatch(exchange.path))
 
 
-class Injector:
-    """Notes a run's requests, and breaks one. `act` does what a fault does beside that."""
+# How a fault begins and ends
 
-    def __init__(self, cluster: Cluster, trial: Trial | None) -> None:
+
+class End(Enum):
+    """When a fault ends in a daemon's run."""
+
+    WITH_RUN = auto()
+    WITH_MEANWHILE = auto()
+    WHEN_CAUGHT_UP = auto()
+    """Once the daemon has reached the expected state, which it must then reach again."""
+
+
+class Injector:
+    """Records the requests of one run. Each subclass also puts one fault into the run."""
+
+    ends: ClassVar[End] = End.WITH_RUN
+    blinds_daemon: ClassVar[bool] = False
+    """Whether a daemon sees no change once the fault has hit, so that nobody waits for it."""
+    kills_daemon: ClassVar[bool] = False
+    """Whether a daemon is dead from the hit to the fault's end."""
+    meanwhile_server: ClassVar[str] = "leader"
+    """Where `-meanwhile` writes in a daemon's run; a follower may lag behind the tool's writes."""
+    runs_meanwhile: ClassVar[bool] = False
+    """Whether the fault runs `-meanwhile` in the middle of a script's run."""
+
+    def __init__(self, cluster: Cluster, trial: Trial | None, text: str = "") -> None:
+        self.is_clean = trial is None
+        self.trial = trial or Trial("", 0)
         self.exchanges: list[Exchange] = []
         self.write_count = 0
-        self.reads: Counter[tuple[int, str]] = Counter()
-        """How often each path was read after each number of writes."""
+        self.reads: Counter[ReadPlace] = Counter()
         self.drain_writes: set[int] = set()
+        """The numbers of the writes that went to a node's drain."""
         self.hit = ""
-        self.act: Callable[[], Awaitable[None]] | None = None
-        self._request_count = 0
+        """What the fault has hit, for the report; empty until then."""
+        self.undo = ExitStack()
+        """Closing this ends the fault; that happens at the run's end, at the latest."""
+        self.crash_tool: Action | None = None
+        self.run_meanwhile: Action | None = None
+        """The player of the run sets these two, since it owns the processes."""
         self._cluster = cluster
-        self.trial = trial = trial or Trial("", 0)
-        self._hurry: threading.Timer | None = None
-        if trial.fault == "kill":
-            self.act = self._kill_leader
-        if trial.fault == "slow_drain":
-            self.hit = f"each drain took {SLOW_DRAIN_S:g} s"
-        self._slow_down()
+        self._text = text
+        self._request_count = 0
+
+    @property
+    def awaits_request(self) -> bool:
+        """Say whether the fault has yet to hit a request, so that a daemon's run must go on."""
+        return False
+
+    def begin(self, limit_s: float) -> None:
+        """Act before the tool starts; `limit_s` is the run's time limit."""
+
+    def before_meanwhile_write(self, number: int) -> None:
+        """Act in a daemon's run, while a write of `-meanwhile` is held back."""
+
+    def end(self) -> None:
+        """End the fault before the run's end, at the moment that `ends` names."""
+        self.undo.close()
 
     async def before_request(self, exchange: Exchange) -> None:
+        """Record a request of the tool, and let the fault act; runs on the proxies' loop."""
         self._request_count += 1
         if len(self.exchanges) < REQUESTS_KEPT_MAX:
             self.exchanges.append(exchange)
-        is_hit = self._is_write_hit if is_write(exchange) else self._is_read_hit
-        if not is_hit(exchange):
-            return
-        kind = OF_REQUESTS[self.trial.fault]
-        self.hit = f"request {self._request_count}, {exchange.method} {exchange.path}, {kind.text}"
-        if self.trial.fault == "meanwhile":
-            assert self.act is not None
-            await self.act()
-            return
-        fault = RequestFault(times=1, is_forwarded=kind.is_applied, answer=kind.answer)
-        fault.before_answer = self.act
+        if is_write(exchange):
+            self.write_count += 1
+            if exchange.path.endswith("/drain"):
+                self.drain_writes.add(self.write_count)
+            await self._before_write(exchange)
+        else:
+            place = self.write_count, _IDS.sub("*", exchange.path)
+            if place in self.reads or len(self.reads) < REQUESTS_KEPT_MAX:
+                self.reads[place] += 1
+            await self._before_read(exchange, place)
+
+    async def _before_write(self, exchange: Exchange) -> None:
+        """Act on a write of the tool, which is counted already."""
+
+    async def _before_read(self, exchange: Exchange, place: ReadPlace) -> None:
+        """Act on a read of the tool, which is counted already."""
+
+
+class _AtRequest(Injector):
+    """Hits one request of the tool: by default, the write that the trial names."""
+
+    @property
+    @override
+    def awaits_request(self) -> bool:
+        return not self.hit
+
+    @override
+    async def _before_write(self, exchange: Exchange) -> None:
+        if self.write_count == self.trial.write:
+            await self._hit(exchange)
+
+    async def _hit(self, exchange: Exchange) -> None:
+        request = f"{exchange.method} {exchange.path}"
+        self.hit = f"request {self._request_count}, {request}, {self._text}"
+        await self._strike()
+
+    async def _strike(self) -> None:
+        raise NotImplementedError
+
+    def _break_request(
+        self,
+        *,
+        is_applied: bool,
+        answer: bytes = b"",
+        before_answer: Action | None = None,
+    ) -> None:
+        """Have the proxy send `answer` for the request at hand, and close the connection."""
+        fault = RequestFault(
+            times=1, is_forwarded=is_applied, answer=answer, before_answer=before_answer
+        )
         self._cluster.request_faults.append(fault)
 
-    def close(self) -> None:
-        self._stop_hurry()
-        self._cluster.delay_stops(0)
 
-    def _is_write_hit(self, exchange: Exchange) -> bool:
-        self.write_count += 1
-        if exchange.path.endswith("/drain"):
-            self.drain_writes.add(self.write_count)
-        self._slow_down()
+class _LostAnswer(_AtRequest):
+    @override
+    async def _strike(self) -> None:
+        self._break_request(is_applied=True)
+
+
+class _LostRequest(_AtRequest):
+    @override
+    async def _strike(self) -> None:
+        self._break_request(is_applied=False)
+
+
+class _NoLeader(_AtRequest):
+    @override
+    async def _strike(self) -> None:
+        answer = plain_answer(503, "No cluster leader", {"X-Nodestate-Outcome": "none"})
+        self._break_request(is_applied=False, answer=answer)
+
+
+class _UnknownOutcome(_AtRequest):
+    @override
+    async def _strike(self) -> None:
+        answer = plain_answer(504, OUTCOME_UNKNOWN, {"X-Nodestate-Outcome": "unknown"})
+        self._break_request(is_applied=True, answer=answer)
+
+
+class _KilledLeader(_AtRequest):
+    meanwhile_server = "follower"
+
+    @override
+    async def _strike(self) -> None:
+        self._break_request(is_applied=True, before_answer=self._kill_leader)
+
+    async def _kill_leader(self) -> None:
+        """Kill the leader, and start it again at once, as a service manager would."""
+        servers = self._cluster.servers
+        fault = ServerFault("kill")
+        await servers.begin(fault, await servers.find("leader"))
+        await servers.end(fault)
+
+
+class _Crash(_AtRequest):
+    @override
+    async def _strike(self) -> None:
+        self._break_request(is_applied=True, before_answer=self.crash_tool)
+
+
+class _HeldForMeanwhile(_AtRequest):
+    runs_meanwhile = True
+
+    @override
+    async def _strike(self) -> None:
+        assert self.run_meanwhile is not None
+        await self.run_meanwhile()
+
+
+class _SlowDrain(Injector):
+    @override
+    def begin(self, limit_s: float) -> None:
+        self.hit = self._text.format(SLOW_DRAIN_S)
+        self._cluster.delay_stops(SLOW_DRAIN_S)
+        self.undo.callback(self._cluster.delay_stops, 0)
+
+
+class _FailedRead(_NoLeader):
+    """Answers one read with 503, while drains are slow.
+
+    Slow drains expose a tool that takes the error for "no work is left", but cost seconds in each
+    run. So they end early once the tool repeats a read, which shows that it waits. The tool's
+    next write makes them slow again.
+    """
+
+    _hurry: threading.Timer | None = None
+
+    @override
+    def begin(self, limit_s: float) -> None:
+        self._delay_stops(SLOW_DRAIN_S)
+        self.undo.callback(self._delay_stops, 0)
+
+    @override
+    async def _before_write(self, exchange: Exchange) -> None:
+        self._delay_stops(SLOW_DRAIN_S)
+
+    @override
+    async def _before_read(self, exchange: Exchange, place: ReadPlace) -> None:
         trial = self.trial
-        is_of_writes = trial.fault in OF_REQUESTS and not trial.read
-        return is_of_writes and trial.write == self.write_count
-
-    def _is_read_hit(self, exchange: Exchange) -> bool:
-        trial, place = self.trial, (self.write_count, _IDS.sub("*", exchange.path))
-        if place in self.reads or len(self.reads) < REQUESTS_KEPT_MAX:
-            self.reads[place] += 1
-        if trial.fault != "fail_read":
-            return False
         count = self.reads[place]
-        # Slow drains cost seconds in each run. Who asks again waits, and needs none.
-        if place == (trial.write, trial.path):
+        is_at_place = place == (trial.write, trial.path)
+        if is_at_place:
             is_waiting = count > trial.read
         else:
             is_waiting = count > 1 and trial.write != self.write_count
         if is_waiting and self._hurry is None:
             self._hurry = threading.Timer(HURRY_AFTER_S, self._cluster.delay_stops, [0])
             self._hurry.start()
-        return place == (trial.write, trial.path) and count == trial.read
+        if is_at_place and count == trial.read:
+            await self._hit(exchange)
 
-    def _slow_down(self) -> None:
-        if self.trial.fault in ("slow_drain", "fail_read"):
-            self._stop_hurry()
-            self._cluster.delay_stops(SLOW_DRAIN_S)
-
-    def _stop_hurry(self) -> None:
+    def _delay_stops(self, seconds: float) -> None:
         if self._hurry is not None:
             self._hurry.cancel()
             self._hurry = None
+        self._cluster.delay_stops(seconds)
 
-    async def _kill_leader(self) -> None:
-        """Kill the leader, and start it again at once, as a service manager would."""
-        servers, fault = self._cluster.servers, ServerFault("kill")
-        await servers.begin(fault, await servers.find("leader"))
-        await servers.end(fault)
+
+class _AtMeanwhileWrite(Injector):
+    """Hits a daemon just before the write of `-meanwhile` that the trial names."""
+
+    @override
+    def before_meanwhile_write(self, number: int) -> None:
+        if number == self.trial.write:
+            self._strike()
+            self.hit = self._text.format(number)
+
+    def _strike(self) -> None:
+        """Do to the cluster what the fault does, if anything."""
+
+
+class _Cut(_AtMeanwhileWrite):
+    ends = End.WITH_MEANWHILE
+    blinds_daemon = True
+
+    @override
+    def _strike(self) -> None:
+        self.undo.enter_context(self._cluster.cut())
+
+
+class _Stall(_AtMeanwhileWrite):
+    blinds_daemon = True
+
+    @override
+    def _strike(self) -> None:
+        self.undo.enter_context(self._cluster.stall())
+
+
+class _NewIndex(_AtMeanwhileWrite):
+    """Raises the indexes from the run's start, so that they can fall when the fault hits."""
+
+    @override
+    def begin(self, limit_s: float) -> None:
+        self.undo.enter_context(self._cluster.new_index())
+
+    @override
+    def _strike(self) -> None:
+        self.undo.close()
+
+
+class _Down(_AtMeanwhileWrite):
+    ends = End.WITH_MEANWHILE
+    blinds_daemon = True
+    kills_daemon = True
+
+
+class _Stale(Injector):
+    """Keeps answers from the run's start, and repeats one after the daemon has caught up."""
+
+    ends = End.WHEN_CAUGHT_UP
+
+    @override
+    def begin(self, limit_s: float) -> None:
+        self.undo.enter_context(self._cluster.stale(seconds=limit_s))
+
+    @override
+    def end(self) -> None:
+        with suppress(AssertionError):  # no stale read has come
+            super().end()
+            self.hit = self._text
+
+
+# Which trials a fault has
+
+
+class CleanRuns(NamedTuple):
+    """What the tool did in the runs without faults."""
+
+    write_count: int
+    meanwhile_write_count: int
+    reads: Counter[ReadPlace]
+    drain_writes: set[int]
+    has_drained: bool
+    has_stale_read: bool
+
+
+def _each_write(fault: str, clean: CleanRuns) -> list[Trial]:
+    return [Trial(fault, number + 1) for number in range(clean.write_count)]
+
+
+def _each_meanwhile_write(fault: str, clean: CleanRuns) -> list[Trial]:
+    return [Trial(fault, number + 1) for number in range(clean.meanwhile_write_count)]
+
+
+def _once_if_drained(fault: str, clean: CleanRuns) -> list[Trial]:
+    return [Trial(fault, 1)] if clean.has_drained else []
+
+
+def _once_if_stale(fault: str, clean: CleanRuns) -> list[Trial]:
+    return [Trial(fault, 1)] if clean.has_stale_read else []
+
+
+def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
+    trials = []
+    for (write, path), count in clean.reads.items():
+        if write > clean.write_count:
+            continue
+        trials.append(Trial(fault, write, 1, path))
+        # A slow drain makes a tool read again, even if one read was enough in the clean runs.
+        if count > 1 or write in clean.drain_writes:
+            trials.append(Trial(fault, write, 2, path))
+    return trials
+
+
+# The table
+
+
+class Limit(NamedTuple):
+    """What a fault's time limit is computed from."""
+
+    usual_s: float
+    timeout_s: float | None
+    """The flag `-timeout`, if it was given."""
+    drained_count: int
+
+
+def _limit_with_slow_drains(limit: Limit) -> float:
+    return limit.usual_s + SLOW_DRAIN_S * limit.drained_count
+
+
+class Needs(NamedTuple):
+    """The flags of `nodestate test` that a fault needs, and those that rule it out."""
+
+    text: str = ""
+    flags: tuple[str, ...] = ()
+    without: tuple[str, ...] = ()
+
+
+_DAEMON: Final = Needs("-daemon and -meanwhile", ("daemon", "meanwhile"))
+
+
+class Fault(NamedTuple):
+    """One fault of the search."""
+
+    text: str
+    """What the report says of a run that was hit; the injector fills in a `{}`."""
+    injector: type[Injector]
+    trials: Callable[[str, CleanRuns], list[Trial]] = _each_write
+    limit_s: Callable[[Limit], float] = lambda limit: limit.usual_s
+    delay_s: Callable[[int], float] = lambda _: RETRY_S
+    """Guesses, from the number of drained nodes, how much longer the fault makes a run."""
+    needs: Needs = Needs()
+    hits_reads: bool = False
+    """Whether the fault's trials name a read."""
+    is_basic: bool = False
+    """Whether the first release of the search had the fault. Only these fail a plain search."""
+
+
+FAULTS: Final = {
+    "lose_answers": Fault("answer lost", _LostAnswer, is_basic=True),
+    "lose_requests": Fault("request lost", _LostRequest, is_basic=True),
+    "503": Fault("answered 503", _NoLeader, is_basic=True),
+    "504": Fault("applied but answered 504", _UnknownOutcome, is_basic=True),
+    "kill": Fault(
+        "leader killed before its answer",
+        _KilledLeader,
+        # On a busy machine, the server is away for long.
+        limit_s=lambda limit: limit.usual_s + READY_S_MAX,
+        delay_s=lambda _: ELECTION_S,
+        is_basic=True,
+    ),
+    "slow_drain": Fault(
+        "each drain took {:g} s",
+        _SlowDrain,
+        _once_if_drained,
+        limit_s=_limit_with_slow_drains,
+        delay_s=lambda drained_count: SLOW_DRAIN_S * drained_count,
+    ),
+    "fail_read": Fault(
+        "answered 503",
+        _FailedRead,
+        _first_two_reads,
+        limit_s=_limit_with_slow_drains,
+        delay_s=lambda drained_count: SLOW_DRAIN_S * drained_count / 3,
+        hits_reads=True,
+    ),
+    "crash": Fault(
+        "the command killed before its answer",
+        _Crash,
+        needs=Needs("-again", ("again",)),
+    ),
+    "meanwhile": Fault(
+        "held back while -meanwhile ran",
+        _HeldForMeanwhile,
+        needs=Needs("-meanwhile without -daemon", ("meanwhile",), without=("daemon",)),
+    ),
+    "cut": Fault(
+        "connections cut from write {} of -meanwhile to its end",
+        _Cut,
+        _each_meanwhile_write,
+        needs=_DAEMON,
+    ),
+    "stall": Fault(
+        "open watches fell silent before write {} of -meanwhile",
+        _Stall,
+        _each_meanwhile_write,
+        limit_s=lambda limit: limit.timeout_s or STALL_S,
+        needs=_DAEMON,
+    ),
+    "new_index": Fault(
+        "indexes began anew before write {} of -meanwhile",
+        _NewIndex,
+        _each_meanwhile_write,
+        needs=_DAEMON,
+    ),
+    "down": Fault(
+        "the command was dead from write {} of -meanwhile to its end",
+        _Down,
+        _each_meanwhile_write,
+        needs=Needs("-daemon, -meanwhile and -again", ("daemon", "meanwhile", "again")),
+    ),
+    "stale": Fault(
+        "a stale read got its first answer again", _Stale, _once_if_stale, needs=_DAEMON
+    ),
+}
+"""In the order in which they are tried. Of the basic ones, those that find most come first."""
+BASIC_FAULTS: Final = tuple(name for name, fault in FAULTS.items() if fault.is_basic)
+
+
+def injector_for(cluster: Cluster, trial: Trial | None) -> Injector:
+    """Return the injector of one run; without a trial, it only records the requests."""
+    if trial is None:
+        return Injector(cluster, None)
+    fault = FAULTS[trial.fault]
+    return fault.injector(cluster, trial, fault.text)

@@ -15,7 +15,7 @@ import pytest
 
 from cluster.bench.nomad import BOX, NOMAD, ROOT, missing_for_box
 from nodestate.local.processes import tied_group
-from nodestate.testing.trials import FAULTS
+from nodestate.testing.trials import BASIC_FAULTS
 from tests.fork_server import is_forking
 from tests.test_docs_for_python import examples
 
@@ -39,7 +39,7 @@ job "web" {
 """
 RUN_WEB = f"{NODESTATE} job run -wait ../web.hcl"
 UPDATE_WEB = f"{NODESTATE} job run -wait -var version=2 ../web.hcl"
-OF_DRAINS = {*FAULTS, "slow_drain", "fail_read", "crash", "meanwhile"}
+OF_DRAINS = {*BASIC_FAULTS, "slow_drain", "fail_read", "crash", "meanwhile"}
 
 
 def shell(*commands):
@@ -173,7 +173,7 @@ def test_a_command_passes_each_fault_without_giving_up(report, faults):
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.parametrize("report", ["controller"], indirect=True)
 def test_the_controller_of_the_manual_passes_each_fault(report):
-    faults = {*FAULTS, "fail_read", "crash", "cut", "stall", "new_index", "down"}
+    faults = {*BASIC_FAULTS, "fail_read", "crash", "cut", "stall", "new_index", "down"}
 
     assert runs(report, "finding") == []
     assert {one["Fault"] for one in runs(report, "passed")} == faults

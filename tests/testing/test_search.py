@@ -16,7 +16,7 @@ from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Search
 from nodestate.testing.testbed import running_testbed
-from nodestate.testing.trials import FAULTS, Trial
+from nodestate.testing.trials import BASIC_FAULTS, Trial
 from tests.cli.conftest import run_command
 from tests.local.running import is_alive
 from tests.waiting import until
@@ -104,7 +104,7 @@ def test_each_fault_hits_its_write_and_a_failure_is_no_finding(testbed):
     script = f'set -e; api search -d \'{{"Context": "all"}}\'; {CLOSE}; curl -s $NOMAD_ADDR/v1/nodes; {OPEN}'
     search = learnt(testbed, script)
 
-    results = [search.play(Trial(name, 2)) for name in FAULTS]
+    results = [search.play(Trial(name, 2)) for name in BASIC_FAULTS]
 
     assert search.write_count == 2
     assert {one.verdict for one in results} == {"failed"}
@@ -191,7 +191,9 @@ def test_without_a_clean_run_there_is_no_judgement(testbed, script, check, said)
 def test_a_command_without_a_write_gets_only_failed_reads(testbed, script):
     search = learnt(testbed, script)
 
-    assert [one.fault for one in search.trials([*FAULTS, "fail_read"])] == ["fail_read"]
+    assert [one.fault for one in search.trials([*BASIC_FAULTS, "fail_read"])] == [
+        "fail_read"
+    ]
 
 
 def test_the_users_token_is_not_passed_on_and_no_proxy_is_asked(testbed):
@@ -253,8 +255,8 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
         testbed, "; ".join(again.format(x, n) for n, x in enumerate(writes))
     )
     # Each write gets another fault in each attempt.
-    names = [*FAULTS] * 2
-    trials = [Trial(names[attempt % len(FAULTS) + n], n) for n in range(1, 5)]
+    names = [*BASIC_FAULTS] * 2
+    trials = [Trial(names[attempt % len(BASIC_FAULTS) + n], n) for n in range(1, 5)]
 
     assert [search.play(one).verdict for one in trials] == ["passed"] * 4
 
@@ -263,6 +265,6 @@ def test_our_own_dispatch_has_no_finding(testbed):
     search = Search(testbed, Tool([*NODESTATE, "job", "dispatch", "backup"]))
     search.learn()
 
-    results = [search.play(one) for one in search.trials(FAULTS)]
+    results = [search.play(one) for one in search.trials(BASIC_FAULTS)]
 
     assert [x.text for x in results if x.verdict not in ("passed", "failed")] == []

@@ -9,7 +9,7 @@ import pytest
 
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.proxy import Exchange
-from nodestate.testing.trials import OF_DAEMONS, Trial
+from nodestate.testing.trials import Trial
 from tests.testing.fake_testbed import Bed
 
 TIMEOUT_S = 8
@@ -268,8 +268,9 @@ def test_each_write_of_the_other_command_gets_each_fault(make_bed, query, more):
     search = make_bed(daemon).search
     search.learn()
 
-    each = [f"{x}@{n}" for x in ("cut", "stall", "new_index", "down") for n in (1, 2)]
-    assert [one.name for one in search.trials(OF_DAEMONS)] == each + more
+    faults = ["cut", "stall", "new_index", "down"]
+    each = [f"{x}@{n}" for x in faults for n in (1, 2)]
+    assert [one.name for one in search.trials([*faults, "stale"])] == each + more
 
 
 def test_renewals_of_a_lock_are_no_writes(make_bed):

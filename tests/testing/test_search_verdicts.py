@@ -10,7 +10,7 @@ import pytest
 from nodestate.testing import testbed
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.search import Result
-from nodestate.testing.trials import FAULTS, Trial
+from nodestate.testing.trials import BASIC_FAULTS, Trial
 from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import SECOND_REFUSED, Bed
 
@@ -155,7 +155,7 @@ def test_each_write_gets_each_fault_and_a_request_that_only_asks_gets_none():
 
     bed = Bed(program)
     bed.search.learn()
-    texts = [bed.search.play(Trial(name, 1)).text for name in FAULTS]
+    texts = [bed.search.play(Trial(name, 1)).text for name in BASIC_FAULTS]
 
     names = [one.name for one in bed.search.trials(["kill", "503"])]
     assert names == ["kill@1", "kill@2", "503@1", "503@2"]

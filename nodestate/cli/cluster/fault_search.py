@@ -93,10 +93,11 @@ def _test(session: Session) -> int:
     )
     only = _replayed(session)
     named = args.faults.split(",") if args.faults else []
-    faults = _faults(session, [only[0]] if only else named)
+    faults = _faults(session, [only.fault] if only else named)
     # A command line of an earlier release keeps its exit code.
-    new_faults = {*named, *(only or ())[:1]} - {*trials.FAULTS}
-    is_strict = bool(new_faults) or any(getattr(args, one) for one in _OF_TOOL)
+    asked = [*named, only.fault] if only else named
+    has_new_fault = any(name not in trials.BASIC_FAULTS for name in asked)
+    is_strict = has_new_fault or any(getattr(args, one) for one in _OF_TOOL)
     _write_junit(session, [])  # a bad path should not show only after the search
     nodes_default = 0 if args.snapshot else NODES_DEFAULT
     node_count = nodes_default if args.nodes is None else args.nodes
@@ -121,7 +122,7 @@ def _test(session: Session) -> int:
                 f"{_NO_WRITE} It is now run again; Ctrl-C stops that."
             ),
         )
-        planned = [trials.Trial(*only)] if only else searching.trials(faults)
+        planned = [only] if only else searching.trials(faults)
         results = list(_play(session, searching, planned[: args.runs or RUNS_DEFAULT]))
     return _report(session, searching, results, len(planned) - len(results))
 
@@ -175,36 +176,44 @@ def _stubs(session: Session) -> list[str]:
 
 def _faults(session: Session, named: Sequence[str]) -> list[str]:
     """Return the faults that are named, or all that the flags allow."""
-    from nodestate.testing.trials import FAULTS, OF_DAEMONS  # noqa: PLC0415  keeps help quick
+    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
 
-    args = session.args
-    is_fed = args.daemon and args.meanwhile
-    needs = dict.fromkeys((*FAULTS, "slow_drain", "fail_read"), (True, "")) | {
-        "crash": (args.again, "-again"),
-        "meanwhile": (args.meanwhile and not args.daemon, "-meanwhile without -daemon"),
-        **dict.fromkeys(OF_DAEMONS, (is_fed, "-daemon and -meanwhile")),
-        "down": (is_fed and args.again, "-daemon, -meanwhile and -again"),
-    }
-    for name in (one for one in named if one != "all"):
-        if name not in needs:
-            raise session.refuse(f'No fault "{name}": there are {", ".join(needs)}')
-        if not needs[name][0]:
-            raise session.refuse(f'The fault "{name}" needs {needs[name][1]}')
+    given = {flag for flag, value in vars(session.args).items() if value}
+    allowed = [
+        name
+        for name, fault in FAULTS.items()
+        if given.issuperset(fault.needs.flags) and given.isdisjoint(fault.needs.without)
+    ]
+    for name in named:
+        if name == "all":
+            continue
+        if name not in FAULTS:
+            raise session.refuse(f'No fault "{name}": there are {", ".join(FAULTS)}')
+        if name not in allowed:
+            raise session.refuse(f'The fault "{name}" needs {FAULTS[name].needs.text}')
     if not named or "all" in named:
-        return [name for name, (is_allowed, _) in needs.items() if is_allowed]
+        return allowed
     return [*dict.fromkeys(named)]
 
 
-def _replayed(session: Session) -> tuple[str, int, int, str] | None:
+def _replayed(session: Session) -> "Trial | None":
+    """Return the trial that `-replay` names, if any; its fault may still be unknown."""
+    from nodestate.testing.trials import FAULTS, Trial  # noqa: PLC0415  keeps help quick
+
     if session.args.replay is None:
         return None
-    found = _TRIAL.fullmatch(session.args.replay)
-    fault, write, read, path = found.groups("") if found else ("all", "", "", "")
-    if fault == "all" or (not read if fault == "fail_read" else read or write == "0"):
-        raise session.refuse(
-            "-replay is a fault and a write, such as lose_answers@2 or fail_read@0.1:/v1/nodes"
-        )
-    return fault, int(write), int(read or 0), path
+    if found := _TRIAL.fullmatch(session.args.replay):
+        fault, write, read, path = found.groups("")
+        trial = Trial(fault, int(write), int(read or 0), path)
+        if fault in FAULTS and FAULTS[fault].hits_reads:
+            is_whole = trial.read > 0
+        else:
+            is_whole = trial.write > 0 and not trial.read
+        if is_whole and fault != "all":
+            return trial
+    raise session.refuse(
+        "-replay is a fault and a write, such as lose_answers@2 or fail_read@0.1:/v1/nodes"
+    )
 
 
 @contextmanager
