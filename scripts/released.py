@@ -44,7 +44,7 @@ WORDS_NOT_OFFERED: Final = {
     # The cluster's `reboot` reads the secrets.
     "test_agents": {".secrets"},
     # `nodestate test` and the fixtures pass these; they may change with its faults.
-    "nodestate.testing.running_cluster": {"hides_addresses="},
+    "nodestate.testing.running_cluster": {"hides_addresses=", "purged_nodes_rejoin="},
     "nodestate.agents.fates.Behaviour": {
         *(".delays_drain", "delays_drain="),
         *(".rejoins", "rejoins="),

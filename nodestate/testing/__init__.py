@@ -86,13 +86,15 @@ def running_cluster(
     settings: Mapping[str, Setting] | None = None,
     snapshot: Snapshot = None,
     hides_addresses: bool = False,
+    purged_nodes_rejoin: bool = True,
 ) -> "Iterator[Cluster]":
     """Run `count` servers until the block ends, or this process does.
 
     `settings` are those of a server's configuration file. `NODESTATE_*` variables of
     this process do not reach the servers. With a `snapshot` file, Nomad's or ours, they
     begin with its state, and simulated agents adopt its nodes; `hides_addresses` gives
-    those nodes reserved IP addresses.
+    those nodes reserved IP addresses. Without `purged_nodes_rejoin`, simulated agents do
+    not register a purged node again.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         directory = Path(name)
@@ -108,7 +110,12 @@ def running_cluster(
             # overlap.
             from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above
 
-            cluster = Cluster(processes, directory, rehearsal=rehearsal)
+            cluster = Cluster(
+                processes,
+                directory,
+                rehearsal=rehearsal,
+                purged_nodes_rejoin=purged_nodes_rejoin,
+            )
             with cluster.client:
                 try:
                     cluster.start()

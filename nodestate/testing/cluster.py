@@ -69,8 +69,12 @@ class Cluster(HttpFaults):
         *,
         poll_s: float = POLL_S,
         rehearsal: "Rehearsal | None" = None,
+        purged_nodes_rejoin: bool = True,
     ) -> None:
-        """Take servers, started or not; `checkpoint` writes into the directory."""
+        """Take servers, started or not; `checkpoint` writes into the directory.
+
+        With `purged_nodes_rejoin`, a simulated agent registers its node again after a purge.
+        """
         self.processes = processes
         self.urls = tuple(process.files.url for process in processes)
         self.token = "" if rehearsal is None else rehearsal.token
@@ -92,7 +96,7 @@ class Cluster(HttpFaults):
         self._secrets: dict[str, str] = {}
         self._fleets: list[_Fleet] = []
         """In the order of their addresses."""
-        self._purged_nodes_stay_away = False
+        self._purged_nodes_rejoin = purged_nodes_rejoin
         self._stop_delay_s = 0.0
         self._first_stops_ns: dict[str, int] = {}
 
@@ -407,7 +411,7 @@ class Cluster(HttpFaults):
         behaviour = Behaviour(
             speed=speed,
             delays_drain=self._delays_drain,
-            rejoins=lambda: not self._purged_nodes_stay_away,
+            rejoins=lambda: self._purged_nodes_rejoin,
         )
         agents = Agents(self.client, spec, behaviour, self.token)
         agents.start()

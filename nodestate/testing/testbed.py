@@ -53,7 +53,6 @@ class Testbed:
         self, cluster: Cluster, node_count: int, environment: Mapping[str, str]
     ) -> None:
         self.cluster = cluster
-        cluster._purged_nodes_stay_away = True  # noqa: SLF001  not offered to tests
         self.states = StateReader(self._read, has_acls=bool(cluster.token))
         self.stubs = Stubs(cluster, self._read)
         self._node_count = node_count
@@ -165,7 +164,11 @@ def running_testbed(
     with (
         ExitStack() as last,
         running_cluster(
-            SERVERS, settings=SETTINGS, snapshot=snapshot, hides_addresses=True
+            SERVERS,
+            settings=SETTINGS,
+            snapshot=snapshot,
+            hides_addresses=True,
+            purged_nodes_rejoin=False,
         ) as cluster,
     ):
         # Go's `CommandContext` ends `-serve` by SIGKILL. A dying server may still write.

@@ -5,6 +5,7 @@ import re
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from ipaddress import ip_address, ip_network
 from subprocess import PIPE, Popen
 
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.takeover.rehearsal import read_rehearsal, reserve_addresses
 from nodestate.testing import simulated_cluster
+from nodestate.testing.cluster import Cluster
 from nodestate.testing.control import Control
 from nodestate.testing.states import states_since
 from nodestate.testing.testbed import running_testbed
@@ -136,13 +138,16 @@ def test_after_a_rewind_nodes_keep_their_addresses_and_new_nodes_get_others():
         assert addresses(cluster) == before | {added.id: "198.18.0.4"}
 
 
-@pytest.mark.parametrize("is_testbed", [True, False])
+@pytest.mark.parametrize("rejoins", [True, False])
 @pytest.mark.parametrize("is_adopted", [True, False])
-def test_a_purged_node_stays_away_only_in_a_testbed(tmp_path, is_testbed, is_adopted):
+def test_a_purged_node_rejoins_unless_told_not_to(
+    tmp_path, monkeypatch, rejoins, is_adopted
+):
+    make = partial(Cluster, purged_nodes_rejoin=rejoins)
+    monkeypatch.setattr("nodestate.testing.simulated.cluster.Cluster", make)
     snapshot = save_fleet(tmp_path / "our.snap") if is_adopted else None
     with simulated_cluster(1, snapshot=snapshot, settings=SHORT_TTL) as cluster:
         nodes = cluster.client.nodes
-        cluster._purged_nodes_stay_away = is_testbed
         if not is_adopted:
             cluster.run_agents()
         node_id = nodes.list(filter='Status == "ready"')[0].id
@@ -150,7 +155,7 @@ def test_a_purged_node_stays_away_only_in_a_testbed(tmp_path, is_testbed, is_ado
         nodes.purge(node_id)
 
         time.sleep(30)
-        assert (node_id not in addresses(cluster)) is is_testbed
+        assert (node_id in addresses(cluster)) is rejoins
 
 
 @pytest.mark.slow
