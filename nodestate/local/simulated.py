@@ -1,7 +1,8 @@
-"""The simulated nodes of `up`, and silencing them from a terminal.
+"""The simulated nodes of `up`, and how another terminal silences or revives them.
 
-A terminal leaves a request as a file beside the data directories, and the keeper puts its
-answer next to it. Which nodes are silent is in no file.
+The nodes run in the keeper, which is the process of `up`. A terminal leaves its request as a file
+beside the data directories, and the keeper writes the answer next to that file. Only the keeper's
+memory records which nodes are silent.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ from nodestate.portable import allow_open_files
 FILES_SPARE: Final = 256
 ANSWER_S_MAX: Final = 3 * SETTLED_S_MAX
 _PATIENT: Final = Retries(rounds=20, deadline_s=SETTLED_S_MAX / 2)
-"""The replacements for a lost datacenter keep the servers and this process busy."""
+"""Many retries, since replacing a lost datacenter's work keeps the servers and the keeper busy."""
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -46,14 +47,18 @@ class _Answer(msgspec.Struct, frozen=True):
 async def running_fleet(
     cluster: LocalCluster, spec: FleetSpec, token: str = ""
 ) -> AsyncIterator[tuple[AgentFleet, Client]]:
-    """Run the nodes, and silence or revive them as terminals ask; at most once per keeper."""
+    """Run the simulated nodes during the block, and serve the requests of other terminals.
+
+    Yields the fleet and a client of the cluster. A keeper may call this only once.
+    """
     allow_open_files(connections_needed(spec) + FILES_SPARE)
     clients = [Client(one.url, token=token, retries=ONCE) for one in cluster.servers]
     fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
     client = Client(cluster.addresses, token=token, retries=_PATIENT)
     try:
         async with Client(cluster.addresses, token=token) as first:
-            await first.status.leader()  # with TLS, the fleet would fail only slowly
+            # Fail early: if the servers need TLS, the fleet would take long to give up.
+            await first.status.leader()
         async with fleet, client:
             cluster.requests_path.mkdir()
             serving = asyncio.create_task(_serve(cluster, client, fleet))
@@ -67,7 +72,7 @@ async def running_fleet(
 
 @asynccontextmanager
 async def simulated_nodes(cluster: LocalCluster, count: int) -> AsyncIterator[Welcome]:
-    """`up -nodes`: idle nodes in the default pool."""
+    """Run `count` idle nodes in the default pool, for `up -nodes`; yields their greeting."""
     spec = FleetSpec(node_count=count, seed="up")
     async with running_fleet(cluster, spec) as (fleet, _):
         name = fleet.agents[0].identity.name
@@ -85,7 +90,7 @@ async def _serve(cluster: LocalCluster, client: Client, fleet: AgentFleet) -> No
                 request = msgspec.json.decode(path.read_bytes(), type=_Request)
                 path.unlink()
             except FileNotFoundError:
-                continue  # its terminal has given up
+                continue  # the terminal has given up, and removed its request
             answer = await _carry_out(request, client, fleet)
             if not answer.has_failed:
                 cluster.say(answer.text)
@@ -93,6 +98,7 @@ async def _serve(cluster: LocalCluster, client: Client, fleet: AgentFleet) -> No
 
 
 async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _Answer:
+    """Silence or revive the simulated nodes that match; return the text for the terminal."""
     try:
         listed = await client.nodes.list(Query(consistent=True), filter=request.filter)
         named = {

@@ -1,6 +1,6 @@
 """Switches by which a test or a terminal isolates a running server, or skews its clock.
 
-Isolation happens in the server, not in a relay: with Raft's heartbeats going through the
+Isolation happens in the server, not in a relay: if Raft's heartbeats went through the
 test's process, a busy test or a debugger would cause elections.
 """
 
@@ -26,18 +26,21 @@ T = TypeVar("T")
 SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 """The environment variable that tells a server where its switches are."""
 FAULTS_NAME: Final = "faults.json"
-"""Beside the switches: the faults of all servers, as the keeper last saw them."""
+"""A file beside the switches, in which `up` lists the faults that each server has."""
 IN_ORDER_NAME: Final = "in-order"
-"""Beside them too: while this file exists, the scheduler tries nodes by id, not at random."""
+"""While this file exists beside the switches, the scheduler tries nodes by id, not at random."""
 _BYTES: Final = 16
 
 
 class Switches:
-    """Two numbers in a file that the server maps too, so changes apply at once."""
+    """Whether a server is isolated, and its clock's skew, as two numbers in a file.
+
+    The server maps the same file into its memory, so a change applies at once.
+    """
 
     def __init__(self, path: Path) -> None:
         with path.open("a+b") as file:
-            # Written, not sparse: on a full disk, a hole in a mapped file gives SIGBUS.
+            # Write the zeros: on a full disk, a write to a hole in a mapped file gives SIGBUS.
             os.write(file.fileno(), bytes(max(0, _BYTES - file.tell())))
             self._numbers = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
 
@@ -54,7 +57,7 @@ class Switches:
 
 
 def is_isolated(path: Path) -> bool:
-    """Read the first switch without making the file."""
+    """Say whether the switches at `path` isolate their server, without creating the file."""
     with suppress(FileNotFoundError):
         return any(path.read_bytes()[: _BYTES // 2])
     return False
@@ -153,6 +156,7 @@ def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
 
 
 def _fault_of(path: Path, name: str) -> str:
+    """Return the faults of the named server as one text; `path` is that of the switches."""
     with suppress(FileNotFoundError):
         text = path.with_name(FAULTS_NAME).read_bytes()
         faults = msgspec.json.decode(text, type=dict[str, list[str]])

@@ -1,4 +1,8 @@
-"""Plays a tool that never ends: keeps it up, gives it something to do, and breaks its view."""
+"""Runs a daemon: a tool that never ends by itself.
+
+The daemon is started again whenever it exits. `-meanwhile` makes changes for it to react to, and
+each write of `-meanwhile` is held back until the daemon is at rest.
+"""
 
 import asyncio
 import math
@@ -19,12 +23,12 @@ from nodestate.testing.trials import End, Injector, is_write
 WATCHING_S: Final = 0.5
 """A tool with an open watch is at rest once it has done nothing new for so long."""
 POLLING_S: Final = 1.5
-"""The same for a tool without one, if it has read since the last change."""
+"""The same for a tool without an open watch, if it has sent a request since the last change."""
 RESTART_S: Final = 0.2
 
 
 class DaemonRun:
-    """One run. Only `_note` and `_hold` are called on the proxies' event loops."""
+    """One run of a daemon. Only `_crash`, `_note` and `_hold` are called on the proxies' event loops."""
 
     def __init__(self, testbed: Testbed, tool: Tool, seen: Injector) -> None:
         self._testbed = testbed
@@ -36,14 +40,17 @@ class DaemonRun:
         self._held: deque[Future[None]] = deque()
         self._other_write_count = 0
         self._recent: list[Exchange] = []
-        """The requests that are open, and the last one."""
+        """The tool's latest request, and the earlier ones that were still open at that time."""
         self._kinds: set[tuple[str, str]] = set()
-        """Methods and paths of the requests since the last change from outside."""
+        """Methods and paths of the requests since the last write of `-meanwhile`."""
         self._news: tuple[int, int] | None = None
         self._news_s = now_s()
 
     def play(self, expected: Expectation | None, limit_s: float) -> Played:
-        """Run until the state is as expected, or the time is over."""
+        """Run the daemon and `-meanwhile`, until the state is as expected or `limit_s` is over.
+
+        The first run has no expectation yet, and takes the whole time.
+        """
         seen = self._seen
         began_s = now_s()
         self._testbed.cluster.before_request = self._note
@@ -58,7 +65,8 @@ class DaemonRun:
                 self._end_fault()
             fed_s = now_s()
             is_in_time = self._until_done(expected, limit_s)
-            # Calls by the clock match the first run's for a moment: let them differ.
+            # A daemon that calls a stand-in periodically matches the first run's count for a
+            # moment. Run on, so that the clean runs differ in that count, and it is ignored.
             if expected and is_in_time and seen.is_clean:
                 self._until(lambda: False, now_s() - fed_s)
             if seen.ends is End.WHEN_CAUGHT_UP:
@@ -66,7 +74,8 @@ class DaemonRun:
                 if seen.hit:
                     is_in_time = self._until_done(expected, limit_s)
         finally:
-            self._stop()  # while a stalled watch is still silent
+            # Before the fault ends: the end of `stall` would wake the daemon up.
+            self._stop()
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
         ending = f"the command {'restarts and runs' if is_restarted else 'runs on'}"
@@ -75,6 +84,7 @@ class DaemonRun:
         return Played(ran, ending, is_restarted, other, self._other_write_count)
 
     def _run_other(self) -> Ran:
+        """Run `-meanwhile` to its end, and let its writes through one at a time."""
         with self._testbed.other_proxy(self._seen.meanwhile_server) as proxy:
             proxy.before_request = self._hold
             other = self._testbed.start(self._tool.meanwhile, address=proxy.url)
@@ -88,9 +98,10 @@ class DaemonRun:
         return ran
 
     def _pass_write(self) -> None:
-        """Let a write of `-meanwhile` go once the tool is ready for it."""
+        """Wait until the tool is at rest, let the fault act, and release the oldest held write."""
         seen = self._seen
-        self._testbed.cluster.leader()  # `-meanwhile` is to meet no election
+        # Wait for a leader, so that an election does not hit `-meanwhile` too.
+        self._testbed.cluster.leader()
         if not (seen.hit and seen.blinds_daemon):
             self._until(self._is_at_rest, HOLD_S_MAX)
         self._other_write_count += 1
@@ -107,10 +118,13 @@ class DaemonRun:
         self._forget_requests()
 
     def _until_done(self, expected: Expectation | None, limit_s: float) -> bool:
+        """Wait until the tool has reached the expected state; say whether it did so in time."""
+
         def has_caught_up() -> bool:
             if expected is None or self._seen.awaits_request or not self._is_at_rest():
                 return False
-            self._news_s = now_s()  # else look again after the next pause
+            # If the state is still wrong, read it again only after another quiet period.
+            self._news_s = now_s()
             state = testbed.states.look()[0] | as_records(testbed.stubs.calls)
             if expected.compared(state, may_repeat=bool(self._endings)):
                 return False
@@ -120,11 +134,15 @@ class DaemonRun:
         return not self._seen.exchanges or self._until(has_caught_up, limit_s)
 
     def _passes_check(self) -> bool:
-        with self._testbed.other_proxy("leader") as proxy:  # not the tool's requests
+        # Through another proxy, or the check's requests would count as the tool's.
+        with self._testbed.other_proxy("leader") as proxy:
             return run_check(self._testbed, self._tool, 0, proxy.url).exit_code == 0
 
     def _until(self, is_so: Callable[[], object], limit_s: float) -> bool:
-        """Keep the tool up until something is so, or the time is over."""
+        """Wait up to `limit_s` for a condition, and say whether it was met.
+
+        Meanwhile, start the tool whenever it does not run and its next start is due.
+        """
         end_s = now_s() + limit_s
         while True:
             if self._program is not None and self._program.has_ended():
@@ -134,12 +152,12 @@ class DaemonRun:
                     self._endings[-1].expect_success("the command")
             if self._program is None and now_s() >= self._start_at_s:
                 if self._endings and self._endings[-1].exit_code != 0:
-                    self._testbed.cluster.free_locks()  # as their TTL would
+                    self._testbed.cluster.free_locks()  # in real life, their TTL would end them
                     self._forget_requests()
                 self._program = self._testbed.start(self._tool.command)
             if (is_met := bool(is_so())) or now_s() > end_s:
                 return is_met
-            time.sleep(POLL_S)  # nothing tells that a tool does nothing
+            time.sleep(POLL_S)  # no event signals that a tool is idle
 
     def _stop(self) -> None:
         if self._program is not None:
@@ -147,7 +165,11 @@ class DaemonRun:
             self._endings.append(program.finish())
 
     def _is_at_rest(self) -> bool:
-        """Say whether the tool has seen all; to repeat a request is to do nothing new."""
+        """Say whether the tool only waits or polls, and has done nothing new for a while.
+
+        Repeating a request or a call is nothing new. A tool whose latest request failed is not
+        at rest, and neither is one that awaits the answer to anything but a watch.
+        """
         news = len(self._kinds), len({one.text for one in self._testbed.stubs.calls})
         if news != self._news:
             self._news, self._news_s = news, now_s()
@@ -162,13 +184,14 @@ class DaemonRun:
         self._kinds, self._news = set(), None
 
     async def _note(self, exchange: Exchange) -> None:
-        # Renewals come by the clock, and would shift the numbers of the writes.
+        # Renewals of a lock are periodic, and would shift the numbers of the writes.
         if "lock-renew" not in exchange.query:
             self._recent = [*(one for one in self._recent if one.is_open), exchange]
             self._kinds.add((exchange.method, exchange.path))
             await self._seen.before_request(exchange)
 
     async def _hold(self, exchange: Exchange) -> None:
+        """Hold a write of `-meanwhile` back, until `_pass_write` releases it."""
         if is_write(exchange):
             released: Future[None] = Future()
             self._held.append(released)

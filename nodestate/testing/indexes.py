@@ -1,11 +1,16 @@
-"""What `new_index` changes in requests and answers: Raft indexes, and the cluster's id."""
+"""How the proxy shows another cluster during the fault `new_index`.
+
+Answers get their Raft indexes raised by `SHIFT`, and `other-` before the cluster's id. Requests
+get both changes undone.
+"""
 
 import re
 from typing import Final
 
 SHIFT: Final = 1_000_000
 
-# Only known keys: a task's `Config` may have a `ShardIndex`. Text has escaped quotes.
+# Only keys that are known to hold Raft indexes: a task's `Config` may have a `ShardIndex`.
+# JSON inside a string does not match, because its quotes are escaped.
 IN_JSON: Final = re.compile(
     rb'("(?:\w*(?:Modify|Create|Eval|AllocUpdate|Heartbeat)|Snapshot|Ready|Wanted|Next'
     rb'|First|Last|From|To)?Index"\s*:\s*)([1-9]\d*)'
@@ -17,7 +22,11 @@ _OTHER_ID: Final = re.compile(rb"(?im)^(x-nodestate-(?:index-)?cluster: )other-"
 
 
 def real_request(head: bytes, body: bytearray) -> bytes:
-    """Take the shift off, keeping the body's length; ask for no gzip and no chunks."""
+    """Return a request with the real indexes and cluster id, to be sent to the server.
+
+    The body is padded to its old length, so that `Content-Length` stays right. The request asks
+    for HTTP/1.0 and no compression, so that the answer is plain text that the proxy can rewrite.
+    """
     head = _OTHER_ID.sub(rb"\1", _IN_QUERY.sub(_lowered, head))
     head = re.sub(rb"(?im)^(accept-encoding|connection):.*\n", b"", head)
     sent = IN_JSON.sub(lambda found: _lowered(found).ljust(len(found[0])), body)
@@ -25,12 +34,18 @@ def real_request(head: bytes, body: bytearray) -> bytes:
 
 
 def shifted_head(head: bytes, request: bytes) -> bytes:
-    if not _REAL_ID.search(request):  # such a client takes no other cluster's answer
+    """Return an answer's head with raised indexes and the other cluster's id.
+
+    `Content-Length` is removed, since raised indexes make the body longer.
+    """
+    # A client that names the real cluster in its request would refuse another cluster's answer.
+    if not _REAL_ID.search(request):
         head = _REAL_ID.sub(rb"\g<0>other-", head)
     return _IN_HEADER.sub(raised, re.sub(rb"(?im)^content-length:.*\n", b"", head))
 
 
 def raised(found: re.Match[bytes]) -> bytes:
+    """Return a match of a name and an index, with `SHIFT` added to the index."""
     return b"%b%d" % (found[1], int(found[2]) + SHIFT)
 
 

@@ -1,4 +1,4 @@
-"""A user's program as a session that does not outlive the test, and how it has ended."""
+"""Runs a user's program in a process session of its own, which does not outlive the test."""
 
 import os
 import signal
@@ -12,21 +12,25 @@ from nodestate.clock import SystemClock
 from nodestate.errors import NodestateError, system_reason
 
 OUTPUT_BYTES_MAX: Final = 2048
-"""The end of a program's output, which is kept."""
+"""Only the last so many bytes of a program's output are kept."""
 OUTPUT_S_MAX: Final = 1.0
-"""The wait for that end: a daemon of the program may keep the pipe open."""
+"""The wait for the output after a program's exit; a child may keep the pipe open for ever."""
 _KILL_SESSION: Final = 'kill -s KILL -- "-$1"; pkill -KILL -s "$1"'
-"""`timeout` leaves the process group, and would find the real `ssh` once the stand-in is gone."""
+"""Kills a process group, and then its whole session.
+
+A child under `timeout` has a process group of its own. If it outlived the search, it would run
+the real `ssh` once the stand-in is gone.
+"""
 
 now_s: Final = SystemClock().monotonic_s
 
 
 class CannotJudgeError(NodestateError):
-    """The disk is full, or a program cannot be started, or fails without any fault."""
+    """The search cannot go on: the disk is full, or a program fails even without any fault."""
 
 
 class Ran(NamedTuple):
-    """How a program has ended; `exit_code` is `None` if it was killed for its time."""
+    """How a program has ended; `exit_code` is `None` if it was killed at its time limit."""
 
     exit_code: int | None
     output: str
@@ -47,7 +51,7 @@ class Ran(NamedTuple):
 
 
 class Program:
-    """Starts at once; its owner must call `finish`."""
+    """A running program. The constructor starts it, and the caller must call `finish`."""
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
         self._began_s, self._output = now_s(), bytearray()
@@ -76,11 +80,12 @@ class Program:
         return self._process.returncode is not None
 
     def crash(self) -> None:
+        """Kill the program's process group, without waiting."""
         with suppress(OSError):
             os.killpg(self._process.pid, signal.SIGKILL)
 
     def finish(self, limit_s: float = 0) -> Ran:
-        """Wait for the program's end, and then kill all of its session."""
+        """Wait up to `limit_s` for the program to exit, then kill every process of its session."""
         try:
             with self._killer:
                 self.has_ended(limit_s)
@@ -95,13 +100,18 @@ class Program:
 
 
 def _keep_end(pipe: IO[bytes], kept: bytearray) -> None:
+    """Read the pipe until it closes, and keep its last bytes in `kept`."""
     with pipe:
         while piece := pipe.read(1 << 16):
             kept[:] = (kept + piece)[-OUTPUT_BYTES_MAX:]
 
 
 def at_the_end(script: str, argument: str) -> "subprocess.Popen[bytes]":
-    """Run a script when the block ends, or this process does, even by SIGKILL."""
+    """Start a shell that runs `script`, with `argument` as `$1`, once its input is closed.
+
+    That happens when a `with` block around the result ends, or when this process dies, even by
+    SIGKILL.
+    """
     return subprocess.Popen(  # noqa: S603  our own scripts
         ["/bin/sh", "-c", f"read _; {script}", "nodestate: cleans up", argument],
         stdin=subprocess.PIPE,

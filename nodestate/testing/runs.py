@@ -14,12 +14,15 @@ from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Testbed
 from nodestate.testing.trials import Injector, Trial, injector_for
 
 HOLD_S_MAX: Final = 10.0
-"""How long a write is held back for `-meanwhile`, which may wait for the tool's lock."""
+"""The longest that a write is held back while the other command works.
+
+There must be a limit, since `-meanwhile` may wait for a lock that the held tool has.
+"""
 HINT_AFTER_S: Final = 15.0
 EXIT_CODE_VARIABLE: Final = "NODESTATE_TEST_EXIT_CODE"
 
 Order = Literal["alone", "before", "after"]
-"""When `-meanwhile` runs, in a run of a script without faults."""
+"""In a script's run without faults, `-meanwhile` runs not at all, before the tool, or after it."""
 
 
 class Tool(NamedTuple):
@@ -34,7 +37,10 @@ class Tool(NamedTuple):
 
 
 class Played(NamedTuple):
-    """How the programs of a run have ended; `ran` is the tool's last start."""
+    """How the programs of a run have ended.
+
+    `ran` is of the tool's last start, and `other` of `-meanwhile`. `ending` is for the report.
+    """
 
     ran: Ran
     ending: str
@@ -48,13 +54,20 @@ class Played(NamedTuple):
 
     @property
     def owes_state(self) -> bool:
-        """A tool that is run again must reach the clean state, whatever it says."""
+        """Say whether the end state must be that of a run without faults.
+
+        It must if the tool exited with 0 or was run again, unless `-meanwhile` failed.
+        """
         has_other_failed = self.other and self.other.exit_code
         return (self.ran.exit_code == 0 or self.is_restarted) and not has_other_failed
 
 
 class Run(NamedTuple):
-    """All that a verdict rests on; `seconds` include the reset."""
+    """Everything that the search knows of a finished run.
+
+    `seen` has the tool's requests, and `checked` is the result of `-check`. `seconds` include the
+    reset of the testbed.
+    """
 
     seen: Injector
     played: Played
@@ -71,7 +84,7 @@ def observed_run(
     trial: Trial | None,
     play: Callable[[Injector], Played],
 ) -> Run:
-    """Reset the testbed, play a run, and look at what it has left."""
+    """Reset the testbed, play a run, and collect the state and the calls that it has left."""
     cluster, began_s = testbed.cluster, now_s()
     testbed.reset()
     seen = injector_for(cluster, trial)
@@ -90,12 +103,13 @@ def observed_run(
 
 
 def run_check(testbed: Testbed, tool: Tool, code: int, address: str = "") -> Ran:
+    """Run the command of `-check`, and tell it that the tool has exited with `code`."""
     check = testbed.start(tool.check, address, **{EXIT_CODE_VARIABLE: str(code)})
     return check.finish(tool.timeout_s or CLEAN_S_MAX)
 
 
 class ScriptPlayer:
-    """Plays a tool that ends by itself."""
+    """Runs a script: a tool that ends by itself, unlike a daemon."""
 
     def __init__(self, testbed: Testbed, tool: Tool) -> None:
         self._testbed = testbed
@@ -104,7 +118,10 @@ class ScriptPlayer:
         self.on_long_run: Callable[[], None] = lambda: None
 
     def play_clean(self, order: Order, limit_s: float) -> Played:
-        """Of two commands, the second may refuse to work, as a second copy would."""
+        """Run the tool without faults, and `-meanwhile` before or after it, as `order` says.
+
+        Whichever runs second may fail: a second copy of a tool may rightly refuse to work.
+        """
         testbed, tool = self._testbed, self._tool
         if order == "before":
             other = testbed.run(tool.meanwhile, CLEAN_S_MAX)
@@ -117,16 +134,18 @@ class ScriptPlayer:
             ran = testbed.run(tool.command, limit_s)
         finally:
             hint.cancel()
-        self.on_long_run = lambda: None  # it has ended once
+        self.on_long_run = lambda: None  # the tool has ended once, so no more hints
         if order == "after":
             testbed.states.at_rest()
             testbed.run(tool.meanwhile, CLEAN_S_MAX)
         return Played(ran, ran.ending)
 
     def play(self, seen: Injector, limit_s: float) -> Played:
+        """Run the tool with a fault; with `-again`, run it once more if it has failed."""
         testbed, tool = self._testbed, self._tool
         others: list[Program] = []
-        program = Future[Program]()  # its first write may come before its handle
+        # A future, since the tool's first write may arrive before `start` has returned.
+        program = Future[Program]()
 
         async def crash() -> None:
             (await asyncio.wrap_future(program)).crash()
@@ -149,7 +168,7 @@ class ScriptPlayer:
             other = others[0].finish(CLEAN_S_MAX) if others else None
         ending = ran.ending
         if is_restarted := tool.again and ran.exit_code not in (0, None):
-            testbed.cluster.free_locks()  # as their TTL would
+            testbed.cluster.free_locks()  # in real life, their TTL would end them
             ran = testbed.run(tool.command, limit_s)
             ending += f", then run again: {ran.ending}"
         return Played(ran, ending, is_restarted, other)

@@ -1,4 +1,7 @@
-"""Stand-ins for programs such as `ssh`: they succeed, and note each call and its nodes' work."""
+"""Stand-ins for programs such as `ssh`, which do nothing and succeed.
+
+Each call is recorded, together with whether work still runs on the nodes that it names.
+"""
 
 import os
 import re
@@ -32,7 +35,7 @@ from nodestate.testing.programs import CannotJudgeError
 CALLS_KEPT_MAX: Final = 10_000
 CALL_BYTES_MAX: Final = 4 << 20
 KILL_PASSES: Final = 3
-"""A process may start a child while a pass goes over the others."""
+"""Stray processes are killed in several passes, since one may start a child during a pass."""
 
 _STAND_IN: Final = """
 import os, socket, sys
@@ -43,7 +46,11 @@ with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as search:
 """
 _REBOOTS: Final = re.compile(r"(?i)reboot|restart|reset|cycle|kexec|shutdown.* -r")
 _WORK: Final = 'JobType not matches "^sys" and ClientStatus != "complete" and ClientStatus != "failed"'
-"""A system job may stay through a drain. Lost work counts: its node was purged under it."""
+"""The allocations that make a node busy.
+
+System jobs do not, since they may stay through a drain. Lost allocations do: their node was
+purged while they ran.
+"""
 
 
 class Call(NamedTuple):
@@ -52,19 +59,20 @@ class Call(NamedTuple):
     program: str
     text: str
     shape: str
-    """The same with `ANY_NODE`."""
+    """The program and its arguments, with `ANY_NODE` in place of each node."""
     busy_nodes: list[str]
     may_meet_work: bool
-    """Also if it names a node that is open after its change or any drain: work may arrive."""
+    """Whether a node that the call names is busy, or may get work at any moment."""
 
 
 def as_records(calls: Iterable[Call]) -> EndState:
+    """Return how often each call was made, as records that can be compared like the state."""
     counts = Counter((CALL + one.program, one.text) for one in calls)
     return {name: {"times": count} for name, count in counts.items()}
 
 
 class Stubs:
-    """Keeps the calls of one run."""
+    """Installs the stand-ins, and records their calls in the current run."""
 
     def __init__(self, cluster: Cluster, read: ReadJson) -> None:
         self.names: Sequence[str] = ()
@@ -79,7 +87,7 @@ class Stubs:
 
     @contextmanager
     def installed(self, names: Sequence[str], folder: Path) -> Iterator[None]:
-        """Put the stand-ins into a new folder, and take their calls."""
+        """Create the stand-ins in a new folder, and record their calls during the block."""
         take = self._take
 
         class Handler(socketserver.StreamRequestHandler):
@@ -96,7 +104,7 @@ class Stubs:
                 script = f'#!/bin/sh\nexec {shlex.join([*start, name])} "$@"\n'
                 (folder / name).write_bytes(os.fsencode(script))
                 (folder / name).chmod(0o700)
-            # A shell would pass over a stand-in, and run the real program.
+            # A shell would skip a stand-in that is not executable, and run the real program.
             if not all(shutil.which(name, path=str(folder)) for name in names):
                 raise CannotJudgeError(f"no program can run in {folder}: set TMPDIR")
             threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -107,7 +115,12 @@ class Stubs:
                 server.shutdown()
 
     def _take(self, sent: str) -> None:
-        calls = self.calls  # of this run, even if the next one begins meanwhile
+        """Record one call, and restart the agents of the nodes that the call would reboot.
+
+        `sent` has the program's name and its arguments, separated by zero bytes.
+        """
+        # Keep this run's list: the next run may begin while the nodes are read.
+        calls = self.calls
         program, *arguments = sent.split("\0")
         typed, present = shlex.join(arguments), self._nodes()
         by_word = {
@@ -128,7 +141,7 @@ class Stubs:
         if len(calls) < CALLS_KEPT_MAX:
             calls.append(call)
         for node in named.values():
-            # A hold is how a tool waits for a restart, whatever its command is called.
+            # A tool that holds an empty node waits for its restart, whatever the command's name.
             if _REBOOTS.search(call.shape) or (node.get("Holds") and not busy):
                 with suppress(KeyError, NodestateError):  # purged, or without an agent
                     self._cluster.reboot(node["ID"])
@@ -141,13 +154,21 @@ class Stubs:
         return bool(self._read("allocations", {"namespace": "*", "filter": work})[0])
 
     def _may_get_work(self, node: Json, present: dict[str, Json]) -> bool:
+        """Say whether the node is eligible, and this run has changed it or drained any node.
+
+        Work may then arrive on the node just before or just after a call, by chance.
+        """
         changed = [x for x in present.values() if x != self._first_nodes.get(x["ID"])]
         is_stirred = any(one is node or one["LastDrain"] for one in changed)
         return is_stirred and node["SchedulingEligibility"] == "eligible"
 
 
 def _kill_users_of(folder: Path) -> None:
-    """Kill children that left their session: they would go on to the real programs."""
+    """Kill every process that has the folder on its `PATH`.
+
+    A child that left the tool's session would otherwise run the real programs, once the stand-ins
+    are gone.
+    """
     for _ in range(KILL_PASSES):
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
