@@ -124,6 +124,24 @@ def test_nothing_of_ours_pickles():
     assert users == set()
 
 
+def test_no_module_patches_another_one_of_ours():
+    """Virtual time must: it reaches into clients and clocks that the tested tool has made."""
+    imports = re.compile(
+        r"^ *from nodestate\S* import (\([^)]*\)|[^#\n]*)", re.MULTILINE
+    )
+    assigned = re.compile(r"^ *(\w+)\.\w+ = ", re.MULTILINE)
+    opened = re.compile(r"(?:vars|setattr)\((\w+)[,)]")
+    patching = []
+    for path in sources("nodestate"):
+        text = path.read_text(encoding="utf-8")
+        imported = re.findall(r"\w+", " ".join(imports.findall(text)))
+        changed = {*assigned.findall(text), *opened.findall(text)}
+        if "unittest" in text or changed.intersection(imported):
+            patching.append(path.relative_to(ROOT).as_posix())
+
+    assert patching == ["nodestate/testing/simulated/driver.py"]
+
+
 def test_every_state_of_a_test_comes_from_the_builder():
     """The product's empty state has version 0, whose rules no cluster runs."""
     bare = re.compile(r"\bState\(\)|factory\W+State\b")
