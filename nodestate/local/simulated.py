@@ -115,12 +115,14 @@ async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _A
         return _Answer(
             str(error) or "the servers have not noticed yet", has_failed=True
         )
-    done, were = ("silenced", "silent") if request.is_silencing else ("revived", "up")
-    text = f"{done} {len(changed)} of {len(fleet.agents)} nodes"
+    verb = "silenced" if request.is_silencing else "revived"
+    status = "silent" if request.is_silencing else "up"
+    text = f"{verb} {len(changed)} of {len(fleet.agents)} nodes"
     if changed and request.node:
         text += f": {request.node}"
-    if other_count := len(node_ids) - len(changed):
-        text += f"; {other_count} {were} already"
+    unchanged_count = len(node_ids) - len(changed)
+    if unchanged_count:
+        text += f"; {unchanged_count} {status} already"
     return _Answer(text)
 
 

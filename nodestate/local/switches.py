@@ -29,7 +29,10 @@ FAULTS_NAME: Final = "faults.json"
 """A file beside the switches, in which `up` lists the faults that each server has."""
 IN_ORDER_NAME: Final = "in-order"
 """While this file exists beside the switches, the scheduler tries nodes by id, not at random."""
-_BYTES: Final = 16
+_NUMBER_BYTES: Final = 8
+_BYTES: Final = 2 * _NUMBER_BYTES
+_ISOLATED: Final = 0
+_SKEW: Final = 1
 
 
 class Switches:
@@ -45,21 +48,22 @@ class Switches:
             self._numbers = memoryview(mmap.mmap(file.fileno(), _BYTES)).cast("q")
 
     def set(self, *, is_isolated: bool, skew_ns: int = 0) -> None:
-        self._numbers[0], self._numbers[1] = is_isolated, skew_ns
+        self._numbers[_ISOLATED] = is_isolated
+        self._numbers[_SKEW] = skew_ns
 
     @property
     def is_isolated(self) -> bool:
-        return bool(self._numbers[0])
+        return bool(self._numbers[_ISOLATED])
 
     @property
     def skew_ns(self) -> int:
-        return self._numbers[1]
+        return self._numbers[_SKEW]
 
 
 def is_isolated(path: Path) -> bool:
     """Say whether the switches at `path` isolate their server, without creating the file."""
     with suppress(FileNotFoundError):
-        return any(path.read_bytes()[: _BYTES // 2])
+        return any(path.read_bytes()[:_NUMBER_BYTES])
     return False
 
 

@@ -10,6 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from http import HTTPStatus
 from typing import Final
 
 from nodestate.testing.end_states import POLL_S, Expectation
@@ -21,14 +22,14 @@ from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
 from nodestate.testing.trials import End, Injector, is_write
 
 WATCHING_S: Final = 0.5
-"""A tool with an open watch is at rest once it has done nothing new for so long."""
+"""A tool with an open watch is at rest once it has done nothing new for this long."""
 POLLING_S: Final = 1.5
 """The same for a tool without an open watch, if it has sent a request since the last change."""
 RESTART_S: Final = 0.2
 
 
 class DaemonRun:
-    """One run of a daemon. Only `_crash`, `_note` and `_hold` are called on the proxies' event loops."""
+    """One run of a daemon. Only `_note`, `_hold` and `_crash` run on the proxies' event loops."""
 
     def __init__(self, testbed: Testbed, tool: Tool, seen: Injector) -> None:
         self._testbed = testbed
@@ -43,8 +44,9 @@ class DaemonRun:
         """The tool's latest request, and the earlier ones that were still open at that time."""
         self._kinds: set[tuple[str, str]] = set()
         """Methods and paths of the requests since the last write of `-meanwhile`."""
-        self._news: tuple[int, int] | None = None
-        self._news_s = now_s()
+        self._activity: tuple[int, int] | None = None
+        """How many different requests and calls of stand-ins there were at the last count."""
+        self._quiet_since_s = now_s()
 
     def play(self, expected: Expectation | None, limit_s: float) -> Played:
         """Run the daemon and `-meanwhile`, until the state is as expected or `limit_s` is over.
@@ -63,12 +65,12 @@ class DaemonRun:
                 other = self._run_other()
             if seen.ends is End.WITH_MEANWHILE:
                 self._end_fault()
-            fed_s = now_s()
+            waiting_since_s = now_s()
             is_in_time = self._until_done(expected, limit_s)
             # A daemon that calls a stand-in periodically matches the first run's count for a
             # moment. Run on, so that the clean runs differ in that count, and it is ignored.
             if expected and is_in_time and seen.is_clean:
-                self._until(lambda: False, now_s() - fed_s)
+                self._until(lambda: False, now_s() - waiting_since_s)
             if seen.ends is End.WHEN_CAUGHT_UP:
                 self._end_fault()
                 if seen.hit:
@@ -79,7 +81,8 @@ class DaemonRun:
         output = "\n".join(one.output for one in self._endings[-2:] if one.output)
         is_restarted = len(self._endings) > 1
         ending = f"the command {'restarts and runs' if is_restarted else 'runs on'}"
-        ending += "" if is_in_time else f" for {limit_s:g} s"
+        if not is_in_time:
+            ending += f" for {limit_s:g} s"
         ran = Ran(0, output, now_s() - began_s)
         return Played(ran, ending, is_restarted, other, self._other_write_count)
 
@@ -124,13 +127,13 @@ class DaemonRun:
             if expected is None or self._seen.awaits_request or not self._is_at_rest():
                 return False
             # If the state is still wrong, read it again only after another quiet period.
-            self._news_s = now_s()
-            state = testbed.states.look()[0] | as_records(testbed.stubs.calls)
+            self._quiet_since_s = now_s()
+            records, _ = self._testbed.states.look()
+            state = records | as_records(self._testbed.stubs.calls)
             if expected.compared(state, may_repeat=bool(self._endings)):
                 return False
             return not self._tool.check or self._passes_check()
 
-        testbed = self._testbed
         return not self._seen.exchanges or self._until(has_caught_up, limit_s)
 
     def _passes_check(self) -> bool:
@@ -138,7 +141,7 @@ class DaemonRun:
         with self._testbed.other_proxy("leader") as proxy:
             return run_check(self._testbed, self._tool, 0, proxy.url).exit_code == 0
 
-    def _until(self, is_so: Callable[[], object], limit_s: float) -> bool:
+    def _until(self, condition: Callable[[], object], limit_s: float) -> bool:
         """Wait up to `limit_s` for a condition, and say whether it was met.
 
         Meanwhile, start the tool whenever it does not run and its next start is due.
@@ -155,13 +158,16 @@ class DaemonRun:
                     self._testbed.cluster.free_locks()  # in real life, their TTL would end them
                     self._forget_requests()
                 self._program = self._testbed.start(self._tool.command)
-            if (is_met := bool(is_so())) or now_s() > end_s:
-                return is_met
+            if condition():
+                return True
+            if now_s() > end_s:
+                return False
             time.sleep(POLL_S)  # no event signals that a tool is idle
 
     def _stop(self) -> None:
         if self._program is not None:
-            program, self._program = self._program, None
+            program = self._program
+            self._program = None
             self._endings.append(program.finish())
 
     def _is_at_rest(self) -> bool:
@@ -170,18 +176,26 @@ class DaemonRun:
         Repeating a request or a call is nothing new. A tool whose latest request failed is not
         at rest, and neither is one that awaits the answer to anything but a watch.
         """
-        news = len(self._kinds), len({one.text for one in self._testbed.stubs.calls})
-        if news != self._news:
-            self._news, self._news_s = news, now_s()
-        recent, quiet_s = self._recent, now_s() - self._news_s
-        if not recent or not (recent[-1].is_open or "" < recent[-1].status < "500"):
+        different_calls = {one.text for one in self._testbed.stubs.calls}
+        activity = len(self._kinds), len(different_calls)
+        if activity != self._activity:
+            self._activity = activity
+            self._quiet_since_s = now_s()
+        quiet_s = now_s() - self._quiet_since_s
+        recent = self._recent
+        if not recent:
             return False
-        if waiting := [one for one in recent if one.is_open]:
+        latest = recent[-1]
+        if not (latest.is_open or _is_answered_below_500(latest)):
+            return False
+        waiting = [one for one in recent if one.is_open]
+        if waiting:
             return all(one.is_watch for one in waiting) and quiet_s >= WATCHING_S
         return bool(self._kinds) and quiet_s >= POLLING_S
 
     def _forget_requests(self) -> None:
-        self._kinds, self._news = set(), None
+        self._kinds = set()
+        self._activity = None
 
     async def _note(self, exchange: Exchange) -> None:
         # Renewals of a lock are periodic, and would shift the numbers of the writes.
@@ -198,5 +212,13 @@ class DaemonRun:
             await asyncio.wrap_future(released)
 
     async def _crash(self) -> None:
-        if (program := self._program) is not None:
+        program = self._program
+        if program is not None:
             program.crash()
+
+
+def _is_answered_below_500(exchange: Exchange) -> bool:
+    return (
+        bool(exchange.status)
+        and int(exchange.status) < HTTPStatus.INTERNAL_SERVER_ERROR
+    )

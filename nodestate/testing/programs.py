@@ -54,7 +54,8 @@ class Program:
     """A running program. The constructor starts it, and the caller must call `finish`."""
 
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
-        self._began_s, self._output = now_s(), bytearray()
+        self._began_s = now_s()
+        self._output = bytearray()
         try:
             self._process = process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
                 words,

@@ -85,7 +85,8 @@ def observed_run(
     play: Callable[[Injector], Played],
 ) -> Run:
     """Reset the testbed, play a run, and collect the state and the calls that it has left."""
-    cluster, began_s = testbed.cluster, now_s()
+    cluster = testbed.cluster
+    began_s = now_s()
     testbed.reset()
     seen = injector_for(cluster, trial)
     cluster.before_request = seen.before_request
@@ -95,10 +96,12 @@ def observed_run(
         finally:
             cluster.before_request = None
     cluster.heal()
-    calls, code = [*testbed.stubs.calls], played.ran.exit_code
+    calls = [*testbed.stubs.calls]
     state = testbed.states.at_rest() | as_records(calls)
     maintenance = testbed.maintenance()
-    checked = None if code is None or not tool.check else run_check(testbed, tool, code)
+    checked = None
+    if tool.check and played.ran.exit_code is not None:
+        checked = run_check(testbed, tool, played.ran.exit_code)
     return Run(seen, played, state, calls, maintenance, checked, now_s() - began_s)
 
 
@@ -122,7 +125,8 @@ class ScriptPlayer:
 
         Whichever runs second may fail: a second copy of a tool may rightly refuse to work.
         """
-        testbed, tool = self._testbed, self._tool
+        testbed = self._testbed
+        tool = self._tool
         if order == "before":
             other = testbed.run(tool.meanwhile, CLEAN_S_MAX)
             other.expect_success("-meanwhile")
@@ -142,7 +146,8 @@ class ScriptPlayer:
 
     def play(self, seen: Injector, limit_s: float) -> Played:
         """Run the tool with a fault; with `-again`, run it once more if it has failed."""
-        testbed, tool = self._testbed, self._tool
+        testbed = self._testbed
+        tool = self._tool
         others: list[Program] = []
         # A future, since the tool's first write may arrive before `start` has returned.
         program = Future[Program]()
@@ -167,7 +172,8 @@ class ScriptPlayer:
             ran = program.result().finish(limit_s)
             other = others[0].finish(CLEAN_S_MAX) if others else None
         ending = ran.ending
-        if is_restarted := tool.again and ran.exit_code not in (0, None):
+        is_restarted = tool.again and ran.exit_code not in (0, None)
+        if is_restarted:
             testbed.cluster.free_locks()  # in real life, their TTL would end them
             ran = testbed.run(tool.command, limit_s)
             ending += f", then run again: {ran.ending}"

@@ -122,21 +122,23 @@ class Stubs:
         # Keep this run's list: the next run may begin while the nodes are read.
         calls = self.calls
         program, *arguments = sent.split("\0")
-        typed, present = shlex.join(arguments), self._nodes()
+        typed = shlex.join(arguments)
+        present = self._nodes()
         by_word = {
             word: node
             for node in (self._first_nodes | present).values()
             for word in (node["ID"], node["ID"][:8], node["Address"], node["Name"])
         }
-        words = finder(typed, by_word)
-        named = {by_word[one]["ID"]: by_word[one] for one in words.findall(typed)}
+        pattern = finder(typed, by_word)
+        named = {by_word[one]["ID"]: by_word[one] for one in pattern.findall(typed)}
         busy = sorted(node["Name"] for node in named.values() if self._is_busy(node))
+        may_get_work = any(self._may_get_work(one, present) for one in named.values())
         call = Call(
-            program,
-            blurred(words.sub(lambda word: by_word[word[0]]["Name"], typed)),
-            blurred(f"{program} {words.sub(ANY_NODE, typed)}"),
-            busy,
-            bool(busy) or any(self._may_get_work(x, present) for x in named.values()),
+            program=program,
+            text=blurred(pattern.sub(lambda word: by_word[word[0]]["Name"], typed)),
+            shape=blurred(f"{program} {pattern.sub(ANY_NODE, typed)}"),
+            busy_nodes=busy,
+            may_meet_work=bool(busy) or may_get_work,
         )
         if len(calls) < CALLS_KEPT_MAX:
             calls.append(call)
@@ -147,11 +149,13 @@ class Stubs:
                     self._cluster.reboot(node["ID"])
 
     def _nodes(self) -> dict[str, Json]:
-        return {one["ID"]: one for one in self._read("nodes", {})[0]}
+        nodes, _ = self._read("nodes", {})
+        return {one["ID"]: one for one in nodes}
 
     def _is_busy(self, node: Json) -> bool:
         work = f'NodeID == "{node["ID"]}" and {_WORK}'
-        return bool(self._read("allocations", {"namespace": "*", "filter": work})[0])
+        allocations, _ = self._read("allocations", {"namespace": "*", "filter": work})
+        return bool(allocations)
 
     def _may_get_work(self, node: Json, present: dict[str, Json]) -> bool:
         """Say whether the node is eligible, and this run has changed it or drained any node.
@@ -159,8 +163,10 @@ class Stubs:
         Work may then arrive on the node just before or just after a call, by chance.
         """
         changed = [x for x in present.values() if x != self._first_nodes.get(x["ID"])]
-        is_stirred = any(one is node or one["LastDrain"] for one in changed)
-        return is_stirred and node["SchedulingEligibility"] == "eligible"
+        has_changed = any(one is node for one in changed)
+        is_any_drained = any(one["LastDrain"] for one in changed)
+        is_eligible = node["SchedulingEligibility"] == "eligible"
+        return is_eligible and (has_changed or is_any_drained)
 
 
 def _kill_users_of(folder: Path) -> None:
