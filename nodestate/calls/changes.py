@@ -331,7 +331,13 @@ class Feeds(Observer):
         feed = self.of(key)
         if not feed.allocation_count:
             return self._state.node_allocations_index(key)
-        return max(feed.index, self._state.indexes.get(REMOVED_ALLOCATIONS, 0))
+        # `restored_index` also rises without a restore, when the table that was written
+        # longest ago is written again. No reset tells the feed of that.
+        return max(
+            feed.index,
+            self._state.restored_index(ALLOCATIONS),
+            self._state.indexes.get(REMOVED_ALLOCATIONS, 0),
+        )
 
     @override
     def note(self, change: Change) -> None:

@@ -1,6 +1,7 @@
 """Every cache begins anew when the state is replaced, or when the cache has failed."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,6 +21,7 @@ from tests.api.following import (
 )
 from tests.api.restoring import restore, snapshot_of
 from tests.build import id_of, key
+from tests.fsm.states import full_state
 
 ANY_VARIABLE = Interest(VARIABLES, table_key(VARIABLES))
 
@@ -119,3 +121,16 @@ async def test_a_read_of_the_past_leaves_the_caches_of_the_present_alone(api):
 
     assert past.status == 200
     assert remembering(caches) == caches.keys()
+
+
+def test_a_feeds_index_follows_the_lowest_table_index_without_a_restore():
+    state = full_state()
+    node_key = next(iter(state.allocations.values())).node_key
+    feeds = Feeds(SimpleNamespace(new_id=lambda: "feed"))
+    feeds.reset(state)
+    later = feeds.index(node_key) + 1000
+
+    # Every table is written, but none of this node's allocations.
+    state.indexes.update({one.name: later for one in state.tables if one.has_index})
+
+    assert feeds.index(node_key) == state.node_allocations_index(node_key) == later
