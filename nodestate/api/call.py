@@ -653,9 +653,9 @@ async def read_list(
     `sees` and `encode` replace the view's own. `more_headers` is given the list's own index.
     """
     services, state = call.services, call.services.view.state
-    lists, sees = services.lists[view], sees or view.sees
+    sees = sees or view.sees
     if options.index:
-        keys = lists.watched(state(), selection)
+        keys = services.lists[view].watched(state(), selection)
         if (selection.filter or selection.look) and options.index >= FIRST_INDEX:
             seen = replace(selection, sees=sees(call, selection.namespace))
             queues = services.reader_queues
@@ -664,6 +664,9 @@ async def read_list(
             )
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
+    # Taken after the wait: a restore or an install replaces the caches, and a reader that
+    # held the old ones would keep them in memory, and fill them a second time.
+    lists = services.lists[view]
     if selection.filter and sees(call, ALL_NAMESPACES) is not None:
         # A kept filter would also run on the rows that this caller may not see.
         selection = replace(selection, filter="")
