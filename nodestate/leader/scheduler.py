@@ -468,7 +468,7 @@ class Scheduler(LeaderService):
     ) -> EvaluationResult:
         """Propose plans until none is needed, then write the evaluation's result."""
         scheduling = Scheduling(stored, self._fleet)
-        table = self._term.view.state().evaluations
+        generation = self._term.view.state().generation
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
@@ -478,7 +478,7 @@ class Scheduler(LeaderService):
             if command is not None:
                 await self._propose(scheduling, command, delivery)
             # A restore may have undone the plan, and brought the same evaluation back.
-            if self._term.view.state().evaluations is not table:
+            if self._term.view.state().generation != generation:
                 raise _StaleError(RESTORED)
         result = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
         if result.changes:
