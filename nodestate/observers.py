@@ -1,7 +1,7 @@
 """The one way in which a server's caches follow its state: `note` and `reset`.
 
 A restore replaces the state's tables, and an installed snapshot replaces the state itself.
-Neither is a series of changes, so the replica then has every observer begin anew.
+Neither is a series of changes, so the replica then resets every observer.
 
 The leader's services are not observers of the replica: they end with their term, and a preview
 runs some of them on a copy. They compare `State.generation` before each pass instead.
@@ -17,13 +17,16 @@ from nodestate.watch import Watch
 
 
 class Observer(Protocol):
-    """A cache of something in the state. Losing its contents costs time, and nothing else."""
+    """A cache of something in the state, which may be emptied at any moment without harm."""
 
     def note(self, change: Change) -> None:
         """Take note of one written record. This runs while an entry is applied: be quick."""
 
     def reset(self, state: State) -> None:
-        """Forget everything, and follow this state from now on."""
+        """Forget everything, and follow this state from now on.
+
+        After `note` has raised, this is called in the middle of an entry, and must not raise.
+        """
 
 
 class Observers:
@@ -41,7 +44,11 @@ class Observers:
         self._observers.append(observer)
 
     def reset(self, state: State) -> None:
-        """Begin anew with a restored state, or with another one; this wakes every reader."""
+        """Reset every observer to `state`, and wake every blocking read.
+
+        After a restore `state` is the same object as before. After a snapshot was loaded it is
+        a new object, which is given the next `generation`.
+        """
         if state is not self._state:
             self._state.on_change.remove(self._note)
             state.on_change.append(self._note)
@@ -57,7 +64,7 @@ class Observers:
                 observer.note(change)
             except Exception:
                 # Raised from here, the error would stop the server in the middle of an
-                # entry, and probably each other server at the same entry.
+                # entry, and probably every other server at the same entry.
                 cache = type(observer).__name__
                 self._logger.exception("cache reset after an error", cache=cache)
                 observer.reset(self._state)

@@ -20,7 +20,8 @@ from nodestate.clock import Clock
 WatchKey = tuple[str, ...]
 
 WOKEN_PER_TURN_MAX: Final = 64
-"""A woken reader may send its answer at once; so many of them take about one slice of work."""
+"""Readers woken in one turn of the event loop. Each may send its answer at once, and this many
+answers take about one slice of work."""
 
 
 def table_key(table: str) -> WatchKey:
@@ -29,7 +30,7 @@ def table_key(table: str) -> WatchKey:
 
 
 def record_key(table: str, key: str) -> WatchKey:
-    """Return the key of one record, there or not."""
+    """Return the key of one record, which need not exist."""
     return (table, key)
 
 
@@ -67,7 +68,7 @@ class Waiter:
             self._future.set_result(None)
 
     async def wait(self, clock: Clock, after_s: float) -> None:
-        """Return once woken since `rearm`, which happens at the latest `after_s` from now."""
+        """Wait until woken, but at most `after_s` seconds; a wake-up since `rearm` counts."""
         timer = clock.call_later(after_s, self.wake)
         try:
             await self.wait_until_woken()
@@ -75,7 +76,7 @@ class Waiter:
             timer.cancel()
 
     async def wait_until_woken(self) -> None:
-        """Return once woken since `rearm`; the caller's own timer may call `wake`."""
+        """Wait until woken, without a time limit; a wake-up since `rearm` counts."""
         if self._is_woken:
             return
         self._future = asyncio.get_running_loop().create_future()
@@ -93,11 +94,11 @@ class Watch:
         self._prefixes: dict[WatchKey, dict[Waiter, None]] = {}
         self._waiter_count = 0
         self._due: OrderedDict[Waiter, None] = OrderedDict()
-        """The waiters that are yet to be woken, the longest due first."""
+        """The queue of waiters that are yet to be woken, in the order of their arrival."""
         self._is_next_turn_booked = False
 
     def waiter(self, *keys: WatchKey) -> Waiter:
-        """Return a registration to enter; a key of three parts is (table, "^", prefix)."""
+        """Return a waiter that is registered for these keys inside its `with` block."""
         return Waiter(self, keys)
 
     def waiter_count(self) -> int:
@@ -105,14 +106,14 @@ class Watch:
         return self._waiter_count
 
     def add(self, waiter: Waiter, keys: tuple[WatchKey, ...]) -> None:
-        """Enter a waiter under its keys."""
+        """Register a waiter under its keys."""
         self._waiter_count += 1
         for key in keys:
             by_key = self._prefixes if is_prefix_key(key) else self._waiters
             by_key.setdefault(key, {})[waiter] = None
 
     def discard(self, waiter: Waiter, keys: tuple[WatchKey, ...]) -> None:
-        """Take a waiter out, and leave no empty entry behind."""
+        """Unregister a waiter, and drop each key that has no other waiter."""
         self._waiter_count -= 1
         self._due.pop(waiter, None)
         for key in keys:
@@ -122,7 +123,11 @@ class Watch:
                 del by_key[key]
 
     def wake(self, keys: Iterable[WatchKey]) -> None:
-        """Wake the waiters of these keys, and of prefixes of these records; `()` wakes all."""
+        """Wake the waiters of these keys, some now and the rest in later turns of the loop.
+
+        A record's key also wakes the waiters of each prefix of the record's id. The empty key
+        wakes all waiters.
+        """
         for key in keys:
             if not key:
                 self.wake_all()
@@ -135,7 +140,7 @@ class Watch:
             self._wake_some()
 
     def wake_all(self) -> None:
-        """Wake everyone: the state was replaced as a whole."""
+        """Wake every waiter, as when the state was replaced or the server is stopping."""
         for waiters in (*self._waiters.values(), *self._prefixes.values()):
             self._due.update(waiters)
         if not self._is_next_turn_booked:
@@ -148,7 +153,7 @@ class Watch:
                 self._due.update(self._prefixes[key])
 
     def _wake_some(self) -> None:
-        """Wake this turn's part of the due waiters, and leave the rest to the next turn."""
+        """Wake up to `WOKEN_PER_TURN_MAX` queued waiters; leave the rest to the next turn."""
         for _ in range(min(len(self._due), WOKEN_PER_TURN_MAX)):
             waiter, _ = self._due.popitem(last=False)
             waiter.wake()

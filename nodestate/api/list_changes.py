@@ -1,8 +1,8 @@
-"""What the changes of a table mean to one reader of its list, and the wait for any that count.
+"""Finds the changes of a table that alter one reader's list, and waits for such a change.
 
 A filter may take many milliseconds for one record, and thousands of readers may wait. So no
-reader is judged while an entry is applied. Readers are judged afterwards, one after the other,
-and readers with the same question and index only once.
+filter runs while an entry is applied. The filters run afterwards, one reader after the other,
+and only once for all readers with the same query and index.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from nodestate.watch import WatchKey
 
 @dataclass(frozen=True, slots=True)
 class Sifted:
-    """What has changed for a reader, up to the list's `index`."""
+    """The changes that alter one reader's list, up to the list's index `index`."""
 
     index: int
     shown: list[tuple[Any, Any]] | None
@@ -32,7 +32,7 @@ class Sifted:
 
 
 class ReaderQueues:
-    """Where the readers of one server wait for their turn, and share their verdicts."""
+    """The locks that one server's readers queue for, and the results that equal readers share."""
 
     def __init__(self) -> None:
         self.verdicts: SharedWork[Sifted] = SharedWork()
@@ -51,7 +51,10 @@ class ReaderQueues:
 
 @dataclass(slots=True)
 class ListChanges:
-    """The news for a reader who has the list as of `index`, which rises while there is none."""
+    """The changes to a list for one reader, who already has the list as of `index`.
+
+    While the reader waits, `index` is raised past the changes that do not alter its list.
+    """
 
     call: Caller
     view: View[Any]
@@ -67,7 +70,10 @@ class ListChanges:
         return logs.since(self.view.table.name, self.index, count_max)
 
     def _shown(self, key: str, old: Any, new: Any) -> tuple[Any, Any] | None:
-        """Return a row's two versions as the list has them, `None` if they look the same."""
+        """Return a row's old and new version, or `None` if the reader would see no difference.
+
+        A version that is not in the reader's list, for example by its filter, becomes `None`.
+        """
         selection = self.selection
         if not key.startswith(selection.prefix):
             return None
@@ -80,9 +86,10 @@ class ListChanges:
         return None if selection.look(old) == selection.look(new) else (old, new)
 
     async def sift(self, *, stops_at_first: bool = False) -> Sifted:
-        """Return the rows that differ for the reader, once it is the reader's turn.
+        """Wait for the reader's turn, and return the rows that differ for the reader.
 
-        Raises `ConnectionResetError` if the client has disconnected by then.
+        With `stops_at_first`, at most one row is returned. Raises `ConnectionResetError` if the
+        client has disconnected before its turn.
         """
         clock = self.call.services.clock
         is_long = self._rows(SLICE_NODES) is None
@@ -119,7 +126,10 @@ class ListChanges:
         await wait_until(self.call, options, keys, has_news)
 
     async def _has_changed(self) -> bool:
-        """Judge the changes so far; if none counts, raise `index` past them."""
+        """Say whether the reader's list has changed, or the changes are forgotten.
+
+        If neither is the case, `index` is raised past the changes so far.
+        """
         list_index = self.view.index(self.call.services.view.state())
         # A shared verdict may be older than the list, so one round may not be enough.
         while self.index < list_index:
@@ -132,7 +142,7 @@ class ListChanges:
         return False
 
     def _question(self) -> Hashable:
-        """Return a key that is equal for readers to whom the same changes are news."""
+        """Return a key that is equal for readers whose lists the same changes would alter."""
         selection = self.selection
         sees_all = selection.sees is None
         return (

@@ -97,9 +97,9 @@ from nodestate.watch import Watch, WatchKey, record_key, table_key
 from nodestate.wire.nodes import ServerListed
 
 LEADER_POLL_S: Final = 0.05
-"""How often a request that needs a leader looks whether there is one."""
+"""How often a request that needs a leader checks whether there is one."""
 POLLS_PER_SECOND_MAX: Final = 2000
-"""All such requests together look no more often: a whole fleet may be waiting."""
+"""The limit on these checks for all requests together: a whole fleet may be waiting."""
 VERSION_S_MAX: Final = 2.0
 """How long a write waits for the state version that it needs, as in a new cluster."""
 DEADLINE_S_MIN: Final = 0.001
@@ -139,10 +139,10 @@ class WaiterCounts:
 class Backend:
     """What all requests share: the parts that `server.py` gives it, and counts of requests.
 
-    `is_in_dispute` says whether no majority of servers has the same state;
-    `receive_snapshot` starts receiving a snapshot that a client uploads; `clock_warning`
-    returns how far this machine's clock is off, "" if it is not. `fault_of` names what
-    was done to a server of a local cluster.
+    - `is_in_dispute` says whether no majority of servers has the same state.
+    - `receive_snapshot` starts receiving a snapshot that a client uploads.
+    - `clock_warning` returns a text that says how far this machine's clock is off, or "".
+    - `fault_of` names the fault that was injected into a server of a local cluster, or is "".
     """
 
     config: ServerConfig
@@ -223,7 +223,7 @@ class Backend:
         return ""
 
     def servers_listed(self) -> tuple[ServerListed, ...]:
-        """Return the servers as agents are told of them."""
+        """Return the cluster's servers, in the form that answers to agents list them."""
         return tuple(
             ServerListed(
                 datacenter=self.config.datacenter,
@@ -236,9 +236,9 @@ class Backend:
 class Caller(ABC):
     """One request: its caller's identity and permissions, and its deadline.
 
-    HTTP has `HttpCall`; another protocol has a subclass of its own. `id_text` is the id that the
-    request names, as written, `query` its parameters; `is_replayed` is set when the outcome
-    is that of an earlier request with its key.
+    Each protocol has a subclass, such as `HttpCall`. `id_text` is the id that the request names,
+    as written, and `query` has the request's parameters. `is_replayed` is set when the outcome
+    comes from an earlier request with the same idempotency key.
     """
 
     is_over_http: ClassVar[bool] = True
@@ -272,7 +272,7 @@ class Caller(ABC):
         self._permit: Permit | None = None
         self._rights = NO_RIGHTS
 
-    # What a protocol knows
+    # What each protocol implements
 
     @abstractmethod
     def token(self) -> str:
@@ -288,14 +288,15 @@ class Caller(ABC):
 
     @abstractmethod
     def joins_as_agent(self) -> bool:
-        """Say whether a node that the caller registers may have the tokens of its tasks.
+        """Say whether a node that this caller registers may be given the tokens of its tasks.
 
-        `node:write` must never be enough: it would open the variables of every job.
+        `node:write` must never be enough: with those tokens, the caller could read the variables
+        of every job.
         """
 
     @abstractmethod
     def address(self) -> str:
-        """Return where the request came from, as limits count it."""
+        """Return the client's address, in the form that per-client limits use as their key."""
 
     @abstractmethod
     def is_gone(self) -> bool:
@@ -306,7 +307,7 @@ class Caller(ABC):
         """Set the callback for a disconnect; `None` removes it."""
 
     def requires_leader(self) -> bool:
-        """Say whether a wait is to end once this server has lost its majority."""
+        """Say whether a blocking read fails as soon as this server's replica is not fresh."""
         return False
 
     def idempotency(self) -> IdempotencyKey | None:
@@ -324,16 +325,19 @@ class Caller(ABC):
         return self._identity
 
     def asked_by(self) -> str:
-        """Return the accessor that commands record."""
+        """Return the accessor id of the caller's token, or `anonymous` if ACLs are off."""
         accessor_id = self._identity.token.accessor_id
         return ANONYMOUS if self._identity is WITHOUT_ACLS else accessor_id
 
     def may(self, capability: Capability, namespace: str) -> bool:
-        """Say whether the caller may do this in a namespace."""
+        """Say whether the caller has a capability in a namespace."""
         return self._identity.permissions.allows_namespace(namespace, capability)
 
     def permit(self, need: Need) -> None:
-        """Refuse the request unless its caller meets the need, by the state as it is now."""
+        """Identify the caller by the current state, and raise unless the caller meets `need`.
+
+        The need is kept for `permit_again`.
+        """
         state = self.services.view.state()
         identity = self._identify(state, need)
         accessor_id = identity.token.accessor_id
@@ -344,15 +348,16 @@ class Caller(ABC):
         self._permit = self._rights if is_known else None
 
     def is_agents_change(self) -> bool:
-        """Say whether an agent changes something by its node's SecretID alone."""
+        """Say whether this is a write by an agent that has shown only its node's SecretID."""
         if self.is_reading():
             return False
         return self._identity.token.accessor_id.startswith(AGENT_PREFIX)
 
     def permit_if(self, check: Callable[[Any], None]) -> None:
-        """Run a permission check that needs the record or the body.
+        """Run a permission check that needs the record or the body, and keep it for later.
 
-        `permit_again` repeats it: the route's need alone would miss a revocation.
+        `permit_again` repeats the check. If only the route's need were checked again, a right
+        that was revoked meanwhile could go unnoticed.
         """
         check(self)
         self._checks += (check,)
@@ -366,14 +371,18 @@ class Caller(ABC):
             check(self)
 
     def settle_permissions(self, past: State) -> None:
-        """Check for the last time: a read goes on in a past state, with that state's index."""
+        """Repeat the permission checks once more, before a read goes on in the state `past`.
+
+        Later calls of `permit_again` do nothing. The ACL indexes that `index_of` counts are
+        taken from `past`.
+        """
         self.permit_again()
         if self._need is not None:
             self._rights = permit_of(past, self._identity.token.accessor_id)
         self._need = None
 
     def permit_if_changed(self) -> None:
-        """Check again if the token, or any policy or role, has changed since the last check."""
+        """Repeat the permission checks, but only if the token, a policy or a role has changed."""
         if self._need is None:
             return
         accessor_id = self._identity.token.accessor_id
@@ -417,7 +426,10 @@ class Caller(ABC):
         return found
 
     def _agent(self, state: State, secret: str, need: Need) -> Identity | None:
-        """Return the identity of the node with this SecretID, if the need accepts it."""
+        """Return the identity of the agent whose node has this SecretID.
+
+        The result is `None` if no node has the secret, or if `need` does not admit that agent.
+        """
         if need.agents is Agents.NONE:
             return None
         keys = nodes_with_secret(state, secret)
@@ -470,7 +482,10 @@ class Caller(ABC):
             await self.pause()
 
     async def pause(self) -> None:
-        """Wait before the next look for a leader, but not beyond the deadline."""
+        """Sleep before the next check for a leader, but not beyond the request's deadline.
+
+        The more requests are sleeping here, the longer each one sleeps.
+        """
         services = self.services
         services.polling_count += 1
         pause_s = max(LEADER_POLL_S, services.polling_count / POLLS_PER_SECOND_MAX)
@@ -505,7 +520,8 @@ class Caller(ABC):
             while True:
                 if self._need is not None:
                     if self._identity.token.is_expired(command.at_ns):
-                        # It was checked before the body came, or the time was corrected.
+                        # The token was valid at the last check. It has expired while the body
+                        # arrived, or the clock was corrected.
                         self.permit_again()
                     command = msgspec.structs.replace(
                         command, asked_by=self.asked_by(), permit=self._permit
@@ -526,15 +542,15 @@ class Caller(ABC):
             services.writing_count -= 1
 
     async def require_version(self, version: int) -> None:
-        """Refuse the request unless every server knows a state version."""
+        """Wait briefly for the state to reach `version`; refuse the request if it does not."""
         await self.wait_for_version(version)
         if self.services.view.state().version < version:
             raise refused(Refused(RefusalCode.CONFLICT, NOT_YET))
 
     async def wait_for_version(self, version: int) -> None:
-        """Wait briefly for a state version.
+        """Wait up to `VERSION_S_MAX` for the state to reach `version`; a timeout is no error.
 
-        A new cluster raises it a moment after its servers have connected.
+        A new cluster raises the version a moment after its servers have connected.
         """
         services = self.services
         until_s = services.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
@@ -545,7 +561,7 @@ class Caller(ABC):
             await services.clock.sleep(LEADER_POLL_S)
 
     def has_used_key(self) -> bool:
-        """Say whether the caller has used this idempotency key before."""
+        """Say whether the request has an idempotency key that this caller has used before."""
         used = self.idempotency()
         known = self.services.view.state().idempotency_keys
         return used is not None and (self.asked_by(), used.key) in known
@@ -558,7 +574,7 @@ def _known_node_key(text: str) -> NodeKey:
     return node_key(text)
 
 
-# Who sent a request, for limits and for the audit log: known whether it is permitted or not.
+# Who sent a request, for limits and for the audit log. This also works for a refused request.
 
 UNKNOWN: Final = "unknown"
 """The caller with an unknown or expired token."""
@@ -584,7 +600,7 @@ def caller_of(call: Caller) -> str:
 def client_of(call: Caller) -> str:
     """Return the key of per-client limits: the caller, or else the address.
 
-    An invalid token counts for its address, so that guessing tokens is limited too.
+    A request with an invalid token counts for its address, so guessing tokens is limited too.
     """
     caller = caller_of(call)
     return call.address() if caller in {ANONYMOUS, UNKNOWN} else caller

@@ -1,6 +1,6 @@
 """What has changed lately, remembered for three kinds of question.
 
-- `ChangeLogs`, by table: what a list with `since` or a filter has to look at.
+- `ChangeLogs`, by table: which records a list with `since` or a filter has to check again.
 - `RecentChanges`, by watch key: whether a read of services or variables has news.
 - `Feeds`, by node: which allocations an agent has not read yet.
 
@@ -38,10 +38,12 @@ from nodestate.watch import Watch, WatchKey, is_prefix_key, record_key, table_ke
 
 WRITES_MAX: Final = 10_000
 LOG_BYTES_MAX: Final = 3 << 20
-"""A write is forgotten once so much log about its table has followed it. That bounds the
-replaced records: each came with a later entry, or was in the state before."""
+"""A write is forgotten once entries of this many bytes about its table have followed it.
+
+That bounds the memory for replaced records: each of them either came with one of those entries,
+or was in the state before them."""
 FLEET_NODES: Final = 100_000
-"""Both limits grow by as much again with so many nodes."""
+"""`WRITES_MAX` and `LOG_BYTES_MAX` grow with the fleet, and are doubled at this many nodes."""
 
 Changed = dict[Any, tuple[Any, Any]]
 """By key, a record as it was and as it is now; `None` stands for no record."""
@@ -59,8 +61,9 @@ class _TableLog:
 class ChangeLogs(Observer):
     """The latest writes to tables, so that a list costs only what has changed since an index.
 
-    The writes of nodes are always remembered, and those of another table from the first
-    question on. Equal replicas give equal answers, or cannot tell.
+    Writes to nodes are always remembered, and writes to another table from the first question
+    about that table on. Servers with the same state give the same answer, unless one of them
+    does not remember far enough back.
     """
 
     state: State
@@ -85,7 +88,7 @@ class ChangeLogs(Observer):
     def since(
         self, table: str, index: int, count_max: int | None = None
     ) -> Changed | None:
-        """Return the records written after an index.
+        """Return the old and the current version of each record written after an index.
 
         Return `None` if those writes are forgotten, or if there are more than `count_max`.
         """
@@ -124,19 +127,20 @@ class ChangeLogs(Observer):
 # By watch key
 
 CHANGES_MAX: Final = 16_384
-"""Remembered for each table. A change counts for each of its keys, of which it has 2 to 12."""
+"""Changes remembered for each table. A change counts once for each of its 2 to 12 watch keys."""
 FIRST_INDEX: Final = 2
-"""Clients ask with index 1 for a first answer, without having had any."""
+"""The lowest index that shows that a client has had an answer: a first request sends index 1."""
 
 Concern = Callable[[Any], bool]
 """Says whether a read may show a changed `ServiceInstance`, or a changed `VariableKey`."""
 
 
 class Interest(NamedTuple):
-    """The changes that may alter a read's answer: those of a table that touch a key.
+    """Which changes may alter a read's answer: the changes of `table` that touch the watch `key`.
 
-    `concern_in` narrows them. It is given a state that is at least as new as the client's
-    last answer, and what it returns has to hold until the read's answer changes.
+    `concern_in` returns a test that narrows these changes further. It is given a state that is
+    at least as new as the client's last answer. The test has to stay right until the read's
+    answer changes.
     """
 
     table: str
@@ -166,10 +170,10 @@ class _TableChanges:
 class RecentChanges(Observer):
     """The latest changes of services and variables, which tell a blocking query if it has news.
 
-    Such a read has the index of its whole table, as in Nomad. While the table is busy, that
-    index is past the one asked for whenever a client asks again, though the answer is the same.
+    Such a read has the index of its whole table, as in Nomad. Judged by that index alone, a
+    query on a busy table would return at once every time, although its answer is the same.
 
-    The changes are remembered from the first such query on. This also wakes the readers of
+    The changes are remembered from the first such query on. This class also wakes the readers of
     `service_names_key`, which no entry touches by itself.
     """
 
@@ -192,7 +196,10 @@ class RecentChanges(Observer):
         }
 
     def has_news(self, interest: Interest, concern: Concern | None, index: int) -> bool:
-        """Say whether a change after `index` is of interest; also if that is forgotten."""
+        """Say whether a change after `index` matches `interest`, and `concern` if there is one.
+
+        The answer is also `True` if the changes since `index` are no longer remembered.
+        """
         if not self._tables:
             self._begin()
         table = self._tables[interest.table]
@@ -234,9 +241,11 @@ class RecentChanges(Observer):
 def _relisted_namespaces(
     state: State, before: ServiceInstance | None, after: ServiceInstance | None
 ) -> list[str]:
-    """Return where a change has removed the last instance of its kind, or added the first.
+    """Return the namespaces whose list of services is altered by the change of one instance.
 
-    A kind is a name with its tags and provider: lists of services depend on nothing else.
+    Such a list depends only on which kinds of instance exist; a kind is a name with its tags
+    and provider. So a change counts if it removed the last instance of a kind, or added the
+    first. `state` has the change already.
     """
     old, new = (
         None
@@ -258,11 +267,15 @@ def _relisted_namespaces(
 # By node
 
 SPARE_CHANGES_MAX: Final = 100
-"""Unread changes beyond one for each allocation of the node; then the whole list is cheaper."""
+"""A feed is dropped when its unread changes exceed the node's allocations by more than this.
+The whole list is cheaper then."""
 
 
 class Feed:
-    """The writes to one node's allocations, in order. A cursor is its name and their count."""
+    """The ids of one node's written allocations, in the order of the writes.
+
+    A cursor consists of the feed's random name and the number of writes so far.
+    """
 
     __slots__ = ("allocation_count", "forgotten_count", "ids", "index", "name")
 
@@ -278,9 +291,10 @@ class Feed:
         return f"{self.name}.{self.forgotten_count + len(self.ids)}"
 
     def take_since(self, cursor: str) -> set[str] | None:
-        """Return the ids written after a cursor, `None` if that is not known.
+        """Return the ids written after a cursor, and forget the writes before the cursor.
 
-        Earlier writes are forgotten. Later ones stay, since the answer may get lost.
+        The result is `None` for a cursor that is malformed, too old, or of another feed. The
+        returned writes are kept, since the answer may get lost on its way to the agent.
         """
         name, _, count = cursor.partition(".")
         is_count = count.isdecimal() and len(cursor) <= len(self.cursor)

@@ -1,6 +1,7 @@
 """Waits of a read: until the replica is fresh enough, and until its answer changes.
 
-The order of a wait is register, read, wait; any other loses a wake-up.
+A blocking read first registers, then reads, and then waits. In any other order, a write between
+two of these steps would not wake the read.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -26,9 +27,9 @@ JITTER_PART: Final = 16
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
-    A stale read waits only after a restart, and a consistent one for a ReadIndex round. Any
-    other may lag by `read_staleness_max_s`, so that a server that is cut off stops answering.
-    After a wait the permission is checked again.
+    A stale read waits only after a restart, and a consistent read waits for a ReadIndex round.
+    Any other read needs contact with the leader within `read_staleness_max_s`, so that a server
+    that is cut off stops answering. After a wait the permission is checked again.
     """
     services = call.services
     if options.is_stale:
@@ -50,7 +51,11 @@ def is_recovered(services: Backend) -> bool:
 
 
 async def wait_until_recovered(call: Caller) -> None:
-    """Wait while the server replays its log or has a leader; else answer 503 at once."""
+    """Wait until a restarted replica is as new as anything that this server has served.
+
+    Raises a 503 at the request's deadline, or when the server stops. Raises it at once if the
+    server has neither entries left to replay nor a leader to get more from.
+    """
     services = call.services
     while not is_recovered(services):
         status = services.leadership.status()
@@ -93,13 +98,15 @@ async def wait_for_news(
     log_index: Callable[[State], int],
     offset_of: Callable[[State], int] = lambda _: 0,
 ) -> None:
-    """`wait_until_past`, but only a change of interest or of the caller's rights counts.
+    """Wait for a change that matches `interest` or alters the caller's rights, or for the timeout.
 
-    The client is shown `log_index` plus `offset_of`.
+    Other changes of the table do not end the wait, although they raise the read's index. The
+    index that the client sees, and sends back, is `log_index(state) + offset_of(state)`.
     """
     view, recent = call.services.view, call.services.recent_changes
     concern, checked_index = None, 0
-    # A server that is behind the client does not know what the client was shown.
+    # A server that is behind the client's index does not know what the client was shown, and
+    # so cannot narrow the interest.
     is_level = options.index - offset_of(view.state()) <= view.applied_index()
     if interest.concern_in is not None and is_level:
         concern = interest.concern_in(view.state())
@@ -124,7 +131,7 @@ async def wait_until_past(
     current_index: Callable[[State], int],
     *more_keys: WatchKey,
 ) -> None:
-    """`wait_until` the result's index is past the one asked for."""
+    """Wait until `current_index` is above the index in the request, or until the timeout."""
 
     async def is_past() -> bool:
         index = current_index(call.services.view.state())
@@ -139,9 +146,9 @@ async def wait_until(
     keys: Sequence[WatchKey],
     has_news: Callable[[], Awaitable[bool]],
 ) -> None:
-    """Return when the read has news, or the wait is over.
+    """Wait until `has_news` returns true, the read's `wait` has passed, or the server stops.
 
-    `has_news` is asked again after one of the keys was touched. After a wait, which may take
+    `has_news` is called again after one of the keys was touched. After a wait, which may take
     minutes, freshness and permission are checked again. Raises `ConnectionResetError` when the
     client has disconnected.
     """

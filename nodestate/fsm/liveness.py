@@ -1,8 +1,9 @@
 """Suspicion of single nodes, and the end of a doubt about the network.
 
-A doubt begins in `nodes.decide_miss_heartbeats`, and is the mark `doubted_until` on its nodes.
-The work on them is waited for as long as they have the mark. A node that has returned keeps
-the mark for a while, so that it is not given the work of those that are still away.
+A doubt means that silent nodes may only be cut off from the servers. It begins in
+`nodes.decide_miss_heartbeats`, which sets `doubted_until` on those nodes. Their allocations are
+not declared lost while the field is set. A node that has returned keeps the field for a while,
+so that it is not given the work of the nodes that are still away.
 """
 
 from msgspec import UNSET
@@ -29,7 +30,10 @@ from nodestate.model.versions import OWN_VERDICTS_VERSION
 
 
 def takes_verdict(state: State, node: Node) -> bool:
-    """Say whether the servers may write `unreachable`; older ones yield to another source."""
+    """Say whether the servers may write the node's condition `unreachable`.
+
+    Before `OWN_VERDICTS_VERSION` they may not if another source has written that condition.
+    """
     if state.version >= OWN_VERDICTS_VERSION:
         return True
     known = node.condition(UNREACHABLE)
@@ -38,7 +42,10 @@ def takes_verdict(state: State, node: Node) -> bool:
 
 @decides(SuspectNodes)
 def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Event]:
-    """Write the condition `unreachable`; a node that is gone or silent is passed over."""
+    """Set the condition `unreachable` on `command.keys`, and clear it on `command.heard`.
+
+    A node that is purged, down or disconnected is skipped.
+    """
     cause = Cause(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
     away = (state.nodes[x] for x in state.doubted_keys if x not in state.returned_keys)
@@ -54,7 +61,8 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
         if is_unreachable:
             node = without_suspicions(node)
         elif cut and node.verdict_ns // NANOSECONDS <= cut.status_updated_at:
-            # Cut off with the others, and back before its TTL ran out: it has returned.
+            # The node was cut off together with the doubted nodes, but is back before its TTL
+            # ran out. Treat it as a node that has returned from the doubt.
             node = replace(node, doubted_until=cut.doubted_until)
         decided += decide_written(key, node, conditions, command.at_ns, index)
         if not is_unreachable:
@@ -64,7 +72,10 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
 
 @decides(EndDoubt)
 def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]:
-    """Take the marks off; the scheduler then finds lost what is still unknown."""
+    """Clear `doubted_until` on the nodes, and evaluate the jobs of those that are still silent.
+
+    The scheduler then declares lost the allocations whose status is still unknown.
+    """
     cause = Cause(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]
     why = {"reason": command.note or "given up by an operator"}
@@ -77,7 +88,8 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
         decided.append(NodeConditionsUpdated(key, updated, previous=availability(node)))
     decided += decide_rested(state, index, command.at_ns) if keys else ()
     if state.returned_keys and state.returned_keys.keys() <= set(keys):
-        keys = list(state.doubted_keys)  # their work may move again
+        # No returned node keeps its mark, so the work of all doubted nodes may move again.
+        keys = list(state.doubted_keys)
     evaluations: dict[JobKey, EvaluationCreated] = {}
     for key in sorted(keys):
         if state.nodes[key].is_silent:

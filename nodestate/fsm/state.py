@@ -97,7 +97,7 @@ class Restore(Protocol):
 
 
 class Indexed(Protocol):
-    """A record that says when it changed last."""
+    """A record that has the index of its last change."""
 
     @property
     def modify_index(self) -> int:
@@ -149,7 +149,10 @@ def _first_condition_end(node: Node) -> int:
 
 
 def _launched_by(allocation: Allocation) -> JobKey | None:
-    """Return the periodic job that its job's id names, until its agent reports its end."""
+    """Return the key of the periodic job that launched the allocation's job, judged by the id.
+
+    The result is `None` for any other job, and once the agent has reported the allocation's end.
+    """
     if PERIODIC_INFIX not in allocation.job_id or allocation.is_client_terminal:
         return None
     parent_id, _, _ = allocation.job_id.rpartition(PERIODIC_INFIX)
@@ -157,7 +160,10 @@ def _launched_by(allocation: Allocation) -> JobKey | None:
 
 
 def _instance_in_transit(one: Allocation) -> InstanceName | None:
-    """Return the instance of an allocation that waits, or that another may wait for."""
+    """Return the instance name of an allocation that waits for another, is stopping, or is lost.
+
+    A replacement may have to wait for a stopping or lost allocation. Any other gives `None`.
+    """
     is_in_transit = one.waits_for or one.is_stopping or one.client_status == LOST
     return one.instance if is_in_transit else None
 
@@ -307,13 +313,13 @@ class State(Tables):
 
     task_keys = Table[str, SecretBytes](since=6)
 
-    # They belong to this log's history, so a restore neither brings nor lifts any.
+    # Erasures belong to this log's history, so a restore neither adds nor removes any.
     erasures = Table[JobKey, Erasure](lambda one: one.key, since=6, is_restored=False)
 
-    # A restore must not bring back a deleted token, or the uses that are spent.
+    # A restore must not bring back a deleted token, or undo the uses of a token.
     join_tokens = Table[str, JoinToken](lambda one: one.id, since=6, is_restored=False)
 
-    # By accessor, for a token whose secret no server has.
+    # By accessor id: the digest of the secret, for a token whose secret no server has.
     acl_digests = Table[str, SecretBytes](since=6, check=_check_secret)
     accessors_by_digest = Unique(
         acl_digests,
@@ -321,7 +327,7 @@ class State(Tables):
         lambda accessor_id, _: f"the digest of token {accessor_id} is another's, too",
     )
 
-    # For ever: a server that was down, or an operator's backup, may bring such a key back.
+    # Kept for ever: a server that was down, or an operator's backup, may bring such a key back.
     removed_root_keys = Table[str, RootKey](
         lambda one: one.key_id, since=6, has_index=False
     )
@@ -337,7 +343,7 @@ class State(Tables):
 
     leases = Table[VariableKey, Lease](lambda one: one.key, since=6, has_index=False)
 
-    # By accessor. A restore must not bring back one that is used.
+    # By accessor id. A restore must not bring back a one-time token that has been used.
     one_time_tokens = Table[str, OneTimeToken](
         lambda one: one.accessor_id, since=6, is_restored=False, check=_check_secret
     )
@@ -354,7 +360,7 @@ class State(Tables):
 
     @property
     def is_restoring(self) -> bool:
-        """Say whether a restore is under way: a snapshot now would not have it."""
+        """Say whether a restore has begun but not finished; a snapshot would lose its progress."""
         return self.restore is not None
 
     def node(self, key: NodeKey) -> Node | None:
@@ -366,7 +372,8 @@ class State(Tables):
         node = self.nodes.get(key)
         if node is None or not node.is_unreachable or node.is_silent:
             return False
-        return self.version >= LIVENESS_VERSION  # before, only a user can have said so
+        # In older versions only a user can have written the condition `unreachable`.
+        return self.version >= LIVENESS_VERSION
 
     def nodes_with_secret(self, secret_sha256: bytes) -> list[NodeKey]:
         """Return the nodes whose secret has this digest, sorted by key; mostly one."""
@@ -377,10 +384,10 @@ class State(Tables):
         return self.indexes[table]
 
     def record_index(self, table: str, record: Indexed | None) -> int:
-        """Return the index of a read of one record, present or not; it never goes back.
+        """Return the index for the answer to a read of one record; it never goes back.
 
-        A restore brings back old records and changes every table, so the result is at least
-        the lowest table index.
+        That is the record's `modify_index`, or the table's index if the record is missing. A
+        restore brings back old records, so the result is never below `restored_index`.
         """
         if record is None:
             return max(self.indexes[table], 1)
@@ -389,15 +396,19 @@ class State(Tables):
         return max(record.modify_index, self.restored_index(table))
 
     def restored_index(self, table: str) -> int:
-        """Return an index that every restore raises, and hardly anything else."""
-        # Later tables have index 0 in a state that was restored before they existed.
+        """Return the lowest index among `table` and the tables that every state version has.
+
+        A restore writes all tables, so it raises the result. Other entries seldom do.
+        """
+        # Tables of later versions do not count: they have index 0 in a state that was restored
+        # before they existed.
         return int(min(self.indexes[table], *_first_indexes(self.indexes)))
 
     def node_allocations_index(self, key: NodeKey, *, with_reports: bool = True) -> int:
-        """Return the index of a node's allocations: it never goes back.
+        """Return the index for the answer to a read of a node's allocations; it never goes back.
 
-        The removal of any allocation counts, be it this node's or not. Without reports,
-        only what servers changed counts: all that is news to the node's agent.
+        The removal of any allocation raises the index, even on another node. Without
+        `with_reports`, the agent's own reports do not raise it: they are no news to the agent.
         """
         ids = self.allocations_by_node.group(key)
         if not ids:
@@ -414,11 +425,11 @@ class State(Tables):
         return [(key, self.nodes[key]) for key in sorted(self.draining_keys)]
 
     def job(self, key: JobKey) -> Job | None:
-        """Return the job as it is wanted now, `None` if there is none."""
+        """Return the current version of a job, `None` if there is no such job."""
         return self.jobs.get(key)
 
     def job_of(self, allocation: Allocation) -> Job | None:
-        """Return the job as the allocation runs it; every placed one has it."""
+        """Return the version of the job that an allocation runs; it exists for every placed one."""
         return self.job_versions.get(allocation.version_key)
 
     def versions_of(self, key: JobKey) -> list[Job]:
@@ -433,8 +444,8 @@ class State(Tables):
     def history_of(self, job: Job) -> list[Job]:
         """Return the versions that a job can be reverted to, the newest first.
 
-        Those are the most recent ones. If none of them is stable, the newest stable one
-        takes the place of the oldest.
+        These are the `JOB_VERSIONS_MAX` most recent versions. If none of them is stable, the
+        newest stable version takes the place of the oldest.
         """
         versions = [
             one
@@ -492,7 +503,10 @@ class State(Tables):
         return self._allocations(self.allocations_by_job.group(key))
 
     def buckets_of(self, key: JobKey) -> list[Bucket]:
-        """Return a job's allocations in buckets, whose order differs between servers."""
+        """Return a job's allocations, grouped in buckets of those that the rules treat alike.
+
+        The order of the buckets differs between servers, so no decision may depend on it.
+        """
         return [
             Bucket(self.allocations[next(reversed(members))], members)
             for members in self.allocations_by_job.buckets(key)
@@ -505,12 +519,16 @@ class State(Tables):
     def allocations_like(
         self, key: JobKey, is_wanted: Callable[[Allocation], object]
     ) -> list[Allocation]:
-        """Return the allocations of a job's buckets whose sample is wanted, sorted by id."""
+        """Return the allocations of a job that pass `is_wanted`, sorted by id.
+
+        `is_wanted` is called on one sample of each bucket only. So it must read nothing in which
+        the allocations of a bucket may differ (`fsm/buckets.py`).
+        """
         buckets = (one for one in self.buckets_of(key) if is_wanted(one.sample))
         return self._allocations([id_ for one in buckets for id_ in one.members])
 
     def completed_allocations_of(self, key: JobKey) -> list[Allocation]:
-        """Return those of a job's allocations that completed unasked, and have no successor."""
+        """Return a job's allocations that completed without a stop, and have no replacement."""
         return self.allocations_like(
             key,
             lambda one: (
@@ -537,7 +555,7 @@ class State(Tables):
         return [self.evaluations[id_] for id_ in ids]
 
     def blocked_evaluations(self) -> list[Evaluation]:
-        """Return the evaluations that wait for room, sorted by id."""
+        """Return the evaluations that wait for capacity, sorted by id."""
         return [self.evaluations[id_] for id_ in sorted(self.blocked_ids)]
 
     def acl_token_of(self, secret: str) -> ACLToken | None:
@@ -549,7 +567,7 @@ class State(Tables):
         return None if accessor_id is None else self.acl_tokens[accessor_id]
 
     def one_time_token_of(self, digest: bytes, at_ns: int) -> OneTimeToken | None:
-        """Return the one-time token with this digest, unless it or its token has expired."""
+        """Return the one-time token with this digest, unless it or its ACL token has expired."""
         accessor_id = self.accessors_by_one_time_digest.get(digest)
         if accessor_id is None or self.acl_tokens[accessor_id].is_expired(at_ns):
             return None
@@ -569,12 +587,18 @@ class State(Tables):
 
     @property
     def later_fields_index(self) -> int:
-        """Return an index after which 0.3.0's rules stored no job; 0 before version 7."""
+        """Return an index after which no job was stored by the rules of release 0.3.0.
+
+        Those rules end with state version 7. Before that version the result is 0.
+        """
         setting = self.settings.get(VERSION)
         return setting.early_before_index if type(setting) is StateVersion else 0
 
     def is_early(self, job: Job) -> bool:
-        """Say whether a job, or its parent, may have been stored by 0.3.0's rules."""
+        """Say whether a job may have been created under the rules of release 0.3.0.
+
+        A child of a periodic or parameterized job is judged by its parent.
+        """
         if 0 < self.version < LATER_FIELDS_VERSION:
             return True
         first = self.jobs.get(job.parent_key or job.key, job)
@@ -583,7 +607,10 @@ class State(Tables):
         return self._restored_as_early(first) is not None
 
     def is_early_version(self, job: Job) -> bool:
-        """Say whether 0.3.0's rules stored this version; one that is not stored yet is new."""
+        """Say whether this version of a job was stored under the rules of release 0.3.0.
+
+        The answer is `False` for a version that is not stored yet.
+        """
         if not job.job_modify_index:
             return False
         if job.job_modify_index < self.later_fields_index:
@@ -601,11 +628,12 @@ class State(Tables):
 
     @property
     def agent_index_offset(self) -> int:
-        """Return what is added to the indexes of reads by Nomad's agents.
+        """Return the number that is added to every index that Nomad's agents are shown.
 
-        They ignore whatever is not above the indexes that they have seen, also after a
-        restart, and a state may be restored into a shorter log. This is the time of the
-        last restore in microseconds, which grows faster than any log; 0 without one.
+        Agents ignore an answer whose index is not above those that they have seen, even after
+        a restart. But a state may be restored into a shorter log, with lower indexes. So the
+        offset is at least the time of the last restore in microseconds, which grows faster than
+        any log. It is 0 if there was no restore.
         """
         setting = self.settings.get(StateVersion.kind)
         if not isinstance(setting, StateVersion):
@@ -614,13 +642,13 @@ class State(Tables):
 
     @property
     def autopilot(self) -> AutopilotSettings:
-        """Return how autopilot is set."""
+        """Return the stored autopilot settings, or else the defaults."""
         setting = self.settings.get(AutopilotSettings.kind)
         return setting if isinstance(setting, AutopilotSettings) else _AUTOPILOT
 
     @property
     def scheduler(self) -> SchedulerSettings:
-        """Return how the scheduler is set."""
+        """Return the stored scheduler settings, or else the defaults."""
         setting = self.settings.get(SchedulerSettings.kind)
         return setting if isinstance(setting, SchedulerSettings) else _SCHEDULER
 

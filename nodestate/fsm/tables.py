@@ -48,10 +48,10 @@ class Part(ABC, Generic[T]):
 
     @abstractmethod
     def empty(self) -> T:
-        """Return the attribute of a new state."""
+        """Return the value that the attribute has in a new, empty state."""
 
     def copy(self, value: Any) -> Any:
-        """Return a value that later entries do not change."""
+        """Return a copy of the attribute's value, which later entries do not change."""
         return value.copy()
 
     if TYPE_CHECKING:  # at run time the instance's own attribute is found first
@@ -67,17 +67,18 @@ class Table(Part[dict[K, R]]):
     """Immutable records by key; declare one as `Table[Key, Record](…)`.
 
     - `key_of` gives a record's key, unless the key is not in the record.
-    - `since` is the state version that brings the table.
+    - `since` is the first state version that has the table.
     - `has_index` is false for a table that changes only together with another one, and
       shares that table's index.
-    - `is_restored` is false for a table that belongs to the log, not to the user's data.
+    - `is_restored` is false for a table that a restore does not replace, because the table
+      belongs to the log and not to the user's data.
     - `order` is the `Sorted` index of another table with the same keys.
     - `check` raises `SnapshotError` for a record of a snapshot that must not be loaded.
     - `share` is called with each record of a snapshot, to save memory (`fsm/sharing.py`).
     """
 
     is_sorted: ClassVar[bool] = True
-    """Whether `items` yields the keys in ascending order."""
+    """Whether `items` yields the records in ascending order of their keys."""
 
     def __init__(
         self,
@@ -114,7 +115,7 @@ class Table(Part[dict[K, R]]):
         return len(getattr(state, self.name))
 
     def items(self, state: "Tables") -> Iterator[Item | None]:
-        """Yield the records in a deterministic order, and `None` where the caller may pause."""
+        """Yield `(key, record)` in a deterministic order, and `None` where the caller may pause."""
         records = getattr(state, self.name)
         if self.order is not None:
             keys = getattr(state, self.order.name)
@@ -124,7 +125,10 @@ class Table(Part[dict[K, R]]):
         )
 
     def load(self, state: "Tables", items: list[Item]) -> None:
-        """Append records of a snapshot, which arrive in the order of `items`."""
+        """Check records of a snapshot, and add them to the table and its indexes.
+
+        The records have to arrive in the order in which `Table.items` yields them.
+        """
         for key, record in items if self._check or self.key_of else ():
             if self._check is not None:
                 self._check(state, key, record)
@@ -148,10 +152,10 @@ class Index(Part[T]):
 
     @abstractmethod
     def update(self, value: T, key: Any, before: Any, after: Any) -> None:
-        """Follow the change of one record; `None` stands for no record."""
+        """Update the index's `value` for the change of one record; `None` stands for no record."""
 
     def load(self, value: T, items: list[Item]) -> None:
-        """Enter the new records of a snapshot."""
+        """Add records of a snapshot to the index's `value`; none of them is in it yet."""
         for key, record in items:
             self.update(value, key, None, record)
 
@@ -166,16 +170,18 @@ class Change(NamedTuple):
 
 
 _change: Final = partial(tuple.__new__, Change)
-"""Makes a `Change` without running bytecode: each write of each server makes one."""
+"""Builds a `Change` from a tuple without running bytecode, since every write builds one."""
 
 
 class Tables:
     """The declared tables of a subclass, and the only way to write them.
 
     `indexes` has the log index of each table's last change. The functions in `on_change` are
-    called with every change of a record; a copy has none. A restore replaces tables without
-    calling them, and raises `generation`, as does the install of a snapshot. That counter is
-    this server's own, and in no snapshot.
+    called with every change of a record; a copy of the state has no such functions. A restore
+    replaces whole tables without calling them.
+
+    `generation` is raised by each restore and each snapshot install, so that a cache can tell
+    that it is outdated. The counter is this server's own, and is in no snapshot.
     """
 
     tables: ClassVar[tuple[Table[Any, Any], ...]] = ()
@@ -197,7 +203,7 @@ class Tables:
         self.generation = 0
 
     def shallow_copy(self) -> Self:
-        """Return a state that stays as it is now, only for reading; it shares the records."""
+        """Return a copy for reading, which later entries do not change; the records are shared."""
         copy = type(self)()
         for part in self.parts:
             setattr(copy, part.name, part.copy(getattr(self, part.name)))
@@ -215,12 +221,12 @@ class Tables:
         ]
 
     def put(self, table: Table[Any, R], record: R) -> None:
-        """Write a record under its own key; for `evolve_*` alone."""
+        """Write a record under the key that `key_of` gives. Only `evolve_*` may call this."""
         assert table.key_of is not None, "use put_at"
         self.put_at(table, table.key_of(record), record)
 
     def put_at(self, table: Table[K, R], key: K, record: R) -> None:
-        """Write a record whose key is not in it; for `evolve_*` alone."""
+        """Add or replace the record under a given key. Only `evolve_*` may call this."""
         records = getattr(self, table.name)
         before = records.get(key)
         records[key] = record
@@ -232,7 +238,7 @@ class Tables:
             callback(_change((table.name, key, before, record)))
 
     def remove(self, table: Table[K, Any], key: K) -> None:
-        """Remove a record, if it is there; for `evolve_*` alone."""
+        """Remove a record, if it is there. Only `evolve_*` may call this."""
         before = getattr(self, table.name).pop(key, None)
         if before is None:
             return
@@ -242,7 +248,7 @@ class Tables:
             callback(_change((table.name, key, before, None)))
 
     def replace_tables(self, restored: "Tables") -> None:
-        """Take over the user's data from another state."""
+        """Replace each table that `is_restored`, with its indexes, by that of `restored`."""
         self.generation += 1
         for table in self.tables:
             for part in (table, *table.indexes) if table.is_restored else ():
@@ -250,10 +256,10 @@ class Tables:
 
 
 class Pinned(Mapping[K, R]):
-    """A table that stays as it is now without being copied; its owner calls `note`.
+    """A view of a table as it was when the view was made, without a copy of the table.
 
-    `overwritten` has the earlier record of each key that was written since, `None` if there
-    was none.
+    The owner has to pass every later write of the table to `note`. `overwritten` has the earlier
+    record of each key that was written since, `None` if there was none.
     """
 
     def __init__(self, state: Tables, name: str) -> None:
@@ -267,7 +273,7 @@ class Pinned(Mapping[K, R]):
         return getattr(self._state, self._name) is not self.live
 
     def note(self, change: Change) -> None:
-        """Keep what a write to the table has replaced."""
+        """Keep the record that a write has replaced, if this is the first write to its key."""
         if not self.is_ended:
             self.overwritten.setdefault(change.key, change.before)
 

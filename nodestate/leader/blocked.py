@@ -1,10 +1,13 @@
 """Blocked evaluations, and when each is worth another attempt.
 
-Evaluations with the same demand stand in one line. When capacity may have been freed, only the
-first of each line is called, and the next as soon as a worker takes that one. The first that finds
-no room closes its line again. So freed capacity costs as many attempts as it takes jobs, and a few
-more for each line, however long the lines are. A line stays closed if none of the changed nodes
-can take what it asks for, until `unblock_passed` has it tried on all nodes.
+Evaluations with the same demand wait in one queue, called a line. A line opens when capacity may
+have been freed. Then only its first evaluation is called, that is, handed to the broker. The next
+is called as soon as a worker takes the first. An evaluation that finds no room closes its line
+again. So freed capacity costs one attempt for each job that fits, and a few more for each line,
+however long the lines are.
+
+If none of the changed nodes can take a line's demand, the line is passed over: it stays closed
+until `unblock_passed` has it tried on all nodes.
 """
 
 from bisect import bisect_left, insort
@@ -26,12 +29,17 @@ from nodestate.planning.steps import Steps
 from nodestate.planning.vacancies import Vacancies
 
 _Place = tuple[JobKey, str]
-"""What has at most one blocked evaluation: a job, and for a system job a node id."""
+"""A job, and for a system job a node id. Each place has at most one blocked evaluation."""
 
 
 @dataclass(slots=True)
 class _Line:
-    """`latest` is the member that has seen the most, and speaks for all; it may have left."""
+    """The blocked evaluations that have the same demand, sorted by rank.
+
+    `latest` is the member that was planned on the newest state; it may have left the line since.
+    Its failure counts for all members, because they ask for the same. `room_index` is the last
+    index at which capacity may have been freed for the line.
+    """
 
     demand: Hashable
     latest: Evaluation
@@ -60,8 +68,9 @@ class BlockedEvaluations:
     """The evaluations that wait for capacity.
 
     A line opens when capacity may have been freed after the `snapshot_index` of all its members.
-    Comparing indexes also catches changes between planning and blocking. Whoever is given an
-    evaluation by an `unblock` method has to pass it to `call_next` in the end.
+    Comparing indexes also catches changes between planning and blocking. The caller of an
+    `unblock` method has to pass each returned evaluation to `call_next` in the end. Otherwise
+    the rest of that evaluation's line is never called.
     """
 
     def __init__(self) -> None:
@@ -77,16 +86,16 @@ class BlockedEvaluations:
         return eval_id in self._waiting
 
     def seen_index(self) -> int:
-        """Return the lowest index that a line has seen, 0 if nothing is blocked."""
+        """Return the index up to which every line is known to find no room; 0 without lines."""
         return min((one.seen_index for one in self._lines.values()), default=0)
 
     def block(
         self, evaluation: Evaluation, demand: Hashable | None = None
     ) -> Evaluation | None:
-        """Track an evaluation; return the duplicate that gives way, if any.
+        """Add an evaluation to its demand's line; return a duplicate that is dropped, if any.
 
-        Of two for one place, the one with the later index stays; on a tie, the new one. Without
-        a demand the evaluation has a line of its own.
+        Of two evaluations for the same job and node, the one with the later index stays; on a
+        tie, the new one stays. Without a demand the evaluation has a line of its own.
         """
         known = self._places.get(_place_of(evaluation))
         is_duplicate = known is not None and known.id != evaluation.id
@@ -122,16 +131,18 @@ class BlockedEvaluations:
     def pass_over(
         self, state: State, vacancies: Vacancies, after_index: int, index: int
     ) -> Steps[bool]:
-        """Count `index` as seen by each closed line that fits none of the vacancies.
+        """Keep each closed line closed up to `index`, if its demand fits none of the vacancies.
 
-        The vacancies have to be all from `after_index` to `index`. Says whether any line did.
+        `vacancies` has to have all vacancies from `after_index` to `index`. Returns whether any
+        line was passed over in this way.
         """
         has_passed = False
         for line in list(self._lines.values()):
             seen_index = line.seen_index
             if line.is_open or not isinstance(line.demand, Demand):
                 continue
-            # A line that was blocked during the search for vacancies may have missed others.
+            # A line that was blocked during the search may have missed vacancies from before
+            # `after_index`, which the search did not collect.
             if not after_index <= seen_index < vacancies.newest_index:
                 continue
             found = vacancies.by_node_id.items()
@@ -142,7 +153,7 @@ class BlockedEvaluations:
         return has_passed
 
     def unblock(self, vacancies: Vacancies) -> list[Evaluation]:
-        """Call the first of each line for which capacity may have been freed.
+        """Remove and return the first evaluation of each line that may find room now.
 
         A system job's evaluation waits for its own node only.
         """
@@ -154,15 +165,18 @@ class BlockedEvaluations:
         return self._open(room_index)
 
     def unblock_passed(self) -> list[Evaluation]:
-        """Call the first of each line that was passed over since its last attempt.
+        """Remove and return the first evaluation of each line that `pass_over` has kept closed.
 
         Room can come without a vacancy: an allocation is lost on a node that is ready again,
-        or a node that raised in the last search does so no more.
+        or a node that raised an exception in the last search no longer does.
         """
         return self._open(lambda line: line.passed_index)
 
     def unblock_kept_off(self, reason: str, index: int) -> list[Evaluation]:
-        """Call the first of each line that was kept off nodes for `reason` before `index`."""
+        """Remove and return the first evaluation of each line that `reason` kept off some nodes.
+
+        Only a line whose last attempt was before `index` is opened.
+        """
 
         def room_index(line: _Line) -> int:
             metrics = (line.latest.failed_tg_allocs or {}).values()
@@ -174,9 +188,9 @@ class BlockedEvaluations:
         return self._open(room_index)
 
     def unblock_failed(self, *, is_early: bool = False) -> list[Evaluation]:
-        """Remove and return those that were blocked by repeated plan conflicts.
+        """Remove and return the evaluations that were blocked by repeated plan conflicts.
 
-        An early retry leaves out those that have found no room since.
+        With `is_early`, an evaluation that has since failed to find room stays blocked.
         """
         failed = [
             one
@@ -188,7 +202,10 @@ class BlockedEvaluations:
         return sorted(failed, key=_order)
 
     def call_next(self, eval_id: str) -> Evaluation | None:
-        """Remove and return the one behind a called evaluation, if their line is still open."""
+        """Remove and return the next evaluation in the line from which `eval_id` was called.
+
+        The result is `None` if `eval_id` came from no line, or the line is empty or closed.
+        """
         line = self._called.pop(eval_id, None)
         if line is None:
             return None
@@ -230,7 +247,7 @@ class EndedWaits(StateObserver):
             self._ids.append(change.key)
 
     def take(self) -> list[str]:
-        """Return their ids since the last call."""
+        """Return the ids of the blocked evaluations that have ended since the last call."""
         ids, self._ids = self._ids, []
         return ids
 

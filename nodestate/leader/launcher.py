@@ -1,8 +1,9 @@
 """The launcher: proposes the children of periodic jobs when they are due.
 
-The timetable follows from the replicated cursors, so a new leader goes on where the last one
-stopped. A launch names the cursor that it was worked out from, and the state machine passes
-it over if that cursor has moved: each launch happens exactly once.
+Each periodic job has a replicated cursor: the time after which its next launch is due. So a new
+leader goes on where the last one stopped. A launch names the cursor that it was computed from,
+and the state machine skips the launch if that cursor has moved. So each launch happens exactly
+once.
 """
 
 import math
@@ -26,14 +27,17 @@ from nodestate.planning.launches import LAUNCHER, NO_TIME_LEFT, next_launch
 from nodestate.planning.steps import Steps
 
 LAUNCHES_PER_COMMAND_MAX: Final = 32
-"""Every server makes a job and an evaluation for each when it applies the entry."""
+"""Bounds the time to apply an entry: every server makes a job and an evaluation per launch."""
 CURSOR_AHEAD_S_MAX: Final = 600
 """A cursor further in the future was moved by a wrong clock, and is not waited for."""
 REST_S_MIN: Final = 0.001
 
 
 class Timetable:
-    """The next launch of each periodic job; a pass costs what has changed or is due."""
+    """The time of each periodic job's next launch.
+
+    A pass handles only the jobs whose cursor has moved, or whose launch is due.
+    """
 
     def __init__(self, guard: Guard) -> None:
         self._guard = guard
@@ -41,7 +45,9 @@ class Timetable:
         self._next_index = 0
         self._now_s = 0
         self._reached_at_s = math.inf
-        """When the first cursor that was too far ahead counts again: our clock may be wrong."""
+        """When the first cursor that was too far ahead comes within `CURSOR_AHEAD_S_MAX`.
+
+        The timetable is rebuilt then, because the wrong clock may have been this server's."""
         self._due: list[tuple[int, str]] = []
         self._entries: dict[str, tuple[int, LaunchCursor]] = {}
 
@@ -52,10 +58,14 @@ class Timetable:
     def follow(
         self, state: State, now_s: int, retried: Iterable[JobKey]
     ) -> Steps[None]:
-        """Enter the cursors that have moved since the last call, and those of `retried`."""
+        """Compute the next launch of each job whose cursor has moved since the last call.
+
+        The jobs in `retried` are computed again too. All jobs are, for example, after a restore,
+        or after the clock was set far back.
+        """
         is_restored = state.generation != self._generation
         is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX
-        # The entry of a removed cursor stays until it is due, unless most are such.
+        # The entry of a removed cursor stays until it is due. Rebuild when most entries are such.
         is_stale = len(self._entries) > 2 * len(state.launch_cursors)
         if is_restored or is_clock_back or is_stale or now_s >= self._reached_at_s:
             self._generation = state.generation
@@ -83,9 +93,10 @@ class Timetable:
             self._next_index = moved[-1][0] + 1
 
     def launches(self, state: State, now_s: int) -> Steps[list[Launch]]:
-        """Return the first launches that are due; they stay due until their cursors move.
+        """Return the earliest due launches, at most `LAUNCHES_PER_COMMAND_MAX`.
 
-        A launch has its planned time. Several that were missed become one, of `now_s`.
+        A launch stays due until its cursor moves. It carries its planned time, but several
+        missed launches of one job become a single launch at `now_s`.
         """
         found: list[Launch] = []
         while len(found) < min(len(self._due), LAUNCHES_PER_COMMAND_MAX):
@@ -115,7 +126,10 @@ def _subject_of(cursor: LaunchCursor) -> Subject:
 
 
 def _next_s(state: State, cursor: LaunchCursor, after_s: int) -> Steps[int | None]:
-    """Return the next launch; `TextError` if this server cannot read the timetable."""
+    """Return the time of the job's first launch after `after_s`, `None` if there is none.
+
+    Raises `TextError` if this server cannot read the job's timetable.
+    """
     job = state.jobs[JobKey((cursor.namespace, cursor.job_id))]
     at, reason = yield from next_launch(job, after_s * NANOSECONDS)
     if reason == NO_TIME_LEFT:
@@ -126,7 +140,7 @@ def _next_s(state: State, cursor: LaunchCursor, after_s: int) -> Steps[int | Non
 
 
 class Launcher(LeaderService):
-    """The periodic jobs of one term."""
+    """The leader's service that launches periodic jobs when they are due."""
 
     name = LAUNCHER
     tables: tuple[str, ...] = (LAUNCH_CURSORS,)

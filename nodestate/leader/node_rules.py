@@ -34,13 +34,14 @@ from nodestate.query.filters import records_per_step
 
 RULES: Final = State.node_rules.name
 STEPS_AT_ONCE_MAX: Final = 16
-"""Proposals in flight."""
+"""How many steps are proposed concurrently."""
 PASSES_PER_PLAN: Final = 3
-"""A pass takes the steps of this part of a rule's nodes, and then other rules have their
-turn. With a fixed number of steps, judging the nodes again and again would be quadratic."""
+"""The steps that a rule plans are spread over about this many passes, so that other rules get
+their turn. Each pass judges all of the rule's nodes again, so a fixed number of steps for each
+pass would take quadratic time."""
 BUSY_REST_SHARE: Final = 5
 """The pause after steps of a rule with many nodes, as a multiple of the time to judge them.
-Reports that arrive one by one gather meanwhile."""
+Reports that arrive one by one during the pause are then handled in a single pass."""
 REST_S_MIN: Final = 0.05
 REST_S_MAX: Final = 0.25
 REST_SHARE: Final = 20
@@ -51,7 +52,7 @@ SKEW_NS_MAX: Final = 2 * NANOSECONDS
 
 @dataclass(slots=True)
 class _Matches:
-    """The nodes that pass a rule's filter, but for those that have `changed` since."""
+    """The `keys` of the nodes that pass the filter `text`; those in `changed` need a new test."""
 
     text: str
     changed: set[NodeKey]
@@ -59,7 +60,7 @@ class _Matches:
 
 
 class _NodeMemory(StateObserver):
-    """Which nodes match each rule, and when conditions changed by the leader's clock."""
+    """Caches which nodes match each rule, and when conditions changed by the leader's clock."""
 
     def __init__(self, guard: Guard, now_ns: Callable[[], int]) -> None:
         super().__init__(guard)
@@ -92,8 +93,9 @@ class _NodeMemory(StateObserver):
     def since_ns(self, key: NodeKey, condition: Condition) -> int:
         """Return when the condition's status changed, by this leader's clock.
 
-        `since` is by the clock of the server that took the report. Were it believed, a clock
-        that is behind would skip `For`, and one that is ahead would keep a node closed.
+        `condition.since` is by the clock of the server that took the report, and is used only
+        if that clock is about right. A clock that is behind would cut short the rule's `For`,
+        and a clock that is ahead would keep a node closed.
         """
         stamp, now_ns = (key, condition.name, condition.since.ns), self._now_ns()
         since_ns = self._seen_ns.get(stamp, condition.since.ns)
@@ -102,7 +104,10 @@ class _NodeMemory(StateObserver):
         return since_ns
 
     def matching(self, view: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
-        """Return a rule's nodes; `view` is the state as of the last `catch_up`."""
+        """Return the keys of the nodes that pass a rule's filter, testing only changed nodes.
+
+        `view` has to be the state as of the last `catch_up`.
+        """
         nodes, wanted = view.nodes, RuleFilter(rule)
         known = self._matches.get(rule.name)
         if not rule.filter:
@@ -122,7 +127,7 @@ class _NodeMemory(StateObserver):
         return known.keys
 
     def catch_up(self, state: State) -> None:
-        """Tell each rule which nodes have changed; no filter is read yet."""
+        """Mark the nodes written since the last call as changed for each rule; run no filter."""
         self.follow(state)
         changed, self._changed = self._changed, set()
         for name, one in list(self._matches.items()) if changed else ():
@@ -148,7 +153,10 @@ class _Pass:
 
 
 class RuleKeeper(LeaderService):
-    """All that a rule has done is in the state, so a new leader goes on from there."""
+    """The leader's service that judges the node rules, and proposes their steps.
+
+    All that a rule has done is in the state, so a new leader goes on from there.
+    """
 
     name = "node rules"
 
@@ -176,7 +184,7 @@ class RuleKeeper(LeaderService):
         began_s = clock.monotonic_s()
         done = _Pass(self.trusted_now_ns() + round(IDLE_S_MAX * NANOSECONDS))
         if not view.state().node_rules:
-            self._memory.close()  # observing costs every write a little
+            self._memory.close()  # without rules, no write should pay for the cache
             self._drains.want([])
             return IDLE_S_MAX
         for name in list(view.state().node_rule_names):
@@ -184,7 +192,8 @@ class RuleKeeper(LeaderService):
                 with self._guard.around((RULES, name)):
                     await self._act(name, done)
         self._guard.end_retries()
-        # Close first, so that no drain counts on the room of a node that is about to close.
+        # Drains wait for a pass that closes no node. Otherwise a drain could count on the
+        # capacity of a node that is about to close.
         if not done.is_closing:
             self._drains.want(done.drains)
         if done.written:
@@ -228,7 +237,7 @@ class RuleKeeper(LeaderService):
             batch = steps[start : start + STEPS_AT_ONCE_MAX]
             await asyncio.gather(*(self._take(rule, one, done) for one in batch))
             if not any(done.written[-len(batch) :]):
-                break  # the plan is out of date
+                break  # no step of the batch had an effect, so the plan is out of date
 
     async def _set_standing(self, command: SetRuleStanding) -> bool:
         outcome = await self.try_to_propose(command, "node rule not changed")

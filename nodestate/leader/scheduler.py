@@ -71,17 +71,20 @@ WORKER: Final = "worker"
 WORKERS: Final = 4
 """Concurrent evaluations: while one waits for the log, others plan."""
 FOLLOW_REST_S: Final = 0.25
-"""How long capacity changes are batched before evaluations are unblocked; a tenth of that
-while waiting jobs find room."""
+"""How long capacity changes are batched before evaluations are unblocked. While blocked
+evaluations keep finding room, the wait is only a tenth of this."""
 UNBLOCK_FAILED_S: Final = 60.0
-"""How often jobs are tried that lost their nodes to other plans, or were passed over."""
+"""The interval for retrying evaluations that were blocked by plan conflicts, and those that no
+freed capacity seemed to fit."""
 CONFLICT_REST_S: Final = 0.5
 CONFLICT_RETRIES_MAX: Final = 3
-"""How often in a row a job that lost its nodes to other plans is tried after `CONFLICT_REST_S`;
-then only every `UNBLOCK_FAILED_S`."""
+"""How many times in a row an evaluation that plan conflicts blocked is retried after
+`CONFLICT_REST_S`. After that it is retried only every `UNBLOCK_FAILED_S`."""
 SYSTEM_FIRST_S_MAX: Final = 2.0
-"""How long a plan waits for the system jobs of its priority or a higher one; and if that was
-not enough, for how long no plan waits. While a fleet joins, their evaluations never run out."""
+"""How long a plan waits for the system jobs of its own or a higher priority.
+
+After such a wait has timed out, no plan waits for the same length of time. While a fleet joins,
+the evaluations of system jobs never run out, and would hold up every other plan."""
 FAILED_FOLLOW_UP_S: Final = 60.0
 FAILED_FOLLOW_UP_SPREAD_S: Final = 300.0
 CHANGES_PER_COMMAND_MAX: Final = 256
@@ -120,7 +123,7 @@ class _StaleError(Exception):
 
 
 class Scheduler(LeaderService):
-    """The evaluations of one term."""
+    """The leader's service that feeds evaluations to the broker; its workers run `work`."""
 
     name = "scheduler"
 
@@ -168,7 +171,7 @@ class Scheduler(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        """Bring the broker in step with the state."""
+        """Give the broker new and unblocked evaluations; fail those at their delivery limit."""
         had_blocked = len(self._blocked) > 0
         self._take_new()
         try:
@@ -195,10 +198,10 @@ class Scheduler(LeaderService):
             await self._batch_capacity_changes()
 
     def _take_new(self) -> None:
-        """Add the evaluations created since the last call.
+        """Enqueue or block the open evaluations that were created since the last call.
 
-        The table is in creation order, except after a snapshot was loaded; then all are
-        scanned.
+        New evaluations are at the end of the table, so only the end is read. A loaded snapshot
+        has another order, so the first call, and the first after a restore, reads them all.
         """
         state = self._term.view.state()
         is_first = state.generation != self._generation
@@ -222,7 +225,10 @@ class Scheduler(LeaderService):
                 self._take_in(evaluation, is_first=is_first)
 
     async def _retry(self) -> None:
-        """Look again at what is set aside; the broker has its own back-off for evaluations."""
+        """Retry the nodes and jobs that were set aside after an error, and are due again.
+
+        A job with an evaluation in the broker stays set aside: the broker has its own back-off.
+        """
         state = self._term.view.state()
         for subject in self._retried:
             table, key = subject
@@ -233,7 +239,7 @@ class Scheduler(LeaderService):
             if subject in self._guard.subjects and any(
                 one.id in self._broker for one in waiting
             ):
-                self._guard.keep(subject)  # until a worker has got through one of them
+                self._guard.keep(subject)  # until a worker has finished such an evaluation
             with self._guard.around(subject):
                 for evaluation in waiting:
                     self._take_in(evaluation, is_first=False)
@@ -254,13 +260,17 @@ class Scheduler(LeaderService):
             if duplicate is not None:
                 self._broker.enqueue(duplicate)
         self._room_index = min(self._room_index, evaluation.snapshot_index)
-        # There may be room all along, and no change of capacity to wait for.
+        # After a plan conflict there may be room elsewhere already. No change of capacity
+        # would then come to unblock the evaluation, so it is retried soon.
         if 0 < self._conflict_count(evaluation) <= CONFLICT_RETRIES_MAX:
             soon_s = self._term.clock.monotonic_s() + CONFLICT_REST_S
             self._retry_at_s = min(self._retry_at_s, soon_s)
 
     def _conflict_count(self, blocked: Evaluation) -> int:
-        """Count the evaluations in a row that plan conflicts ended, up to one past the limit."""
+        """Count how many evaluations in a row, back from `blocked`, plan conflicts have caused.
+
+        Counting stops at `CONFLICT_RETRIES_MAX + 1`.
+        """
         evaluations = self._term.view.state().evaluations
         one: Evaluation | None = blocked
         count = 0
@@ -299,7 +309,8 @@ class Scheduler(LeaderService):
         seen_index = self._blocked.seen_index()
         work = find_vacancies(state, seen_index, self._endings)
         vacancies = await in_slices(work, self._term.clock)
-        # A node or a job that raises here raises in the search too, where it is set aside.
+        # A node or a job that raises here will raise again when a worker plans with it, and is
+        # set aside then.
         with suppress(Exception):
             passing = self._blocked.pass_over(state, vacancies, seen_index, index)
             if await in_slices(passing, self._term.clock):
@@ -313,7 +324,11 @@ class Scheduler(LeaderService):
             self._enqueue(evaluation)
 
     def _enqueue(self, evaluation: Evaluation | None) -> None:
-        """Enqueue an evaluation; if that has ended or must wait, also the next in its line."""
+        """Give an unblocked evaluation to the broker.
+
+        If the evaluation has ended, or is not ready for a worker yet, the next one in its line
+        of blocked evaluations follows. Otherwise the whole line would wait for it.
+        """
         while evaluation is not None:
             if (stored := self._stored(evaluation)) is not None:
                 self._broker.enqueue(stored)
@@ -322,7 +337,10 @@ class Scheduler(LeaderService):
             evaluation = self._blocked.call_next(evaluation.id)
 
     async def _end_failed(self) -> bool:
-        """Fail evaluations at their delivery limit, each with a delayed follow-up."""
+        """Fail the evaluations at their delivery limit, each with a delayed follow-up.
+
+        Return `False` if a write failed, so that the pass has to be repeated.
+        """
         while (delivery := self._broker.dequeue((FAILED_QUEUE,))) is not None:
             stored = self._stored(delivery.evaluation)
             # After an error the delivery times out, and comes again.
@@ -387,7 +405,8 @@ class Scheduler(LeaderService):
             await self._is_ready.wait()
             return
         try:
-            # The broker has the first of every open line, and so chooses among them all.
+            # If this evaluation came from a line of blocked ones, enqueue the line's next now.
+            # The broker then has the first of every open line, and can choose among them all.
             self._enqueue(self._blocked.call_next(delivery.evaluation.id))
             await self._process(delivery)
         except (
@@ -412,9 +431,11 @@ class Scheduler(LeaderService):
         await self._term.clock.sleep(0)
 
     async def _let_system_jobs_pass(self, evaluation: Evaluation) -> None:
-        """Have system jobs planned first: they can use no other node than the one that came.
+        """Wait until the system jobs of this evaluation's priority or a higher one are planned.
 
-        The worker takes them on itself, since all the others may be waiting here too.
+        A system job needs room on every new node, while other jobs can go elsewhere. This worker
+        plans the system jobs itself, since all other workers may be waiting here too. The wait
+        is limited by `SYSTEM_FIRST_S_MAX`.
         """
         clock = self._term.clock
         until_s = clock.monotonic_s() + SYSTEM_FIRST_S_MAX
@@ -452,7 +473,8 @@ class Scheduler(LeaderService):
         ended = result.evaluation
         self._metrics.evaluations.add(label=ended.status)
         self._is_queue_moving |= stored.is_blocked and ended.status == EVAL_COMPLETE
-        # Before the ack: written after the job's next result, these would undo it.
+        # End the evaluations that this plan has answered before the ack, which lets the job's
+        # next evaluation run. Written after that one's result, they would undo it.
         answered = self._broker.take_answered(ended)
         await self._end_unplanned(answered, partial(with_result_of, ended))
         superseded = self._broker.take_superseded(stored.job_key)
@@ -487,7 +509,11 @@ class Scheduler(LeaderService):
         return result
 
     async def _take_turn(self) -> None:
-        """Give way, one worker at a time; not behind other sliced work, such as long lists."""
+        """Yield to the event loop, one worker at a time.
+
+        The workers have a lock of their own, so they do not queue behind other sliced work, such
+        as long lists.
+        """
         async with self._turn:
             await give_way(self._term.clock)
 
@@ -508,13 +534,13 @@ class Scheduler(LeaderService):
             raise _StaleError(RESTORED)
         job = view.job(key)
         if job is not None and (error := self._suspects.judge(view, job)):
-            # The old fleet remembers the nodes as left out.
+            # The old `Fleet` would remember the suspected nodes as left out.
             self._fleet = Fleet(self._suspects, self._term.node_order)
             raise error
         return command
 
     def _is_duplicate(self, stored: Evaluation) -> bool:
-        """Say whether it is blocked, and a newer blocked one has the same job and node."""
+        """Say whether an evaluation is blocked, and a newer blocked one has its job and node."""
         return stored.is_blocked and any(
             one.id != stored.id
             and one.is_blocked
@@ -544,7 +570,7 @@ class Scheduler(LeaderService):
     async def _end_unplanned(
         self, evaluations: list[Evaluation], end: Callable[[Evaluation], Evaluation]
     ) -> None:
-        """End evaluations that need no plan of their own, in batches."""
+        """End evaluations that need no plan of their own: write `end(evaluation)`, in batches."""
         if not evaluations:
             return
         # Each may get a copy of long placement failures, and an entry's size is limited.

@@ -1,4 +1,7 @@
-"""Keeps the statuses of jobs and nodes in step with what the services have set aside."""
+"""Shows in the status descriptions of jobs and nodes why a leader's service has set them aside.
+
+A service sets a record aside when handling it raises an exception (`leader/guard.py`).
+"""
 
 from typing import Final
 
@@ -21,7 +24,10 @@ WRITES_PER_PASS_MAX: Final = 64
 
 
 class StatusWriter(LeaderService):
-    """Writes and clears the reasons, and tells the services which records are due again."""
+    """Writes into a record's status why it is set aside, and clears that reason afterwards.
+
+    It also tells each service when to try a record again.
+    """
 
     name = STATUSES
     tables: tuple[str, ...] = (SETTINGS,)  # a restore wakes every waiter
@@ -29,7 +35,8 @@ class StatusWriter(LeaderService):
     def __init__(self, term: LeaderTerm) -> None:
         super().__init__(term)
         self._scanned_generation: int | None = None
-        self._described: dict[Subject, None] = {}  # whose status may have a reason
+        # The records whose status description may have a reason in it.
+        self._described: dict[Subject, None] = {}
 
     @override
     async def look(self) -> float | None:
@@ -65,7 +72,10 @@ class StatusWriter(LeaderService):
         return 0.0
 
     async def _adopt(self) -> None:
-        """Find the reasons that an earlier leader wrote, or that a restore has brought."""
+        """Find the records whose status says that they are set aside, and tell their services.
+
+        An earlier leader wrote these reasons, or a restore has brought them.
+        """
         term, state = self._term, self._term.view.state()
         generation = state.generation
         for table in JOBS, NODES:
@@ -83,7 +93,11 @@ class StatusWriter(LeaderService):
     def _command(
         self, subject: Subject, guards: list[ServiceGuard]
     ) -> ExplainStatus | None:
-        """Return what would make a status true, `None` if it is or cannot be written."""
+        """Return the command that brings the reasons in a record's status up to date.
+
+        The result is `None` if the status is right already, the record is no existing job or
+        node, or the state version is too old. A record that needs no more writes is forgotten.
+        """
         state, (table, key) = self._term.view.state(), subject
         record = getattr(state, table).get(key) if table in (JOBS, NODES) else None
         if record is None or state.version < SET_ASIDE_VERSION:
@@ -95,7 +109,8 @@ class StatusWriter(LeaderService):
             for guard in guards
             if guard is not self._guard
             and subject in guard.subjects
-            # A new version of a job has no description, and may work.
+            # Write no reason anew for a record that is about to be tried again: a new version
+            # of a job has no description, and may work.
             and (guard.name in shown or not guard.is_open(subject))
         }
         if described(record.status_description, reasons) == record.status_description:

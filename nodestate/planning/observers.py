@@ -1,4 +1,4 @@
-"""What a leader remembers of the state between its passes."""
+"""The base class of the caches that the leader's services keep between their passes."""
 
 from abc import ABC, abstractmethod
 
@@ -8,7 +8,7 @@ from nodestate.planning.guard import UNGUARDED, Guard
 
 
 class StateObserver(ABC):
-    """A cache of one service, which hears of each write to the state from `follow` until `close`.
+    """One service's cache, which is given each write to the state from `follow` until `close`.
 
     The service calls `follow` before each use. The cache then starts afresh if the state was
     replaced, or if the cache has missed a write.
@@ -22,7 +22,11 @@ class StateObserver(ABC):
         self._forget()
 
     def follow(self, state: State) -> bool:
-        """Observe the state; say whether this is a fresh start, with nothing remembered."""
+        """Observe `state` from now on; return `True` if the cache has just started empty.
+
+        That happens at the first call, after `close`, after a restore or a snapshot install,
+        and after `_note` has raised.
+        """
         is_same = state is self._followed and state.generation == self._generation
         if is_same and not self._has_missed_a_write:
             return False
@@ -47,7 +51,7 @@ class StateObserver(ABC):
             self._note(self._followed, change)
         except Exception as error:  # noqa: BLE001  see below
             # Raised from here, the error would stop the server in the middle of an entry, and
-            # then each next leader.
+            # then every server that becomes leader after it.
             self._has_missed_a_write = True
             self._guard.blame(None, error)
 

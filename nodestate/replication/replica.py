@@ -87,7 +87,7 @@ from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore, release
 from nodestate.watch import Watch, WatchKey
 
 STATUS_S_MAX: Final = 0.01
-"""How long a status is used again."""
+"""How long a computed status is reused."""
 
 
 class StatusCache:
@@ -116,7 +116,7 @@ class StatusCache:
         return self._status
 
     def forget(self) -> None:
-        """Compute it anew next time: role, term or leader may have changed."""
+        """Drop the cached status, because role, term or leader may have changed."""
         self._status = None
 
     def _compute(self, engine: Engine | None) -> LeadershipStatus:
@@ -144,7 +144,7 @@ class StatusCache:
 
 
 class AppliedWaiters:
-    """Requests that wait until an index is applied here, the lowest first."""
+    """The requests that wait until this server has applied an index, in a heap by index."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -153,7 +153,7 @@ class AppliedWaiters:
         self._ended_count = 0
 
     async def wait(self, index: int, timeout_s: float) -> bool:
-        """Return whether `index` was applied within `timeout_s` seconds."""
+        """Wait until `index` is applied; return `False` if `timeout_s` seconds pass first."""
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._count += 1
         item = (index, self._count, future)
@@ -168,9 +168,10 @@ class AppliedWaiters:
                 self._note_ended()
 
     def _note_ended(self) -> None:
-        """Remove the waits that have ended, once they may be half of all.
+        """Count a wait that timed out or was cancelled.
 
-        Thousands may time out together: removing them one by one would take seconds.
+        Such waits are removed from the heap all at once, when they may be half of it. Thousands
+        may time out together, and removing them one by one would take seconds.
         """
         self._ended_count += 1
         if 2 * self._ended_count > len(self._heap):
@@ -179,13 +180,13 @@ class AppliedWaiters:
             self._ended_count = 0
 
     def wake(self, applied_index: int) -> None:
-        """End the waits for entries up to this one."""
+        """End the waits for all indexes up to `applied_index`."""
         while self._heap and self._heap[0][0] <= applied_index:
             _set(heapq.heappop(self._heap)[2], value=True)
 
 
 class ChangeWaiters:
-    """Requests that wait for another leader, connection or membership."""
+    """The requests that wait for a change of the leader, the connections or the members."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -334,7 +335,7 @@ class Replica:
         await self.peers.start(self._formation_state)
 
     def _begin_from(self, snapshot: SnapshotInfo | None, journal: Journal) -> None:
-        """Load the snapshot, and rejoin the cluster that the disk knows of, if any."""
+        """Load the snapshot if there is one, and rejoin the cluster that snapshot or log names."""
         has_log = journal.last_index() > 0
         own = load_identity(self._disk, self._server_id, self._ids, has_log=has_log)
         servers = self.peers.servers
@@ -373,7 +374,7 @@ class Replica:
             self._timer = None
         await self.peers.close()
         if self._recovery is not None:
-            # A tick that failed may have applied entries without marking them.
+            # A tick that failed may have applied entries without writing the applied index.
             self._advance_recovery()
             self._recovery.close()
             self.keyring.mend_file()
@@ -381,7 +382,10 @@ class Replica:
             self._journal.close()
 
     async def run(self) -> None:
-        """Tick whenever something has happened, and a few times per heartbeat."""
+        """Tick the Raft engine whenever something has happened, and a few times per heartbeat.
+
+        This never returns. It raises the error after which the server cannot go on.
+        """
         self._set_timer()
         while True:
             if not self._woken.is_set:
@@ -392,7 +396,8 @@ class Replica:
             if self.engine is not None:
                 self._tick(self.engine)
             if self._woken.is_set:
-                await give_way(self._clock)  # however much is to be applied
+                # Let other tasks run between ticks, however many entries are left to apply.
+                await give_way(self._clock)
 
     def _set_timer(self) -> None:
         self._woken.set()
@@ -422,7 +427,8 @@ class Replica:
         recovery = self._recovery
         assert recovery is not None
         if not self._is_caught_up and applied_index >= recovery.marked_index:
-            # Asked at every tick: after a snapshot there may be nothing left to apply.
+            # Checked even if this tick applied nothing: after a snapshot there may be no entry
+            # left to apply.
             self._is_caught_up = engine.is_caught_up()
         if applied_index > applied_before or not recovery.is_done:
             recovery.advance(engine, applied_index, is_caught_up=self._is_caught_up)
@@ -519,7 +525,8 @@ class Replica:
             if type(command) is CollectGarbage:
                 self.snapshots.on_collected(len(applied.events))
             elif type(command) is FinishRestore:
-                # Not at the end of the tick: the caches must see its next entries.
+                # Reset now, not at the end of the tick: the caches would otherwise lose the
+                # writes of the entries that follow in the same tick.
                 self._observers.reset(state)
         elif self._history is not None:
             self._history.pass_over()
@@ -559,7 +566,10 @@ class Replica:
         )
 
     async def _save_before_snapshot(self, meta: SnapshotMeta) -> None:
-        """Save what the log would otherwise give again at the next start."""
+        """Save the event buffer and the history up to a snapshot's index.
+
+        A start from that snapshot replays only later entries, and so could not rebuild them.
+        """
         await self._event_file.save(meta)
         if self._history is not None:
             await self._history.save(meta.index)
@@ -568,16 +578,17 @@ class Replica:
         self._observers.add(observer)
 
     def on_applied(self, callback: AppliedCallback) -> None:
-        """Call back with the index and events of each entry that had any.
+        """Register a callback for the index and the events of each applied entry with events.
 
-        Entries that an installed snapshot covers are not among them.
+        The callback is not called for the entries that an installed snapshot covers.
         """
         self._on_applied.append(callback)
 
     def _adopt(self, state: State, index: int) -> None:
         """Replace the state by the one of an installed snapshot."""
         assert self.engine is not None
-        # A read may be using the old state, so a copy of it is emptied.
+        # `release` frees the old records in slices, by emptying a state. It gets a copy, because
+        # a read may still be using the old state.
         old = self._state.shallow_copy()
         self._state = state
         self._preparation.forget()
@@ -599,7 +610,7 @@ class Replica:
         return Resolved(remembered.index, remembered.outcome)
 
     async def wait_for_change(self, timeout_s: float) -> None:
-        """Return at the next change of leader, connections or members, or after that time."""
+        """Wait for a change of leader, connections or members, but at most `timeout_s` seconds."""
         await self._change_waiters.wait(timeout_s)
 
     # The keyring's view of the cluster
@@ -618,7 +629,8 @@ class Replica:
         theirs = await self.peer_requests.ask(
             peer_id, keys, deadline_s=deadline_s, kind=KEYRING
         )
-        # An emptied server is still a voter in the log, but counts for no majority.
+        # A server that lost its data directory is still a voter in the log, but must not count
+        # towards the majority that holds the keys.
         if keys and not self.peers.has_member_incarnation(peer_id):
             raise NoLeaderError(NOT_MEMBER)
         return theirs
@@ -642,7 +654,7 @@ class Replica:
         return Recovery.NO_MARK if self._recovery is None else self._recovery.stage
 
     async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:
-        """Return whether entry `index` was applied here within `deadline_s` seconds."""
+        """Wait until entry `index` is applied; return `False` after `deadline_s` seconds."""
         if index <= self.applied_index():
             return True
         return await self._applied_waiters.wait(index, deadline_s)
@@ -684,7 +696,7 @@ class Replica:
         return 0
 
     def on_change(self, callback: Callable[[], None]) -> None:
-        """Call back on the loop whenever role, term, leader or readiness changed."""
+        """Register a callback for each change of role, term, leader or readiness to lead."""
         self._on_change.append(callback)
 
     # Called by the transport
@@ -725,7 +737,7 @@ class Replica:
             self.engine.on_connected(peer_id)
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Take messages that were in flight for lost."""
+        """Treat the messages that were in flight to or from this peer as lost."""
         self.peers.on_disconnected(peer_id)
         self.peer_requests.on_disconnected(peer_id)
         self.proposals.on_disconnected(peer_id)
@@ -737,7 +749,10 @@ class Replica:
     # Joining a cluster
 
     def _write_first_entry(self, formation: Formation) -> None:
-        """Write down which cluster this is; the server joins it once that is durable."""
+        """Append the log's first entry, which names the cluster, unless that was done already.
+
+        The server joins the cluster once the entry is durable.
+        """
         assert self._journal is not None
         if self._forming is None:
             self._forming = formation
@@ -750,11 +765,11 @@ class Replica:
         event = "cluster formed" if is_founder else "cluster found"
         self._logger.info(event, cluster_id=formation.cluster_id)
         self._take_part(self._founders(formation), applied_index=0)
-        # The handshake tells the others.
+        # The peers learn from a new handshake that this server is in the cluster now.
         self.peers.greet_again()
 
     def _take_part(self, known: ConfigurationLog, *, applied_index: int) -> None:
-        """Build what a member needs: snapshots, engine, and comparing states."""
+        """Start to act as a member: build snapshotting, the Raft engine and the digest check."""
         assert self._journal is not None
         formation = self._formation_state.formation
         assert formation is not None
@@ -892,6 +907,6 @@ class Replica:
 
 
 def _for_others(address: str) -> str:
-    """Return an address to tell others, with HOST for one that only listens."""
+    """Return a listening address for advice, with `HOST` in place of `0.0.0.0` or `[::]`."""
     host, _, port = address.rpartition(":")
     return f"HOST:{port}" if host in {"0.0.0.0", "[::]"} else address  # noqa: S104
