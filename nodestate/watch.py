@@ -134,8 +134,8 @@ class Watch:
                 return
             if key in self._waiters:
                 self._due.update(self._waiters[key])
-            if self._prefixes and len(key) == 2:
-                self._queue_prefixes(key[0], key[1])
+            if self._prefixes and len(key) == 2:  # the key of one record
+                self._queue_prefixes(table=key[0], record=key[1])
         if self._due and not self._is_next_turn_booked:
             self._wake_some()
 

@@ -77,8 +77,10 @@ class ListChanges:
         selection = self.selection
         if not key.startswith(selection.prefix):
             return None
-        old = old if old is not None and selection.has(old) else None
-        new = new if new is not None and selection.has(new) else None
+        if old is not None and not selection.has(old):
+            old = None
+        if new is not None and not selection.has(new):
+            new = None
         if old is new:
             return None
         if old is None or new is None or selection.look is None:
@@ -136,7 +138,8 @@ class ListChanges:
             verdict = await self.queues.verdicts.result(
                 self._question(), lambda: self.sift(stops_at_first=True)
             )
-            if verdict.shown is None or verdict.shown:
+            are_changes_forgotten = verdict.shown is None
+            if are_changes_forgotten or verdict.shown:
                 return True
             self.index = verdict.index
         return False

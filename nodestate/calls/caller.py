@@ -344,8 +344,8 @@ class Caller(ABC):
         self._need = need
         self._identity = identity
         self._rights = permit_of(state, accessor_id)
-        is_known = not self.is_reading() and knows_permit(state, accessor_id)
-        self._permit = self._rights if is_known else None
+        sends_permit = not self.is_reading() and knows_permit(state, accessor_id)
+        self._permit = self._rights if sends_permit else None
 
     def is_agents_change(self) -> bool:
         """Say whether this is a write by an agent that has shown only its node's SecretID."""
@@ -413,7 +413,8 @@ class Caller(ABC):
         return max(index, self._rights.token_index, self._rights.rules_index, 1)
 
     def _identify(self, state: State, need: Need) -> Identity:
-        services, secret = self.services, self.token()
+        services = self.services
+        secret = self.token()
         found = services.resolver.resolve(state, secret, services.clock.now_ns())
         if isinstance(found, Unresolved):
             agent = self._agent(state, secret, need) if found is NOT_FOUND else None
@@ -434,14 +435,14 @@ class Caller(ABC):
             return None
         keys = nodes_with_secret(state, secret)
         if need.agents is Agents.OWN:
-            keys = [key for key in keys if self._names(key)]
+            keys = [key for key in keys if self._path_names(key)]
         if not keys:
             return None
         accessor_id = f"{AGENT_PREFIX}{state.nodes[keys[0]].id}"
         return Identity(ACLToken(accessor_id=accessor_id, type=CLIENT), OF_AGENTS)
 
-    def _names(self, key: NodeKey) -> bool:
-        """Say whether the path names this node."""
+    def _path_names(self, key: NodeKey) -> bool:
+        """Say whether the request's path has the id of this node."""
         try:
             return self.node_key() == key
         except RequestError:
@@ -513,7 +514,10 @@ class Caller(ABC):
             if self.reason:
                 command = msgspec.structs.replace(command, note=self.reason)
             if self._identity is WITHOUT_ACLS and not command.is_of_agent:
-                state, key = services.view.state(), getattr(command, "key", None)
+                # Even without ACLs, a change that comes with the node's own SecretID is
+                # recorded as the agent's.
+                state = services.view.state()
+                key = getattr(command, "key", None)
                 if key in nodes_with_secret(state, self.token()):
                     agent = AGENT_PREFIX + state.nodes[key].id
                     command = msgspec.structs.replace(command, asked_by=agent)

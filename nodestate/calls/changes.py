@@ -224,6 +224,7 @@ class RecentChanges(Observer):
         index = state.table_index(change.table)
         _, key, before, after = change
         if change.table == VARIABLES:
+            # Encrypting a variable with another key keeps its index, and changes no answer.
             is_rekeyed = before and after and before.modify_index == after.modify_index
             if not is_rekeyed:
                 table.add(record_key(VARIABLES, variable_text(key)), index, key)
@@ -247,21 +248,30 @@ def _relisted_namespaces(
     and provider. So a change counts if it removed the last instance of a kind, or added the
     first. `state` has the change already.
     """
-    old, new = (
-        None
-        if one is None
-        else (one.namespace, one.service_name, one.tags, one.is_consuls)
-        for one in (before, after)
-    )
-    if old == new:
+    old_kind = _kind_of(before)
+    new_kind = _kind_of(after)
+    if old_kind == new_kind:
         return []
-    rows, found = state.services_by_tags, []
-    for kind, own_count in (old, 0), (new, 1):
-        if kind is not None:
-            other = bisect_left(rows, kind) + own_count
-            if other == len(rows) or rows[other][:-1] != kind:
-                found.append(kind[0])
-    return found
+    rows = (
+        state.services_by_tags
+    )  # sorted; a row is a kind, followed by an instance's id
+    namespaces = []
+    # The changed instance has no row of its old kind any more, and one row of its new kind.
+    for kind, own_row_count in (old_kind, 0), (new_kind, 1):
+        if kind is None:
+            continue
+        position = bisect_left(rows, kind) + own_row_count
+        has_other_instance = position != len(rows) and rows[position][:-1] == kind
+        if not has_other_instance:
+            namespace, *_ = kind
+            namespaces.append(namespace)
+    return namespaces
+
+
+def _kind_of(instance: ServiceInstance | None) -> tuple[Any, ...] | None:
+    if instance is None:
+        return None
+    return instance.namespace, instance.service_name, instance.tags, instance.is_consuls
 
 
 # By node

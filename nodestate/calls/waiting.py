@@ -103,17 +103,20 @@ async def wait_for_news(
     Other changes of the table do not end the wait, although they raise the read's index. The
     index that the client sees, and sends back, is `log_index(state) + offset_of(state)`.
     """
-    view, recent = call.services.view, call.services.recent_changes
-    concern, checked_index = None, 0
+    view = call.services.view
+    recent = call.services.recent_changes
+    concern = None
+    checked_index = 0  # no change up to this index was of interest
     # A server that is behind the client's index does not know what the client was shown, and
     # so cannot narrow the interest.
-    is_level = options.index - offset_of(view.state()) <= view.applied_index()
-    if interest.concern_in is not None and is_level:
+    has_clients_index = options.index - offset_of(view.state()) <= view.applied_index()
+    if interest.concern_in is not None and has_clients_index:
         concern = interest.concern_in(view.state())
 
     def index_of_news(state: State) -> int:
         nonlocal checked_index
-        offset, index = offset_of(state), 0
+        offset = offset_of(state)
+        index = 0  # without news, only the caller's ACL indexes count
         known_index = max(options.index - offset, checked_index)
         if recent.has_news(interest, concern, known_index):
             index = log_index(state)

@@ -48,8 +48,12 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     """
     cause = Cause(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
-    away = (state.nodes[x] for x in state.doubted_keys if x not in state.returned_keys)
-    cut = max(away, key=lambda one: (one.status_updated_at, one.id), default=None)
+    still_away = (
+        state.nodes[key] for key in state.doubted_keys if key not in state.returned_keys
+    )
+    last_cut_off = max(
+        still_away, key=lambda one: (one.status_updated_at, one.id), default=None
+    )
     decided: list[Event] = []
     for key, is_unreachable in wanted.items():
         node = state.node(key)
@@ -60,10 +64,13 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
         conditions = node.conditions_with(is_unreachable, command.at_ns) or {}
         if is_unreachable:
             node = without_suspicions(node)
-        elif cut and node.verdict_ns // NANOSECONDS <= cut.status_updated_at:
+        elif (
+            last_cut_off
+            and node.verdict_ns // NANOSECONDS <= last_cut_off.status_updated_at
+        ):
             # The node was cut off together with the doubted nodes, but is back before its TTL
             # ran out. Treat it as a node that has returned from the doubt.
-            node = replace(node, doubted_until=cut.doubted_until)
+            node = replace(node, doubted_until=last_cut_off.doubted_until)
         decided += decide_written(key, node, conditions, command.at_ns, index)
         if not is_unreachable:
             decided += _evaluations(state, key, cause)
@@ -86,7 +93,8 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
         events = add_node_events(node, ended)
         updated = replace(node, doubted_until=UNSET, events=events, modify_index=index)
         decided.append(NodeConditionsUpdated(key, updated, previous=availability(node)))
-    decided += decide_rested(state, index, command.at_ns) if keys else ()
+    if keys:
+        decided += decide_rested(state, index, command.at_ns)
     if state.returned_keys and state.returned_keys.keys() <= set(keys):
         # No returned node keeps its mark, so the work of all doubted nodes may move again.
         keys = list(state.doubted_keys)

@@ -561,9 +561,9 @@ class State(Tables):
     def acl_token_of(self, secret: str) -> ACLToken | None:
         """Return the token with this secret, a UUID in lower case; `None` if none has it."""
         digest = secret_digest(secret)
-        accessor_id = self.accessors_by_secret.get(
-            digest
-        ) or self.accessors_by_digest.get(digest)
+        accessor_id = self.accessors_by_secret.get(digest)
+        if not accessor_id:
+            accessor_id = self.accessors_by_digest.get(digest)
         return None if accessor_id is None else self.acl_tokens[accessor_id]
 
     def one_time_token_of(self, digest: bytes, at_ns: int) -> OneTimeToken | None:
@@ -601,10 +601,10 @@ class State(Tables):
         """
         if 0 < self.version < LATER_FIELDS_VERSION:
             return True
-        first = self.jobs.get(job.parent_key or job.key, job)
-        if first.create_index < self.later_fields_index:
+        parent_or_own = self.jobs.get(job.parent_key or job.key, job)
+        if parent_or_own.create_index < self.later_fields_index:
             return True
-        return self._restored_as_early(first) is not None
+        return self._restored_as_early(parent_or_own) is not None
 
     def is_early_version(self, job: Job) -> bool:
         """Say whether this version of a job was stored under the rules of release 0.3.0.
@@ -619,6 +619,7 @@ class State(Tables):
         return noted is not None and job.version < noted.version_count
 
     def _restored_as_early(self, job: Job) -> EarlyJob | None:
+        """Return the note that a restore made if release 0.3.0 stored this job, else `None`."""
         setting = self.settings.get(VERSION)
         if type(setting) is not StateVersion or not setting.early_jobs:
             return None

@@ -129,11 +129,14 @@ class Table(Part[dict[K, R]]):
 
         The records have to arrive in the order in which `Table.items` yields them.
         """
-        for key, record in items if self._check or self.key_of else ():
-            if self._check is not None:
-                self._check(state, key, record)
-            if self.key_of is not None and self.key_of(record) != key:
-                raise SnapshotError(f"{key!r} in table {self.name} is not what it says")
+        if self._check or self.key_of:
+            for key, record in items:
+                if self._check is not None:
+                    self._check(state, key, record)
+                if self.key_of is not None and self.key_of(record) != key:
+                    raise SnapshotError(
+                        f"{key!r} in table {self.name} is not what it says"
+                    )
         if self._share is not None and self.key_of is not None:
             for _, record in items:
                 self._share(record)
@@ -191,7 +194,9 @@ class Tables:
     @override
     def __init_subclass__(cls) -> None:
         own = (one for one in vars(cls).values() if isinstance(one, Table))
-        cls.tables = tuple({one.name: one for one in (*cls.tables, *own)}.values())
+        # A subclass's table takes the place of an inherited one with the same name.
+        by_name = {one.name: one for one in (*cls.tables, *own)}
+        cls.tables = tuple(by_name.values())
         parts = chain(*((one, *one.indexes) for one in cls.tables))
         cls.parts = tuple(dict.fromkeys(parts))  # an index may be of two tables
 
@@ -251,7 +256,9 @@ class Tables:
         """Replace each table that `is_restored`, with its indexes, by that of `restored`."""
         self.generation += 1
         for table in self.tables:
-            for part in (table, *table.indexes) if table.is_restored else ():
+            if not table.is_restored:
+                continue
+            for part in (table, *table.indexes):
                 setattr(self, part.name, getattr(restored, part.name))
 
 
@@ -263,7 +270,8 @@ class Pinned(Mapping[K, R]):
     """
 
     def __init__(self, state: Tables, name: str) -> None:
-        self._state, self._name = state, name
+        self._state = state
+        self._name = name
         self.live: dict[K, R] = getattr(state, name)
         self.overwritten: dict[K, R | None] = {}
 
@@ -300,4 +308,7 @@ def in_order(keys: Iterable[Any]) -> Iterator[Any]:
     while run := sorted(islice(rest, RUN_KEYS)):
         runs.append(run)
         yield None
-    yield from merge(*runs) if len(runs) > 1 else chain(*runs)
+    if len(runs) > 1:
+        yield from merge(*runs)
+    else:
+        yield from chain(*runs)

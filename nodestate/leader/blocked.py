@@ -106,7 +106,8 @@ class BlockedEvaluations:
         demand = demand or evaluation.id
         line = self._lines.get(demand)
         if line is None:
-            line = self._lines[demand] = _Line(demand, evaluation)
+            line = _Line(demand, evaluation)
+            self._lines[demand] = line
         elif evaluation.snapshot_index > line.latest.snapshot_index:
             line.latest = evaluation
         insort(line.ranks, rank_of(evaluation))
@@ -147,7 +148,8 @@ class BlockedEvaluations:
                 continue
             found = vacancies.by_node_id.items()
             keys = (key_of_id(id_) for id_, at in found if at > seen_index)
-            if not (yield from line.demand.may_fit(state, keys)):
+            may_fit = yield from line.demand.may_fit(state, keys)
+            if not may_fit:
                 line.passed_index = index
                 has_passed = True
         return has_passed
@@ -159,7 +161,7 @@ class BlockedEvaluations:
         """
 
         def room_index(line: _Line) -> int:
-            index = _index_for(line.latest, vacancies)
+            index = _last_vacancy_index(line.latest, vacancies)
             return index if index > line.passed_index else 0
 
         return self._open(room_index)
@@ -216,18 +218,21 @@ class BlockedEvaluations:
         called = []
         for line in list(self._lines.values()):
             line.room_index = max(line.room_index, room_index(line))
-            if (first := self._call(line)) is not None:
+            first = self._call(line)
+            if first is not None:
                 called.append(first)
         return sorted(called, key=_order)
 
     def _call(self, line: _Line) -> Evaluation | None:
+        """Remove and return the first of an open line, unless an earlier call is still pending."""
         if line.called_id or not (line.ranks and line.is_open):
             return None
         *_, eval_id = line.ranks[0]
         evaluation = self._waiting[eval_id].evaluation
         self.untrack([eval_id])
         if line.ranks:
-            line.called_id, self._called[eval_id] = eval_id, line
+            line.called_id = eval_id
+            self._called[eval_id] = line
         return evaluation
 
 
@@ -240,10 +245,10 @@ class EndedWaits(StateObserver):
 
     @override
     def _note(self, state: State, change: Change) -> None:
-        is_blocked = (
+        was_blocked = (
             change.table == EVALUATIONS and change.before and change.before.is_blocked
         )
-        if is_blocked and (change.after is None or change.after.is_terminal):
+        if was_blocked and (change.after is None or change.after.is_terminal):
             self._ids.append(change.key)
 
     def take(self) -> list[str]:
@@ -264,7 +269,7 @@ def _order(evaluation: Evaluation) -> tuple[int, str]:
     return evaluation.create_index, evaluation.id
 
 
-def _index_for(evaluation: Evaluation, vacancies: Vacancies) -> int:
+def _last_vacancy_index(evaluation: Evaluation, vacancies: Vacancies) -> int:
     if evaluation.type.runs_on_every_node and evaluation.node_id:
         return vacancies.by_node_id.get(evaluation.node_id, 0)
     return vacancies.newest_index

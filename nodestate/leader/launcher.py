@@ -67,21 +67,27 @@ class Timetable:
         is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX
         # The entry of a removed cursor stays until it is due. Rebuild when most entries are such.
         is_stale = len(self._entries) > 2 * len(state.launch_cursors)
-        if is_restored or is_clock_back or is_stale or now_s >= self._reached_at_s:
+        is_cursor_reached = now_s >= self._reached_at_s
+        if is_restored or is_clock_back or is_stale or is_cursor_reached:
             self._generation = state.generation
             self._next_index = 0
-            self._due, self._entries, self._now_s = [], {}, now_s
+            self._due = []
+            self._entries = {}
+            self._now_s = now_s
             self._reached_at_s = math.inf
         self._now_s = max(self._now_s, now_s)
         moves = state.launch_cursor_moves
         moved = moves[bisect_left(moves, (self._next_index, "")) :]
-        for name in (*(name for _, name in moved), *map(job_text, retried)):
+        names = [name for _, name in moved]
+        names += map(job_text, retried)
+        for name in names:
             self._forget(name)
             cursor = state.launch_cursors.get(name)
             if cursor is None or self._guard.skips(_subject_of(cursor)):
                 continue
             counts_at_s = cursor.after_s - CURSOR_AHEAD_S_MAX
-            if is_ahead := counts_at_s > now_s:
+            is_ahead = counts_at_s > now_s
+            if is_ahead:
                 self._reached_at_s = min(self._reached_at_s, counts_at_s)
             with self._guard.around(_subject_of(cursor)):
                 after_s = now_s if is_ahead else cursor.after_s
@@ -90,7 +96,8 @@ class Timetable:
                     self._entries[name] = due_s, cursor
                     insort(self._due, (due_s, name))
         if moved:
-            self._next_index = moved[-1][0] + 1
+            last_move_index, _ = moved[-1]
+            self._next_index = last_move_index + 1
 
     def launches(self, state: State, now_s: int) -> Steps[list[Launch]]:
         """Return the earliest due launches, at most `LAUNCHES_PER_COMMAND_MAX`.
@@ -118,7 +125,8 @@ class Timetable:
     def _forget(self, name: str) -> None:
         entry = self._entries.pop(name, None)
         if entry is not None:
-            del self._due[bisect_left(self._due, (entry[0], name))]
+            due_s, _ = entry
+            del self._due[bisect_left(self._due, (due_s, name))]
 
 
 def _subject_of(cursor: LaunchCursor) -> Subject:
@@ -151,16 +159,20 @@ class Launcher(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        term, timetable = self._term, self._timetable
-        state, now_s = term.view.state(), term.clock.now_ns() // NANOSECONDS
+        term = self._term
+        timetable = self._timetable
+        state = term.view.state()
+        now_s = term.clock.now_ns() // NANOSECONDS
         retried = [key for table, key in self._retried if table == JOBS]
         await in_slices(timetable.follow(state, now_s, retried), term.clock)
         now_s = term.clock.now_ns() // NANOSECONDS
         launches = await in_slices(timetable.launches(state, now_s), term.clock)
-        if launches and not await self._guard.each(
-            launches, lambda one: _subject_of(one.seen), self._launch
-        ):
-            return None
+        if launches:
+            are_written = await self._guard.each(
+                launches, lambda one: _subject_of(one.seen), self._launch
+            )
+            if not are_written:
+                return None
         if len(launches) < LAUNCHES_PER_COMMAND_MAX:
             self._guard.end_retries()
         if launches:

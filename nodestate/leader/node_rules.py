@@ -71,6 +71,7 @@ class _NodeMemory(StateObserver):
         self._changed: set[NodeKey] = set()
         self._matches: dict[str, _Matches] = {}
         self._seen_ns: dict[tuple[NodeKey, str, int], int] = {}
+        """By node, condition name and `since`: the leader's own time, where `since` is off."""
 
     @override
     def _note(self, state: State, change: Change) -> None:
@@ -87,7 +88,9 @@ class _NodeMemory(StateObserver):
         for stamp in old - new:
             self._seen_ns.pop(stamp, None)
         for stamp in new - old:
-            if abs(stamp[2] - (now_ns := self._now_ns())) > SKEW_NS_MAX:
+            _, _, since_ns = stamp
+            now_ns = self._now_ns()
+            if abs(since_ns - now_ns) > SKEW_NS_MAX:
                 self._seen_ns[stamp] = now_ns
 
     def since_ns(self, key: NodeKey, condition: Condition) -> int:
@@ -97,10 +100,12 @@ class _NodeMemory(StateObserver):
         if that clock is about right. A clock that is behind would cut short the rule's `For`,
         and a clock that is ahead would keep a node closed.
         """
-        stamp, now_ns = (key, condition.name, condition.since.ns), self._now_ns()
+        stamp = (key, condition.name, condition.since.ns)
+        now_ns = self._now_ns()
         since_ns = self._seen_ns.get(stamp, condition.since.ns)
         if since_ns > now_ns + SKEW_NS_MAX:
-            since_ns = self._seen_ns[stamp] = now_ns
+            self._seen_ns[stamp] = now_ns
+            return now_ns
         return since_ns
 
     def matching(self, view: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
@@ -108,12 +113,14 @@ class _NodeMemory(StateObserver):
 
         `view` has to be the state as of the last `catch_up`.
         """
-        nodes, wanted = view.nodes, RuleFilter(rule)
+        nodes = view.nodes
+        wanted = RuleFilter(rule)
         known = self._matches.get(rule.name)
         if not rule.filter:
             return nodes.keys()
         if known is None or known.text != rule.filter:
-            known = self._matches[rule.name] = _Matches(rule.filter, set(nodes))
+            known = _Matches(rule.filter, changed=set(nodes))
+            self._matches[rule.name] = known
         found = yield from filtered(
             lambda key: key in nodes and wanted.matches(nodes[key]),
             list(known.changed),
@@ -129,10 +136,14 @@ class _NodeMemory(StateObserver):
     def catch_up(self, state: State) -> None:
         """Mark the nodes written since the last call as changed for each rule; run no filter."""
         self.follow(state)
-        changed, self._changed = self._changed, set()
-        for name, one in list(self._matches.items()) if changed else ():
-            one.changed |= changed
-            if len(one.changed) > 2 * len(state.nodes):  # nodes come and go
+        changed = self._changed
+        self._changed = set()
+        if not changed:
+            return
+        for name, matches in list(self._matches.items()):
+            matches.changed |= changed
+            # The keys of purged nodes pile up while a rule's filter is not run.
+            if len(matches.changed) > 2 * len(state.nodes):
                 del self._matches[name]
 
 
@@ -171,7 +182,8 @@ class RuleKeeper(LeaderService):
 
     @override
     def watched_tables(self) -> tuple[str, ...]:
-        state, tables = self._term.view.state(), [RULES]
+        state = self._term.view.state()
+        tables = [RULES]
         if state.node_rules:
             tables += NODES, State.rule_cases.name, State.rule_budgets.name
         if state.rule_cases and any(one.dispatch for one in state.node_rules.values()):
@@ -180,7 +192,8 @@ class RuleKeeper(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        view, clock = self._term.view, self._term.clock
+        view = self._term.view
+        clock = self._term.clock
         began_s = clock.monotonic_s()
         done = _Pass(self.trusted_now_ns() + round(IDLE_S_MAX * NANOSECONDS))
         if not view.state().node_rules:
@@ -207,21 +220,31 @@ class RuleKeeper(LeaderService):
         return self._left_s(done)
 
     def _left_s(self, done: _Pass) -> float:
+        """Return the seconds until a rule has to be judged again, even if nothing changes."""
         return max(0, done.due_ns - self.trusted_now_ns()) / NANOSECONDS
 
     async def _act(self, name: str, done: _Pass) -> None:
-        term, memory, state = self._term, self._memory, self._term.view.state()
+        """Judge one rule, and propose its new standing or else its next steps.
+
+        Drains are not proposed here, but collected in `done`.
+        """
+        term = self._term
+        memory = self._memory
+        state = term.view.state()
         memory.catch_up(state)
         rule = state.node_rules.get(name)
         if rule is None or not has_work(state, rule):
             return
         began_s = term.clock.monotonic_s()
-        view, now_ns = pinned(state), self.trusted_now_ns()
+        view = pinned(state)
+        now_ns = self.trusted_now_ns()
         matching = await in_slices(memory.matching(view, rule), term.clock)
         work = judge_rule(view, rule, matching, now_ns, memory.since_ns, self._guard)
         plan = await in_slices(work, term.clock)
-        done.due_ns = min(done.due_ns, plan.due_ns or done.due_ns)
-        if command := standing_command(plan, now_ns):
+        if plan.due_ns:
+            done.due_ns = min(done.due_ns, plan.due_ns)
+        command = standing_command(plan, now_ns)
+        if command:
             done.written.append(await self._set_standing(command))
             return
         steps: list[TakeRuleStep] = []
@@ -256,7 +279,8 @@ class RuleKeeper(LeaderService):
             outcome = await self.try_to_propose(command, "step of node rule not taken")
             done.written.append(isinstance(outcome, Accepted))
             if isinstance(outcome, Accepted):
-                done.is_closing |= command.step is Step.CLOSE
+                if command.step is Step.CLOSE:
+                    done.is_closing = True
                 self._logger.info(
                     "step of node rule taken",
                     rule=rule.name,

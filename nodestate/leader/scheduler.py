@@ -137,7 +137,9 @@ class Scheduler(LeaderService):
         self._generation: int | None = None
         self._followed_index = -1
         self._room_index = -1
+        """Capacity changes up to this index have been searched for vacancies."""
         self._is_queue_moving = False
+        """Whether a blocked evaluation has completed since lines were last called or passed."""
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
         self._retry_at_s = math.inf
         self._system_first_from_s = -math.inf
@@ -239,7 +241,9 @@ class Scheduler(LeaderService):
             if subject in self._guard.subjects and any(
                 one.id in self._broker for one in waiting
             ):
-                self._guard.keep(subject)  # until a worker has finished such an evaluation
+                self._guard.keep(
+                    subject
+                )  # until a worker has finished such an evaluation
             with self._guard.around(subject):
                 for evaluation in waiting:
                     self._take_in(evaluation, is_first=False)
@@ -272,10 +276,11 @@ class Scheduler(LeaderService):
         Counting stops at `CONFLICT_RETRIES_MAX + 1`.
         """
         evaluations = self._term.view.state().evaluations
-        one: Evaluation | None = blocked
+        current: Evaluation | None = blocked
         count = 0
-        while one and one.triggered_by == Trigger.MAX_PLAN_ATTEMPTS:
-            one, count = evaluations.get(one.previous_eval), count + 1
+        while current and current.triggered_by == Trigger.MAX_PLAN_ATTEMPTS:
+            current = evaluations.get(current.previous_eval)
+            count += 1
             if count > CONFLICT_RETRIES_MAX:
                 break
         return count
@@ -315,7 +320,8 @@ class Scheduler(LeaderService):
             passing = self._blocked.pass_over(state, vacancies, seen_index, index)
             if await in_slices(passing, self._term.clock):
                 self._is_queue_moving = False
-        if called := self._blocked.unblock(vacancies):
+        called = self._blocked.unblock(vacancies)
+        if called:
             self._is_queue_moving = False
             self._enqueue_all(called)
 
@@ -330,7 +336,8 @@ class Scheduler(LeaderService):
         of blocked evaluations follows. Otherwise the whole line would wait for it.
         """
         while evaluation is not None:
-            if (stored := self._stored(evaluation)) is not None:
+            stored = self._stored(evaluation)
+            if stored is not None:
                 self._broker.enqueue(stored)
             if self._broker.is_ready(evaluation.id):
                 return
@@ -352,6 +359,7 @@ class Scheduler(LeaderService):
         return True
 
     async def _fail(self, stored: Evaluation) -> bool:
+        """Write an evaluation as failed, with its follow-up; say whether that was written."""
         spread_s = FAILED_FOLLOW_UP_SPREAD_S * self._term.ids.jitter()
         follow_up = child_of(
             stored,
@@ -450,6 +458,10 @@ class Scheduler(LeaderService):
             timer.cancel()
 
     def _is_behind_system_job(self, evaluation: Evaluation) -> bool:
+        """Say whether a system job of at least this priority has yet to be planned.
+
+        The answer is `False` for the evaluation of a system job.
+        """
         # A plan sees a new node before the broker has got that node's evaluations.
         newest = reversed(self._term.view.state().evaluations.values())
         new = takewhile(lambda one: one.create_index > self._followed_index, newest)
@@ -472,7 +484,8 @@ class Scheduler(LeaderService):
         self._guard.release(of_job(stored.job_key))
         ended = result.evaluation
         self._metrics.evaluations.add(label=ended.status)
-        self._is_queue_moving |= stored.is_blocked and ended.status == EVAL_COMPLETE
+        if stored.is_blocked and ended.status == EVAL_COMPLETE:
+            self._is_queue_moving = True
         # End the evaluations that this plan has answered before the ack, which lets the job's
         # next evaluation run. Written after that one's result, they would undo it.
         answered = self._broker.take_answered(ended)
@@ -518,8 +531,10 @@ class Scheduler(LeaderService):
             await give_way(self._term.clock)
 
     async def _plan(self, scheduling: Scheduling, key: JobKey) -> ApplyPlan | None:
-        replica, clock = self._term.view, self._term.clock
-        state, index = replica.state(), replica.applied_index()
+        replica = self._term.view
+        clock = self._term.clock
+        state = replica.state()
+        index = replica.applied_index()
         roster = self._rosters.take(state, key)
         self._suspects.begin()
         command = None
@@ -533,8 +548,10 @@ class Scheduler(LeaderService):
         if view.is_ended:
             raise _StaleError(RESTORED)
         job = view.job(key)
-        if job is not None and (error := self._suspects.judge(view, job)):
-            # The old `Fleet` would remember the suspected nodes as left out.
+        error = None if job is None else self._suspects.judge(view, job)
+        if error:
+            # Every node raised, so the job is to blame. The old `Fleet` would remember those
+            # nodes as left out.
             self._fleet = Fleet(self._suspects, self._term.node_order)
             raise error
         return command

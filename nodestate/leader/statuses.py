@@ -40,20 +40,23 @@ class StatusWriter(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        term, pace = self._term, Pace(self._term.clock)
+        term = self._term
+        pace = Pace(term.clock)
         if term.view.state().generation != self._scanned_generation:
             await self._adopt()
         guards: dict[Subject, list[ServiceGuard]] = {one: [] for one in self._described}
         for guard in list(term.guards.values()):
             for subject in list(guard.subjects):
-                if subject in guard.subjects:
+                if (
+                    subject in guard.subjects
+                ):  # it may have been released during a pause
                     guard.check_due(subject)
                     guards.setdefault(subject, []).append(guard)
                 await pace.pause_if_due()
         write_count = 0
-        for subject, of_subject in guards.items():
+        for subject, its_guards in guards.items():
             await pace.pause_if_due()
-            command = self._command(subject, of_subject)
+            command = self._command(subject, its_guards)
             if command is None or self._guard.skips(subject):
                 continue
             if write_count == WRITES_PER_PASS_MAX:
@@ -64,7 +67,7 @@ class StatusWriter(LeaderService):
                 outcome = await self.try_to_propose(command, "status not written")
                 if not isinstance(outcome, Accepted):
                     return None
-        else:
+        else:  # no record is left over for the next pass
             self._guard.end_retries()
         if not guards:
             return IDLE_S_MAX
@@ -76,7 +79,8 @@ class StatusWriter(LeaderService):
 
         An earlier leader wrote these reasons, or a restore has brought them.
         """
-        term, state = self._term, self._term.view.state()
+        term = self._term
+        state = term.view.state()
         generation = state.generation
         for table in JOBS, NODES:
             work = filtered(
@@ -98,7 +102,8 @@ class StatusWriter(LeaderService):
         The result is `None` if the status is right already, the record is no existing job or
         node, or the state version is too old. A record that needs no more writes is forgotten.
         """
-        state, (table, key) = self._term.view.state(), subject
+        state = self._term.view.state()
+        table, key = subject
         record = getattr(state, table).get(key) if table in (JOBS, NODES) else None
         if record is None or state.version < SET_ASIDE_VERSION:
             self._described.pop(subject, None)

@@ -175,14 +175,19 @@ class AppliedWaiters:
         """
         self._ended_count += 1
         if 2 * self._ended_count > len(self._heap):
-            self._heap = [waiter for waiter in self._heap if not waiter[2].done()]
+            self._heap = [
+                (index, number, future)
+                for index, number, future in self._heap
+                if not future.done()
+            ]
             heapq.heapify(self._heap)
             self._ended_count = 0
 
     def wake(self, applied_index: int) -> None:
         """End the waits for all indexes up to `applied_index`."""
         while self._heap and self._heap[0][0] <= applied_index:
-            _set(heapq.heappop(self._heap)[2], value=True)
+            _, _, future = heapq.heappop(self._heap)
+            _set(future, value=True)
 
 
 class ChangeWaiters:
@@ -422,7 +427,8 @@ class Replica:
             indexes = range(applied_before + 1, applied_index + 1)
             self.proposals.on_applied(indexes, self._journal.term_at)
             self._tell_applied(engine)
-            byte_count, self._applied_bytes = self._applied_bytes, 0
+            byte_count = self._applied_bytes
+            self._applied_bytes = 0
             self.snapshots.on_applied(len(indexes), byte_count)
         recovery = self._recovery
         assert recovery is not None
@@ -433,20 +439,22 @@ class Replica:
         if applied_index > applied_before or not recovery.is_done:
             recovery.advance(engine, applied_index, is_caught_up=self._is_caught_up)
         if has_changed:
-            self._note_change(engine)
+            self._on_leadership_changed(engine)
 
     def _advance_recovery(self) -> None:
-        engine, index = self.engine, self.applied_index()
+        engine = self.engine
+        index = self.applied_index()
         if self._recovery is not None and engine is not None:
             self._recovery.advance(engine, index, is_caught_up=self._is_caught_up)
 
     def _tell_applied(self, engine: Engine) -> None:
+        """Wake the reads whose keys were touched, and the waits for the applied indexes."""
         self._touched.append(HISTORY_KEY)
         self._watch.wake(dict.fromkeys(self._touched))
         self._touched.clear()
         self._applied_waiters.wake(engine.applied_index())
 
-    def _note_change(self, engine: Engine) -> None:
+    def _on_leadership_changed(self, engine: Engine) -> None:
         if engine.is_leader():
             self.snapshots.on_elected()
         else:
@@ -474,8 +482,10 @@ class Replica:
     def _apply(self, index: int, encoded: bytes) -> None:
         """Apply one committed entry; whatever goes wrong stops the server."""
         try:
-            if (ready := self._preparation.ready) is None:
-                body, decided = entries.decode_body(encoded), None
+            ready = self._preparation.ready
+            if ready is None:
+                body = entries.decode_body(encoded)
+                decided = None
             else:
                 body, decided = ready
                 self._preparation.forget()
@@ -506,9 +516,11 @@ class Replica:
         byte_count: int,
         decided: machine.Decided | None,
     ) -> None:
-        state, command = self._state, envelope.command
+        state = self._state
+        command = envelope.command
         request = Request(envelope.origin, envelope.floor, envelope.idempotency)
-        if index % ENTRIES_PER_TIMING:
+        is_timed = index % ENTRIES_PER_TIMING == 0
+        if not is_timed:
             applied = machine.apply(state, index, command, request, decided)
         else:
             started_s = self._clock.monotonic_s()
@@ -544,7 +556,8 @@ class Replica:
     def _record_members(self, index: int, after: Configuration, encoded: bytes) -> None:
         if self._history is not None and self.engine is not None:
             _, before = self.engine.configuration_as_of(index - 1)
-            changes, at_ns = member_changes(before, after), entries.time_of(encoded)
+            changes = member_changes(before, after)
+            at_ns = entries.time_of(encoded)
             self._history.record_of_cluster(index, at_ns, "member.change", changes)
 
     def _begin_history(self, history: History, index: int, cluster_id: str) -> None:
@@ -776,9 +789,12 @@ class Replica:
         own = record_cluster(
             self._disk, self._formation_state.own, formation.cluster_id
         )
-        config, send = self._config, self.peers.send
-        clock, spawner = self._clock, self._spawner
-        metrics, logger = self._metrics, self._logger
+        config = self._config
+        send = self.peers.send
+        clock = self._clock
+        spawner = self._spawner
+        metrics = self._metrics
+        logger = self._logger
         self.snapshots = Snapshotting(
             config,
             self._store,
@@ -837,7 +853,8 @@ class Replica:
             metrics=metrics,
             logger=logger,
         )
-        self.engine, self.cluster_id = engine, formation.cluster_id
+        self.engine = engine
+        self.cluster_id = formation.cluster_id
         if self._history is not None:
             self._begin_history(self._history, applied_index, formation.cluster_id)
         self._advance_recovery()

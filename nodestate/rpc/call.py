@@ -147,7 +147,7 @@ class RpcCall(Caller):
 
     def _own_nodes(self) -> list[NodeKey]:
         keys = nodes_with_secret(self.services.view.state(), self.token())
-        return [key for key in keys if not self.id_text or self._names(key)]
+        return [key for key in keys if not self.id_text or self._path_names(key)]
 
     def note_proven(self, secret: str) -> None:
         """Register this connection as the route for calls to the node's agent."""
