@@ -97,7 +97,10 @@ class _Wanted(NamedTuple):
     instance: bool
     """A paused, failed or canary deployment places a replacement for the allocation."""
     link: bool
-    """A replacement that had to wait for room names the allocation as its predecessor."""
+    """A replacement that had to wait for room names the allocation as its predecessor.
+
+    That is how it inherits a sticky disk, so garbage collection keeps the record meanwhile.
+    """
     work: bool
     """Batch work that the stop has killed counts as failed, not as complete."""
 
@@ -106,22 +109,26 @@ _STILL_WANTED: Final = {
     # A move, or the loss of the node, changes only where the job runs.
     StopReason.MIGRATING:       _Wanted(instance=True,  link=True,  work=True),
     StopReason.NODE_DOWN:       _Wanted(instance=True,  link=True,  work=True),
-    # It ended by itself. No stop has killed its work, and the reconciler finds it as a
-    # predecessor by its client status.
+    # The allocation has ended by itself, and the reconciler finds it as a predecessor by its
+    # client status. A stop that a restore has undone leaves this text too; the work that such a
+    # stop has killed has its own rule (`failed_if_cut_short`).
     StopReason.NOT_STOPPED:     _Wanted(instance=True,  link=False, work=False),
     # The cancelled copy is the newest record of its name, so a deployment takes it for the
-    # instance. But the allocation that stayed has the disk, and does the work.
+    # instance. But the copy never took over, so it is no predecessor.
     StopReason.DRAIN_CANCELLED: _Wanted(instance=True,  link=False, work=False),
     # Only system and sysbatch jobs have this reason. They are placed, and find their
     # predecessors, node by node. Garbage collection has its own rule for a system job's
     # deployment (`_awaits_repair`).
     StopReason.NODE_TAINTED:    _Wanted(instance=False, link=False, work=True),
+    # The job may well want this instance. But a paused, failed or canary deployment leaves it
+    # missing, as in every release.
+    StopReason.FOREIGN_AGENT:   _Wanted(instance=False, link=False, work=False),
+    # The instance is no longer wanted, or another allocation takes its place.
     StopReason.NOT_NEEDED:      _Wanted(instance=False, link=False, work=False),
     StopReason.UPDATING:        _Wanted(instance=False, link=False, work=False),
     StopReason.RESCHEDULED:     _Wanted(instance=False, link=False, work=False),
     StopReason.DONE_MEANWHILE:  _Wanted(instance=False, link=False, work=False),
     StopReason.RECONNECTED:     _Wanted(instance=False, link=False, work=False),
-    StopReason.FOREIGN_AGENT:   _Wanted(instance=False, link=False, work=False),
     StopReason.HOLD_ENDED:      _Wanted(instance=False, link=False, work=False),
 }  # fmt: skip
 _INSTANCE_WANTED: Final = {
@@ -383,7 +390,8 @@ class DeploymentStatus(Record, frozen=True, kw_only=True):
 class Health(Enum):
     """How an allocation works now. It is derived by `present_health`, and never stored.
 
-    Deployments go by the first verdict instead, which later checks do not change.
+    It does not say whether the allocation still runs: one that is complete or lost keeps its
+    last health. Deployments go by the first verdict instead, which later checks do not change.
     """
 
     UNJUDGED = auto()
@@ -433,7 +441,11 @@ def awaits_reboot(allocation: _Reported) -> bool:
 
 
 def present_health(allocation: _Reported) -> Health:
-    """Return the health now: a failure overrides the checks, and those the first verdict."""
+    """Return the allocation's health now.
+
+    A failed allocation is `TASKS_FAILED`. Any other goes by its checks, or by its first verdict
+    as long as no checks are reported.
+    """
     if allocation.client_status == FAILED:
         return Health.TASKS_FAILED
     status = allocation.deployment_status
@@ -647,7 +659,7 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def is_healthy(self) -> bool:
-        """Say whether its first verdict was healthy; see `present_health` for now."""
+        """Say whether its first verdict was healthy; `present_health` follows later checks."""
         return self.deployment_status is not None and (
             self.deployment_status.healthy is True
         )
