@@ -409,7 +409,7 @@ def _health(
 ) -> DeploymentStatus | None:
     """Return the allocation's deployment status after the report.
 
-    A report without a health verdict leaves the stored status as it is.
+    A report without a health verdict changes nothing once a status is stored.
     """
     told = sent.deployment_status
     known = stored.deployment_status

@@ -429,6 +429,7 @@ class Room:
         """Say whether any of these device instances is taken, comparing only type and id.
 
         Vendor and model are ignored, because a node may have renamed a device that is in use.
+        A taken instance whose type the node no longer has matches by its id alone.
         """
         held = held_instances(self.node, self._usage.devices)
         return not held.isdisjoint(map(instance_id, devices))

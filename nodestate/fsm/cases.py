@@ -77,7 +77,7 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
 
 
 def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
-    """Say whether the rule must not close this node, because it is down or disconnected.
+    """Say whether the rule must not close this node, because it is down or in doubt.
 
     A hold on a node that is down would only use up the budget. But a repair job may revive the
     node, so a rule that has one may close it once each time the condition becomes unhealthy. A

@@ -950,7 +950,7 @@ def _recounted(stored: Deployment, planned: Deployment, at_ns: int) -> Deploymen
     """Return a system job's deployment with each group's `desired_total` taken from the plan.
 
     A group whose total changes gets a new progress deadline, because a node that joins needs
-    time.
+    time. So does a group that has no deadline yet.
     """
     groups = dict(stored.task_groups)
     for name, group in stored.task_groups.items():

@@ -42,7 +42,7 @@ def takes_verdict(state: State, node: Node) -> bool:
 
 @decides(SuspectNodes)
 def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Event]:
-    """Set the condition `unreachable` on `command.keys`, and clear it on `command.heard`.
+    """Write the condition `unreachable`: unhealthy on `command.keys`, healthy on `command.heard`.
 
     A node that is purged, down or disconnected is skipped.
     """
