@@ -67,7 +67,7 @@ class Observed:
     failing_ids: set[str] = field(default_factory=set)
     """The allocations that have an unhealthy instance in the service registry."""
     checks: dict[str, list[CheckResult]] = field(default_factory=dict)
-    """By allocation, the results from its agent; none if that was not asked or is silent."""
+    """The results of checks by allocation id; none if its agent was not asked, or is silent."""
 
     @cached_property
     def is_settled(self) -> bool:
@@ -96,7 +96,10 @@ class Observed:
 
     @cached_property
     def current(self) -> list[Allocation]:
-        """Return the version's allocations that are not replaced, nor stopped unless batch."""
+        """Return the allocations of the job's current version that have no replacement.
+
+        Those that are told to stop count only in a batch job, where they may have done the work.
+        """
         is_batch = self.job.type.runs_to_completion
         return [
             one
