@@ -1152,11 +1152,12 @@ class Engine(SyncObjBase):
         return self._state == LEADER and self._applied_index >= self._noop_index
 
     def surely_leads(self) -> bool:
-        """Say whether this server leads, has committed in its term, and no other can lead yet.
+        """Say whether this server leads, has committed in its term, and has a recent majority.
 
         A voter that has answered the leader votes for no other server for the shortest election
-        timeout. So no other leader is elected within that time of a majority's last contact,
-        except by a leadership transfer.
+        timeout. So normally no other leader is elected within that time of a majority's last
+        contact. A leadership transfer skips that wait, and a voter that restarts forgets it. So
+        this is no lease: a linearizable read needs `begin_read`.
         """
         if not self.is_leader() or self._commit_index < self._noop_index:
             return False

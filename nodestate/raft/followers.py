@@ -237,9 +237,9 @@ class Progress:
 class LeaderState(NamedTuple):
     """What a leader puts into the messages that it sends at `now_s`.
 
-    `is_sure` says that no other server can lead yet (`Engine.surely_leads`). Only then do
-    followers take a message as proof of how new their state is. `is_commit_held` says that the
-    commit index may wait for the next entries.
+    `is_sure` is the result of `Engine.surely_leads`. Only if it is true do followers take a
+    message as proof of how new their state is. `is_commit_held` says that the commit index may
+    wait for the next entries.
     """
 
     term: int
