@@ -139,7 +139,10 @@ NOT_WRITTEN: Final = Problem(
 
 
 class Audit(Enum):
-    """Which answers of a route get an audit line; an answer with status 403 always does."""
+    """Which answers of a route get an audit line.
+
+    An answer with status 403 always does, and so does every answer if `audit_requests` is `all`.
+    """
 
     WRITES = "writes"
     """Writes are audited, and are refused while an enforced log cannot be written."""

@@ -28,8 +28,8 @@ async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
     A stale read waits only after a restart, and a consistent read waits for a ReadIndex round.
-    Any other read needs contact with the leader within `read_staleness_max_s`, so that a server
-    that is cut off stops answering. After a wait the permission is checked again.
+    Any other read needs a state that is at most `read_staleness_max_s` old, so that a server that
+    is cut off or far behind stops answering. After a wait the permission is checked again.
     """
     services = call.services
     if options.is_stale:

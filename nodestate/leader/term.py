@@ -199,8 +199,9 @@ class LeaderService:
     ) -> Outcome | None:
         """Propose a command and return its outcome, which may be a refusal.
 
-        If the term is over or the outcome is unknown, log the message `failure` and return
-        `None`. A later pass can then try again.
+        If the command was not appended, as when the term is over or the leader is too busy, or if
+        its outcome is unknown, log the message `failure` and return `None`. A later pass can then
+        try again.
         """
         try:
             return await self._term.propose(command)

@@ -239,8 +239,8 @@ class Timekeeper:
         except NoLeaderError:
             if not self._replica.peers.is_connected(peer_id):
                 return
-            # The peer is connected, so it is of an earlier release: those refuse an unknown kind
-            # of request with NoLeaderError.
+            # Take the connected peer for one of an earlier release: those refuse an unknown
+            # kind of request with NoLeaderError. A full write buffer looks the same.
             reading = _Reading(asked_s)
         else:
             wall = self._span(answer.wall_ns, asked_s)
