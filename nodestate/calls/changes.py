@@ -252,9 +252,8 @@ def _relisted_namespaces(
     new_kind = _kind_of(after)
     if old_kind == new_kind:
         return []
-    rows = (
-        state.services_by_tags
-    )  # sorted; a row is a kind, followed by an instance's id
+    # The rows are sorted. A row is a kind, followed by an instance's id.
+    rows = state.services_by_tags
     namespaces = []
     # The changed instance has no row of its old kind any more, and one row of its new kind.
     for kind, own_row_count in (old_kind, 0), (new_kind, 1):

@@ -241,9 +241,8 @@ class Scheduler(LeaderService):
             if subject in self._guard.subjects and any(
                 one.id in self._broker for one in waiting
             ):
-                self._guard.keep(
-                    subject
-                )  # until a worker has finished such an evaluation
+                # `_process` releases the job when a worker has finished such an evaluation.
+                self._guard.keep(subject)
             with self._guard.around(subject):
                 for evaluation in waiting:
                     self._take_in(evaluation, is_first=False)

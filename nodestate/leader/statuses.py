@@ -47,9 +47,8 @@ class StatusWriter(LeaderService):
         guards: dict[Subject, list[ServiceGuard]] = {one: [] for one in self._described}
         for guard in list(term.guards.values()):
             for subject in list(guard.subjects):
-                if (
-                    subject in guard.subjects
-                ):  # it may have been released during a pause
+                # The record may have been released during a pause.
+                if subject in guard.subjects:
                     guard.check_due(subject)
                     guards.setdefault(subject, []).append(guard)
                 await pace.pause_if_due()

@@ -329,9 +329,8 @@ class Appender:
         try:
             index, term = engine.propose(body)
             self._proposals.place(attempt, index, term)
-        except (
-            TooBusyError
-        ):  # a kind of NoLeaderError, but the caller reports its reason
+        except TooBusyError:
+            # This is a kind of NoLeaderError, but the caller reports its reason.
             raise
         except (JournalError, NoLeaderError):
             return False
