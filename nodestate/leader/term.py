@@ -199,7 +199,7 @@ class LeaderService:
     ) -> Outcome | None:
         """Propose a command and return its outcome, which may be a refusal.
 
-        If the command was not appended, as when the term is over or the leader is too busy, or if
+        If the proposal failed, as when the term is over or the leader is too busy, or if
         its outcome is unknown, log the message `failure` and return `None`. A later pass can then
         try again.
         """
