@@ -161,7 +161,7 @@ def _may_anybody_write(services: Services) -> bool:
     )
 
 
-async def _ask_servers(services: Services) -> list[ServerFacts]:
+async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
     """Ask all members at once, and the leader how they follow it."""
     name, members = services.config.name, services.admin.membership().members
     peers = [one for one in members if one.server_id != name]
@@ -196,7 +196,7 @@ async def _ask_servers(services: Services) -> list[ServerFacts]:
                 trailing_entries=last_index - one.last_index,
                 silence_s=math.inf if one.contact_s is None else one.contact_s,
             )
-    return [servers[server_id] for server_id in sorted(servers)]
+    return tuple(servers[server_id] for server_id in sorted(servers))
 
 
 async def _ask_leader(services: Services) -> tuple[MemberHealth, ...]:
