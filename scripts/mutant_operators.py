@@ -16,8 +16,14 @@ from mutmut.mutation.mutators import mutation_operators
 from mutmut.mutation.pragma_handling import get_ignored_lines
 
 TOO_EASY: Final = ("assignment", "argument", "lambda", "string")
-"""The beginnings of the names of mutmut's operators that are left out."""
-_LOGGING: Final = re.compile(r"(self\.)?([\w.]+\.)?_?log(ger)?\.\w+\(")
+"""The beginnings of the names of mutmut's operators that are left out.
+
+`assignment` also leaves out `=` in place of `+=`; `drop_statement` covers those lines.
+"""
+_LOGGING: Final = re.compile(
+    r"([\w.]+\.)?_?log(ger)?\.(debug|info|warning|error|exception|critical)\("
+)
+"""Only a logger's methods: `self._log.add(…)` appends to Raft's log, and must be dropped too."""
 
 
 def drop_operand(node: cst.BooleanOperation) -> Iterator[cst.BaseExpression]:
