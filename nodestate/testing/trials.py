@@ -78,7 +78,10 @@ class Injector:
 
     ends: ClassVar[End] = End.WITH_RUN
     blinds_daemon: ClassVar[bool] = False
-    """Whether a daemon sees no change once the fault has hit, so that nobody waits for it."""
+    """Whether a daemon sees no change once the fault has hit.
+
+    Later writes of `-meanwhile` then do not wait for the daemon to come to rest.
+    """
     kills_daemon: ClassVar[bool] = False
     """Whether a daemon is dead from the hit to the fault's end."""
     meanwhile_server: ClassVar[str] = "leader"
@@ -409,6 +412,7 @@ class Needs(NamedTuple):
     """The flags of `nodestate test` that a fault needs, and those that rule it out."""
 
     text: str = ""
+    """Completes the refusal `The fault "…" needs …`."""
     flags: tuple[str, ...] = ()
     without: tuple[str, ...] = ()
 

@@ -207,7 +207,7 @@ class Forwarder:
         self._own = own
         self._askers = askers
         self.latest: dict[str, asyncio.Task[bytes]] = {}
-        """A recent query to each resolver, which counts as silent unless that is answered."""
+        """A recent query to each resolver. A resolver counts as silent until it has answered."""
 
     async def forward(self, query: bytes, ip: str, port: int, *, is_tcp: bool) -> bytes:
         """Return the answer to a query from `ip` and `port`, or `b""` if there is none.
