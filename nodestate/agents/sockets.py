@@ -83,7 +83,11 @@ class _Socket(Connection):
             self.abort()
 
     def _note_ping(self, value: int) -> None:
-        """Take the next interval from a server's ping, and whether the last answer was counted."""
+        """Note a server's ping, whose `value` says when the next ping is due.
+
+        If it also says that the leader took the previous answer for a heartbeat, the agent counts
+        its TTL from the time of that answer.
+        """
         ping = Ping.of(value)
         if ping.is_counted:
             self._agent.note_counted(self._answered_s)

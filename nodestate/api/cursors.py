@@ -59,6 +59,9 @@ async def read_since(
 ) -> Reply:
     """Answer with the rows that changed since the cursor, or the whole list if that is unknown.
 
+    With `index` or a `wait` above 0, the read first waits for a change after the cursor. Raises
+    `RequestError` for a malformed cursor, and if the request asks for a page or for the past.
+
     Use this only for a list of which a caller may see either all rows or none.
     """
     services = call.services
@@ -124,8 +127,8 @@ async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
     """Return the index in the request's cursor, or -1 if the reader needs the whole list.
 
     The result is -1 for `since=0`, and for a cursor of another cluster or other parameters. If
-    the cursor is ahead of this server, the server first catches up with the leader; a cursor
-    that is still ahead gives -1 too.
+    the cursor is ahead of this server, the server first catches up with the leader; a cursor that
+    is still ahead gives -1 too. A malformed cursor raises `RequestError`.
     """
     text = call.query["since"] or FIRST
     current_state = call.services.view.state

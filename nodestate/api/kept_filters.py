@@ -100,8 +100,9 @@ class KeptFilters:
         """Bring the cached keys of the selection's filter up to date, within a limit of steps.
 
         A read of one page or one prefix may need to scan only a part of the table. So its filter
-        is only noted the first time, and is run on the whole table when the filter is used
-        again.
+        is only noted the first time, and is run on the whole table when the filter is used again.
+        Until then, or if the steps run out, `passed` returns `None`. Without a filter, this does
+        nothing.
         """
         if not selection.filter or selection.is_wanted is None:
             return

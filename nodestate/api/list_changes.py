@@ -90,8 +90,9 @@ class ListChanges:
     async def sift(self, *, stops_at_first: bool = False) -> Sifted:
         """Wait for the reader's turn, and return the rows that differ for the reader.
 
-        With `stops_at_first`, at most one row is returned. Raises `ConnectionResetError` if the
-        client has disconnected before its turn.
+        The result's `shown` is empty if no row differs, and `None` if the changes since `index`
+        are not remembered. With `stops_at_first`, at most one row is returned. Raises
+        `ConnectionResetError` if the client has disconnected before its turn.
         """
         clock = self.call.services.clock
         is_long = self._rows(SLICE_NODES) is None
@@ -116,7 +117,10 @@ class ListChanges:
             return Sifted(index, shown)
 
     async def wait(self, options: ReadOptions, keys: list[WatchKey]) -> None:
-        """Return when the reader's list or rights have changed, or the wait is over."""
+        """Return when the reader's list or rights have changed, or the wait is over.
+
+        It also returns if the changes since `index` are not remembered.
+        """
         logs = self.call.services.change_logs
         more_tables = self.view.also_reads(logs.state)
         logs.remember(self.view.table.name, *more_tables)

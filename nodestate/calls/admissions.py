@@ -98,7 +98,8 @@ def takes_callers_tokens(state: State, key: NodeKey) -> bool:
 
     Only an admitted node that joined over RPC gets the token: Nomad's agent checks the token
     itself. The router also checks the agent's connection, since others may know the node's
-    secret.
+    secret. Before `HTTP_ADMISSIONS_VERSION`, an admitted node gets the token unless nodestate's
+    own agent runs it.
     """
     node = state.node(key)
     if node is None or not is_trusted(state, key):
@@ -115,8 +116,10 @@ async def task_tokens(
 ) -> dict[str, str]:
     """Return the tokens of an allocation's tasks by task name, for the agent of its node.
 
-    Admits the node first if the caller qualifies. Raises `ProblemError` if the node's secret is
-    wrong, the allocation is not on the node, or the node is not admitted.
+    A node that is not admitted yet is admitted first if the caller `joins_as_agent`, or if ACLs
+    are off. The result is empty if the allocation's task group is unknown, or nothing can sign
+    its tokens. Raises `ProblemError` if the state's version is too old, the node is unknown or
+    has another secret, the allocation is not on the node, or the node is still not admitted.
     """
     services = caller.services
     key = caller.node_key()

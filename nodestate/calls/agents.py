@@ -144,7 +144,13 @@ async def register(
     is_restart: bool = False,
     join_secret: str = "",
 ) -> NodeWritten:
-    """Register a node; the answer has the TTL for its first heartbeat."""
+    """Register a node, and return the answer with the TTL for its first heartbeat.
+
+    The TTL is 0 if the node is down. `is_restart` says that the agent has just started, even if
+    its node has stayed ready. `join_secret` is a join token's secret, with which a caller may add
+    a node without other rights. Raises `RequestError` for a missing or invalid node, and
+    `ProblemError` if the registration is refused.
+    """
     if sent is None:
         raise RequestError("missing node for client registration")
     registration = _checked_registration(caller, sent)
@@ -194,7 +200,11 @@ def _cluster(services: Backend) -> ClusterListed:
 
 
 async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegistered:
-    """Register nodes in one log entry; each is accepted or refused on its own."""
+    """Register nodes in one log entry; each is accepted or refused on its own.
+
+    An invalid or refused node raises nothing: its result has the error. If no node is valid, or
+    this server can refuse them all itself, no entry is written and the index is 0.
+    """
     judged = [_registration_or_error(caller, node) for node in sent]
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
@@ -259,7 +269,8 @@ async def _propose_registrations(
     """Register the nodes in one log entry, and start their heartbeat timers.
 
     Returns the outcome, and a heartbeat TTL for each registration, in order. The TTL is 0 for a
-    node that is refused or down.
+    node that is refused or down. If all nodes can be refused here (see `is_refused_early`), no
+    entry is written, and the outcome's index is 0.
     """
     if not await may_add_nodes(caller, (one.key for one in registrations)):
         registrations = tuple(replace(one, is_known=True) for one in registrations)
@@ -307,7 +318,11 @@ async def _propose_registrations(
 
 
 def _in_bound_pool(state: State, registration: Registration) -> Registration:
-    """Put a node that asks for the default pool into the pool of its join token."""
+    """Put a node that asks for the default pool into the pool of its join token.
+
+    The registration is returned unchanged if it asks for another pool, or if no join token limits
+    the node to a pool.
+    """
     pool = bound_pool(state, registration)
     if not pool or registration.node.node_pool != DEFAULT_POOL:
         return registration
@@ -454,7 +469,12 @@ def _status(word: str) -> NodeStatus:
 
 
 async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
-    """Pass a heartbeat to the leader, and return the new TTL."""
+    """Pass a heartbeat to the leader, and return the answer with the new TTL.
+
+    The answer's index is 0 unless the heartbeat changed the node. A refusal, as for an unknown
+    node or a wrong secret, raises `ProblemError`. See `_ask_until_answered` for the errors if the
+    leader does not answer.
+    """
     caller.check_id_given()
     services = caller.services
     if sent.status == NodeStatus.DISCONNECTED and _is_simulated(caller):
@@ -524,10 +544,11 @@ def _is_simulated(caller: Caller) -> bool:
 
 
 async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatAnswer:
-    """Send a heartbeat to the leader, and return the leader's answer.
+    """Send a heartbeat to the leader, and return the leader's answer, which may be a refusal.
 
-    Retries until the deadline while the heartbeat certainly had no effect, as during an
-    election. Raises `OutcomeUnknownError` if the heartbeat may have been applied.
+    Retries while the heartbeat certainly had no effect, as during an election, and raises
+    `NoLeaderError` at the deadline. Raises `OutcomeUnknownError` if the heartbeat may have been
+    applied.
     """
     services = caller.services
     while True:
@@ -552,7 +573,11 @@ async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatA
 
 
 async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
-    """Add events to a node's history."""
+    """Add events to a node's history.
+
+    Raises `RequestError` if there are no events or one is too large, and `ProblemError` for an
+    unknown node or a wrong secret.
+    """
     key = caller.node_key()
     command = EmitNodeEvents(
         key=key,
@@ -612,7 +637,11 @@ async def refuse_wrong_secret(
 
 
 def proof(caller: Caller, sent: str) -> bytes:
-    """Return the digest of the node's secret: of `sent`, or else of the request's token."""
+    """Return the digest of the node's secret: of `sent`, or else of the request's token.
+
+    Raises `RequestError` if there is no secret, or it is malformed. Whether it is the right
+    secret for the node is not checked here.
+    """
     secret = sent or caller.token()
     if not secret:
         raise RequestError(MISSING_SECRET)
@@ -633,7 +662,12 @@ def _digest(secret: str) -> bytes:
 
 
 async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
-    """Record an agent's report on the allocations of its node."""
+    """Record an agent's report on the allocations of its node.
+
+    An allocation over the size limits is cut to fit instead of refused, and a node event says so.
+    Raises `RequestError` for an empty or invalid report, and `ProblemError` for too many
+    allocations, an unknown node or a wrong secret.
+    """
     reported, cut = report_of(caller, sent)
     command = ReportAllocations(
         reports=(reported,),
@@ -794,10 +828,12 @@ async def allocations_of(
 
 
 def refuse_former_agent(caller: Caller, state: State) -> None:
-    """Raise `RequestError` if a real agent reads a node that a simulated agent has taken over.
+    """Raise `RequestError` if a node of nodestate's own agent is read with a wrong secret.
 
-    The former agent is recognised by its outdated node secret. It goes on reading its work
-    while its heartbeats are refused, and without ACLs nothing else checks its secret.
+    Call this only under `real_agents_refused`: it stops a real agent whose node a simulated agent
+    has taken over. The former agent goes on reading its work while its heartbeats are refused,
+    and without ACLs nothing else checks its secret. Any token but the node's secret is refused.
+    Nothing is raised with ACLs on, without a token, or for an unknown node.
     """
     key = caller.node_key()
     secret = caller.token()

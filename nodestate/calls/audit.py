@@ -257,7 +257,11 @@ class AuditLog:
             self._write()
 
     async def wait_until_written(self) -> None:
-        """Return when every line so far is in the file, or writing has failed."""
+        """Return when every line so far is in the file, or writing has failed.
+
+        Waiting longer than `WRITE_S_MAX` counts as a failure. A failure is not raised: under
+        `audit_enforced`, `problem` reports it.
+        """
         wanted_count = self._taken_count
         deadline_s = self._clock.monotonic_s() + WRITE_S_MAX
         while self._written_count < wanted_count and not self._is_failing:
@@ -269,7 +273,11 @@ class AuditLog:
                 self._fail(TimeoutError(f"no answer in {WRITE_S_MAX:g} s"))
 
     async def close(self) -> None:
-        """Write the queued lines and close the file; later calls do nothing."""
+        """Write the queued lines and close the file; later calls do nothing.
+
+        Lines that cannot be written within `WRITE_S_MAX` are counted as lost, and nothing is
+        raised for them.
+        """
         if self._is_closed:
             return
         self._is_closed = True

@@ -51,8 +51,9 @@ async def authorize(call: Caller, need: Need) -> None:
     """Identify the caller, and raise unless the caller has the permission `need`.
 
     A refusal is checked again after trying to catch up with the leader. A granted permission is
-    checked again after catching up if the need is exclusive, or if an agent writes with only
-    its node's SecretID; a `?stale` read skips that.
+    checked again after catching up if the need is exclusive, or if an agent writes with only its
+    node's SecretID; a `?stale` read skips that. The first use of the token of
+    `acl_bootstrap_sha256` bootstraps the ACLs, and so writes a log entry.
     """
     try:
         call.permit(need)
@@ -77,7 +78,11 @@ async def authorize(call: Caller, need: Need) -> None:
 
 
 async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
-    """Run a permission check that needs the record or the body; retry it after catching up."""
+    """Run a permission check that needs the record or the body, and keep it for `permit_again`.
+
+    `check` gets the call, and refuses by raising. After a refusal, this server tries to catch up
+    with the leader and checks once more. If it cannot catch up, the first refusal is raised.
+    """
     try:
         call.permit_if(check)
     except (ProblemError, PermissionDeniedError):
@@ -195,7 +200,8 @@ async def make_fresh(call: Caller) -> None:
 async def make_current(call: Caller) -> None:
     """Catch up with the leader and check the permission again; call before showing secrets.
 
-    This applies to `?stale` reads too, because a revocation may not have arrived here.
+    This applies to `?stale` reads too, because a revocation may not have arrived here. Raises
+    `ProblemError`, not `NoLeaderError`, if this server cannot catch up.
     """
     try:
         await make_fresh(call)
@@ -222,8 +228,8 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
 async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
     """Say whether the caller may add nodes: with `node:write` or an agent's certificate.
 
-    If all nodes in `keys` exist already, the answer does not matter, so a refusal is not
-    checked again with the leader.
+    Without ACLs, anyone may. Join tokens are not considered here. If all nodes in `keys` exist
+    already, the answer does not matter, so a refusal is not checked again with the leader.
     """
     if not call.services.config.acl_enabled or call.has_agent_certificate():
         return True
@@ -239,7 +245,11 @@ async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
 
 
 async def may_know_nodes(call: Caller) -> bool:
-    """Say whether the caller may learn that a node exists."""
+    """Say whether the caller may learn that a node exists.
+
+    That holds if ACLs are off, or the caller has an agent's certificate, `node:read`, or the
+    SecretID of any node.
+    """
     if not call.services.config.acl_enabled or call.has_agent_certificate():
         return True
     try:

@@ -348,7 +348,10 @@ class Caller(ABC):
         self._permit = self._rights if sends_permit else None
 
     def is_agents_change(self) -> bool:
-        """Say whether this is a write by an agent that has shown only its node's SecretID."""
+        """Say whether this is a write by an agent that has shown only its node's SecretID.
+
+        Without ACLs callers are not identified, and the answer is always `False`.
+        """
         if self.is_reading():
             return False
         return self._identity.token.accessor_id.startswith(AGENT_PREFIX)
@@ -363,7 +366,10 @@ class Caller(ABC):
         self._checks += (check,)
 
     def permit_again(self) -> None:
-        """Repeat all permission checks so far, on the current state."""
+        """Repeat all permission checks so far on the current state, and raise if one fails.
+
+        This does nothing if `permit` was never called, or after `settle_permissions`.
+        """
         if self._need is None:
             return
         self.permit(self._need)
@@ -390,7 +396,12 @@ class Caller(ABC):
             self.permit_again()
 
     def rights_keys(self) -> tuple[WatchKey, ...]:
-        """Return the watch keys of the caller's token, policies and roles."""
+        """Return the watch keys of the records on which the caller's permissions depend.
+
+        These are its token, or its allocation if it is a task, and all policies and roles. For an
+        agent it is only its node. There are none if `permit` was never called, or after
+        `settle_permissions`.
+        """
         if self._need is None:
             return ()
         accessor_id = self._identity.token.accessor_id
@@ -429,7 +440,7 @@ class Caller(ABC):
     def _agent(self, state: State, secret: str, need: Need) -> Identity | None:
         """Return the identity of the agent whose node has this SecretID.
 
-        The result is `None` if no node has the secret, or if `need` does not admit that agent.
+        The result is `None` if no node has the secret, or if `need` is not open to that agent.
         """
         if need.agents is Agents.NONE:
             return None
@@ -456,7 +467,10 @@ class Caller(ABC):
             raise RequestError(MISSING_NODE_ID)
 
     def node_key(self) -> NodeKey:
-        """Return the key of the node that the path names."""
+        """Return the key of the path's node id; `RequestError` if that is missing or malformed.
+
+        The node need not exist.
+        """
         return _known_node_key(self.id_text)
 
     # Time
@@ -500,8 +514,10 @@ class Caller(ABC):
     async def propose(self, command: Command) -> Accepted:
         """Propose a command, and return its outcome; a refusal raises `ProblemError`.
 
-        If the caller's token or policies changed meanwhile, the permission is checked again
-        and the command proposed again.
+        If the caller's token or policies changed meanwhile, the permission is checked again and
+        the command proposed again. Too many writes under way raise `ProblemError` too. After a
+        `NoLeaderError` nothing was changed; after an `OutcomeUnknownError` the command may have
+        been applied.
         """
         services = self.services
         limit = services.config.proposals_max
@@ -617,7 +633,11 @@ _ANSWER: Final[msgspec.msgpack.Decoder[Answer]] = msgpack_decoder(Answer)  # typ
 async def ask_leader(
     services: Backend, question: Question, *, deadline_s: float
 ) -> Answer:
-    """Send a question to the current leader, and return its answer."""
+    """Send a question to the current leader, and return its answer.
+
+    Raises `NoLeaderError` if no leader took the question, and `OutcomeUnknownError` if the answer
+    was lost.
+    """
     encoded = await services.leader_calls.ask_leader(
         MSGPACK.encode(question), deadline_s=deadline_s
     )

@@ -90,7 +90,9 @@ class ChangeLogs(Observer):
     ) -> Changed | None:
         """Return the old and the current version of each record written after an index.
 
-        Return `None` if those writes are forgotten, or if there are more than `count_max`.
+        Return `None` if those writes are not all remembered, or if there are more than
+        `count_max` writes. A table that was not remembered so far is remembered from this call
+        on.
         """
         self.remember(table)
         log = self._logs[table]
@@ -340,7 +342,10 @@ class Feeds(Observer):
         self._feeds.clear()
 
     def of(self, key: NodeKey) -> Feed:
-        """Return the feed of a node that exists; do not keep it across an `await`."""
+        """Return the feed of a node that exists, and start one if the node has none.
+
+        Do not keep the feed across an `await`: a write may drop it.
+        """
         if key not in self._feeds:
             self._feeds[key] = Feed(
                 self._ids.new_id(),

@@ -349,10 +349,13 @@ class Keyring:
     # Members
 
     async def hand_on(self, voters: Collection[str]) -> None:
-        """Return once a majority of `voters` has every key on disk, or raise `RequestError`.
+        """Return once a majority of `voters` has every key on disk that is not removed or lost.
 
-        The caller must change the members before its next `await`, since a new key may be
-        created at any time.
+        Raises `RequestError` if that majority is missed, or new keys keep appearing. If this
+        server first has to fetch a key, the errors of `store_on_majority` may be raised too.
+
+        The caller must change the members before its next `await`, since a new key may be created
+        at any time.
         """
         for _ in range(ROUNDS_MAX):
             self.mend_file()
@@ -380,7 +383,10 @@ class Keyring:
     async def answer(self, offered: bytes) -> bytes:
         """Store the offered keys, and return all keys that this server knows.
 
-        Raises `NoLeaderError` if the offered keys could not be written to disk.
+        If an offered key could not be written to disk, raises `NoLeaderError` with the disk's
+        error: no other error's text is sent back to the peer. An empty offer never fails. The
+        offered keys are noted in `_offered`, so that an `erase_removed` that is under way spares
+        them.
         """
         self._keep(offered)
         key_ids = ciphers_in(offered, self.ciphers()).keys()
@@ -439,7 +445,9 @@ class Keyring:
     ) -> _Exchange:
         """Offer keys to all members, this server included, and store the keys in their answers.
 
-        Returns when every member has answered or failed, or as soon as `is_enough` holds.
+        Returns when every member has answered or failed, or as soon as `is_enough` holds. A
+        member's failure is not raised: that member is missing from the result's `holders`. Keys
+        that the state marks as removed are not taken from the answers.
         """
         lines = _lines_of(offered)
         exchange = _Exchange(holders=set(), errors={})

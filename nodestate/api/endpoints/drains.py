@@ -92,7 +92,11 @@ on every unrelated write.
 
 
 async def read_drain(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/:id/drain`."""
+    """Answer `GET /v1/node/:id/drain`: show the progress of the node's drain.
+
+    If the node is not draining, or the query has settings for a drain, the answer shows what such
+    a drain would do. Nothing is changed.
+    """
     options = call.read_options()
     await wait_until_fresh(call, options)
     key = call.node_key()
@@ -220,7 +224,10 @@ def _index(state: State) -> int:
 
 
 def _latest_change(state: State, key: NodeKey) -> int:
-    """Return the highest modify index of the node, and its jobs' allocations and evaluations."""
+    """Return the highest modify index of the node, and its jobs' allocations and evaluations.
+
+    For a node that does not exist, the result is `_index(state)`.
+    """
     node = state.node(key)
     if node is None:
         return _index(state)
@@ -492,7 +499,9 @@ def _prospect_shown(call: HttpCall, state: State, prospect: Prospect) -> Prospec
 def _left_behind(call: HttpCall, state: State, prospect: Prospect) -> str:
     """Return the local state that the allocation would leave on its node, or "" if none.
 
-    The text is a phrase such as "a sticky disk". A disk that would be copied does not count.
+    The text is a phrase such as "a sticky disk". A disk that would be copied does not count. The
+    result is also "" for an allocation that would never leave, and for a job that runs on every
+    node.
     """
     allocation = prospect.allocation
     job = state.job_of(allocation)

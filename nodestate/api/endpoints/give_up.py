@@ -41,6 +41,10 @@ _WHOLE_ID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]
 async def give_up_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes/give-up`.
 
+    The nodes are chosen by a non-empty `NodeIDs`, else by `?node_id`. Without either, an empty
+    list chooses none, and no list usually chooses all (see `_keys_without_list`). An unknown id
+    in `NodeIDs` gets a 404, and no node is given up.
+
     Of the chosen nodes, only those that are in doubt and silent are given up. A repeated request
     finds nothing left to do, so its idempotency key is not stored.
     """

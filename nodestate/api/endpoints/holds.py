@@ -109,8 +109,9 @@ async def follow_shutdown(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/shutdown`: place or release the node's shutdown hold.
 
     A request with neither a deadline nor a wait means that the machine is back, and releases the
-    hold. The agent repeats its request to learn whether to keep waiting; a repeat writes
-    nothing.
+    hold. The agent repeats its request to learn whether to keep waiting; a repeat writes nothing.
+    Nor does a request with other values change the hold, unless that is left over from an earlier
+    shutdown. Without a deadline there is no drain, and the agent is never told to wait.
     """
     sent = await call.decoded(ShutdownSent)
     if (sent.wait or 0) < 0:

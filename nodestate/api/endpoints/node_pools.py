@@ -138,7 +138,10 @@ async def write_pool(call: HttpCall) -> Reply:
 
 
 def _checked(sent: PoolSent) -> NodePool:
-    """Validate a pool that was sent, and return its record."""
+    """Return the record of a pool that was sent; `RequestError` if the pool is invalid.
+
+    A scheduler configuration that sets anything raises `ProblemError` with status 501.
+    """
     invalid = f"invalid node pool {excerpt(sent.name, NAME_CHARACTERS_MAX)}"
     if not is_pool_name(sent.name):
         raise RequestError(f"{invalid}: {NAME_RULE}")

@@ -291,7 +291,11 @@ def _accessor_text(call: HttpCall) -> str:
 
 
 def _drain_by_parameter(text: str) -> DrainSent | None:
-    """Return the drain that `?enable=` asks for in place of a body; `None` without it."""
+    """Return the drain that `?enable=` asks for in place of a body; `None` without it.
+
+    True forces a drain at once. False stops the drain and marks the node eligible. A text that is
+    no boolean raises `RequestError`.
+    """
     if not text:
         return None
     is_enabled = parse_bool(text)
@@ -342,7 +346,11 @@ def _check_same_node(sent_id: str, key: NodeKey) -> None:
 async def write_node(
     call: HttpCall, command: SetDrain | SetEligibility | SetHold | ReleaseHold
 ) -> Reply:
-    """Propose a change of the node in the path, and return the reply; 409 if `cas` fails."""
+    """Propose a change of the node in the path, and return the reply.
+
+    If `cas` fails, the reply is a 409 with the node as it is now. Any other refusal raises
+    `ProblemError`.
+    """
     try:
         accepted = await call.propose(command)
     except ProblemError as error:
@@ -360,7 +368,10 @@ def _warn_of_inherited_start_first(call: HttpCall, command: SetDrain | SetHold) 
 
 
 def _conflict(call: HttpCall, error: ProblemError) -> Reply:
-    """Answer a write whose `cas` failed with the node as it is now; raise any other error."""
+    """Answer a write whose `cas` failed with the node as it is now; raise any other error.
+
+    The `cas` error is raised too if the node no longer exists.
+    """
     node = call.services.view.state().node(call.node_key())
     if error.problem.text != NODE_CHANGED or node is None:
         raise error
