@@ -42,6 +42,10 @@ async def changed_names(
 
     `indexes` has the index at which the node last read each name. If this server is behind any
     of those indexes, it catches up first, so the node never gets older data than it has.
+
+    The list may be empty: the wait also ends at its timeout and when the caller's permissions
+    change, and without names there is no wait. With ACLs enabled, raises a 403 if the node has
+    not joined as an agent.
     """
     backend = caller.services
     key = caller.node_key()
@@ -95,6 +99,9 @@ def _interest_in(lookup_name: str) -> Interest:
 
 async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw]:
     """Return each name's `FoundName` as JSON.
+
+    A service's name matches in any letter case, and an unknown name gets an empty `FoundName`.
+    Unhealthy and withheld instances are included; those whose node is gone are not.
 
     All records are read before the first pause, so the result shows one state even though the
     encoding yields to the event loop.

@@ -55,7 +55,10 @@ def full_node(node: Node) -> FullNode:
 
 
 def _shown_resources(node: Node) -> NodeResources:
-    """Return a node's resources, with the dynamic ports that the scheduler gives out."""
+    """Return a node's resources, with zeros if it registered none.
+
+    A missing bound of the dynamic port range becomes the default that the scheduler uses.
+    """
     owned = node.node_resources or _NO_NODE_RESOURCES
     return replace(
         owned,

@@ -72,13 +72,21 @@ class Need(msgspec.Struct, frozen=True):
 
 
 def need_name(capability: Capability) -> str:
-    """Return the name of a namespace capability in docs and errors."""
+    """Return the name of a namespace capability in docs and errors.
+
+    A finer capability that `submit-job` implies, such as `register-job`, is named
+    `namespace:submit-job`.
+    """
     is_part = capability in PARTS_OF_SUBMIT_JOB
     return f"namespace:{SUBMIT_JOB if is_part else capability}"
 
 
 def _is_allowed(permissions: Permissions, query: Query, capability: Capability) -> bool:
-    """Say whether the permissions grant a capability in the query's namespace."""
+    """Say whether the permissions grant a capability in the query's namespace.
+
+    Without a namespace in the query, the default one is checked. For `*`, a grant in any one
+    namespace is enough.
+    """
     namespace = query.get("namespace", "") or DEFAULT_NAMESPACE
     if namespace == ALL_NAMESPACES:
         # Only lists accept `*`, and they filter by permission.
@@ -107,7 +115,11 @@ def _may_be_allowed(
 
 
 def _in_namespace_of_job(capability: Capability) -> Need:
-    """Return a `Need` for a capability in the job's namespace, named by the query or the body."""
+    """Return a `Need` for a capability in the job's namespace, named by the query or the body.
+
+    The `Need` does not see the body. If the query names no namespace, a grant in any namespace
+    meets it, and the handler must check the job's.
+    """
     return Need(
         f"{need_name(capability)} (the job's)",
         lambda permissions, query: _may_be_allowed(permissions, query, capability),

@@ -63,9 +63,11 @@ def _opened(node: Node) -> Node:
 
 
 def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
-    """Return the keys of the nodes that pass a rule's filter, working in steps.
+    """Return the keys of the nodes that a rule applies to, working in steps.
 
-    The first step copies the table of nodes, so later changes do not affect the result.
+    These are all nodes if the rule has no filter, else those that `RuleFilter.matches` accepts.
+    An invalid filter raises `RequestError`. The first step copies the table of nodes, so later
+    changes do not affect the result.
     """
     nodes = state.nodes.copy()
     wanted = RuleFilter(rule)

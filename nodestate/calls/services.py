@@ -44,7 +44,7 @@ _CHOICE: Final = re.compile(r"\+?([0-9]{1,18})\|(.+)", re.DOTALL)
 
 
 def table_index(state: State) -> int:
-    """Return the index of every read of the registry, as in Nomad."""
+    """Return the whole table's index, which every read of the registry reports, as in Nomad."""
     return state.table_index(SERVICES)
 
 
@@ -58,7 +58,7 @@ class Shown(NamedTuple):
 
     A task is not shown instances of provider `consul`; `services_in` gives the reason. A
     withheld instance belongs to a drain's replacement that is not healthy yet, and is shown
-    only with `with_withheld` or to its own allocation.
+    only with `with_withheld` or to its own allocation; `only_healthy` does not hide it then.
     """
 
     only_healthy: bool = False
@@ -112,7 +112,12 @@ def instances_of(
     *,
     shown: Shown = _ALL,
 ) -> list[ServiceInstance]:
-    """Return a service's instances by id, from `first_id` on; a `count` of 0 means no limit."""
+    """Return the instances of a service that `shown` includes, sorted by id.
+
+    The list begins at `first_id` and has at most `count` instances; 0 means no limit. Their
+    health is that of `as_served`, and `shown` filters by that health. By default, withheld
+    instances are left out.
+    """
     rows = state.services_by_name
     end = _end_of(rows, (namespace, name))
 
@@ -168,7 +173,11 @@ def services_in(
 def failing_in(
     state: State, namespace: str, is_seen: Callable[[str], bool]
 ) -> list[FailingService]:
-    """Return the number of failing instances for each job and service that has any."""
+    """Return the number of failing instances for each job and service that has any.
+
+    An instance fails if its health is warning, critical, disconnected or unreachable.
+    `namespace` may be `*`; namespaces for which `is_seen` is false are left out.
+    """
     counts: Counter[tuple[str, str, str]] = Counter()
     for group, count in state.services_by_health.counts().items():
         job_namespace, job_id, name, health = group
@@ -199,7 +208,7 @@ class Choice(NamedTuple):
 
 
 def parse_choice(text: str) -> Choice | None:
-    """Parse `NUMBER|KEY`; `None` for `""`."""
+    """Parse `NUMBER|KEY`; return `None` for `""`, and raise `RequestError` for other text."""
     if not text:
         return None
     found = _CHOICE.fullmatch(text)
@@ -260,7 +269,8 @@ async def update(
     """Register instances on the caller's node and remove `removed_ids`; return the log index.
 
     The instances must have passed `check_instance`. Each allocation in `replaced_ids` loses
-    every instance that is not in `instances`.
+    every instance that is not in `instances`. Before `SERVICE_HEALTH_VERSION`, instances of
+    provider `consul` are dropped without an error. A wrong `secret` raises `ProblemError`.
 
     If the state version has no service registry yet, this writes nothing and returns 0. An
     error would make the agent fail the allocation. The agent registers its instances again once

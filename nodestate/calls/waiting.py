@@ -27,9 +27,10 @@ JITTER_PART: Final = 16
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
-    A stale read waits only after a restart, and a consistent read waits for a ReadIndex round.
-    Any other read needs a state that is at most `read_staleness_max_s` old, so that a server that
-    is cut off or far behind stops answering. After a wait the permission is checked again.
+    A stale read waits only after a restart, and fails with the 503 of `wait_until_recovered`
+    instead. A consistent read waits for a ReadIndex round. Any other read needs a state that is
+    at most `read_staleness_max_s` old, so that a server that is cut off or far behind stops
+    answering. After a wait the permission is checked again.
     """
     services = call.services
     if options.is_stale:
@@ -100,8 +101,10 @@ async def wait_for_news(
 ) -> None:
     """Wait for a change that matches `interest` or alters the caller's rights, or for the timeout.
 
-    Other changes of the table do not end the wait, although they raise the read's index. The
-    index that the client sees, and sends back, is `log_index(state) + offset_of(state)`.
+    Other changes of the table do not end the wait, although they raise the read's index. But if
+    this server no longer remembers all changes since the client's index, any of them counts as a
+    match. The index that the client sees, and sends back, is `log_index(state) +
+    offset_of(state)`.
     """
     view = call.services.view
     recent = call.services.recent_changes
@@ -134,7 +137,12 @@ async def wait_until_past(
     current_index: Callable[[State], int],
     *more_keys: WatchKey,
 ) -> None:
-    """Wait until `current_index` is above the index in the request, or until the timeout."""
+    """Wait until `current_index` is above the index in the request, or until the timeout.
+
+    The wait also ends when one of the caller's ACL indexes is above the request's.
+    `current_index` is computed again when `key` or one of `more_keys` is touched, so the keys
+    must cover every change that raises it. Errors are those of `wait_until`.
+    """
 
     async def is_past() -> bool:
         index = current_index(call.services.view.state())
@@ -151,9 +159,13 @@ async def wait_until(
 ) -> None:
     """Wait until `has_news` returns true, the read's `wait` has passed, or the server stops.
 
-    `has_news` is called again after one of the keys was touched. After a wait, which may take
-    minutes, freshness and permission are checked again. Raises `ConnectionResetError` when the
-    client has disconnected.
+    If `has_news` is true at once, nothing else is checked. Otherwise it is called again after
+    one of the keys was touched. After a wait, which may take minutes, freshness and permission
+    are checked again, and either check may raise.
+
+    Raises a 429 if `watchers_max` reads are waiting already, and `ConnectionResetError` when the
+    client has disconnected. A caller that `requires_leader` gets `NoLeaderError` during the wait
+    if the replica is no longer fresh.
     """
     if await has_news():
         return

@@ -156,7 +156,10 @@ class Acl(Part):
     async def delete_token(
         self, accessor_id: str, *, idempotency_key: str = ""
     ) -> None:
-        """Remove a token."""
+        """Remove a token.
+
+        An unknown `accessor_id` raises `ResponseError`.
+        """
         await self._delete("token", accessor_id, idempotency_key)
 
     async def create_one_time_token(self) -> OneTimeTokenShown:

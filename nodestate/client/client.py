@@ -149,7 +149,10 @@ class Client:
         self._connections.everywhere["namespace"] = name
 
     def stay_with(self, cluster_id: str) -> None:
-        """Name this cluster in all further requests, so that other clusters refuse them."""
+        """Name this cluster in all further requests, so that other clusters refuse them.
+
+        The request that opens a WebSocket is an exception: it does not name the cluster.
+        """
         self._connections.joined_id = cluster_id
 
     def allow_connections(self, count: int) -> None:
@@ -158,7 +161,10 @@ class Client:
 
 
 def split_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
-    """Return each address as `http://host:port`; `ConfigError` if there is none."""
+    """Return the addresses, of a sequence or comma-separated, as `base_address` normalises them.
+
+    Raises `ConfigError` if there is none, or if one is invalid.
+    """
     texts = addresses.split(",") if isinstance(addresses, str) else addresses
     if not texts:
         raise ConfigError("addresses: there must be at least one")

@@ -83,7 +83,8 @@ def because(reason: str) -> Iterator[None]:
 def base_address(address: str) -> str:
     """Normalise to `http://host:port`, plus a proxy's path prefix if there is one.
 
-    Raises `ConfigError` for an invalid address.
+    `https` is kept, and a missing scheme becomes `http`. No default port is added, and a final
+    `/v1` is dropped. Raises `ConfigError` for an invalid address.
     """
     text = address if "://" in address else f"http://{address}"
     try:
@@ -259,7 +260,11 @@ class Connections:
         return Stream(address, request, response, when_broken)
 
     async def probe(self, address: str) -> Reply | None:
-        """Return a server's reply to a health check, or `None` if none comes in time."""
+        """Return a server's reply to a health check, or `None` if none comes in time.
+
+        The reply may have any status. It is `None` too if the connection fails, or if the server
+        is not of the cluster that this client names.
+        """
         with contextlib.suppress(TimeoutError, NodestateError):
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 return await self.send(address, _PROBE)
@@ -297,7 +302,10 @@ class Connections:
     ) -> aiohttp.ClientResponse:
         """Send a request, check which cluster answers, and report the server's warnings.
 
-        Returns the response with its body unread.
+        Returns the response, of any status, with its body unread. Raises `OtherClusterError` if
+        the server refuses the request as meant for another cluster. Raises `UnreachableError` if
+        the client has a `cluster_id` that the response does not confirm, or if no connection of
+        the pool became free. Other failures are raised as aiohttp's errors.
         """
         session = self._probe_session if request is _PROBE else self._session
         if request.method in _SENT_AGAIN:
@@ -486,7 +494,11 @@ class Stream:
 def _failure(
     request: Request, url: URL, error: Exception, silence_s: float
 ) -> NodestateError:
-    """Return the error for a request that got no response."""
+    """Return the error for a request that got no response.
+
+    It is `UnreachableError` if the request was not sent or is harmless to repeat, else
+    `OutcomeUnknownError`.
+    """
     if isinstance(error, _NOT_SENT):
         return UnreachableError(f"no connection to {url.origin()}: {_reason(error)}")
     reason = "" if isinstance(error, TimeoutError) else str(error)

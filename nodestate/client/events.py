@@ -44,7 +44,9 @@ class Events(Part):
 class EventStream:
     """Yields the events of each log entry once and in order, failing over between servers.
 
-    After an error or cancellation, iterating again resumes at the same position.
+    If no server has the wanted entries any more, or another cluster answers, an item with a
+    `gap` is yielded in their place. After an error or cancellation, iterating again resumes at
+    the same position.
     """
 
     def __init__(
@@ -128,9 +130,13 @@ class _Cursor:
     async def _read_one_server(self) -> AsyncGenerator[EventsStreamed | None, None]:
         """Yield the entries from one connection, and `None` for each line that has no entry.
 
-        The `None` shows the caller that the server has answered. If the server belongs to
-        another cluster than the earlier ones, and none of the earlier cluster is found, yield a
-        gap and continue from the new cluster's index.
+        The `None` shows the caller that the server has answered. A line with an error ends the
+        connection, and so does a gap that another server may be able to fill; the client then
+        moves to the next server.
+
+        If the server belongs to another cluster than the earlier ones, switch to a server of the
+        earlier cluster and raise `ServerLeftError`. If none is found, yield a gap and end, so
+        that the next connection starts after the new cluster's index.
         """
         request = Request(
             method="GET",

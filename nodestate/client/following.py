@@ -251,7 +251,11 @@ class FollowedNodes(NodeMapping):
         return Changes(self, self._cache)
 
     async def until(self, index: int, *, wait_s: float | timedelta = UNTIL_S) -> None:
-        """Return once the cache shows the write with this index; with 0, all writes so far."""
+        """Return once the cache shows the write with this index; with 0, all writes so far.
+
+        Raises `UnreachableError` if that takes longer than `wait_s`, and `RuntimeError` after
+        the `with` block has ended.
+        """
         if self._has_ended():
             raise RuntimeError("the block of this `follow()` has ended")
         try:

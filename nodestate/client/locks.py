@@ -137,7 +137,8 @@ class Lock:
         """Wait for the lock, then keep renewing it in the background.
 
         `on_end` is called when the renewals stop, because the lock is lost or released. Raises
-        `LockBusyError` if the lock has not become free within `wait_s`.
+        `LockBusyError` if the lock has not become free within `wait_s`. Any other failure of an
+        attempt, such as `OutcomeUnknownError`, ends the wait and is raised.
         """
         if self._tasks:
             raise RuntimeError("the lock is in use: each holder needs its own")
@@ -163,7 +164,10 @@ class Lock:
         renewing.add_done_callback(lambda _: on_end())
 
     async def release(self) -> None:
-        """Stop renewing, and free the lock; if that request fails, warn and let it expire."""
+        """Stop renewing, and free the lock; if that request fails, warn and let it expire.
+
+        If the lease is over already, or the lock was never acquired, no request is sent.
+        """
         was_held = self.is_held
         self.ends_at_s = -inf
         tasks, self._tasks = self._tasks, []
@@ -180,7 +184,11 @@ class Lock:
                 log_warning(f'the lock on "{self.path}" is left to run out: {error}')
 
     async def _try_to_acquire(self) -> bool:
-        """Try once to get the lock, and say whether it is now held."""
+        """Try once to get the lock, and say whether it is now held.
+
+        The answer is `False` if the servers refuse because of another holder, or if the lock was
+        granted but its lease is already over. Any other error is raised.
+        """
         sent_s = self._clock.monotonic_s()
         key = self._unsettled_key
         self._unsettled_key = ""
@@ -232,7 +240,12 @@ class Lock:
         await clock.sleep(min(self._poll_s, left_s))
 
     async def _keep_renewing(self) -> None:
-        """Renew each time a third of the lease has passed; return when the lock is lost."""
+        """Renew each time a third of the lease has passed; return when the lock is lost.
+
+        It returns if a server says that the lock is not held, or if a renewal succeeds only
+        after the lease is over. After any other failure it retries without end: `acquire` has it
+        cancelled when the lease runs out.
+        """
         while True:
             await self._sleep_until(self.lease_s * 2 / 3)
             sent_s = self._clock.monotonic_s()

@@ -75,7 +75,11 @@ class Lookout:
             self._waits[address].discard(wait)
 
     async def _keep_probing(self, address: str) -> None:
-        """Probe a server while reads wait there; interrupt them if the client switches."""
+        """Probe a server while reads wait there; interrupt them if the client switches.
+
+        If the server is silent or answers with a 5xx status, `find` looks for a healthy one. The
+        reads are interrupted only if it finds another server than this one.
+        """
         waits = self._waits[address]
         cluster_id = ""
         await self._clock.sleep(PROBE_EVERY_S)

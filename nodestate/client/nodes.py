@@ -141,7 +141,10 @@ class Nodes(Part):
         prefix: str = "",
         wait_s: float | timedelta = inf,
     ) -> FollowedNodes:
-        """Return a context manager that keeps a local cache of whole nodes up to date."""
+        """Return a context manager that keeps a local cache of whole nodes up to date.
+
+        Entering it waits up to `wait_s` for the first list, and then raises `UnreachableError`.
+        """
         return FollowedNodes(self._calls, {"filter": filter, "prefix": prefix}, wait_s)
 
     def read(self, node_id: str, query: Query = NOW) -> Reading[Node]:
@@ -321,7 +324,12 @@ class Nodes(Part):
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
     async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
-        """Stop waiting for silent nodes that are in doubt: those with these full ids, or all."""
+        """Stop waiting for silent nodes that are in doubt: those with these full ids, or all.
+
+        A node is in doubt if it fell silent together with most other nodes. `None` means all
+        such nodes, and an empty sequence none. A listed node that is not in doubt is skipped; an
+        unknown id raises `ResponseError`.
+        """
         body = {} if node_ids is None else {"NodeIDs": node_ids}
         return await self._calls.question("/v1/nodes/give-up", body, GivenUp)
 
@@ -355,7 +363,11 @@ class Nodes(Part):
         return reply.decoded(NodeWritten)
 
     def _sent(self, spec: DrainSpec | None) -> DrainSpec | None:
-        """Return the spec with its deadline in nanoseconds; warn if seconds seem to be meant."""
+        """Return the spec with its deadline in nanoseconds; warn if seconds seem to be meant.
+
+        `None` stays `None`. The warning is for a deadline below one second that is no whole
+        number of milliseconds; that deadline is still sent as it is.
+        """
         if spec is None:
             return None
         ns = in_nanoseconds(spec.deadline)
@@ -414,7 +426,8 @@ async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> N
     """Raise `RequestError` if `spec` asks for `start_first` and the servers do not support it.
 
     Such servers would ignore the field, and stop allocations before their replacements run. A
-    preview of the drain shows whether they support it.
+    preview of the drain shows whether they support it. If the token may not preview (403), the
+    check is skipped and nothing is raised.
     """
     if spec is None or not spec.start_first:
         return

@@ -187,7 +187,8 @@ class Operator(Part):
     ) -> AsyncGenerator[bytes, None]:
         """Send any request, and yield the answer's body; `path` is already URL-encoded.
 
-        A write that may have arrived is never sent again.
+        A status other than 2xx raises `ResponseError`. Only the body of a GET is streamed; any
+        other comes as one piece. A write that may have arrived is never sent again.
         """
         request = Request(
             method=method,
@@ -503,7 +504,11 @@ class Namespaces(Part):
         await self._calls.change(path_of("namespace"), body, key=idempotency_key)
 
     async def delete(self, name: str, *, idempotency_key: str = "") -> None:
-        """Remove a namespace without live jobs; an unknown name is no error."""
+        """Remove a namespace without live jobs; an unknown name is no error.
+
+        Raises `ResponseError` if the namespace has live jobs or variables, or is the default
+        one.
+        """
         path = path_of("namespace", name)
         await self._calls.change(path, method="DELETE", key=idempotency_key)
 
@@ -528,13 +533,20 @@ class NodePools(Part):
         meta: Mapping[str, str] | None = None,
         idempotency_key: str = "",
     ) -> None:
-        """Create or update a node pool."""
+        """Create or update a node pool.
+
+        An update replaces the whole record: a description or `meta` that is not given is
+        cleared.
+        """
         body = {"Name": pool, "Description": description, "Meta": meta}
         path = path_of("node", "pool", pool)
         await self._calls.change(path, body, key=idempotency_key)
 
     async def delete(self, pool: str, *, idempotency_key: str = "") -> None:
-        """Remove a pool in which there are no nodes and no live jobs."""
+        """Remove a pool in which there are no nodes and no live jobs.
+
+        Raises `ResponseError` if the pool has either, is built in, or does not exist.
+        """
         path = path_of("node", "pool", pool)
         await self._calls.change(path, method="DELETE", key=idempotency_key)
 

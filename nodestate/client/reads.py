@@ -129,7 +129,8 @@ class Reading(Coroutine[Any, Any, T]):
     ) -> None:
         """Take the function `ask`, which sends one query; watches use `watching` if given.
 
-        `servers` is the number of the client's addresses.
+        `servers`, the number of the client's addresses, matters only to watches: after that many
+        outdated answers, a watch starts over with a consistent read.
         """
         self.ask = ask
         self._watching = watching or ask
@@ -195,7 +196,12 @@ class Watch(Generic[T]):
         wait_s: float | timedelta = WATCH_WAIT_S,
         servers: int = 1,
     ) -> None:
-        """Start after the query's index; `servers` is the number of addresses."""
+        """Start after the query's index, or with the current value if it has none.
+
+        `wait_s` is the duration of each blocking query, not a limit on the watch. `servers` is
+        the number of the client's addresses: after that many outdated answers from servers that
+        have a leader, the watch starts over with a consistent read.
+        """
         self.index = query.index
         self._ask = ask
         self._query = query

@@ -141,7 +141,10 @@ class LoopThread:
         return self._loop is not None
 
     def start(self) -> None:
-        """Start the daemon thread."""
+        """Start the daemon thread unless it runs; this also works after `stop`.
+
+        Raises `RuntimeError` in a process that was forked while the thread ran.
+        """
         self._expect_own_process()
         with self._changing:
             self._running_loop()
@@ -153,7 +156,7 @@ class LoopThread:
         return self._loop
 
     def _is_forked_copy(self) -> bool:
-        """Say whether this is a forked copy, which has no thread.
+        """Say whether the process was forked while the loop ran, so that this copy has no thread.
 
         Leave such a copy alone: closing its connections, or letting them be collected,
         would unregister them from the selector that the parent shares.
@@ -214,7 +217,8 @@ class LoopThread:
     def stop(self) -> None:
         """Stop the loop and its thread; idempotent.
 
-        Calls in progress on other threads raise `RuntimeError`.
+        Calls in progress on other threads raise `RuntimeError`, and so do later calls until
+        `start`. In a process that was forked while the thread ran, this does nothing.
         """
         if self._is_forked_copy():
             return
@@ -734,7 +738,7 @@ class SyncNodeRules(_SyncPart):
 
 
 class SyncClient:
-    """The blocking client; takes the same arguments as `Client`.
+    """The blocking client; takes most of the arguments of `Client`, with the same meanings.
 
     It connects on first use, and disconnects at `close`, at the end of a `with` block,
     or when garbage-collected. `asynchronous` is the underlying `Client`, for use with
@@ -810,7 +814,10 @@ class SyncClient:
         self._loop.start()
 
     def close(self) -> None:
-        """Close all connections; idempotent."""
+        """Close all connections; idempotent.
+
+        Later calls raise `RuntimeError` until the client is opened again.
+        """
         self._loop.stop()
 
     def run(self, awaitable: Awaitable[T]) -> T:

@@ -56,8 +56,9 @@ def _remove_link() -> None:
 def configure(agent: Session, *, is_wanted: bool) -> None:
     """Set up the routing of `.consul` names to the agent, or remove it unless `is_wanted`.
 
-    The file of release 0.4.0 is removed in both cases. After a set-up, print a warning with the
-    likely cause if a test name does not resolve.
+    The file of release 0.4.0 is removed in both cases. A set-up that fails raises no
+    `CommandError`. Instead a test name is looked up after every set-up, and if it does not
+    resolve, a warning with the likely cause is printed.
     """
     if CONFIG_OF_0_4_0.exists():
         CONFIG_OF_0_4_0.unlink()

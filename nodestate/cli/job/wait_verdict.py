@@ -71,7 +71,11 @@ class Observed:
 
     @cached_property
     def is_settled(self) -> bool:
-        """Say whether the scheduler had nothing to do while the allocations were read."""
+        """Say whether the scheduler had nothing to do while the allocations were read.
+
+        That is so if the evaluations are the same before and after that read, and all have
+        ended.
+        """
         if self.evaluations_before != self.evaluations:
             return False
         return all(one.is_terminal for one in self.evaluations)
@@ -124,7 +128,11 @@ class Observed:
 
     @cached_property
     def sample_ids(self) -> set[str]:
-        """Return one allocation of each group, unless a deployment judges the checks."""
+        """Return the id of one current allocation per group, whose agent is asked for checks.
+
+        The set is empty if the awaited version has a deployment, even one that has ended,
+        because the deployment judges the checks.
+        """
         if self.deployment:
             return set()
         return set({one.task_group: one.id for one in self.current}.values())
@@ -141,7 +149,11 @@ def judge(observed: Observed) -> Verdict:
 
 
 def judge_version(observed: Observed) -> Failed | None:
-    """Return a failure if the version's deployment has failed, or the version is gone."""
+    """Return a failure if the version's deployment has failed, or the job is stopped or changed.
+
+    It is a failure too if the current version comes from the rollback of a failed deployment,
+    unless the job has been submitted again since.
+    """
     job = observed.job
     is_submitted = any(
         one.triggered_by == Trigger.JOB_REGISTER for one in observed.recent_evaluations
@@ -166,15 +178,23 @@ def judge_version(observed: Observed) -> Failed | None:
 def judge_allocation(
     observed: Observed, allocation: Allocation
 ) -> Failed | Waiting | None:
-    """Return what is wrong with an unfinished allocation, `None` if it works."""
+    """Return what is wrong with an unfinished allocation, `None` if it works.
+
+    The result is `Failed` only if the allocation has ended or was stopped, no deployment is
+    active, and the scheduler has nothing to do, so that no replacement is coming. Unfinished
+    batch work never gets `None`: it is waited for until it ends.
+    """
     return _judge_tasks(observed, allocation) or _judge_checks(observed, allocation)
 
 
 def needs_checks(observed: Observed, allocation: Allocation) -> bool:
     """Say whether to ask the agent of an unfinished allocation for the results of its checks.
 
-    The registry is not enough: it counts checks that updates ignore, and lags behind a
-    changed check.
+    Yes if its tasks run, and it either is unhealthy in the service registry or is its group's
+    sample (`sample_ids`). Never for batch work.
+
+    The registry is not enough: it counts checks that updates ignore, and lags behind a changed
+    check.
     """
     if observed.job.type.runs_to_completion or _judge_tasks(observed, allocation):
         return False
@@ -195,7 +215,12 @@ def _judge_tasks(observed: Observed, allocation: Allocation) -> Failed | Waiting
 
 
 def _judge_checks(observed: Observed, allocation: Allocation) -> Waiting | None:
-    """Judge an allocation whose tasks run; batch work is waited for until it ends."""
+    """Return what to wait for in an allocation whose tasks run, `None` if it is healthy.
+
+    Batch work is always waited for, until it ends. The service registry counts only if the agent
+    gave no results. An allocation whose health is `NEVER_HEALTHY` is waited for even if its
+    checks pass.
+    """
     name = f'allocation "{allocation.id}"'
     if observed.job.type.runs_to_completion:
         return Waiting(f"{name} to end")
@@ -213,7 +238,13 @@ def _judge_checks(observed: Observed, allocation: Allocation) -> Waiting | None:
 
 
 def _judge_placement(observed: Observed) -> Failed | Waiting | None:
-    """Return what is missing though all allocations that exist work, `None` if nothing is."""
+    """Return what is still missing when all existing allocations work, `None` if nothing is.
+
+    An active deployment never gives `None`. It is waited for, unless an evaluation is blocked:
+    then the job counts as unplaced. The job is unplaced too if a group has fewer allocations
+    than its count, or if the job runs on every node and the scheduler is not done. Unplaced
+    batch work is `Failed` once the scheduler is done; any other unplaced job is `Waiting`.
+    """
     job = observed.job
     active = observed.active_deployment
     if active and not any(one.is_blocked for one in observed.evaluations):
