@@ -273,8 +273,9 @@ class ProgressCounts:
     def changed_index(self) -> int:
         """Return the index of the last change of an allocation that the scheduler must act on.
 
-        Those are allocations that are deployed, that have a status of their checks, or that
-        completed without a replacement. Return 0 if there is none.
+        Those are allocations that are deployed, that have a status of their checks, or, while
+        the deployment is running, that completed without a replacement. They must be of one of
+        its groups, and not told to stop. Return 0 if there is none.
         """
         state = self._state
         deployment = self.deployment
@@ -337,8 +338,10 @@ def system_members(
 ) -> dict[str, Headcount]:
     """Return, by group, the allocations that count for a system job's deployment.
 
-    Those in `leaving_ids` do not count. Neither does one that is replaced, is migrating, or is
-    on a node that is gone, unless it has failed or was found unhealthy.
+    Only the deployment's own allocations count, and not those that are told to stop or are in
+    `leaving_ids`. Neither does one that is replaced, is migrating, is on a node that is gone, or
+    has completed on a node that takes no replacement, unless it has failed or was found
+    unhealthy. Add up the counts: one in `leaving_ids` is taken out by an item with the count -1.
     """
     if state.version >= CLOSED_GAPS_VERSION:
         ended = state.completed_allocations_of(deployment.job_key)
@@ -361,7 +364,10 @@ def system_members(
 
 
 def _is_abandoned(state: State, ended: Allocation) -> bool:
-    """Say whether the node takes no replacement: it is ineligible, or the job excludes it."""
+    """Say whether the allocation's node is ineligible or excluded by the job.
+
+    Such a node takes no replacement. The answer is false if the node or the job is purged.
+    """
     node = state.node(ended.node_key)
     job = state.job(ended.job_key)
     if node is None or job is None:
@@ -411,7 +417,11 @@ def _deployment_decision(deployment: Deployment, events: list[Event]) -> Decisio
 def decide_pause(
     state: State, command: PauseDeployment, index: int
 ) -> Decision | Refused:
-    """Pause or resume; time spent paused does not count towards the progress deadline."""
+    """Pause or resume; time spent paused does not count towards the progress deadline.
+
+    Resuming creates an evaluation. Nothing changes if the deployment has the wanted status
+    already. Refused if it is missing or has ended.
+    """
     found = find_active(state, command.id, "pause" if command.is_paused else "resume")
     if isinstance(found, Refused):
         return found
@@ -442,7 +452,11 @@ def decide_pause(
 def decide_promote(
     state: State, command: PromoteDeployment, index: int
 ) -> Decision | Refused:
-    """Promote all of the chosen groups, or none; unknown names are ignored, as in Nomad."""
+    """Promote all of the chosen groups, or none; unknown names are ignored, as in Nomad.
+
+    Refused if the deployment is missing or has ended, or if a chosen group lacks healthy
+    canaries. Nothing changes if all chosen groups are promoted already.
+    """
     found = find_active(state, command.id, "promote")
     if isinstance(found, Refused):
         return found
@@ -511,7 +525,11 @@ def _with_status(allocation: Allocation, cause: Cause, **fields: object) -> Allo
 def decide_fail(
     state: State, command: FailDeployment, index: int
 ) -> Decision | Refused:
-    """Fail the deployment, and revert its job if any group has `auto_revert`."""
+    """Fail the deployment, and revert its job if any group has `auto_revert`.
+
+    The job is reverted only if it has a stable version with another specification. Refused if
+    the deployment is missing or has ended.
+    """
     found = find_active(state, command.id, "fail")
     if isinstance(found, Refused):
         return found
@@ -527,7 +545,12 @@ def _fail(
     group_names: Iterable[str],
     cause: Cause,
 ) -> list[Event]:
-    """Fail the deployment, and revert its job if one of the named groups has `auto_revert`."""
+    """Fail the deployment, and revert its job if one of the named groups has `auto_revert`.
+
+    The job goes back to its newest stable version. It stays as it is if there is none, if
+    `reverted_to` refuses that version, or if it has the same specification; `description` is
+    extended to say so. An evaluation is created in every case.
+    """
     reverted: list[Event] = []
     reverted_version = None
     if any(deployment.task_groups[name].auto_revert for name in group_names):
@@ -562,9 +585,10 @@ def with_departures(
 ) -> Sequence[Event]:
     """Return the events, adding the failure of system deployments that lose a node in them.
 
-    A deployment fails if a node goes away before its new allocation there is healthy, because
-    the new version may have killed the node. This must happen in the same entry. The deployment
-    watcher would be too late: the scheduler would go on to update the next node.
+    A deployment fails if a node goes away (see `is_departure`) before its new allocation there
+    is healthy, because the new version may have killed the node. That allocation is marked
+    unhealthy. This must happen in the same entry. The deployment watcher would be too late: the
+    scheduler would go on to update the next node.
     """
     if state.version < SYSTEM_FAILURES_VERSION:
         return events
@@ -604,7 +628,9 @@ def with_departures(
 def _is_on_trial(state: State, one: Allocation) -> bool:
     """Say whether the allocation is new in an active system deployment, and not yet healthy.
 
-    The deployment fails if the node of such an allocation goes away.
+    The deployment fails if the node of such an allocation goes away. The answer is false if the
+    allocation was healthy before an in-place update, is finished or replaced, or is still
+    pending in a stable job version.
     """
     if (
         not one.job_type.is_daemon
@@ -683,7 +709,9 @@ def next_step(state: State, progress: ProgressCounts, cause: Cause) -> list[Even
     """Return the events of the step that is due for an active deployment; none if no step is due.
 
     The first of these that applies is taken: mark allocations healthy that get no verdict from
-    their agent, fail the deployment, promote it, or have the scheduler evaluate it.
+    their agent, fail the deployment, promote it, or have the scheduler evaluate it. The last
+    step also marks failed and unhealthy allocations for rescheduling, as they fail the
+    deployment only if they get no retry.
     """
     deployment = progress.deployment
     now = Timestamp(cause.at_ns)
@@ -737,12 +765,14 @@ def _blocks_auto_promotion(state: State, one: Allocation) -> bool:
 def presumed_healthy(
     state: State, progress: ProgressCounts
 ) -> list[tuple[int, Allocation]]:
-    """Return the allocations that will count as healthy without a report, each after its time.
+    """Return the allocations that will count as healthy without a report, and from when.
 
-    Each item is the wall time from which the allocation counts as healthy, and the allocation.
-    An agent that was written against the HTTP API may never report health, or not again after
-    an in-place update. In a group without an update block of its own, running for
-    `min_healthy_time` is enough then.
+    Each item is a wall time in ns, which may lie ahead, and the allocation. An agent that was
+    written against the HTTP API may never report health, or not again after an in-place update.
+    In a group without an update block of its own, running for `min_healthy_time` on such an
+    agent is enough then. That does not hold on a suspected node, nor if the agent has reported
+    health for any allocation, unless this one was healthy before an in-place update. System jobs
+    have their own rule, in `_presumed_of_system`.
     """
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
@@ -781,8 +811,9 @@ def _presumed_of_system(
 ) -> list[tuple[int, Allocation]]:
     """Return `presumed_healthy` for a system job: its allocations whose agent gives no verdict.
 
-    Nomad's agent, and nodestate's without the feature `SYSTEM_HEALTH`, never judge the health
-    of a system job, whatever its update block says.
+    Nomad's agent, and nodestate's without the feature `SYSTEM_HEALTH`, never judge the health of
+    a system job, whatever its update block says. Left out are allocations with a failing task,
+    those on a down or disconnected node, and groups whose `health_check` is `manual`.
     """
     waits_ns = {}
     for group in job.task_groups:
@@ -804,7 +835,11 @@ def _presumed_of_system(
 
 
 def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
-    """Say whether a failed or unhealthy allocation gets no retry, and so fails the deployment."""
+    """Say whether a failed or unhealthy allocation gets no retry, and so fails the deployment.
+
+    That is so if it has no reschedule attempts left. It is also so, whatever attempts are left,
+    if its group has no progress deadline or is no longer in the job.
+    """
     group = state.jobs[deployment.job_key].group(broken.task_group)
     if group is None or deployment.task_groups[group.name].progress_deadline <= 0:
         return True
@@ -850,9 +885,11 @@ def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
 
 
 def is_stale(state: State, rollout: DeploymentPlan) -> bool:
-    """Say whether the job, or its deployment's status or promotion, changed since the plan.
+    """Say whether the job's version, or the deployment's status or promotion, is not the plan's.
 
-    A plan that creates a deployment is also stale if another plan has begun that rollout.
+    A plan is also stale if its job or its deployment has been removed. One that creates a
+    deployment is stale if the latest deployment is of the same job version already, unless that
+    one has succeeded or was cancelled because no node was left.
     """
     seen = rollout.deployment
     job = state.job(seen.job_key)
@@ -877,11 +914,12 @@ def _phase(deployment: Deployment) -> tuple[str, dict[str, bool]]:
 
 
 def over_budget(state: State, plan: Plan, stops: list[Stop]) -> list[str]:
-    """Return the ids of the plan's destructive updates that must be dropped.
+    """Return the ids of the allocations whose destructive update must be dropped from the plan.
 
-    Those would take more of a group down than `max_parallel` allows, or are on a suspected
-    node. The planner kept to the limit, but a drain's mark, a failure or a lost node may have
-    come between the plan and its entry.
+    Those updates would take more of a group down than `max_parallel` allows or, except in a
+    system job, are on a suspected node. The planner kept to the limit, but a drain's mark, a
+    failure or a lost node may have come between the plan and its entry. A plan without a
+    deployment has no limit. An id may be listed more than once.
     """
     if plan.rollout is None:
         return []
@@ -969,8 +1007,10 @@ def decide_rollout(
 ) -> list[Event]:
     """Return the events by which a plan creates, changes or completes its deployment.
 
-    Completion also marks the job version as stable. A system job's deployment that has no node
-    left is cancelled instead.
+    The plan's `is_complete` counts only if `is_rolled_out` agrees, without the allocations in
+    `stopped_ids`, and never in a plan that creates the deployment or changes its number of
+    canaries. Completion also marks the job version as stable. A system job's deployment that has
+    no node left is cancelled instead.
     """
     planned = rollout.deployment
     stored = state.deployments.get(planned.id)

@@ -113,14 +113,19 @@ def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int)
 def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
     """Say whether a doubt about the network would keep the allocation from being lost.
 
-    It would unless the group has a `disconnect` block of its own, which takes precedence.
+    It would unless the group has a `disconnect` block or one of the older fields for it, which
+    take precedence. The answer is false if `job` is `None` or lacks the group.
     """
     group = None if job is None else job.group(allocation.task_group)
     return group is not None and not group.has_disconnect
 
 
 def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
-    """Say whether a doubt covers the allocation: it may still run, and must not be lost yet."""
+    """Say whether a doubt covers the allocation: it may still run, and must not be lost yet.
+
+    That is so while its node has `doubted_until`, if `is_left_to_doubt` holds. The allocation's
+    own status is not looked at.
+    """
     node = view.node(allocation.node_key)
     if node is None or not node.doubted_until:
         return False
@@ -132,8 +137,11 @@ def decide_silence(
 ) -> tuple[NodeStatus, list[Event]]:
     """Return the new status of a node that missed its heartbeat, and the events that follow.
 
-    The events mark allocations as unknown, and create the evaluations for their timeouts. The
-    status is `disconnected` if any allocation on the node is then unknown, else `down`.
+    The events mark live allocations as unknown, with no timeout if a doubt covers them
+    (`is_doubted`) or their group has `replace` off. Any other becomes unknown only if it is
+    running and has `lost_after`, and gets an evaluation for that timeout. A migrating one
+    becomes unknown only under a doubt. The status is `disconnected` if any allocation on the
+    node is then unknown, else `down`.
     """
     status = NodeStatus.DOWN
     events: list[Event] = []
@@ -254,10 +262,11 @@ def after_report(
 ) -> Allocation | None:
     """Return the allocation to store after a report, or `None` if nothing changes.
 
-    `updated` is the result of the report, `None` if the report changed nothing. If the agent
-    had been sent the allocation as `unknown`, raise `alloc_modify_index` so that the agent
-    fetches it again. On seeing `unknown`, Nomad's agent stores the allocation without its job,
-    and crashes on that at its next start. Fetching repairs its copy.
+    `updated` is the result of the report, `None` if the report changed nothing. The first report
+    after a restore is always stored, as it confirms the allocation (`is_unconfirmed`). Then, and
+    when a report ends the status `unknown`, raise `alloc_modify_index` so that the agent fetches
+    the allocation again. On seeing `unknown`, Nomad's agent stores the allocation without its
+    job, and crashes on that at its next start. Fetching repairs its copy.
     """
     if is_unconfirmed(state, stored):
         # The offset distinguishes this restore from one that happened at the same index in the
@@ -302,8 +311,9 @@ def decide_no_longer_unknown(
 ) -> list[Event]:
     """Return the events that follow when allocations in `changed` stop being unknown.
 
-    A timeout evaluation is cancelled once no unknown allocation needs it. A disconnected node
-    is marked down once it has no unknown allocation left.
+    `changed` has the entry's new records by id; the state still has the old ones. A timeout
+    evaluation is cancelled once no unknown allocation needs it, unless it is due already. A
+    disconnected node is marked down once it has no unknown allocation left.
     """
     keys = {
         one.node_key

@@ -62,7 +62,11 @@ def drain_event(
 def decide_set_drain(
     state: State, command: SetDrain, index: int
 ) -> list[Event] | Refused:
-    """Start, change or stop a drain. The node is written even if its drain stays the same."""
+    """Start, change or stop a drain. The node is written even if its drain stays the same.
+
+    On a node that has holds, a new drain is stored as one more hold, and the node gets the drain
+    that all its holds ask for together. A stop with `mark_eligible` is refused there.
+    """
     node = state.node(command.key)
     if node is None:
         return Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
@@ -158,7 +162,8 @@ def _meta_with_reason(node: Node, command: SetDrain) -> dict[str, str]:
 def strategy_from(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy:
     """Return the strategy to store, with its `force_deadline` counted from `at_ns`.
 
-    If the node is draining already, `started_at` stays that of the running drain.
+    A `deadline` of 0 or less gives no `force_deadline`. If the node is draining already,
+    `started_at` stays that of the running drain.
     """
     started_at = Timestamp(at_ns)
     if node.drain_strategy is not None:
@@ -203,7 +208,11 @@ def _decide_stop(
     index: int,
     details: dict[str, str] | None,
 ) -> list[Event]:
-    """Stop the node's drain, even one that holds asked for; the holds keep the node ineligible."""
+    """Stop the node's drain, even one that holds asked for; the holds keep the node ineligible.
+
+    With `mark_eligible` the node becomes eligible, even if it had no drain; the caller refuses
+    that for a node with holds. Moves of allocations are called off (`decide_cancelled_moves`).
+    """
     updated = stopped(without_drains(node), command, index, details)
     is_opened = command.mark_eligible and node.scheduling_eligibility != ELIGIBLE
     if is_opened:
@@ -224,7 +233,7 @@ def _decide_stop(
 def stopped(
     node: Node, command: SetDrain, index: int, details: dict[str, str] | None = None
 ) -> Node:
-    """Return the node with its drain cancelled, if it has one."""
+    """Return the node with its drain cancelled, if it has one; its eligibility stays as it is."""
     events = node.events
     last_drain = node.last_drain
     if node.is_draining:

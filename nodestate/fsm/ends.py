@@ -33,8 +33,10 @@ def failed_if_cut_short(
 ) -> ReportedAllocation:
     """Return the report, changed to `failed` if it calls killed batch work `complete`.
 
-    This applies to work that was stopped for a move or the loss of its node, or by a stop that
-    a restore has undone since. Work that its job does not want any more stays complete.
+    This applies to work that was stopped for a move or the loss of its node, or by a stop that a
+    restore has undone since. Work that its job does not want any more stays complete. So does
+    work that was killed for its `max_run_duration`, or that is stored as complete already. Only
+    the tasks that do the work are looked at (`_needed_tasks`).
     """
     if (
         sent.client_status != COMPLETE
@@ -70,7 +72,11 @@ def failed_if_cut_short(
 
 
 def has_done_its_work(view: WorkView, one: Allocation) -> bool:
-    """Say whether the allocation is complete batch work whose tasks' events show exit code 0."""
+    """Say whether the allocation is complete batch work whose tasks' events show exit code 0.
+
+    Only the leader task counts, or else all main tasks; the answer is false if one of them has
+    no events. If the allocation's job version or group is unknown, being complete is enough.
+    """
     if not one.job_type.runs_to_completion or one.client_status != COMPLETE:
         return False
     tasks = [(one.task_states or {}).get(name) for name in _needed_tasks(view, one)]
@@ -83,7 +89,10 @@ def _is_still_wanted(state: State, stopped: Allocation) -> bool:
 
 
 def _needed_tasks(view: WorkView, one: Allocation) -> list[str]:
-    """Return the names of the tasks that do the work: the leader task, or else all main tasks."""
+    """Return the names of the tasks that do the work: the leader task, or else all main tasks.
+
+    The list is empty if the allocation's job version or group is unknown.
+    """
     job = view.job_of(one)
     group = job.group(one.task_group) if job else None
     if group is None:

@@ -54,7 +54,8 @@ def decide_node_evaluations(
     """Return a new evaluation for each job that a change of the node affects, sorted by job.
 
     Those are the jobs with an unfinished allocation on the node, and the system jobs that are
-    not stopped and want the node's pool and datacenter.
+    not stopped and want the node's pool and datacenter. A job is left out if this entry has
+    already stored its evaluation for this node.
     """
     if not state.system_job_keys and not state.allocations_by_node.count(key):
         return []
@@ -166,7 +167,8 @@ def make_evaluation(
 ) -> EvaluationCreated:
     """Create an evaluation without needing the job's record, which may have been purged.
 
-    `kind` is the job's type and priority.
+    `kind` is the job's type and priority. The id depends only on the cause's seed and the job,
+    not on the trigger.
     """
     namespace, job_id = job_key
     job_type, priority = kind
@@ -193,7 +195,8 @@ def decide_update_evaluations(
 ) -> list[Event] | Refused:
     """Create or update evaluations, skipping each change that is stale.
 
-    If the command is atomic, one stale change refuses the whole command.
+    If the command is atomic, one stale change refuses the whole command. An evaluation that
+    completes with everything placed also cancels its job's blocked evaluations.
     """
     updates = _Updates(state, index, command.at_ns)
     for change in command.changes:
@@ -226,7 +229,8 @@ class _Updates:
         """Add the events of a change; return false, and add none, if the change is stale.
 
         A change is stale if its evaluation has ended, or was changed or removed since it was
-        read.
+        read. A change that completes an evaluation with everything placed also cancels the job's
+        blocked evaluations.
         """
         evaluation = change.evaluation
         stored = self._written.get(evaluation.id) or self._state.evaluations.get(
@@ -287,7 +291,11 @@ class _Updates:
 
 
 def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evaluation:
-    """Return a new evaluation with the times and indexes of the entry that stores it."""
+    """Return a new evaluation with the times and indexes of the entry that stores it.
+
+    If the evaluation has a `create_time` already, both times are that one, and `at_ns` is not
+    used.
+    """
     create_time = evaluation.create_time or at_ns
     return replace(
         evaluation,

@@ -47,7 +47,8 @@ def decide_set_foreign_index(
 ) -> list[Event] | Refused:
     """Store the foreign index, make the node ineligible, and mark its pending allocations lost.
 
-    A `foreign_index` of 0 only removes the stored index; the node stays ineligible.
+    A `foreign_index` of 0 only removes the stored index; the node stays ineligible. Nothing
+    changes if the node has this foreign index already.
     """
     key = command.key
     at_ns = command.at_ns

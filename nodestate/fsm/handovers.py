@@ -33,7 +33,9 @@ from nodestate.model.versions import NO_GAP_VERSION, START_FIRST_VERSION
 def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
     """Say whether the drain would keep the allocation running until a copy is healthy.
 
-    The drain's deadline is not considered.
+    That needs a running allocation that is no canary and whose health is not `NEVER_HEALTHY`.
+    The job or the drain must ask to start first, and the group must allow it. The drain's
+    deadline is not considered.
     """
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
@@ -78,8 +80,11 @@ def decide_handovers(
 def decide_cancelled_moves(state: State, key: NodeKey, cause: Cause) -> list[Event]:
     """When a node's drain is cancelled, keep either each outgoing allocation or its copy.
 
-    The old allocation stays and its copy is stopped, unless the copy is available already or
-    the old allocation's node is gone. The caller must create evaluations for the jobs.
+    If the copy is available already, the old allocation is stopped. Otherwise the old one stays,
+    no longer marked to migrate, and its copy is stopped. But if the node is down or
+    disconnected, and no doubt covers the allocation, only `start_first` is cleared, and the move
+    goes on. In a shutdown, every live allocation that is marked to migrate is treated like an
+    outgoing one. The caller must create evaluations for the jobs.
     """
     events: list[Event] = []
     # In a shutdown, an allocation that is marked to migrate runs on until there is room for it.
@@ -113,8 +118,8 @@ def decide_changed_moves(
 ) -> list[Event]:
     """Clear `start_first` where neither the node's changed drain nor the job asks for it now.
 
-    Such an allocation then stops without waiting for its copy. The caller must create
-    evaluations for the jobs.
+    Such an outgoing allocation then stops without waiting for its copy. One whose copy is
+    available already is left as it is. The caller must create evaluations for the jobs.
     """
     if state.version < NO_GAP_VERSION:
         return []

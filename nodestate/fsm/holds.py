@@ -69,7 +69,11 @@ _CLOSING_MESSAGES: Final = frozenset(
 def decide_set_hold(
     state: State, command: SetHold, index: int
 ) -> list[Event] | Refused:
-    """Place a hold, or replace the one that its owner has; an equal hold changes nothing."""
+    """Place a hold, or replace the one that its owner has; an equal hold changes nothing.
+
+    A replaced hold keeps its `since`. Refused if the owner is built in, if the hold's end is not
+    in the future, or if a new hold would exceed `HOLDS_MAX`.
+    """
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE
@@ -171,7 +175,11 @@ def _holders(node: Node) -> Sequence[Hold]:
 def decide_release_hold(
     state: State, command: ReleaseHold, index: int
 ) -> list[Event] | Refused:
-    """Remove an owner's hold at a caller's request. It is no error if the owner has none."""
+    """Remove an owner's hold at a caller's request. It is no error if the owner has none.
+
+    The node becomes eligible if that was its last hold. If a node rule placed the hold, the rule
+    will not close the node again until its condition's status has changed.
+    """
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE

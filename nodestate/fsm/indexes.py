@@ -46,7 +46,7 @@ class GroupIndex(Generic[K, M]):
         return fork
 
     def group(self, key: K) -> Iterable[M]:
-        """Return the members under a key, the oldest first.
+        """Return the members under a key, in the order in which they were added to this index.
 
         The result is not a copy: do not keep it while the index changes.
         """

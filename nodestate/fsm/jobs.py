@@ -101,7 +101,8 @@ _SERVER_FIELDS: Final = {
 def is_same_spec(one: Job, other: Job) -> bool:
     """Say whether two jobs are equal, apart from the fields that the servers set.
 
-    Their encoded bytes are compared, so `1`, `1.0` and `true` all differ.
+    The ids of scaling policies and `explicit_pace` are ignored too. The jobs' encoded bytes are
+    compared, so `1`, `1.0` and `true` all differ.
     """
     return _specification(one) == _specification(other)
 
@@ -118,7 +119,12 @@ def _specification(job: Job) -> bytes:
 def decide_register_job(
     state: State, command: RegisterJob, index: int
 ) -> Decision | Refused:
-    """Create an evaluation, and a new version if the specification changed."""
+    """Create an evaluation, and a new version if the specification changed.
+
+    A periodic or parameterized job gets no evaluation. An unchanged system job gets a new
+    version if its failed deployment may be tried again (`may_try_again`). The command's source
+    file is kept only with a new version.
+    """
     known = state.job(command.job.key)
     refused = _refuse_registration(known, command)
     if refused is not None:
@@ -195,7 +201,8 @@ def decide_version(
     """Create the job's next version, and cancel the active deployment of the previous version.
 
     In a rollback, the caller fails that deployment instead. The new version is then stable from
-    the start, so that its own failure does not roll back again.
+    the start, so that its own failure does not roll back again. The first event is always the
+    `JobRegistered`, even for an unchanged specification. No evaluation is created.
     """
     known = state.job(sent.key)
     job = _registered(
@@ -227,7 +234,9 @@ def with_released_pace(state: State, job: Job) -> Job:
     """Return the job, with `explicit_pace` set if it needs that to keep the pace of 0.3.0.
 
     Release 0.3.0 paced a system job by its stagger, even the default one. Today a default
-    stagger counts only with `explicit_pace`. Any other job is returned unchanged.
+    stagger counts only with `explicit_pace`. So it is set on a system job with the default
+    stagger whose version was stored under that release's rules. Any other job is returned
+    unchanged.
     """
     is_early = state.version >= EARLY_JOBS_VERSION and state.is_early_version(job)
     if is_early and job.type.is_daemon and job.update.stagger == DEFAULT_UPDATE.stagger:
@@ -373,7 +382,11 @@ def _registered(known: Job | None, sent: Job, index: int, at_ns: int) -> Job:
 
 @decides(DeregisterJob)
 def decide_deregister_job(state: State, command: DeregisterJob, index: int) -> Decision:
-    """Stop the job in a new version, or purge it; an unknown job is not an error."""
+    """Stop the job in a new version, or purge it; an unknown job is not an error.
+
+    Stopping a job that is stopped already makes no new version. An evaluation is always created,
+    unless the job is unknown, periodic or parameterized.
+    """
     known = state.job(command.key)
     if known is None:
         return Decision([])
@@ -417,7 +430,10 @@ def decide_deregister_job(state: State, command: DeregisterJob, index: int) -> D
 def decide_skip_shutdown_delay(
     allocations: Iterable[Allocation], index: int
 ) -> list[AllocationMarked]:
-    """Mark the allocations that may still run, so that their agents stop them without delay."""
+    """Mark the allocations that may still run, so that their agents skip the `shutdown_delay`.
+
+    This does not stop them. An allocation that has the mark already gets no event.
+    """
     return [
         AllocationMarked(
             replace(
@@ -440,7 +456,10 @@ def decide_skip_shutdown_delay(
 
 
 def decide_purge_job(state: State, job: Job) -> list[Event]:
-    """Remove a job with its deployments, scaling policies and launch cursor."""
+    """Remove a job with its deployments, scaling policies and launch cursor.
+
+    Its allocations and evaluations stay, and no evaluation is created here.
+    """
     return [
         JobPurged(job),
         *map(DeploymentRemoved, state.deployments_of(job.key)),
@@ -456,7 +475,12 @@ def decide_purge_job(state: State, job: Job) -> list[Event]:
 def decide_revert_job(
     state: State, command: RevertJob, index: int
 ) -> Decision | Refused:
-    """Register the specification of an earlier version."""
+    """Register the specification of an earlier version, as a new version.
+
+    As in any registration, a specification equal to the current one normally makes no new
+    version. Refused for the current version, for one that has left the job's history, and if
+    `prior_version` is given and is not the current version.
+    """
     job = state.job(command.key)
     if job is None:
         return _no_job(command.key)
@@ -558,7 +582,9 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
     """Record a scaling event and, if the command has a count, scale the group.
 
     Scaling always creates a new version, even if the count is unchanged. It also creates an
-    evaluation, unless the job is periodic or parameterized.
+    evaluation, unless the job is periodic or parameterized. A count is refused if it is out of
+    bounds, or while a job with an update block of its own has an active deployment. No scaling
+    event is recorded then.
     """
     job = state.job(command.key)
     if job is None:
@@ -639,7 +665,10 @@ def _scaling_faults(
 def decide_evaluate_job(
     state: State, command: EvaluateJob, index: int
 ) -> Decision | Refused:
-    """Create an evaluation; with `force_reschedule`, mark failed allocations for replacement."""
+    """Create an evaluation; with `force_reschedule`, mark failed allocations for replacement.
+
+    Refused if the job is unknown, periodic or parameterized.
+    """
     job = state.job(command.key)
     if job is None:
         return Refused(RefusalCode.NOT_FOUND, JOB_NOT_FOUND)

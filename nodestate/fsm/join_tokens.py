@@ -43,7 +43,7 @@ def decide_create_join_token(
     """Store a new join token, and delete the expired ones.
 
     If the table is full, the used-up tokens are deleted too; if that frees nothing, the command
-    is refused.
+    is refused. So is a token whose id is stored already.
     """
     if command.token.id in state.join_tokens:
         return DUPLICATE  # writing it again would give its uses back
@@ -111,7 +111,12 @@ def refuse_other_pool(state: State, registration: Registration) -> Refused | Non
 
 
 def decide_join(state: State, registration: Registration, index: int) -> list[Event]:
-    """Count the use of a token that `refuse_join` has passed, and admit the new node."""
+    """Count one use of the registration's join token, and store the new node's `Admission`.
+
+    That record says that the node has an agent, and which node pool the token binds it to, if
+    any. The token is not checked here: `refuse_join` must have returned `None` for this
+    registration.
+    """
     token = state.join_tokens[join_token_id(registration.join_sha256)]
     admission = Admission(
         is_agent=True,

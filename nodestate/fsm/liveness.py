@@ -44,7 +44,9 @@ def takes_verdict(state: State, node: Node) -> bool:
 def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Event]:
     """Write the condition `unreachable`: unhealthy on `command.keys`, healthy on `command.heard`.
 
-    A node that is purged, down or disconnected is skipped.
+    A node is skipped if it is purged, down or disconnected, if its condition says so already, or
+    if `takes_verdict` is false. A node in both lists counts as heard. One that is heard again
+    gets evaluations for its jobs.
     """
     cause = Cause(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
@@ -81,7 +83,10 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
 def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]:
     """Clear `doubted_until` on the nodes, and evaluate the jobs of those that are still silent.
 
-    The scheduler then declares lost the allocations whose status is still unknown.
+    The scheduler then declares lost the allocations whose status is still unknown. Nodes without
+    the field are skipped; if any is cleared, the progress deadlines of active deployments
+    restart. If this clears the last of the nodes that have returned, the jobs of all silent
+    nodes in doubt are evaluated.
     """
     cause = Cause(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]

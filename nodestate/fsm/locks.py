@@ -26,7 +26,10 @@ from nodestate.model.variable import Lease, VariableKey, VariableLock
 
 
 def held_lease(state: State, key: VariableKey, lock_sha256: bytes) -> Lease | None:
-    """Return the variable's lease if `lock_sha256` is the digest of its lock id, else `None`."""
+    """Return the variable's lease if `lock_sha256` is the digest of its lock id, else `None`.
+
+    A lease that was revoked or disowned has an empty digest, and matches no caller.
+    """
     lease = state.leases.get(key)
     return lease if lease and lock_sha256 and lease.id_sha256 == lock_sha256 else None
 
@@ -64,6 +67,7 @@ def decide_acquire_lock(
 def decide_renew_lock(
     state: State, command: RenewLock, index: int
 ) -> Decision | Refused:
+    """Renew the lock, or refuse if the caller does not hold it; no blocking read is woken."""
     lease = held_lease(state, command.key, command.lock_sha256)
     if lease is None:
         return NOT_HELD
@@ -82,7 +86,11 @@ def decide_release_lock(
 def decide_revoke_lock(
     state: State, command: RevokeLock, index: int
 ) -> list[Event] | Refused:
-    """Take a lock from its holder: at once if forced, else by letting it expire without renewal."""
+    """Take a lock from its holder: at once if forced, else by letting it expire without renewal.
+
+    Refused if the variable is not locked, or if `lock_index` is neither 0 nor the lock's fencing
+    number.
+    """
     lease = state.leases.get(command.key)
     if lease is None:
         return Refused(RefusalCode.CONFLICT, NOT_LOCKED)

@@ -148,8 +148,10 @@ def decide_ahead(
 def check(state: State, command: Command) -> Refused | None:
     """Return a refusal if the command must not enter the log, as some server may not know it yet.
 
-    The command is also decided as a dry run, whose result is ignored. If its rule raises, it
-    does so here, and not in `apply`, where the exception would stop every server.
+    The first piece of a snapshot that is too new is refused as well (`refuse_newer`). The
+    command is also decided as a dry run, whose result is ignored: a command that its rule
+    refuses gives `None` here. If the rule raises, it does so here, and not in `apply`, where the
+    exception would stop every server.
     """
     refused = settings.refuse_unknown(state, command)
     if refused is not None:
@@ -173,7 +175,8 @@ def _decide(state: State, index: int, command: Command) -> Decided:
     """Run the command's rule, and add the events that follow from the rule's own events.
 
     Most entries change one node and nothing else. For those, the single event is returned
-    without a `Decision` around it.
+    without a `Decision` around it. If that event affects service instances, it does get a
+    `Decision`.
     """
     decided = DECIDE[type(command)](state, command, index)
     if isinstance(decided, Refused):
@@ -336,7 +339,11 @@ def _evolve(state: State, index: int, events: Sequence[Event]) -> list[WatchKey]
 def _accepted(
     state: State, index: int, decision: Decision, keys: list[WatchKey]
 ) -> Applied:
-    """Return the `Applied` for events that have been written, with its outcome filled in."""
+    """Return the `Applied` for events that have been written, with its outcome filled in.
+
+    The outcome's `index` is 0 if there are no events, and its `node_modify_index` is 0 if none
+    of them is of a node.
+    """
     events = tuple(decision.events)
     outcome = replace(
         decision.told,
