@@ -60,7 +60,9 @@ def decide_delete_namespace(
 ) -> list[Event] | Refused:
     """Delete a namespace, unless it has variables or jobs that are not dead.
 
-    Its dead jobs stay until garbage collection removes them.
+    The default namespace is refused too. A namespace that does not exist is not refused, and
+    nothing happens. The dead jobs of a deleted namespace stay until garbage collection removes
+    them.
     """
     if state.version < NAMESPACES_VERSION:
         return _NOT_YET

@@ -124,7 +124,11 @@ def decide_delete_node_rule(
 def decide_set_rule_standing(
     state: State, command: SetRuleStanding, index: int
 ) -> list[Event] | Refused:
-    """Suspend or resume a rule; only a suspended one can be resumed."""
+    """Suspend or resume a rule.
+
+    Resuming a rule that is not suspended, or suspending one that is, changes nothing and is not
+    refused. Refused if the rule is unknown, or `cas_index` is not its `modify_index`.
+    """
     rule = state.node_rules.get(command.name)
     if rule is None:
         return NOT_FOUND
@@ -162,6 +166,10 @@ def decide_take_rule_step(
 
     That is the rule, the node's computed class, and the status of its condition. Other changes
     of the node are ignored: a steady stream of them would keep the step from ever being taken.
+
+    `CLOSE` is refused if the rule holds the node already, and the later steps if it does not. A
+    suspended rule may only release and forget. `FORGET` removes the case of a node that the
+    rule no longer holds, even if the node is gone. `DISPATCH` ignores the condition.
     """
     rule = state.node_rules.get(command.rule)
     if rule is None or rule.modify_index != command.rule_index:
@@ -220,7 +228,12 @@ def _close(
     known: RuleCase | None,
     index: int,
 ) -> list[Event] | Refused:
-    """Place the rule's hold on an unhealthy node if the budgets allow it, and write its case."""
+    """Place the rule's hold on an unhealthy node if the budgets allow it, and write its case.
+
+    Refused if a budget is used up, with the reason. Refused as outdated if the condition no
+    longer calls for a hold (`ailment_of`), the node is in another budget group than the leader
+    saw, or it is down or in doubt and must be left alone (`is_left_for_dead`).
+    """
     condition = ailment_of(rule, node, known)
     if condition is None or command.group != rule.budget.group_of(node):
         return OUTDATED
@@ -266,7 +279,12 @@ def _drain(
     case: RuleCase,
     index: int,
 ) -> list[Event] | Refused:
-    """Add the rule's drain to its hold, or for `POSTPONE` record why the drain has to wait."""
+    """Start the rule's drain of the node, by adding it to the hold that the rule has there.
+
+    The step is `POSTPONE` if the leader found too little room for the node's work. Then no
+    drain starts, and only the reason is written into the case, if it is new. Both steps are
+    refused if the rule's hold is gone, or the rule has begun a drain since it closed the node.
+    """
     hold = hold_of(node, rule.owner)
     if case.is_drained or hold is None:
         return OUTDATED
@@ -294,7 +312,12 @@ def _dispatch(
     case: RuleCase,
     index: int,
 ) -> list[Event] | Refused:
-    """Dispatch the rule's repair job, once for each hold; if the rule drains, after the drain."""
+    """Dispatch the rule's repair job for the node, and write the new job's id into the case.
+
+    Refused if the rule has no repair job, or has dispatched it since it closed the node. If the
+    rule drains, also refused until that drain has begun and the node no longer drains. A
+    refusal of the dispatch itself is passed on.
+    """
     is_early = rule.action is Action.DRAIN and (node.is_draining or not case.is_drained)
     if case.dispatched_job_id or rule.dispatch is None or is_early:
         return OUTDATED

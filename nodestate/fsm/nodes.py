@@ -303,7 +303,11 @@ def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
 
 
 def _matches_differently(known: Node, node: Node) -> bool:
-    """Say whether a field that constraints match on has changed; resources do not count."""
+    """Say whether a field that constraints match on has changed.
+
+    The devices count, and so does the set of drivers that are detected and healthy. Other
+    resources, such as CPU and memory, do not.
+    """
     if _constraint_fields(known) != _constraint_fields(node):
         return True
     return _usable_drivers(known) != _usable_drivers(node)
@@ -333,7 +337,8 @@ def _usable_drivers(node: Node) -> set[str]:
 def calls_for_evaluations(before: NodeStatus, after: NodeStatus) -> bool:
     """Say whether a change of a node's status needs evaluations.
 
-    For a new node, pass `initializing` as `before`. `down` needs them even if it is repeated.
+    Every change does, except one to `initializing`. An unchanged status does only if it is
+    `down`. For a new node, pass `initializing` as `before`.
     """
     if after is NodeStatus.INITIALIZING:
         return False
@@ -378,6 +383,9 @@ def _decide_status(
 
     `events` are added to the node's history; only a missed heartbeat passes one.
     `doubted_until` is the time until which the work of a node that falls silent is waited for.
+
+    If the node has that status already, it is not written and there is no status event. The
+    result is then empty, or has only evaluations if the status is `down`.
     """
     node = state.nodes[key]
     if node.status is status:
@@ -426,7 +434,9 @@ def decide_miss_heartbeats(
     """Mark nodes down or disconnected; skip those that are purged or silent already.
 
     `doubt_ns` is set if most nodes fell silent together, so that the network is the suspect.
-    The nodes then get `doubted_until`, and their work is waited for until that time.
+    The nodes then get `doubted_until`, and their work is waited for until that time. The last
+    node that came back meanwhile (`_last_returned`) gets `doubted_until` too, but keeps its
+    status.
     """
     cause = Cause(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
@@ -517,7 +527,9 @@ def decide_set_eligibility(
 ) -> list[Event] | Refused:
     """Make a node eligible or ineligible.
 
-    A node that has holds or is draining cannot be made eligible until those have ended.
+    A node that has holds or is draining cannot be made eligible until those have ended. Asking
+    for the present eligibility changes nothing, with one exception: a held node gets the hold
+    `ELIGIBILITY` if it lacks it, so that it stays ineligible when its other holds end.
     """
     node = state.nodes.get(command.key)
     wanted = command.eligibility

@@ -22,6 +22,10 @@ DENIED: Final = Refused(RefusalCode.FORBIDDEN, "Permission denied")
 def decide_create_one_time_token(
     state: State, command: CreateOneTimeToken, index: int
 ) -> list[Event] | Refused:
+    """Store a one-time token, in place of any that its ACL token has.
+
+    Refused if the ACL token is gone, or a stored one-time token has the same secret.
+    """
     token = command.token
     if (
         token.accessor_id not in state.acl_tokens

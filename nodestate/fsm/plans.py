@@ -83,7 +83,12 @@ P = TypeVar("P", bound=Stop | Placement | InPlaceUpdate | Annotation)
 def decide_apply_plan(
     state: State, command: ApplyPlan, index: int
 ) -> Decision | Refused:
-    """Apply the parts of the plan that fit; refuse it if its evaluation has changed since."""
+    """Apply the parts of the plan that fit; refuse it if its evaluation has changed since.
+
+    If all parts are dropped, the plan is still accepted, and the result lists them. That
+    happens if the plan is outdated (`_is_outdated`), if it starts a copy beside an allocation
+    that a drain no longer keeps running, or if it is `all_at_once` and any part is dropped.
+    """
     plan = command.plan
     evaluation = state.evaluations.get(plan.eval_id)
     if (
@@ -113,8 +118,9 @@ def decide_apply_plan(
 def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
     """Say whether the whole plan must be made again, because of a change since its snapshot.
 
-    Such changes are a restore, a change of the job or its deployment, and a raised state
-    version.
+    A restore counts only if the command would complete the evaluation. A change of the job or
+    its deployment counts only for a plan with a `rollout`. A raised state version counts only
+    for a plan that has stops and no `rollout`.
     """
     plan = command.plan
     if command.completed is not None and plan.snapshot_index < restore_index(state):
@@ -178,7 +184,11 @@ class _Check:
         return self._state.job_versions.get(key)
 
     def _is_wanted(self, plan: Plan) -> bool:
-        """Say whether the plan's job has been neither stopped nor purged."""
+        """Say whether the plan's job has been neither stopped nor purged.
+
+        The answer is also `False` if the plan names no job version, or one that is no longer
+        stored.
+        """
         if plan.version is None or self.job is None:
             return False
         job = self._state.job(plan.job_key)
@@ -218,7 +228,9 @@ class _Check:
     def _is_new(self, placement: Placement, known: set[str]) -> bool:
         """Say whether the placement's id is unused, and its predecessor is not replaced already.
 
-        `known` has the ids of the plan's earlier placements and of their predecessors.
+        `known` has the ids of the plan's earlier placements and of their predecessors. A
+        predecessor that the placement runs `beside` may have a replacement already. One that is
+        gone is no obstacle, unless the placement is to take its job version (`keeps_version`).
         """
         if placement.id in self._state.allocations or placement.id in known:
             return False
@@ -274,7 +286,11 @@ class _Check:
             self.dropped.update(dict.fromkeys(part.id for part in parts))
 
     def _shortcoming(self, key: NodeKey, parts: list[Part]) -> str:
-        """Return why the node cannot take its parts, `""` if it can."""
+        """Return why the node cannot take its parts, `""` if it can.
+
+        Stops and annotations alone are always taken, even if the node is gone. Only a placement
+        needs a node that is ready, eligible, not draining and not suspected.
+        """
         node = self._state.node(key)
         kinds = set(map(type, parts))
         is_placed_on = Placement in kinds
@@ -311,7 +327,10 @@ class _Check:
         return claim if self._has_devices else replace(claim, devices=())
 
     def _shortfall(self, node: Node, key: NodeKey, parts: list[Part]) -> str:
-        """Return the resource that the parts would exhaust, `""` if they fit."""
+        """Return the resource that the parts would exhaust, `""` if they fit.
+
+        A placement on a device that is unhealthy or gone gives `DEVICE_UNHEALTHY`.
+        """
         if not self._holds_ports:
             return self._shortfall_of_old_version(node, key, parts)
         freed: list[Allocation] = []
@@ -421,6 +440,12 @@ class _PlanEvents:
         return max(self._index, indexes[NODES], indexes[ALLOCATIONS])
 
     def _events(self, evaluation: Evaluation) -> list[Event]:
+        """Return the events of the allocations, the deployment and the evaluations.
+
+        Only a plan of which nothing was dropped can complete its deployment or its evaluation.
+        An evaluation that is not completed gets a new `modify_index`, unless nothing else is
+        written.
+        """
         events: list[Event] = [
             AllocationUpdated(item) for item in self._changed.values()
         ]
@@ -499,6 +524,11 @@ class _PlanEvents:
         )
 
     def _place(self, placement: Placement) -> None:
+        """Build the placement's allocation, as a rule with the plan's job version and deployment.
+
+        With `keeps_version` it gets those of its predecessor instead. With `job_version` it
+        runs that earlier version, outside of any deployment.
+        """
         job = self._job()
         deployment_id = self._deployment_id(placement.task_group)
         if placement.keeps_version:
@@ -558,7 +588,7 @@ class _PlanEvents:
                 )
 
     def _deployment_id(self, group_name: str) -> str:
-        """Return the id of the active deployment that includes the group, `""` if none does."""
+        """Return the id of the plan's deployment if it is active and has the group, else `""`."""
         if self._plan.rollout is None:
             return ""
         deployment = self._plan.rollout.deployment

@@ -27,7 +27,8 @@ class _Block(msgspec.Struct):
     def matches_canary(self, one: ServiceInstance) -> bool:
         """Say whether the instance has this block's name and `canary_tags`.
 
-        A text with `${…}` matches any text.
+        A text with `${…}` matches any text, and a block without a name matches any name. An
+        instance without tags never matches.
         """
         written = (self.name or one.service_name, *(self.canarytags or ()))
         found = (one.service_name, *one.tags)
@@ -40,7 +41,12 @@ class _Block(msgspec.Struct):
 
 
 def promoted(state: State, canaries: list[Allocation]) -> Iterator[ServiceInstance]:
-    """Yield the canaries' service instances that carry `canary_tags`, with `tags` instead."""
+    """Yield the canaries' service instances that carry `canary_tags`, with their new tags.
+
+    The new tags are the `tags` of the matching `service` block. If those contain `${…}`, or
+    several blocks with different `tags` match, they are copied from the same block's instance
+    in an allocation that is no canary. If there is no such instance, the present tags stay.
+    """
     keys = sorted({one.job_key for one in canaries})
     ids = (id_ for key in keys for id_ in sorted(state.services_by_job.group(key)))
     old_tags = {
@@ -70,7 +76,11 @@ def _block_key(one: ServiceInstance) -> tuple[JobKey, str]:
 
 
 def _blocks(state: State, canary: Allocation) -> list[_Block]:
-    """Return the `service` blocks of the canary's group and tasks; none if one is malformed."""
+    """Return the `service` blocks of the canary's group and tasks.
+
+    A block that is not a map is skipped. The list is empty if any block has a name or tags of
+    the wrong type, or if the job or group is gone.
+    """
     job = state.job_of(canary)
     group = job.group(canary.task_group) if job else None
     if group is None:

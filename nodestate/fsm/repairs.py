@@ -35,7 +35,10 @@ def repair_jobs(state: State, case: RuleCase) -> list[Job]:
 
 
 def is_repair_placed(state: State, case: RuleCase) -> bool:
-    """Say whether an agent runs the repair, or may start it at any moment."""
+    """Say whether the case's repair job has an allocation that runs, or may start at any moment.
+
+    The answer is `False` for a job that was dispatched but has no allocation yet.
+    """
     return not all(
         is_off_its_node(state, one)
         for job in repair_jobs(state, case)

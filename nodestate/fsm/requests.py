@@ -59,7 +59,11 @@ def find_remembered(state: State, origin: Origin) -> Remembered | None:
 
 
 def decide_request(state: State, request: Request) -> Outcome | None:
-    """Return the first outcome of a repeated request, a refusal if it is stale, else `None`."""
+    """Return the first outcome of a repeated request, a refusal if it is stale, else `None`.
+
+    `None` means that the request is new, and is to be applied. It is stale if its outcome may
+    have been forgotten: its sequence number is below a floor, or its session was dropped.
+    """
     origin = request.origin
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:

@@ -81,7 +81,8 @@ def refuse_newer(state: State, command: Restoring) -> Refused | None:
     """Refuse the first piece of a snapshot whose state version is higher than the cluster's.
 
     Such a piece must not enter the log during an upgrade: old servers would refuse the
-    snapshot, and new ones would restore it.
+    snapshot, and new ones would restore it. Nothing is refused here if the cluster is at
+    `LATEST_VERSION`, or below `PERMITS_VERSION`.
     """
     is_too_new = (
         isinstance(command, AddRestorePiece)

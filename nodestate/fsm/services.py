@@ -69,6 +69,10 @@ def decide_update_services(
     Nomad's agent fails an allocation whose registration is refused. So an instance is skipped,
     not refused, if its allocation is stopped or gone: the agent may not know that yet. The
     node's status is not checked either, because this call may have overtaken a heartbeat.
+
+    A new instance beyond `INSTANCES_PER_ALLOCATION_MAX` is skipped too. The whole command is
+    refused if the node is unknown, the secret is wrong, or it would write or remove an instance
+    of an allocation on another node.
     """
     if refused := refuse_agent(state, command.key, command.secret_sha256):
         return refused
@@ -146,7 +150,14 @@ def _is_withheld(state: State, one: ServiceInstance) -> bool:
 def _health(
     state: State, instance: ServiceInstance, allocation: Allocation, node: Node
 ) -> str | UnsetType:
-    """Derive the instance's health from its checks, its allocation and its node."""
+    """Derive the instance's health from its checks, its allocation and its node.
+
+    It is the check status (`UNSET` if none was reported), with these exceptions. On a silent
+    node it is `DISCONNECTED`. But an instance that would otherwise be passing or `UNSET` is
+    `UNREACHABLE` while `_may_serve_unheard`. A withheld instance is `PENDING` in place of
+    passing or `UNSET`. Any other that has a check status is `STOPPING` once its allocation is
+    terminal.
+    """
     health = instance.check_status
     if instance.withheld and health in (UNSET, PASSING):
         health = PENDING
@@ -232,8 +243,10 @@ def decide_followed_services(
 ) -> list[Event]:
     """Return the changes of instances that follow from events of allocations and nodes.
 
-    Instances are removed when their allocation has ended or their node is lost. Otherwise their
-    health is derived again where the events may have changed it.
+    Instances are removed when their allocation is client-terminal or removed, or their node
+    goes down or is purged. An allocation that was only told to stop keeps them. The health of
+    the others is derived again where the events may have changed it. This also ends the
+    withholding of a copy's instances, and changes a promoted canary's tags (`_released`).
     """
     touched_ids: set[str] = set()
     ended_ids: set[str] = set()

@@ -126,7 +126,7 @@ def _pools_in_use(state: State, index: int) -> list[NodePoolUpserted]:
 def decide_update_setting(
     state: State, command: UpdateSetting, index: int
 ) -> list[Event] | Refused:
-    """Write a setting; a failed check-and-set changes nothing."""
+    """Write a setting; a failed check-and-set is not refused, but gives no events."""
     refused = refuse_unknown(state, command)
     if refused is not None:
         return refused

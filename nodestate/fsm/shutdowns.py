@@ -33,7 +33,11 @@ class WorkView(Protocol):
 
 
 def is_awaited(node: Node | None) -> bool:
-    """Say whether the node is shutting down or has shut down, and keeps its work."""
+    """Say whether the node is shutting down or has shut down, and keeps its work.
+
+    That needs a `SHUTDOWN` hold with a wait. The answer is `False` if the hold was placed when
+    the node was silent already. No clock is read: the wait lasts as long as the hold has it.
+    """
     if node is None:
         return False
     hold = hold_of(node, SHUTDOWN)
@@ -46,7 +50,8 @@ def is_awaited(node: Node | None) -> bool:
 def stays(view: WorkView, one: Allocation) -> bool:
     """Say whether the allocation stays on its node through a shutdown, even with room elsewhere.
 
-    That holds for system and sysbatch jobs, and for groups with state.
+    That holds for system and sysbatch jobs, and for groups with state, but only while the node
+    keeps its work (`is_awaited`).
     """
     if not is_awaited(view.node(one.node_key)):
         return False
@@ -61,7 +66,8 @@ def decide_wait(
     """Begin the wait for a node that has just fallen silent, if it was shutting down.
 
     Return the node with the end time in its hold, and events that set its allocations to
-    `pending`. Any other node is returned unchanged.
+    `pending`, except terminal and unknown ones. There are no events if the node is disconnected
+    rather than down. A node without a `SHUTDOWN` hold that has a wait is returned unchanged.
     """
     hold = hold_of(silent, SHUTDOWN)
     if hold is None or hold.wait is UNSET:

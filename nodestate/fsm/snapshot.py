@@ -131,7 +131,10 @@ def version_of_head(piece: bytes) -> int:
 
 
 def filled_tables(piece: bytes) -> set[str]:
-    """Return the tables that have records in the snapshot with this first piece."""
+    """Return the tables that have records in the snapshot with this first piece.
+
+    Raises msgspec's errors if the piece cannot be decoded.
+    """
     return {name for name, count in _HEAD.decode(piece).counts.items() if count}
 
 
@@ -263,7 +266,10 @@ class StateLoader:
 
 
 def _capped(record: Any, index_max: int) -> Any:
-    """Return the record with its indexes capped at `index_max`."""
+    """Return the record with its `_INDEX_FIELDS` capped at `index_max`.
+
+    A node's events are capped too. A job's `create_index` is not.
+    """
     changed: dict[str, Any] = {
         name: index_max
         for name in _INDEX_FIELDS

@@ -368,7 +368,10 @@ class State(Tables):
         return self.nodes.get(key)
 
     def is_suspected(self, key: NodeKey) -> bool:
-        """Say whether a node is unreachable, but not yet down or disconnected."""
+        """Say whether a node is unreachable, but not yet down or disconnected.
+
+        The answer is `False` for an unknown node, and before `LIVENESS_VERSION`.
+        """
         node = self.nodes.get(key)
         if node is None or not node.is_unreachable or node.is_silent:
             return False
@@ -538,7 +541,10 @@ class State(Tables):
         )
 
     def allocations_from(self, eval_id: str) -> list[Allocation]:
-        """Return the allocations that an evaluation made or changed, sorted by id."""
+        """Return the allocations that an evaluation placed or updated in place, sorted by id.
+
+        An allocation counts only for the last evaluation that did so. A stop does not count.
+        """
         return self._allocations(self.allocations_by_evaluation.group(eval_id))
 
     def _allocations(self, ids: Iterable[str]) -> list[Allocation]:
@@ -597,7 +603,10 @@ class State(Tables):
     def is_early(self, job: Job) -> bool:
         """Say whether a job may have been created under the rules of release 0.3.0.
 
-        A child of a periodic or parameterized job is judged by its parent.
+        That is so if it was created before the state reached `LATER_FIELDS_VERSION`, and so for
+        every job while the state's version is lower, but not 0. Such a job may be placed on
+        agents that lack the features in `later_fields.WAIVED`. A child of a periodic or
+        parameterized job is judged by its parent.
         """
         if 0 < self.version < LATER_FIELDS_VERSION:
             return True
@@ -609,7 +618,9 @@ class State(Tables):
     def is_early_version(self, job: Job) -> bool:
         """Say whether this version of a job was stored under the rules of release 0.3.0.
 
-        The answer is `False` for a version that is not stored yet.
+        The answer is `False` for a version that is not stored yet. Unlike `is_early`, it is
+        also `False` while the state is below `LATER_FIELDS_VERSION`, unless a restore has noted
+        the job.
         """
         if not job.job_modify_index:
             return False
