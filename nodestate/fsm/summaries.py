@@ -116,7 +116,11 @@ class _JobCounts:
     def count_evaluation(
         self, before: Evaluation | None, after: Evaluation | None
     ) -> None:
-        """Update the number of open evaluations, and the queued counts."""
+        """Update the number of open evaluations, and the queued counts.
+
+        The evaluation's `queued_allocations` replace the queued counts of the groups that it
+        names, unless it is removed, or only its index and time have changed.
+        """
         self.open_count += _live(after) - _live(before)
         if after is None or self.job is None or _is_only_touched(before, after):
             return
@@ -133,7 +137,10 @@ class _JobCounts:
         self._children = ChildrenSummary(**counts)
 
     def events(self) -> Iterable[Event]:
-        """Yield the events that write the summary and the status, if they have changed."""
+        """Yield the events that write the summary and the status, if they have changed.
+
+        Nothing is yielded for a job that is purged, or does not exist.
+        """
         if self.job is None:
             return
         stored = self._stored
@@ -164,7 +171,12 @@ class _JobCounts:
 
 
 def job_status(job: Job, live_count: int, open_count: int) -> JobStatus:
-    """Return a job's status, given its numbers of live allocations and open evaluations."""
+    """Return a job's status, given its numbers of live allocations and open evaluations.
+
+    The numbers do not matter for a system job, or for a periodic or parameterized parent: such a
+    job is running until it is stopped, and then dead. Any other job is running if it has a live
+    allocation, else pending if it has an open evaluation, else dead.
+    """
     if job.type.is_daemon or job.is_parent:
         return JobStatus.DEAD if job.stop else JobStatus.RUNNING
     if live_count:
@@ -267,8 +279,9 @@ class _JobChanges:
 def _is_older(state: State, parent: Job, child: Job) -> bool:
     """Say whether the parent was created no later than the child.
 
-    The create indexes of their summaries are compared. The jobs' own cannot be: a restored job
-    keeps its index from another cluster's log, but its summary does not.
+    The create indexes of their summaries are compared, and the answer is `False` if either has no
+    summary. The jobs' own indexes cannot be compared: a restored job keeps its index from another
+    cluster's log, but its summary does not.
     """
     parent_summary = state.job_summaries.get(parent.key)
     child_summary = state.job_summaries.get(child.key)

@@ -20,7 +20,9 @@ from nodestate.model.versions import SYSTEM_FAILURES_VERSION
 def is_departure(event: NodeChanged) -> bool:
     """Say whether the event's node is purged, dead, shutting down, or drained automatically.
 
-    Dead means down or disconnected, and not in doubt. An operator's drain is no departure.
+    Dead means down or disconnected, unless the leader doubts that the node has died
+    (`doubted_until`). A drain counts only if the node's agent or a node rule has closed the node,
+    and no operator has.
     """
     node = event.node
     is_dead = node.is_silent and not node.doubted_until
@@ -32,7 +34,9 @@ def is_departure(event: NodeChanged) -> bool:
 def _is_closed_by_operator(node: Node | None, since_ns: int) -> bool:
     """Say whether the node is ineligible, and not just because of its agent or a node rule.
 
-    A drain by the agent that was last updated before `since_ns` does not explain the closing.
+    The answer is `False` for a missing node. If the node has holds, their owners decide.
+    Otherwise the answer is `True` unless the node's last drain was the agent's own, and was last
+    updated at `since_ns` or later, to the second.
     """
     if node is None or node.scheduling_eligibility == ELIGIBLE:
         return False
@@ -57,10 +61,15 @@ def failed_deployment(state: State, job: Job) -> Deployment | None:
 
 
 def may_try_again(state: State, job: Job) -> bool:
-    """Say whether an operator has closed every node on which the deployment has failed.
+    """Say whether an operator has closed every node to blame for a system job's failed deployment.
 
-    Only then does submitting the same job start a new deployment. Otherwise a tool that submits
-    the job again and again would give a bad version to one more node each time.
+    To blame are the nodes of the deployment's failed or unhealthy allocations or, if there are
+    none, of those not yet judged healthy or unhealthy. The answer is `False` if no node is to
+    blame, if one of them is purged, if an operator failed the deployment, or if
+    `failed_deployment` finds none.
+
+    Only on `True` does submitting the same job start a new deployment. Otherwise a tool that
+    submits the job again and again would give a bad version to one more node each time.
     """
     failed = failed_deployment(state, job)
     if failed is None or failed.status_description.startswith(FAILED_BY_OPERATOR):

@@ -106,7 +106,12 @@ def decide_write(
     lock: VariableLock | None,
     index: int,
 ) -> list[Event] | Refused:
-    """Create or replace a variable, with `lock` on it, and record its root key if that is new."""
+    """Create or replace a variable, with `lock` on it, and record its root key if that is new.
+
+    Refused if the namespace does not exist, the root key is retired, or the check-and-set fails.
+    The caller has to check who holds the lock. An `AcquireLock` with `keeps_items` sets only the
+    lock of an existing variable.
+    """
     sent = command.variable
     at_ns = command.at_ns
     if sent.namespace not in state.namespaces:
@@ -166,7 +171,8 @@ def decide_rotate_root_key(
 ) -> list[Event] | Refused:
     """Make the command's root key the active one; refused if that key is retired.
 
-    With `is_full`, each old key that still has variables is marked for rekeying.
+    The active key is the newest one, so adding the key activates it. With `is_full`, each old key
+    that still has variables is marked for rekeying.
     """
     active = newest_root_key(state)
     if is_retired(state, command.key_id):
@@ -181,6 +187,7 @@ def decide_rotate_root_key(
         if state.variables_by_root_key.count(key_id):
             changed = replace(key, is_rekeying=key.is_rekeying or command.is_full)
         elif key is active:
+            # No variable needs the outgoing key, so its use ends with this rotation.
             changed = replace(key, used_until_time=command.at_ns)
         if key is active or changed != key:
             events.append(RootKeyUpdated(replace(changed, modify_index=index)))
@@ -195,7 +202,9 @@ def decide_rekey_variables(
 ) -> list[Event] | Refused:
     """Store variables that were encrypted again with the active root key.
 
-    A variable that has changed since it was read for that is skipped.
+    Refused if the command's key is not the active one. A variable is skipped if it is gone, or if
+    its ciphertext is no longer the one that was read. The others keep their `modify_index`. A
+    retired key that loses its last variable is marked as unused.
     """
     active = newest_root_key(state)
     if active is None or active.key_id != command.key_id:

@@ -54,7 +54,9 @@ def with_waits(
 ) -> Sequence[Event]:
     """Return an entry's events, with `waits_for` set, changed or cleared in its allocations.
 
-    An event is added for a waiting allocation that changes, but that the entry did not write.
+    An event is added for a waiting allocation that changes, but that the entry did not write. A
+    new or waiting allocation is stopped if another one has finished the same batch work. Before
+    `WAITS_VERSION` the events are returned as they are.
     """
     if state.version < WAITS_VERSION:
         return events
@@ -104,7 +106,12 @@ def _with_updated_wait(
 ) -> Allocation | None:
     """Return a new or waiting allocation with its wait brought up to date, `None` if unchanged.
 
-    The allocation is stopped instead if another one has finished the same batch work.
+    An allocation that runs or is terminal is always returned, without a wait. A canary is left
+    unchanged. Any other is stopped if another allocation has finished the same batch work. A wait
+    stays as it is if its limit is 0, or if the awaited allocation is in `same_instance` and this
+    entry does not end it. Otherwise the longest of the waits for the other allocations is chosen,
+    if there is any.
+
     `same_instance` has the instance's allocations that the entry writes, or that wait, are
     stopping or are lost.
     """
@@ -144,7 +151,15 @@ def _length_ns(wait: Wait) -> int:
 def _wait_for(
     state: State, old: Allocation, new: Allocation, at_ns: int
 ) -> Wait | None:
-    """Return the wait of `new` for the end of `old`, `None` if `new` need not wait for it."""
+    """Return the wait of `new` for the end of `old`, `None` if `new` need not wait for it.
+
+    Only a stopping or lost `old` is waited for, and not if `new` is meant to start first. If
+    `old` is stopping on a live node, the wait lasts until the stop is overdue, or has no limit if
+    two copies must never run (`is_exclusive`). If `old` is lost, or its node is silent or gone,
+    the wait normally lasts until the agent will have stopped `old` by itself. There is no wait if
+    that time has passed, or if the group does not ask the agent to do so. The two exceptions are
+    commented below.
+    """
     if not (old.is_stopping or old.client_status == LOST):
         return None
     new_job = state.job_of(new)
@@ -167,6 +182,7 @@ def _wait_for(
         limit_ns = old.modify_time + _overdue_after_ns(group) - at_ns
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
     must_run_alone = is_strict or old.job_type.runs_to_completion
+    # The leader doubts that the silent node has died, so `old` may still run.
     if must_run_alone and old.is_stopping and is_in_doubt(state, old):
         return wait  # at the latest until the doubt ends, and `old` is lost
     end_ns = stopped_by_agent_at_ns(old, old_job, at_ns)
@@ -206,7 +222,8 @@ def decide_start_allocation(
 ) -> list[Event] | Refused:
     """Let a waiting allocation start now, by setting the limit of its wait to 0.
 
-    The awaited allocation gets a new index too, since that is the one Nomad's agent watches.
+    Refused if the allocation does not exist; nothing changes if it does not wait. The awaited
+    allocation gets a new index too, since that is the one Nomad's agent watches.
     """
     one = state.allocations.get(command.id)
     if one is None:

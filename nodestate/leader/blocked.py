@@ -94,8 +94,9 @@ class BlockedEvaluations:
     ) -> Evaluation | None:
         """Add an evaluation to its demand's line; return a duplicate that is dropped, if any.
 
-        Of two evaluations for the same job and node, the one with the later index stays; on a
-        tie, the new one stays. Without a demand the evaluation has a line of its own.
+        Of two evaluations for the same job and node, the one that was created or planned at the
+        later index stays; on a tie, the new one stays. So the dropped one may be `evaluation`
+        itself. Without a demand the evaluation has a line of its own.
         """
         known = self._places.get(_place_of(evaluation))
         is_duplicate = known is not None and known.id != evaluation.id
@@ -157,7 +158,8 @@ class BlockedEvaluations:
     def unblock(self, vacancies: Vacancies) -> list[Evaluation]:
         """Remove and return the first evaluation of each line that may find room now.
 
-        A system job's evaluation waits for its own node only.
+        A line is left out while its previous evaluation has not been passed to `call_next`. A
+        system job's evaluation waits for a vacancy on its own node only.
         """
 
         def room_index(line: _Line) -> int:
@@ -177,7 +179,9 @@ class BlockedEvaluations:
     def unblock_kept_off(self, reason: str, index: int) -> list[Evaluation]:
         """Remove and return the first evaluation of each line that `reason` kept off some nodes.
 
-        Only a line whose last attempt was before `index` is opened.
+        `reason` is a key of `constraint_filtered` in the line's last attempt, and `index` is when
+        it may have ceased to apply. Only a line whose last attempt was before `index` is opened.
+        The first evaluations of lines that were open already are returned too.
         """
 
         def room_index(line: _Line) -> int:
@@ -192,7 +196,8 @@ class BlockedEvaluations:
     def unblock_failed(self, *, is_early: bool = False) -> list[Evaluation]:
         """Remove and return the evaluations that were blocked by repeated plan conflicts.
 
-        With `is_early`, an evaluation that has since failed to find room stays blocked.
+        `is_early` is for the quick retry soon after a conflict, as opposed to the periodic one.
+        With it, an evaluation that has since failed to find room stays blocked.
         """
         failed = [
             one

@@ -106,7 +106,11 @@ class EvaluationBroker:
     # Enqueueing
 
     def enqueue(self, evaluation: Evaluation) -> None:
-        """Add an evaluation, unless it is known already."""
+        """Add an evaluation, unless it is known already.
+
+        It can be dequeued only once its `wait` or `wait_until` is over, and no other evaluation
+        of its job is ahead of it.
+        """
         if evaluation.id in self._evaluations:
             return
         if evaluation.wait > 0:
@@ -159,7 +163,11 @@ class EvaluationBroker:
     # Delivery
 
     def dequeue(self, queues: Sequence[str] = QUEUES) -> Delivery | None:
-        """Deliver the evaluation with the highest priority; ties between queues are random."""
+        """Deliver the evaluation with the highest priority; ties between queues are random.
+
+        Return `None` if no evaluation is ready in `queues`. A delivery that is not acked, nacked,
+        reset or paused within `NACK_TIMEOUT_S` counts as nacked.
+        """
         self._handle_due()
         heads = [
             (self._ready[name][0][0], name) for name in queues if self._ready.get(name)
@@ -179,7 +187,7 @@ class EvaluationBroker:
         return delivery
 
     def ack(self, eval_id: str, token: str) -> None:
-        """Finish a delivery, and admit the job's next evaluation.
+        """Finish a delivery: forget the evaluation, and queue the job's next one for a worker.
 
         Raises `DeliveryError` if the evaluation is not outstanding under this token.
         """
@@ -203,7 +211,8 @@ class EvaluationBroker:
     def nack(self, eval_id: str, token: str) -> None:
         """Give up a delivery, so that the evaluation is delivered again after a delay.
 
-        The job's later evaluations keep waiting. Raises `DeliveryError` as `ack` does.
+        After `DELIVERIES_MAX` deliveries it goes to `FAILED_QUEUE` instead, at once. The job's
+        later evaluations keep waiting. Raises `DeliveryError` as `ack` does.
         """
         self._redeliver(self._end_delivery(eval_id, token).evaluation)
 
@@ -240,16 +249,20 @@ class EvaluationBroker:
         self._held(eval_id, token).due_s = due_s
 
     def pause(self, eval_id: str, token: str) -> None:
-        """Suspend a delivery's timeout until `reset` is called."""
+        """Suspend a delivery's timeout until `reset` is called.
+
+        Raises `DeliveryError` as `ack` does, also if the delivery has timed out already.
+        """
         self._handle_due()
         self._held(eval_id, token).due_s = None
 
     def take_superseded(self, job_key: JobKey) -> list[Evaluation]:
         """Remove and return the job's waiting evaluations that a newer one makes needless.
 
-        Each evaluation covers the whole job, so the newest is enough. Evaluations for a
-        registration or a scaling stay, because their clients wait for `complete` and then
-        follow the deployment. Those for a rolling update stay too.
+        Each evaluation covers the whole job, so the newest waiting one is enough. Evaluations for
+        a registration or a scaling stay, because their clients wait for `complete` and then
+        follow the deployment. Those for a rolling update stay too, and so does any that is not
+        pending or has a `wait_until`.
         """
         older = sorted(self._waiting.get(job_key, ()))[:-1]
         staying = (Trigger.ROLLING_UPDATE, *AWAITED)
@@ -258,9 +271,9 @@ class EvaluationBroker:
     def take_answered(self, ended: Evaluation) -> list[Evaluation]:
         """Remove and return the job's waiting evaluations that can share the result of `ended`.
 
-        Those are the registrations and scalings that were already in the state from which
-        `ended` was planned. There are none unless `ended` is a completed registration or
-        scaling itself.
+        Those are the pending registrations and scalings, without a `wait_until`, that were
+        already in the state from which `ended` was planned. There are none unless `ended` is a
+        completed registration or scaling itself.
         """
         if ended.status != EVAL_COMPLETE or ended.triggered_by not in AWAITED:
             return []

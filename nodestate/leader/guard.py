@@ -204,12 +204,13 @@ class ServiceGuard(Guard):
     ) -> bool:
         """Call `attempt` to propose a batch, and set aside the records that make it raise.
 
-        A command is checked before it enters the log, and one record that raises there fails
-        the whole command. The batch is therefore halved until the record is found, and the
-        other parts are proposed without it.
+        A command is checked before it enters the log, and one record that raises there fails the
+        whole command. The batch is therefore halved until the record is found, and the other
+        parts are proposed without it.
 
-        Return false if any call of `attempt` returned false. `NoLeaderError` and
-        `OutcomeUnknownError` are no record's fault, and are raised.
+        Return false if any call of `attempt` returned false, and otherwise true, even if every
+        record was set aside and nothing was written. `NoLeaderError` and `OutcomeUnknownError`
+        are no record's fault, and are raised.
         """
         blame_count = self.blame_count
         try:

@@ -145,7 +145,9 @@ class GarbageCollector(LeaderService):
     async def collect_now(self, question: CollectNow) -> CollectedAnswer | NotAnswered:
         """Force a collection, and wait up to `ANSWER_S_MAX` for its end.
 
-        If the collection is still running then, the answer has `is_whole=False`.
+        If the collection has not ended by then, it goes on, and the answer has `is_whole=False`.
+        The answer is `NotAnswered` if this server cannot catch up or no longer leads, if
+        `DEMANDS_MAX` callers wait already, or if a proposal fails.
         """
         if behind := await self._term.catch_up():
             return behind
@@ -170,7 +172,11 @@ class GarbageCollector(LeaderService):
     async def _make_pass(
         self, ages: Ages, asked: CollectNow
     ) -> CollectedAnswer | NotAnswered:
-        """Remove garbage in batches; after a failed proposal, leave the rest to the next pass."""
+        """Remove garbage in batches; after a failed proposal, leave the rest to the next pass.
+
+        Return `NotAnswered` if a proposal failed or its outcome is unknown. Otherwise the answer
+        has `is_whole=True`, even if a batch was refused or changed nothing, and garbage is left.
+        """
         self._metrics.passes.add()
         counts = dict.fromkeys(KINDS, 0)
         answer: CollectedAnswer | NotAnswered = CollectedAnswer(is_whole=True)
@@ -193,8 +199,9 @@ class GarbageCollector(LeaderService):
     ) -> bool:
         """Go through the tables once, remove their garbage, and add the removals to `counts`.
 
-        Say whether another sweep may find more: this one removed something, and no batch
-        failed.
+        Say whether another sweep may find more. The answer is `False` if there was no garbage. It
+        is also `False` if a batch was refused or changed nothing: the sweep stops there, whatever
+        earlier batches have removed. `NoLeaderError` and `OutcomeUnknownError` are raised.
         """
         clock = self._term.clock
         has_removed = False

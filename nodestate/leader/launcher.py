@@ -60,8 +60,10 @@ class Timetable:
     ) -> Steps[None]:
         """Compute the next launch of each job whose cursor has moved since the last call.
 
-        The jobs in `retried` are computed again too. All jobs are, for example, after a restore,
-        or after the clock was set far back.
+        The jobs in `retried` are computed again too. After a restore, or after the clock was set
+        far back, for example, all jobs are. A job that is set aside gets no launch. If a cursor
+        is more than `CURSOR_AHEAD_S_MAX` in the future, the next launch is computed from `now_s`
+        instead.
         """
         is_restored = state.generation != self._generation
         is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX

@@ -224,9 +224,11 @@ class RuleKeeper(LeaderService):
         return max(0, done.due_ns - self.trusted_now_ns()) / NANOSECONDS
 
     async def _act(self, name: str, done: _Pass) -> None:
-        """Judge one rule, and propose its new standing or else its next steps.
+        """Judge one rule, and propose to suspend or reactivate it if due, or else its next steps.
 
-        Drains are not proposed here, but collected in `done`.
+        Of many steps only a share is proposed (`PASSES_PER_PLAN`), and the rest is left to later
+        passes. Drains are not proposed here, but collected in `done`, as are the results of the
+        proposals and the time at which to judge again.
         """
         term = self._term
         memory = self._memory

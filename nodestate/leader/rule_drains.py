@@ -65,7 +65,8 @@ class RuleDrains(LeaderService):
     def want(self, commands: Iterable[TakeRuleStep]) -> None:
         """Replace the set of wanted drains with `commands`.
 
-        A drain that was already wanted, on the same grounds, keeps its back-off.
+        A drain that was already wanted keeps its back-off, unless the rule, the cause or the
+        node's computed class has changed. Any other is due at once, and wakes the service.
         """
         known = self._wanted
         self._wanted = {}

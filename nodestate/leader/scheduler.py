@@ -222,6 +222,7 @@ class Scheduler(LeaderService):
                 subject in self._guard.subjects
                 and evaluation.triggered_by in _JOB_CHANGES
             ):
+                # A job that raised has changed and may work now: skip its retry delay.
                 self._broker.hurry(evaluation.job_key)
             with self._guard.around(subject):
                 self._take_in(evaluation, is_first=is_first)
@@ -257,6 +258,11 @@ class Scheduler(LeaderService):
             self._broker.enqueue(evaluation)
 
     def _block(self, evaluation: Evaluation) -> None:
+        """Make the evaluation wait for capacity, unless it has ended or is in the broker.
+
+        If that drops a duplicate for the same job and node, the duplicate goes to the broker, so
+        that a worker ends it.
+        """
         if evaluation.id not in self._broker and self._stored(evaluation) is not None:
             demand = demand_of(self._term.view.state(), evaluation)
             duplicate = self._blocked.block(evaluation, demand)
@@ -285,9 +291,14 @@ class Scheduler(LeaderService):
         return count
 
     async def _unblock(self) -> None:
-        """Unblock the evaluations for which capacity may have been freed."""
+        """Unblock the evaluations for which capacity may have been freed.
+
+        When their retry is due, also unblock those that plan conflicts blocked, and those that no
+        freed capacity seemed to fit (`UNBLOCK_FAILED_S`, `CONFLICT_REST_S`).
+        """
         state = self._term.view.state()
         if self._ended_waits.follow(state):
+            # The observer has started anew, as after a restore, and may have missed some ends.
             waiting = self._blocked.waiting()
             self._blocked.untrack(one.id for one in waiting if not self._stored(one))
         self._blocked.untrack(self._ended_waits.take())
@@ -387,7 +398,12 @@ class Scheduler(LeaderService):
         return True
 
     async def _batch_capacity_changes(self) -> None:
-        """Wait up to 250 ms for more capacity changes, unless a new evaluation arrives."""
+        """Wait up to `FOLLOW_REST_S` for more capacity changes.
+
+        The wait ends after a tenth of that if any evaluation has been written since the last
+        pass, or if a blocked one has just completed. Both are checked again after each further
+        tenth.
+        """
         until_s = self._term.clock.monotonic_s() + FOLLOW_REST_S
         while self._term.clock.monotonic_s() < until_s:
             await self._term.clock.sleep(FOLLOW_REST_S / 10)
@@ -441,8 +457,9 @@ class Scheduler(LeaderService):
         """Wait until the system jobs of this evaluation's priority or a higher one are planned.
 
         A system job needs room on every new node, while other jobs can go elsewhere. This worker
-        plans the system jobs itself, since all other workers may be waiting here too. The wait
-        is limited by `SYSTEM_FIRST_S_MAX`.
+        plans the system jobs itself, since all other workers may be waiting here too. The wait is
+        limited by `SYSTEM_FIRST_S_MAX`, and for as long again after a timeout no worker waits.
+        The evaluation of a system job never waits.
         """
         clock = self._term.clock
         until_s = clock.monotonic_s() + SYSTEM_FIRST_S_MAX
@@ -500,7 +517,12 @@ class Scheduler(LeaderService):
     async def _schedule(
         self, stored: Evaluation, delivery: Delivery
     ) -> EvaluationResult:
-        """Propose plans until none is needed, then write the evaluation's result."""
+        """Propose plans until none is needed, then write the evaluation's result.
+
+        Raises `_StaleError` if a write is refused or a snapshot is restored meanwhile, and
+        `DeliveryError` if the delivery has timed out. The errors of a failed proposal are raised
+        too.
+        """
         scheduling = Scheduling(stored, self._fleet)
         generation = self._term.view.state().generation
         while scheduling.is_open:
@@ -530,6 +552,11 @@ class Scheduler(LeaderService):
             await give_way(self._term.clock)
 
     async def _plan(self, scheduling: Scheduling, key: JobKey) -> ApplyPlan | None:
+        """Compute the evaluation's next plan; return `None` if there is nothing to propose.
+
+        Raises `_StaleError` if a snapshot was restored meanwhile, even if planning has raised
+        another error.
+        """
         replica = self._term.view
         clock = self._term.clock
         state = replica.state()
@@ -586,7 +613,11 @@ class Scheduler(LeaderService):
     async def _end_unplanned(
         self, evaluations: list[Evaluation], end: Callable[[Evaluation], Evaluation]
     ) -> None:
-        """End evaluations that need no plan of their own: write `end(evaluation)`, in batches."""
+        """End evaluations that need no plan of their own: write `end(evaluation)`, in batches.
+
+        One that has ended or is gone is skipped. If a batch's proposal fails, its evaluations go
+        back to the broker, and the error is only logged.
+        """
         if not evaluations:
             return
         # Each may get a copy of long placement failures, and an entry's size is limited.

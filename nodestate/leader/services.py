@@ -175,7 +175,11 @@ class LeaderServices:
         return None if answer is None else MSGPACK.encode(answer)
 
     async def answer(self, question: bytes) -> bytes:
-        """Answer an encoded question that a server, maybe this one, has sent to the leader."""
+        """Answer an encoded question that a server, maybe this one, has sent to the leader.
+
+        The answer is an encoded `NotAnswered` if the question cannot be decoded, or if this
+        server does not lead.
+        """
         return MSGPACK.encode(await self._answer(question))
 
     async def _answer(self, question: bytes) -> Answer:

@@ -126,8 +126,9 @@ class LeaderService:
         """Return the wall time, ignoring a forward jump of the clock for `CLOCK_DISTRUST_S`.
 
         Use this for actions that may happen late but cannot be undone, such as removing records
-        or failing deployments. A jump that lasts longer is accepted as a correction of the
-        clock.
+        or failing deployments. While a jump is ignored, the time goes on by the monotonic clock.
+        A jump that lasts longer is accepted as a correction of the clock. A backward jump, or a
+        forward one of at most `CLOCK_JUMP_NS_MIN`, is accepted at once.
         """
         now_ns, now_s = self._term.clock.now_ns(), self._term.clock.monotonic_s()
         then_ns, then_s = self._trusted
