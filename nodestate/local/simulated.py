@@ -49,7 +49,8 @@ async def running_fleet(
 ) -> AsyncIterator[tuple[AgentFleet, Client]]:
     """Run the simulated nodes during the block, and serve the requests of other terminals.
 
-    Yields the fleet and a client of the cluster. A keeper may call this only once.
+    Yields the fleet and a client of the cluster. A keeper may call this only once. Any
+    NodestateError, even one from the block, is raised as ClusterError.
     """
     allow_open_files(connections_needed(spec) + FILES_SPARE)
     clients = [Client(one.url, token=token, retries=ONCE) for one in cluster.servers]
@@ -98,7 +99,11 @@ async def _serve(cluster: LocalCluster, client: Client, fleet: AgentFleet) -> No
 
 
 async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _Answer:
-    """Silence or revive the simulated nodes that match; return the text for the terminal."""
+    """Silence or revive the simulated nodes that match; return the text for the terminal.
+
+    The answer has `has_failed` if no simulated node matches, a call fails, or the servers do not
+    notice the change in time. A node that is in the wanted state already is no failure.
+    """
     try:
         listed = await client.nodes.list(Query(consistent=True), filter=request.filter)
         named = {
@@ -132,7 +137,12 @@ async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _A
 def set_silence(
     cluster: LocalCluster, node: str, expression: str, *, is_silencing: bool
 ) -> None:
-    """Have the keeper silence or revive the nodes that match, and wait until it is done."""
+    """Have the keeper silence or revive the nodes that match, and wait until it is done.
+
+    A node must match both `node` (its name, id or short id) and the filter `expression`; ""
+    matches all. Prints the keeper's answer. Raises ClusterError if no simulated node matches, or
+    the keeper fails or does not answer.
+    """
     if not cluster.requests_path.exists():
         raise ClusterError(
             "this cluster has no simulated nodes: `up` starts some with -nodes, -demo or -from"

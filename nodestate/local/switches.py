@@ -61,7 +61,10 @@ class Switches:
 
 
 def is_isolated(path: Path) -> bool:
-    """Say whether the switches at `path` isolate their server, without creating the file."""
+    """Say whether the switches at `path` isolate their server; false if there is no such file.
+
+    Unlike `Switches`, this does not create the file.
+    """
     with suppress(FileNotFoundError):
         return any(path.read_bytes()[:_NUMBER_BYTES])
     return False

@@ -55,7 +55,8 @@ def system_names(job: Job) -> dict[str, TaskGroup]:
 def renames(old: Job, new: Job) -> dict[str, str]:
     """Map the allocation names that only `old` has to those that only `new` has, in order.
 
-    So a renamed group is replaced node by node, and not stopped everywhere at once.
+    So a renamed group is replaced node by node, and not stopped everywhere at once. If one job
+    has more such names than the other, its last ones are left out.
     """
     before = system_names(old)
     after = system_names(new)
@@ -67,9 +68,12 @@ def renames(old: Job, new: Job) -> dict[str, str]:
 def reconcile_system(
     inputs: ReconcilerInput, ready_keys: Iterable[NodeKey], stages: Mapping[str, Stage]
 ) -> Steps[Reconciled]:
-    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets.
+    """Return the stops, updates and placements that a system or sysbatch job needs.
 
-    `stages` has the stage of each group that has deployments, by the group's name.
+    `ready_keys` are the ready nodes that the job targets; only they get placements. `stages` has
+    the stage of each group that has deployments, by the group's name. A job that is stopped or
+    purged gets only stops. If a system job's allocation completes twice in a row on a node, the
+    next placement there waits; see `completed_due_at_ns`.
     """
     allocations = yield from ordered(inputs.allocations, BY_CREATION)
     found = Reconciled(stops=(yield from sweep_lost(inputs, allocations)))
@@ -133,6 +137,7 @@ def _reconcile_existing(
         if count % STEP_RECORDS == 0:
             yield
         name = allocation.name
+        # With deployments, an allocation of a renamed group takes the place of its new name.
         if stages and name not in names:
             old = inputs.view.job_of(allocation)
             if old:
@@ -173,7 +178,8 @@ def _keep_finished(
 ) -> Steps[None]:
     """Mark each place as taken where a sysbatch job has run, successfully or not.
 
-    The job runs there again only after a change that needs a replacement.
+    An allocation that was stopped or lost counts as a run too. The job runs there again only
+    after a change that needs a replacement.
     """
     for count, (place, ended) in enumerate(places.ended.items()):
         if count % STEP_RECORDS == 0:
@@ -203,6 +209,7 @@ def _reconcile_on_node(
     assert allocation is not None
     node = inputs.view.node(allocation.node_key)
     changes = found.changes_of(group.name)
+    # An allocation whose node has disconnected is left alone until it counts as lost.
     if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
         changes.ignored += 1
         return True

@@ -248,7 +248,11 @@ class Engine(SyncObjBase):
         self._read_configurations()
 
     def _load_hard_state(self) -> None:
-        """Load the term and vote from the journal, and set the first election deadline."""
+        """Load the term and vote from the journal, and set the first election deadline.
+
+        If the log's last entry has a later term, that term is taken, without a vote. For the only
+        voter, the election is due at once.
+        """
         stored_term = self._log.getCurrentTerm()
         self._term = max(stored_term, self._last_term())
         is_vote_current = stored_term == self._term
@@ -336,7 +340,10 @@ class Engine(SyncObjBase):
         self._election_due_at_s = self._clock.monotonic_s() + timeout_s
 
     def _stand_if_due(self) -> None:
-        """Start a pre-vote if an election is due, unless the term or vote is not durable yet."""
+        """Start a pre-vote if an election is due, unless the term or vote is not durable yet.
+
+        If the disk took longer than a heartbeat to store them, the election timeout is extended.
+        """
         now = self._clock.monotonic_s()
         voters = self._configurations.voters()
         has_timed_out = now >= self._election_due_at_s
@@ -394,7 +401,7 @@ class Engine(SyncObjBase):
         return committed.has_vote(self._server_id, self._incarnation)
 
     def campaign_at_once(self) -> None:
-        """Campaign without a pre-vote, because the leader has sent TimeoutNow."""
+        """Campaign without a pre-vote, as TimeoutNow asks; do nothing if this server leads."""
         if not self.is_leader():
             self._campaign(is_transfer=True)
 
@@ -469,6 +476,11 @@ class Engine(SyncObjBase):
         return LogPosition(self._last_term(), self._last_index())
 
     def _on_vote_reply(self, peer_id: str, message: VoteReply) -> None:
+        """Count a granted vote or pre-vote, or become a follower if the reply has a later term.
+
+        A granted pre-vote carries the term that was asked about, not the voter's, so it never
+        makes this server a follower. Votes for an earlier election are ignored.
+        """
         if message.is_granted and message.incarnation not in ("", self._incarnation):
             # The vote was for a candidate with this server's id, but another data directory. An
             # empty incarnation comes from a release that does not send one.
@@ -627,14 +639,21 @@ class Engine(SyncObjBase):
     def await_commit(self, peer_id: str, index: int) -> None:
         """Record that a follower proposed entry `index`, so its commit is sent without delay.
 
-        A client waits on that follower, so a streak must not hold the commit index back.
+        A client waits on that follower, so the commit index must not wait for the next entry, as
+        it may during quick successive writes (`STREAK_COMMITS_MIN`). Does nothing if the peer is
+        no follower of this server.
         """
         progress = self._followers.get(peer_id)
         if progress is not None:
             progress.awaited_index = index
 
     def _end_streak(self) -> None:
-        """Stop holding the commit index back; the next tick sends it."""
+        """Stop making a new commit index wait for the next entry; the next tick sends it.
+
+        The leader saves messages by that wait during a streak: `STREAK_COMMITS_MIN` or more
+        commits in a row that were each followed at once by a new entry. The count starts again at
+        0.
+        """
         if self._streak_timer is not None:
             self._streak_timer.cancel()
             self._streak_timer = None
@@ -738,7 +757,11 @@ class Engine(SyncObjBase):
         )
 
     def _on_snapshot_reply(self, peer_id: str, message: SnapshotReply) -> None:
-        """Count the follower as alive (F20), and pass its reply on to `Installs`."""
+        """Count the follower as alive (F20), and pass its reply on to `Installs`.
+
+        A reply of a later term makes this server a follower instead. A reply of an earlier term,
+        or from a server that is no follower, is ignored.
+        """
         if message.term > self._term:
             self._follow(message.term, None)
             return
@@ -749,7 +772,10 @@ class Engine(SyncObjBase):
         self._installs.on_snapshot_reply(peer_id, message)
 
     def on_installed(self, peer_id: str, index: int) -> None:
-        """Resume replication to a follower that has installed a snapshot up to entry `index`."""
+        """Resume replication to a follower that has installed a snapshot up to entry `index`.
+
+        Does nothing if the peer is no follower of this server, or `index` is beyond the log.
+        """
         progress = self._followers.get(peer_id)
         if progress is not None and index <= self._journal.last_index():
             progress.on_installed(index)
@@ -758,6 +784,11 @@ class Engine(SyncObjBase):
     # The follower: store what the leader sends (section 5.3)
 
     def _on_append_entries(self, leader_id: str, message: AppendEntries) -> None:
+        """Store a leader's entries, take over its commit index, and reply.
+
+        Rejects the message if its term is old, or the log lacks the entry that the new ones
+        follow. A malformed message gets no reply, nor does an accepted one with `is_commit_only`.
+        """
         if message.term < self._term:
             # The leader of an old term learns the new term from the rejection (F18).
             self._reply(leader_id, message, verified_index=None)
@@ -798,7 +829,7 @@ class Engine(SyncObjBase):
             self._reply(leader_id, message, verified_index=verified_index)
 
     def _store(self, message: AppendEntries) -> None:
-        """Append the message's entries that the log lacks.
+        """Append the message's entries that the log lacks, and put their members into effect.
 
         The log is truncated only from an entry whose term differs from the leader's (F1). Raises
         JournalError if that entry is committed.
@@ -933,7 +964,11 @@ class Engine(SyncObjBase):
     # Apply what is committed, on every server
 
     def _apply_committed(self) -> None:
-        """Run PySyncObj's apply loop for one slice; an error stops the server (F9, F14)."""
+        """Apply committed entries, and ask for another tick if some are left.
+
+        Stops after about `APPLY_ENTRIES_MAX` entries or `APPLY_S_MAX` seconds, or at a large
+        entry that is not prepared yet. An error in applying stops the server (F9, F14).
+        """
         if self._applied_index == self._commit_index:
             return
         give_up_at_s = self._clock.monotonic_s() + APPLY_S_MAX
@@ -960,8 +995,8 @@ class Engine(SyncObjBase):
         """Start a ReadIndex round: call `done` once a majority confirms that this server leads.
 
         `done` gets the commit index as of this call, which covers every write acknowledged before
-        the call. It gets `None` if the leadership cannot be confirmed. Only one round may be open
-        at a time.
+        the call. It gets `None` at once unless `is_ready_to_lead`, and later if this server stops
+        leading before the confirmation. Only one round may be open at a time.
         """
         assert self._read is None, "one round at a time"
         if not self.is_ready_to_lead():
@@ -1119,10 +1154,10 @@ class Engine(SyncObjBase):
             self.campaign_at_once()
 
     def best_successor(self) -> str | None:
-        """Return the voter with the longest matching log, or `None` if no voter qualifies.
+        """Return the other voter with the longest matching log, or `None` if none qualifies.
 
         A voter qualifies if it answered within the shortest election timeout, and is not
-        installing a snapshot.
+        installing a snapshot. The result is always `None` on a server that does not lead.
         """
         now = self._clock.monotonic_s()
         best_id: str | None = None
@@ -1180,8 +1215,9 @@ class Engine(SyncObjBase):
     def is_caught_up(self) -> bool:
         """Say whether this server has applied all that was committed when it first had a leader.
 
-        The last applied entry must also be of the current term, because a new leader knows the
-        true commit index only once an entry of its own term is committed (F11).
+        False until the server has had a leader. The last applied entry must also be of the
+        current term, because a new leader knows the true commit index only once an entry of its
+        own term is committed (F11). So the answer is false again for a while in each new term.
         """
         applied = self._applied_index
         if self._catch_up_index is None or applied < self._catch_up_index:
@@ -1221,7 +1257,11 @@ class Engine(SyncObjBase):
         return self._own_commits[0].at_s if self._own_commits else math.inf
 
     def slowest_index(self) -> int:
-        """Return the lowest match index of the live followers; without any, the log's end."""
+        """Return the lowest index up to which a follower has the log; without any, the log's end.
+
+        A follower counts only if it answered within the shortest election timeout, and is neither
+        being probed nor installing a snapshot.
+        """
         since_s = self._clock.monotonic_s() - self._timeouts.election_s_min
         return self._followers.slowest_index(since_s)
 

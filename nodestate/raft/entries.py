@@ -78,7 +78,11 @@ def encode_command(
     idempotency: IdempotencyKey | None = None,
     may_compress: bool = False,
 ) -> bytes:
-    """Return the body of an entry that carries a command."""
+    """Return the body of an entry that carries a command.
+
+    With `may_compress`, a command of at least `COMPRESSED_BYTES_MIN` is compressed. A command
+    that is too large for an entry raises nothing here. `Envelope` describes the other fields.
+    """
     encoded = MSGPACK.encode(Envelope(origin, command, floor, idempotency))
     # A command over the size limit is left uncompressed, so that proposing it is refused.
     if may_compress and COMPRESSED_BYTES_MIN <= len(encoded) < BODY_BYTES_MAX:

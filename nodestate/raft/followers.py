@@ -102,7 +102,12 @@ class Progress:
         self._in_flight_bytes = 0
 
     def may_send(self, last_index: int) -> bool:
-        """Say whether to send the follower entries or a probe now; the log ends at `last_index`."""
+        """Say whether to send the follower entries or a probe now; the log ends at `last_index`.
+
+        False while a probe is unanswered, a snapshot is being installed, or too much is in
+        flight. Also false while new entries are gathered into one message; see `SMALL_BYTES`. A
+        probe is sent even if there is no new entry.
+        """
         waiting_count = last_index - self.next_index + 1
         is_little_in_flight = 0 < self._in_flight_bytes < SMALL_BYTES
         if is_little_in_flight and waiting_count < GATHERED_ENTRIES_MIN:
@@ -124,8 +129,9 @@ class Progress:
     def has_all(self, last_index: int, commit_index: int, is_commit_held: bool) -> bool:
         """Say whether the follower was sent the whole log and the commit index.
 
-        With `is_commit_held`, an older commit index is enough if it covers the last entry that
-        this follower proposed.
+        Always false while the follower is being probed or installs a snapshot. With
+        `is_commit_held`, an older commit index is enough if it covers the last entry that this
+        follower proposed.
         """
         if self.is_probing or self.is_installing or self.next_index <= last_index:
             return False
@@ -136,8 +142,9 @@ class Progress:
     def lacks_commit(self, commit_index: int, last_index: int) -> bool:
         """Say whether the follower needs a message now to learn the commit index.
 
-        False while entries are in flight and more wait to be sent, because those will carry the
-        commit index. Under load that halves the number of messages.
+        False while the follower is being probed or installs a snapshot. Also false while entries
+        are in flight and more wait to be sent, because those will carry the commit index. Under
+        load that halves the number of messages.
         """
         if self.is_probing or self.is_installing:
             return False
@@ -156,7 +163,10 @@ class Progress:
     def on_sent(
         self, sequence: int, *, last_sent_index: int, commit_index: int, byte_count: int
     ) -> None:
-        """Record a message that was sent."""
+        """Record a message that was sent: its entries are in flight, and `next_index` follows them.
+
+        A probe leaves `next_index` as it is, and no more entries are sent until it is answered.
+        """
         self.sent_commit_index = commit_index
         if self.is_probing:
             # Answers to messages before this one are about another place in the log.
@@ -178,7 +188,8 @@ class Progress:
     def on_match(self, match_index: int) -> None:
         """Record that the follower has the log durably up to `match_index`.
 
-        `next_index` never goes back here, because later entries may be in flight already.
+        Probing ends if that reaches the entry before `next_index`. `next_index` never goes back
+        here, because later entries may be in flight already.
         """
         self.match_index = max(self.match_index, match_index)
         while self._in_flight:
@@ -337,7 +348,8 @@ class Followers:
     ) -> None:
         """Send each connected follower the entries, commit index or snapshot that it lacks.
 
-        If a heartbeat is due, or a ReadIndex round (`is_round`), each of them gets a message.
+        If a heartbeat is due, or a ReadIndex round (`is_round`), each of them gets a message. A
+        snapshot is started only when a heartbeat is due.
         """
         last_index = self._journal.last_index()
         is_for_all = is_heartbeat_due or is_round

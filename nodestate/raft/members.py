@@ -106,7 +106,8 @@ def check_change(before: Configuration, after: Configuration) -> None:
     """Raise RequestError unless one entry may change the members from `before` to `after`.
 
     At most one vote may be added or removed, a voter must remain, and the limits on members and
-    voters must hold.
+    voters must hold. A voter that gets another incarnation counts as two changes, so it is
+    refused.
     """
     if not after.voters():
         raise RequestError("no member with a vote would be left")
@@ -166,7 +167,10 @@ class ConfigurationLog:
         self._voters = configuration.voters()
 
     def truncate_from(self, index: int) -> bool:
-        """Drop the configurations from entry `index` on; return whether there were any."""
+        """Drop the configurations from entry `index` on; return whether any was dropped.
+
+        The oldest known configuration always stays.
+        """
         count = len(self._known)
         while len(self._known) > 1 and self._known[-1].entry_index >= index:
             self._known.pop()

@@ -382,7 +382,11 @@ class Outbox:
         self._held: deque[tuple[int, str, Message]] = deque()
 
     def post(self, peer_id: str, message: Message, *, position: int) -> None:
-        """Send a message as soon as the journal is durable up to `position`, which may be now."""
+        """Send a message as soon as the journal is durable up to `position`, which may be now.
+
+        A message that can go now overtakes those that still wait. If the peer cannot be sent the
+        message when its time comes, the message is dropped.
+        """
         if position <= self._journal.durable_position():
             self._send(peer_id, message)
         else:

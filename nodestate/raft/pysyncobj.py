@@ -205,8 +205,8 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def __getEntries(self, fromIDx: int, count: int) -> Iterable[tuple[Any, ...]]:
         """Yield the entries for one run of the apply loop; the stock method yields all (F23).
 
-        A run has at most `APPLY_STEP_ENTRIES` entries. A large entry has a run of its own, once
-        it is prepared.
+        A run has at most `APPLY_STEP_ENTRIES` entries, and ends before a large entry. That entry
+        has a run of its own, and nothing is yielded until it is prepared.
         """
         last = fromIDx + min(count, APPLY_STEP_ENTRIES) - 1
         for entry in self._journal.entries_between(fromIDx, last):
@@ -220,9 +220,10 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def _is_ready(self, entry: Entry, backlog_count: int) -> bool:
         """Take a step of preparing a large entry, and return whether it can be applied now.
 
-        A follower that is behind takes all the steps at once. On a leader, pauses between the
-        steps also slow the proposers down. No proposer waits for a follower, so a follower that
-        is busy with reads would fall further and further behind.
+        `backlog_count` is the number of committed entries that wait to be applied. A follower
+        with more than `APPLY_STEP_ENTRIES` of them takes all the steps at once, and returns true.
+        On a leader, pauses between the steps also slow the proposers down. No proposer waits for
+        a follower, so a follower that is busy with reads would fall further and further behind.
         """
         is_behind = backlog_count > APPLY_STEP_ENTRIES and not self.is_leader()
         while not self._prepare(entry):
@@ -294,7 +295,7 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
 
     @override
     def setCodeVersion(self, newVersion: int, callback: object = None) -> NoReturn:
-        """Refuse: a version entry is a pickle (F9, F10)."""
+        """Refuse: the stock method appends a pickle, and this log is never unpickled (F9, F10)."""
         raise JournalError("there are no code versions")
 
     @override

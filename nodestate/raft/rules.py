@@ -57,7 +57,9 @@ def is_disruptive(request: VoteRequest, voter: Voter) -> bool:
 def may_grant_vote(request: VoteRequest, voter: Voter) -> bool:
     """Say whether a voter, already in the request's term, grants its vote (5.2, 5.4.1).
 
-    The same candidate may get the vote again, because the first reply may have been lost.
+    It does if the terms are equal, it has voted for no other server, and the candidate's log is
+    at least as new as its own. The same candidate may get the vote again, because the first reply
+    may have been lost.
     """
     if request.term != voter.term:
         return False
@@ -69,7 +71,8 @@ def may_grant_vote(request: VoteRequest, voter: Voter) -> bool:
 def may_grant_pre_vote(request: VoteRequest, voter: Voter) -> bool:
     """Say whether a voter would vote for the candidate in a later term (thesis, 9.6).
 
-    A voter that hears a leader grants no pre-vote.
+    The request's term must be above the voter's, and the candidate's log at least as new. A voter
+    that hears a leader grants no pre-vote. A vote that it has cast does not matter.
     """
     if voter.hears_a_leader:
         return False
@@ -212,8 +215,8 @@ def follower_commit_index(
 ) -> int:
     """Return a follower's commit index after an AppendEntries message.
 
-    The index does not rise beyond the entries that this message verified, because the rest of the
-    follower's log may differ from the leader's.
+    The index rises to the leader's, and never falls. It does not rise beyond the entries that
+    this message verified, because the rest of the follower's log may differ from the leader's.
     """
     return max(commit_index, min(leader_commit_index, verified_index))
 

@@ -104,7 +104,10 @@ class HealthBook:
 
 
 def is_member_healthy(member: Member, measure: Measure) -> bool:
-    """Say whether a member is in contact and caught up; the leader always is."""
+    """Say whether a member is within the thresholds of `measure`; the leader always is.
+
+    A member that has acknowledged no entry to this leader is unhealthy, however short the log.
+    """
     if member.is_leader:
         return True
     if member.contact_s is None or member.contact_s > measure.contact_s_max:
@@ -248,7 +251,10 @@ class Administration:
         return self._replica.cluster_id
 
     def membership(self) -> Membership:
-        """Return the members as this server knows them."""
+        """Return the members as this server knows them; none until it is in a cluster.
+
+        Only the leader fills in `match_index` and `contact_s`, and only for the other members.
+        """
         engine = self._replica.engine
         if engine is None:
             return Membership(index=0, members=())
@@ -308,13 +314,19 @@ class Administration:
     ) -> str:
         """Transfer the leadership to a voter, and return the new leader's id.
 
-        With `None`, the leader chooses the most up-to-date voter.
+        With `None`, the leader chooses the most up-to-date voter. Naming the leader itself
+        changes nothing. Raises RequestError if there is no such voter, or it does not take over
+        in time.
         """
         done = await self._do(Transfer(server_id), deadline_s)
         return done.leader_id
 
     async def save_snapshot(self, *, deadline_s: float) -> SavedSnapshot:
-        """Take a snapshot of this server's state."""
+        """Return a snapshot, new or existing, that covers all that this server has applied.
+
+        Raises NoLeaderError until this server is in a cluster, and SnapshotError if time runs
+        out.
+        """
         if self._replica.engine is None:
             raise NoLeaderError(NO_LEADER)
         return await self._replica.snapshots.save(deadline_s=deadline_s)
@@ -342,7 +354,11 @@ class Administration:
     # The leader's side
 
     async def _answer(self, question: bytes) -> bytes:
-        """Carry out an encoded request on the leader, and return the encoded answer."""
+        """Carry out an encoded request on the leader, and return the encoded answer.
+
+        A RequestError becomes the answer `Declined`. Raises NoLeaderError if this server does not
+        lead, or cannot decode the request.
+        """
         try:
             errand = _errand_decoder.decode(question)
         except msgspec.MsgspecError as error:
@@ -365,7 +381,11 @@ class Administration:
                 return await self._transfer(errand.server_id)
 
     async def _remove(self, server_id: str) -> Done:
-        """Remove a member, once a majority of the remaining voters has every root key."""
+        """Remove a member, once a majority of the remaining voters has every root key.
+
+        Raises RequestError if there is no such member, it is the last voter, or the keys cannot
+        be given to that majority.
+        """
         before = self._engine().configuration()
         if before.member(server_id) is None:
             raise RequestError(
@@ -425,7 +445,9 @@ class Administration:
     async def _check_address(self, server: ServerAddress) -> None:
         """Raise RequestError if a server's peer address is unusable.
 
-        An address at which no server runs yet is accepted.
+        That is so if it is malformed, is another member's, is on another machine while the
+        servers have no TLS, or if a trial handshake with it finds an objection. An address at
+        which no server runs yet is accepted.
         """
         address = server.peer_address
         try:
@@ -468,7 +490,8 @@ class Administration:
     async def _change(self, configuration: Configuration) -> Done:
         """Append a configuration, and return once it is applied here.
 
-        Raises OutcomeUnknownError if the entry is not known to be applied in time.
+        Raises OutcomeUnknownError if the entry is not known to be applied in time. Raises the
+        errors of `Engine.propose_members` if nothing was appended.
         """
         index, term = self._engine().propose_members(configuration)
         deadline_s = self._config.propose_timeout_s
@@ -483,7 +506,10 @@ class Administration:
     async def _transfer(self, server_id: str | None) -> Done:
         """Transfer the leadership, and wait up to an election timeout to learn the new leader.
 
-        Raises RequestError if there is no successor, or this server still leads afterwards.
+        With `None`, the most up-to-date voter is chosen; this server's own id changes nothing.
+        The result names the new leader, who need not be the chosen voter, or the chosen voter if
+        no leader is known in time. Raises RequestError if there is no successor, or this server
+        still leads afterwards.
         """
         engine = self._engine()
         if server_id is None:
@@ -505,7 +531,11 @@ class Administration:
     # Autopilot
 
     async def retire(self) -> None:
-        """Transfer leadership before shutdown, to save an election timeout."""
+        """Transfer leadership before shutdown, to save an election timeout.
+
+        Does nothing unless this server leads and another voter is in contact. Returns when the
+        transfer ends, even if it has failed.
+        """
         engine = self._replica.engine
         if engine is None or not engine.is_leader():
             return
@@ -533,7 +563,9 @@ class Administration:
     async def _propose_next_change(self, engine: Engine) -> None:
         """Propose the most urgent autopilot change that does not have to wait for the root keys.
 
-        Does nothing while an earlier change of the members is uncommitted.
+        The order is demotion, promotion, new address, removal of a dead member. Does nothing
+        while an earlier change of the members is uncommitted. A refused proposal is logged, not
+        raised.
         """
         if engine.configuration_index() > engine.commit_index():
             return
@@ -556,7 +588,9 @@ class Administration:
     async def _ensure_keys(self, change: _Change) -> bool:
         """Send the root keys to the change's `key_holders`; return whether a majority has them.
 
-        A failure is logged only if its reason differs from the last one for that member.
+        True if the change names no `key_holders`. A failure is logged only if its reason differs
+        from the last one for that member. Raises NoLeaderError if the term or the members change
+        meanwhile.
         """
         if not change.key_holders:
             return True
@@ -634,7 +668,7 @@ class Administration:
         return None
 
     def _dead_removal(self, engine: Engine) -> _Change | None:
-        """Return a change that removes a dead member, if `cleanup_dead_servers` is on."""
+        """Return a change that removes a dead member, if any and `cleanup_dead_servers` is on."""
         if not self._replica.state().autopilot.cleanup_dead_servers:
             return None
         server_id = find_dead(self.membership().members)

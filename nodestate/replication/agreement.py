@@ -125,7 +125,7 @@ class Agreement:
         return index, sha256(digests).hexdigest()[:SHOWN_LENGTH]
 
     def on_applied_index(self, index: int, state: State) -> None:
-        """Start hashing the state after entry `index`, unless an earlier hash is still running.
+        """Start hashing the state after entry `index`; skip this index if a hash is still running.
 
         Call at the same indexes on every server. The state is copied before this method returns.
         """
@@ -152,7 +152,12 @@ class Agreement:
         self._reports.pop(peer_id, None)
 
     def on_verdict(self, verdict: DigestVerdict) -> None:
-        """Record the leader's verdict, and call `disagree` if this server's digests differ."""
+        """Record the leader's verdict, and call `disagree` if this server's digests differ.
+
+        If this server is still hashing that index, the digests are compared when it has finished.
+        Digests of different sets of tables, as during an upgrade, are not compared. A verdict of
+        `NO_MAJORITY` stops no server: it is logged, and makes `is_in_dispute` true.
+        """
         index = verdict.index
         digests = verdict.digests
         self._verdicts[index] = digests

@@ -31,7 +31,7 @@ class Resolved(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_stale(self) -> bool:
-        """Say whether the state machine refused the entry, as it may have forgotten its id."""
+        """Say whether the state machine refused the entry as too old to tell if it is a repeat."""
         outcome = self.outcome
         if not isinstance(outcome, Refused):
             return False
@@ -204,10 +204,13 @@ class PendingProposals:
     ) -> None:
         """Handle the leader's reply: record where it appended an attempt, or end the attempt.
 
+        The attempt ends as `NotAppended` if the leader refused it. A reply is ignored if the
+        attempt is closed, or was sent to another peer.
+
         `applied_term` is the term of the entry that is already applied here at the reply's index.
         It is 0 if that entry is compacted, and `None` if the index is not applied yet. If the
         applied entry were the attempt's own, `resolve` would have ended the attempt, so another
-        term means that the attempt's entry was replaced.
+        term, or 0, is taken to mean that the attempt's entry was replaced.
         """
         attempt = self._by_id.get(reply.proposal_id)
         if attempt is None or attempt.peer_id != peer_id:
@@ -229,9 +232,14 @@ class PendingProposals:
                     attempt.end(REPLACED)
 
     def resolve(self, origin: Origin, resolved: Resolved) -> None:
-        """Give a waiting proposal its outcome; ignore the proposals of other servers."""
+        """Give the waiting proposal `origin` its outcome, and end its open attempt.
+
+        A proposal that has an outcome already keeps the first one. Other servers' proposals are
+        ignored.
+        """
         if origin.server_id != self._server_id:
             return
+        # Only a command that was not refused as stale shows that the session exists.
         if not self._has_session and origin.boot_id == self._boot_id:
             self._has_session = resolved.outcome is not None and not resolved.is_stale
         pending = self._pending.get(origin.sequence)
@@ -245,7 +253,8 @@ class PendingProposals:
     def on_leader_changed(self, leader_id: str | None) -> None:
         """End the attempts that went to another leader than the new one, so they are tried again.
 
-        While there is no leader the attempts stay open, because no server could take a retry.
+        An attempt with `is_only` stays open. While there is no leader all attempts stay open,
+        because no server could take a retry.
         """
         if leader_id is None:
             return
@@ -255,7 +264,10 @@ class PendingProposals:
                 attempt.end(LEADER_CHANGED)
 
     def on_disconnected(self, peer_id: str) -> None:
-        """End the repeatable attempts that were sent to a peer, because its reply may be lost."""
+        """End the attempts that were sent to a peer, because its reply may be lost.
+
+        They end as `MaybeAppended`. An attempt with `is_only` stays open.
+        """
         for attempt in self._repeatable():
             if attempt.peer_id == peer_id:
                 attempt.end(DISCONNECTED)
@@ -300,8 +312,10 @@ class Appender:
     def submit(self, attempt: Attempt, body: bytes) -> bool:
         """Append an attempt's entry here if this server leads, else send it to the leader.
 
-        Returns whether the entry was appended or sent. Raises RequestError if the body is too
-        large, and TooBusyError if this server leads and has too much uncommitted.
+        Returns whether the entry was appended or sent. It is not if no leader is known or
+        connected, or if this server is transferring its leadership or its journal fails. Raises
+        RequestError if the body is too large, and TooBusyError if this server leads and has too
+        much uncommitted.
         """
         engine = self._engine
         if engine is None:
@@ -317,7 +331,11 @@ class Appender:
         return self._peers.send(leader_id, Proposal(attempt.attempt_id, body))
 
     def append_as_leader(self, attempt: Attempt, body: bytes, *, term: int) -> None:
-        """Append the entry here; raises NoLeaderError unless this server leads in `term`."""
+        """Append the entry here; raises NoLeaderError unless this server leads in `term`.
+
+        Also raises it during a leadership transfer, and if the journal fails. Raises RequestError
+        and TooBusyError as `submit` does.
+        """
         engine = self._engine
         if engine is None or not engine.is_leader() or engine.term() != term:
             raise NoLeaderError(NO_LEADER)

@@ -97,6 +97,12 @@ class Backups:
         return min(RETRY_S, self._config.backup_interval_s)
 
     async def _save_if_due(self) -> float:
+        """Save a backup if one is due, and return the seconds until the next check.
+
+        A backup is due if there is none, or the newest is `backup_interval_s` old. It is saved
+        early if one of `FIRST_TABLES` has records, but has none in any kept backup. Nothing is
+        saved until this server has caught up, or while the directory cannot be scanned.
+        """
         replica = self._replica
         interval_s = self._config.backup_interval_s
         if not replica.cluster_id:
@@ -147,7 +153,12 @@ class Backups:
             self._logger.warning("backup is damaged", file=str(path))
 
     async def _save(self, directory: BackupDirectory, spare_count: int) -> None:
-        """Write a backup, then remove the oldest files beyond `backup_files_max + spare_count`."""
+        """Write a backup, then remove the oldest files beyond `backup_files_max + spare_count`.
+
+        Raises, and writes nothing, if the disk lacks room, this server cannot confirm that its
+        state is current, or no majority has the same state. A backup that lacks a root key is
+        written, but counts as a failure, and no file is removed.
+        """
         replica = self._replica
         await self._on_thread(directory.check_room)
         # A server that is cut off must not replace good backups by copies of an old state.

@@ -74,7 +74,8 @@ class ClusterClock:
         """Set the cluster's time as an offset; with `None`, follow this machine's wall clock.
 
         After a correction of more than `STAMP_ERROR_NS_MAX`, `confirms` checks timestamps for
-        `request_s_max`. That is how long a request that read the old time can last.
+        `request_s_max`. That is how long a request that read the old time can last. It also does
+        so after the first call, if the machine's clock had jumped before.
         """
         before_ns = self.now_ns()
         self._offset_ns = offset_ns
@@ -227,7 +228,11 @@ class Timekeeper:
         return msgspec.msgpack.encode(answer)
 
     async def _read(self, peer_id: str) -> None:
-        """Ask a peer for its time, store the reading, and adjust the cluster's time."""
+        """Ask a peer for its time, store the reading, and adjust the cluster's time.
+
+        Does nothing if no readable answer comes. If a connected peer refuses the request, a
+        reading without a time is stored.
+        """
         asked_s = self._clock.monotonic_s()
         try:
             encoded = await self._replica.peer_requests.ask(
@@ -256,7 +261,10 @@ class Timekeeper:
         return Span(time_ns - int(answered_s * 1e9), time_ns - int(asked_s * 1e9))
 
     def _adjust(self) -> None:
-        """Drop outdated readings, and set the cluster's time from the others if they suffice."""
+        """Drop outdated readings, and set the cluster's time from the others if they suffice.
+
+        The only voter of a cluster follows its machine's clock.
+        """
         voters = self._voters()
         now_s = self._clock.monotonic_s()
         self._readings = {
@@ -274,7 +282,11 @@ class Timekeeper:
         self._report()
 
     def _follow_voters(self, own: Span, voters: Sequence[str]) -> None:
-        """Set the cluster's time to the one that the voters agree on, if that is known."""
+        """Set the cluster's time to the one that the voters agree on, if that is known.
+
+        If it is not, and a voter's release cannot tell its time, follow this machine's clock.
+        Otherwise the time stays as it is.
+        """
         offset_ns = self._agreed_offset_ns(own, voters)
         if offset_ns is not None:
             self._offset_ns = offset_ns

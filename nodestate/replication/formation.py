@@ -94,7 +94,7 @@ def load_identity(
 def record_cluster(
     disk: Disk, identity: DirectoryIdentity, cluster_id: str
 ) -> DirectoryIdentity:
-    """Durably record the directory's cluster.
+    """Durably record the directory's cluster, and return the identity with that cluster.
 
     If the log is lost later, the directory is then not mistaken for a new one.
     """
@@ -169,8 +169,11 @@ class FormationState:
     def judge(self, claim: PeerClaim) -> str:
         """Return why a peer's connection is refused, or "" to accept it.
 
-        Until this server is in a cluster, also records which peers are in none, for
-        `new_formation`.
+        A server in a cluster accepts peers of the same cluster, and founding members that lack
+        entry 1. A server in no cluster accepts only a peer that is in one, and only if the peer
+        is configured here, has dialled this server by name, or this server is joining. It also
+        records which peers are in no cluster, for `new_formation`. A peer with this server's own
+        id is always refused.
         """
         if claim.server_id == self.own.server_id:
             return f"this is server {claim.server_id!r}"
@@ -182,7 +185,8 @@ class FormationState:
         """Return the formation to write as entry 1, or `None` if this server may not write it now.
 
         Only the configured server with the smallest id forms a cluster, and only once every other
-        configured server has said that it is in no cluster.
+        configured server has said that it is in no cluster. A server that is joining, or is in a
+        cluster already, forms none.
         """
         if self._is_joining or self.formation is not None:
             return None

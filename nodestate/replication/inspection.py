@@ -108,7 +108,10 @@ class _KeptEntry(NamedTuple):
 
 
 def _positions_kept(files: JournalFiles) -> list[int]:
-    """Return the positions of the entries that no later truncation or snapshot discarded."""
+    """Return the positions of the entries that no later truncation or snapshot discarded.
+
+    An entry that a snapshot covers counts as kept. Records after a fault are not read.
+    """
     kept: list[_KeptEntry] = []
     for found in _read_records(files):
         if isinstance(found, FaultFound):
@@ -172,7 +175,11 @@ def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
 def _lost_end(
     files: JournalFiles, position: int, name: str, offset: int
 ) -> FaultFound | None:
-    """Return a fault if the journal ends before its recorded durable position."""
+    """Return a fault if the journal ends before its recorded durable position.
+
+    `position` is the last one that was read, and `name` and `offset` say where the reading ended.
+    Returns `None` if the file with the durable position is missing or damaged.
+    """
     durable = decode_durable(files.read_file(DURABLE_FILE) or b"")
     if isinstance(durable, RecordFault) or durable <= position:
         return None
@@ -203,6 +210,7 @@ def _fault_of(name: str, data: bytes, scan: SegmentScan) -> FaultFound | None:
         if header.segment_bytes != len(data):
             reason = f"{len(data)} bytes long, expected {header.segment_bytes}"
             return _damage(name, min(len(data), header.segment_bytes), reason)
+    # A record says that more was durable than can be read: that is damage, not a torn write.
     if scan.synced > scan.position:
         return _damage(name, scan.end, scan.fault or "no record")
     if not scan.fault:
