@@ -107,7 +107,10 @@ class PeerRequests:
     async def ask_leader(
         self, request: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
-        """Return the leader's answer to a request; if this server leads, it answers itself."""
+        """Return the leader's answer to a request; if this server leads, it answers itself.
+
+        Raises `NoLeaderError` at once if no leader is known, and otherwise the errors of `ask`.
+        """
         engine = self._engine
         leader_id = None if engine is None else engine.leader_id()
         if engine is None or leader_id is None:
@@ -160,7 +163,12 @@ class PeerRequests:
             ) from error
 
     def on_request(self, peer_id: str, request: PeerRequest) -> None:
-        """Answer or refuse a peer's request; an answer that has to wait gets a task of its own."""
+        """Answer or refuse a peer's request; an answer that has to wait gets a task of its own.
+
+        A kind in `plain_answers` is always answered. Any other is refused if it has no handler, if
+        it is for the leader and this server does not lead, or if it has to wait and
+        `PEER_REQUESTS_MAX` answers are waiting already.
+        """
         plain_answer = self.plain_answers.get(request.kind)
         if plain_answer is not None:
             self._send(peer_id, PeerReply(request.request_id, plain_answer(), ""))

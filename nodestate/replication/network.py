@@ -82,7 +82,8 @@ class TlsStream:
     def feed(self, data: bytes) -> bytes:
         """Take received bytes and return the plaintext they complete.
 
-        Check `peer_name`, `has_ended` and `take_outgoing` afterwards. Send the outgoing
+        Raises `PeerRefusedError` if authentication or decryption fails, or the stream has ended
+        before. Check `peer_name`, `has_ended` and `take_outgoing` afterwards. Send the outgoing
         bytes even after a `PeerRefusedError`: they hold the alert.
         """
         if self.has_ended:
@@ -245,7 +246,7 @@ class SystemConnection:
         self._remote_host = _remote_host(transport)
 
     def write(self, data: bytes) -> None:
-        """Send at once what the socket takes; buffer the rest."""
+        """Send what the socket takes at once, and buffer the rest; do nothing once closing."""
         if self._transport.is_closing():
             return
         if self._stream is not None:
@@ -447,7 +448,7 @@ class _Handshakes:
         self._timers: dict[_AcceptedSocket, asyncio.TimerHandle] = {}
 
     def begin(self, connection: _AcceptedSocket) -> None:
-        """Track a handshake and start its timeout."""
+        """Track a handshake and start its timeout; at the limit, abort an older one first."""
         if len(self._timers) >= TLS_HANDSHAKES_MAX:
             self._make_room()
         self._timers[connection] = asyncio.get_running_loop().call_later(

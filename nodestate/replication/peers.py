@@ -135,7 +135,10 @@ class Peers:
         self._releases = {config.name: __version__}
 
     async def start(self, formation_state: FormationState) -> None:
-        """Listen for peers and dial the known ones; without a cluster, prepare to form one."""
+        """Listen for peers and dial the known ones; without a cluster, prepare to form one.
+
+        If the peer port is 0, this server runs alone, and neither listens nor dials.
+        """
         self._formation_state = formation_state
         if self._engine is not None and formation_state.formation is not None:
             self._compare_settings(self._engine, formation_state.formation)
@@ -318,7 +321,11 @@ class Peers:
         log("connection refused by peer", peer=peer_id, reason=reason)
 
     def is_refused_as_no_member(self) -> bool:
-        """Say whether some member's last answer was that this server is not a member."""
+        """Say whether some member last refused this server with `NO_MEMBER`.
+
+        A connection to that member clears its refusal. `NOT_MEMBER`, the refusal for a server that
+        is in no cluster yet, does not count.
+        """
         refusals = self._last_refusals
         return any(refusals.get(one.server_id) == NO_MEMBER for one in self.servers)
 
@@ -353,7 +360,8 @@ class Peers:
     def _is_unwelcome(self, server_id: str, address: str) -> bool:
         """Say whether a peer must be refused as a non-member.
 
-        Without TLS, so is a peer that announces a malformed or non-loopback address.
+        That is so only if `_is_certainly_no_member` says it. Without TLS, a peer that announces a
+        malformed or non-loopback `address` is refused too, even if it is a member.
         """
         if self._is_certainly_no_member(server_id):
             return True
@@ -368,9 +376,9 @@ class Peers:
     def _is_replaced(self, hello: Hello) -> bool:
         """Say whether the caller has a different incarnation than the member of that name.
 
-        The member's incarnation is the one that answers at the member's address, or else the
-        one in the log. Returns `False` if the caller's Raft configuration is newer than the
-        local one.
+        The member's incarnation is the one that answers at the member's address, or else the one in
+        the log. Returns `False` if neither is known, if this server is in no cluster, or if the
+        caller's Raft configuration is newer than the local one.
         """
         engine = self._engine
         if engine is None or hello.members_index > engine.configuration_index():
@@ -384,7 +392,10 @@ class Peers:
     def _take_address(self, hello: Hello) -> None:
         """Dial a member at the address in its `Hello`, if that is newer than the local log's.
 
-        A caller that the local log does not list is always dialled at the address it announces.
+        It is newer if the caller says that it has moved, or has a newer Raft configuration. If the
+        member itself announces no move, a pending move of it is dropped. A caller that the local
+        log does not list is dialled at the address it announces, unless that has a wildcard host or
+        port 0.
         """
         engine = self._engine
         member = None
@@ -417,8 +428,9 @@ class Peers:
     def has_member_incarnation(self, peer_id: str) -> bool:
         """Say whether the peer last dialled with the incarnation that the log has for it.
 
-        Only such a peer's votes and acknowledgements count (F12 in
-        tests/replication/README.md).
+        Only such a peer's votes and acknowledgements count (F12 in tests/replication/README.md).
+        For a peer that the log does not list, returns `True` only while this server, as leader,
+        still has it as a follower.
         """
         engine = self._engine
         if engine is None:
@@ -444,13 +456,14 @@ class Peers:
         return reached if reached == self._callers.get(peer_id) else None
 
     def release_of(self, server_id: str) -> str:
-        """Return the release that a server ran when it was last reached."""
+        """Return the release that a server ran when last reached, or else `UNKNOWN_RELEASE`."""
         return self._releases.get(server_id, UNKNOWN_RELEASE)
 
     def known_version(self) -> int:
         """Return the highest state version that every member supports.
 
-        A disconnected member counts as 0: it may come back as an older release.
+        Returns 0 if this server is in no cluster, or if any other member is disconnected: it may
+        come back as an older release.
         """
         if self._engine is None:
             return 0
@@ -465,9 +478,10 @@ class Peers:
         )
 
     def forget_strangers(self) -> None:
-        """Disconnect each peer that has not been a member for `FAREWELL_S`.
+        """Disconnect, and stop dialling, each peer that has been no member for `FAREWELL_S`.
 
-        The delay lets a removed server send the answers that it still owes.
+        The time runs only while the local log is known to be current. The delay lets a removed
+        server send the answers that it still owes.
         """
         if self._transport is None:
             return
@@ -483,8 +497,9 @@ class Peers:
     def _is_certainly_no_member(self, server_id: str) -> bool:
         """Say whether a server is not a member, according to a log that is known to be current.
 
-        Returns `False` while the local log may be outdated: this server has no recent contact
-        with a leader, has not caught up, or has an uncommitted change of members.
+        Returns `False` while the local log may be outdated: this server has no recent contact with
+        a leader, has not caught up, or has an uncommitted change of members. Also returns `False`
+        for the leader, and for a server that this leader still has as a follower.
         """
         engine = self._engine
         if engine is None or engine.configuration().member(server_id) is not None:
@@ -612,7 +627,11 @@ class Peers:
                 )
 
     def save_settings(self) -> None:
-        """Save the settings' addresses to disk, once per run, as soon as no move is pending."""
+        """Save the settings' addresses to disk, for the next start to see which have changed.
+
+        Does nothing while this server is in no cluster or a move is pending, so call it repeatedly.
+        It saves at most once per run.
+        """
         if self._engine is None or self._has_saved_settings or self._moves:
             return
         self._has_saved_settings = True
@@ -631,7 +650,10 @@ def _is_dialable(address: str) -> bool:
 
 
 def servers_of(config: ServerConfig) -> tuple[ServerAddress, ...]:
-    """Return the servers in the settings, sorted by id; `ConfigError` if this one is missing."""
+    """Return the servers in the settings, sorted by id; only this one if they list none.
+
+    Raises `ConfigError` if they list servers, but not this one.
+    """
     servers = {
         server.name: ServerAddress(server.name, server.peer, server.http)
         for server in config.servers

@@ -40,8 +40,9 @@ class Preparation:
     def advance(self, entry: Entry) -> bool:
         """Take one step of preparing `entry`, and return whether to apply the entry now.
 
-        If a step raises, this returns true without a result. Applying the entry then meets the
-        same error, and stops the server.
+        It returns true after the last step, and `ready` then has the result. If a step raises, it
+        returns true and `ready` is `None`. Applying the entry then meets the same error, and stops
+        the server.
         """
         if self._steps is None:
             self._steps = _prepare(self._state(), entry)

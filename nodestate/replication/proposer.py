@@ -87,8 +87,10 @@ class LogProposer:
         """Propose a command, and return its outcome once it is applied here; `None` is a barrier.
 
         Retries for up to `deadline_s` seconds. Each attempt appends the same bytes, and the state
-        machine applies an id only once, however often it is in the log. Raises NoLeaderError if
-        the command certainly has no effect, and OutcomeUnknownError if it may have one.
+        machine applies an id only once, however often it is in the log. Raises NoLeaderError if the
+        command certainly has no effect, and OutcomeUnknownError if it may have one. A refusal by
+        the state machine is returned, not raised, and may come from a check before the command
+        enters the log.
         """
         checked = None if command is None else self._checked(command)
         if isinstance(checked, Refused):
@@ -154,7 +156,11 @@ class LogProposer:
     async def propose_as_leader(
         self, command: Command, *, term: int, deadline_s: float
     ) -> Outcome:
-        """Propose a command only if this server leads in `term`, and try only once."""
+        """Propose a command once, if this server leads in `term`, and return its outcome.
+
+        Raises NoLeaderError if this server does not lead in `term`, or the command certainly has no
+        effect for another reason. Raises OutcomeUnknownError if it may have one.
+        """
         checked = self._checked(command)
         if isinstance(checked, Refused):
             return checked

@@ -38,10 +38,11 @@ class RecoveryTracker:
         self.stage = Recovery.BEHIND_MARK if mark.is_exact else Recovery.POWER_LOST
 
     def advance(self, engine: Engine, index: int, *, is_caught_up: bool) -> None:
-        """Finish the recovery if the applied `index` allows it, and from then on mark `index`.
+        """Finish the recovery if the applied `index` allows it; once finished, mark `index`.
 
-        Call whenever the applied index moves, before any read can see it. Until `is_done`, call
-        at every tick too.
+        The recovery ends when `index` has reached `marked_index`. Without an exact mark, the server
+        must also be caught up and know the age of its state. Call whenever the applied index moves,
+        before any read can see it. Until `is_done`, call at every tick too.
         """
         if not self.is_done:
             # A deposed leader can make a follower seem caught up. The state's age is known

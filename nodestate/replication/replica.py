@@ -108,7 +108,11 @@ class StatusCache:
         self._until_s = 0.0
 
     def status(self) -> LeadershipStatus:
-        """Return role, term, leader and indexes; without an engine there is no cluster yet."""
+        """Return role, term, leader and indexes, as of up to `STATUS_S_MAX` ago.
+
+        A server without a cluster is a follower in term 0. A leader names no leader unless it has
+        committed in its term, and a majority has answered it lately.
+        """
         now_s = self._clock.monotonic_s()
         if self._status is None or now_s >= self._until_s:
             self._status = self._compute(self._engine())
@@ -542,6 +546,7 @@ class Replica:
                 self._observers.reset(state)
         elif self._history is not None:
             self._history.pass_over()
+            # This command has no events: its only purpose is the record in the history.
             if type(command) is AskOfMember and not applied.is_repeat:
                 self._history.record(index, command, attribution_of(state, command))
         if envelope.origin.server_id == self._server_id:
@@ -639,6 +644,11 @@ class Replica:
     async def _offer_keys(
         self, peer_id: str, keys: bytes, *, deadline_s: float
     ) -> bytes:
+        """Send a peer a keyring request with `keys`, and return the keys that it answers with.
+
+        Raises the errors of `PeerRequests.ask`. If `keys` is not empty, also raises `NoLeaderError`
+        if the peer has answered but lacks the member's incarnation.
+        """
         theirs = await self.peer_requests.ask(
             peer_id, keys, deadline_s=deadline_s, kind=KEYRING
         )
@@ -659,7 +669,10 @@ class Replica:
         return self.engine.applied_index() if self.engine is not None else 0
 
     def is_caught_up(self) -> bool:
-        """Say whether, since it started, this replica has applied all that was committed."""
+        """Say whether this replica has at any time since its start applied all that was committed.
+
+        Once true it stays true, even if the replica falls behind or loses its leader.
+        """
         return self._is_caught_up
 
     def recovery(self) -> Recovery:
@@ -673,7 +686,10 @@ class Replica:
         return await self._applied_waiters.wait(index, deadline_s)
 
     async def wait_until_linearizable(self, *, deadline_s: float) -> int:
-        """Return once this replica shows every write acknowledged before the call."""
+        """Wait until this replica shows every write acknowledged before the call.
+
+        Returns the index that it had to reach. Raises `NoLeaderError` after `deadline_s` seconds.
+        """
         return await self._reads.wait_until_fresh(deadline_s=deadline_s)
 
     # `ports.Leadership`
@@ -687,15 +703,18 @@ class Replica:
         return self.engine is not None and self.engine.is_ready_to_lead()
 
     def is_in_dispute(self) -> bool:
-        """Say whether no majority of servers has the same state."""
+        """Say whether the last digest check found no majority of voters with the same state."""
         return self.engine is not None and self._agreement.is_in_dispute()
 
     def latest_digest(self) -> tuple[int, str]:
-        """Return the last index at which this server digested its state, and the digest."""
+        """Return the index and the digest of the last digested state; (0, "") before any."""
         return self._agreement.latest()
 
     def last_stamp_ns(self) -> int:
-        """Return the timestamp of the last command in the log here, 0 if there is none."""
+        """Return the timestamp of the last command in the log here, committed or not.
+
+        Returns 0 if there is no command among the last `STAMP_SEARCH_ENTRIES_MAX` entries.
+        """
         journal = self._journal
         if journal is None:
             return 0
@@ -715,7 +734,11 @@ class Replica:
     # Called by the transport
 
     def on_message(self, peer_id: str, message: Message) -> None:
-        """Handle a message from a peer; votes and acknowledgements only from a member."""
+        """Handle a message from a peer.
+
+        Votes, acknowledgements and digests are dropped unless the peer has the member's
+        incarnation. So are all of Raft's messages while this server is in no cluster.
+        """
         if isinstance(message, _COUNTED) and not self.peers.has_member_incarnation(
             peer_id
         ):

@@ -192,7 +192,12 @@ class SnapshotSender:
                 del self._sendings[sending.peer_id]
 
     async def _step(self, sending: _Sending) -> bool:
-        """Send a chunk and handle its answer; return whether the transfer is over."""
+        """Send a chunk and handle its answer; return whether the transfer is over.
+
+        It is over once the peer has installed the snapshot, or `_end` was called. Raises
+        `_NotTakenError` if the peer refuses, stays silent for `ATTEMPTS_MAX` chunks, or takes
+        longer than `SENDING_S_MAX`.
+        """
         data = await self._read(sending)
         if data is None:
             return False
@@ -216,8 +221,9 @@ class SnapshotSender:
     async def _read(self, sending: _Sending) -> bytes | None:
         """Return the next chunk's bytes; empty once the peer has the whole file.
 
-        If the file cannot be read and a newer snapshot exists, restart the transfer with the
-        newer snapshot and return `None`.
+        If the file cannot be read and a newer snapshot exists, restart the transfer with the newer
+        snapshot and return `None`. Without a newer snapshot, or if the file is too short, raise
+        `SnapshotError` or `JournalError`.
         """
         info = sending.info
         offset = sending.offset
@@ -384,7 +390,11 @@ class SnapshotReceiver:
         self._declare(metrics)
 
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
-        """Queue a chunk from the current leader; a task writes the chunk and then answers it."""
+        """Queue a chunk from the current leader; a task writes the chunk and then answers it.
+
+        It replaces a chunk that still waits. A chunk of a file that is being verified is answered
+        at once instead.
+        """
         if self._is_finishing(leader_id, chunk):
             # Verifying may take minutes. Answer at once, or the leader gives the transfer up.
             self._answer(leader_id, chunk, chunk.total_bytes)
@@ -427,7 +437,12 @@ class SnapshotReceiver:
             self._idle_timer = self._clock.call_later(IDLE_S_MAX, self.abandon)
 
     async def _take(self, leader_id: str, chunk: SnapshotChunk) -> None:
-        """Write and answer one chunk; after the last chunk, verify and install the snapshot."""
+        """Write and answer one chunk; after the last chunk, verify and install the snapshot.
+
+        A snapshot that the commit index has reached already is answered as "installed", without
+        installing it. If writing or verifying fails, the file is discarded and the answer has the
+        reason. If `abandon` is called during the last chunk, nothing is installed or answered.
+        """
         if not self._is_needed(chunk.index):
             self._drop()
             self._answer_installed(leader_id, chunk)

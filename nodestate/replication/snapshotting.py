@@ -155,7 +155,7 @@ class Compactor:
         await self._drop(self._journal.base_index())
 
     def start_if_due(self, added_count: int = 0) -> None:
-        """Start writing a snapshot if one is due.
+        """Start writing a snapshot if one is due, and `start_if_possible` allows it.
 
         `added_count` is how many more allocations the state has than the newest snapshot.
         """
@@ -179,8 +179,8 @@ class Compactor:
     async def write_now(self) -> SnapshotInfo:
         """Write a snapshot and return it once it is durable.
 
-        If one is being written already, that one is returned. Raises `SnapshotError` if it
-        cannot be written. Cancelling this does not stop the writing.
+        If one is being written already, that one is returned. Raises `SnapshotError` if it cannot
+        be written, or if `capture` returns no state. Cancelling this does not stop the writing.
         """
         if self._under_way is None:
             captured = self._capture()
@@ -521,7 +521,11 @@ class Snapshotting:
     # Called by the engine
 
     def need_snapshot(self, peer_id: str) -> None:
-        """Send a snapshot to a follower whose next entry is no longer in the log."""
+        """Send a snapshot to a follower whose next entry is no longer in the log.
+
+        Does nothing while the newest snapshot is known to be damaged, or where
+        `SnapshotSender.offer` does nothing.
+        """
         if not self._store.is_newest_damaged():
             self._sender.offer(peer_id, self._owner.engine.term())
 
@@ -549,7 +553,11 @@ class Snapshotting:
         return index > self._owner.engine.commit_index()
 
     def _capture(self) -> Capture | None:
-        """Return the present state and its index, `None` if there is nothing to write."""
+        """Return a copy of the state with its index, or `None` if no snapshot is to be written.
+
+        That is so during a restore, if the newest snapshot is at the applied index and not known to
+        be damaged, or if it is beyond that index.
+        """
         engine = self._owner.engine
         state = self._owner.state()
         index = engine.applied_index()
@@ -572,7 +580,10 @@ class Snapshotting:
         return Capture(meta, state.shallow_copy())
 
     def _install(self, info: SnapshotInfo, state: State) -> None:
-        """Replace the log and the state with the leader's snapshot, which is already on disk."""
+        """Replace the log and the state with the leader's snapshot, which is already on disk.
+
+        Raises `JournalError`, and replaces neither, if the snapshot is of another cluster.
+        """
         owner = self._owner
         image = decode_image(info.configuration)
         if image.formation != owner.formation:

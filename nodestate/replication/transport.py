@@ -64,7 +64,7 @@ class IncomingOwner(Protocol):
     """The callbacks of an incoming link."""
 
     def admit(self, link: "Incoming") -> bool:
-        """Say whether there is room for one more handshake."""
+        """Say whether a new link may wait for its `Hello`; if not, the link is aborted."""
 
     def judge(self, link: "Incoming", hello: Hello) -> Welcome | HelloRefusal:
         """Answer a peer's handshake; accepting it ends the peer's older link."""
@@ -182,7 +182,7 @@ class Incoming:
         self._finish()
 
     def on_made(self, connection: Connection) -> None:
-        """Start the timeout for the peer's `Hello`, or abort if the owner does not admit us."""
+        """Start the timeout for the peer's `Hello`, or abort if the owner has no room for it."""
         self._connection = connection
         if not self._owner.admit(self):
             self._has_ended = True
@@ -445,7 +445,10 @@ class PeerTransport:
             self._note_failure(peer, reason)
 
     def admit(self, link: Incoming) -> bool:
-        """Take a new connection, unless too many wait for their handshake."""
+        """Track a new link until its `Hello` is judged, and say whether there was room for it.
+
+        Returns `False` after `close`, and if `HALF_OPEN_MAX` links are waiting already.
+        """
         if self._is_closed:
             return False
         if len(self._half_open) >= HALF_OPEN_MAX:
@@ -457,7 +460,8 @@ class PeerTransport:
     def judge(self, link: Incoming, hello: Hello) -> Welcome | HelloRefusal:
         """Check a `Hello`'s protocol and server name, and then let the `Handshake` decide.
 
-        If the peer is accepted, this link replaces the peer's older incoming link, and an
+        An unknown peer is refused before that if its address is malformed, or `PEERS_MAX` peers are
+        known. If the peer is accepted, this link replaces the peer's older incoming link, and an
         unknown peer is dialled from now on.
         """
         if hello.protocol != PROTOCOL_VERSION:
@@ -523,7 +527,7 @@ class PeerTransport:
         )
 
     async def _dial(self, peer: "_DialledPeer") -> None:
-        """Keep one connection to the peer, for as long as this server runs."""
+        """Keep one connection to the peer, until the peer is removed or the transport is closed."""
         while not (self._is_closed or peer.is_gone):
             peer.wake.clear()
             await self._connect(peer)

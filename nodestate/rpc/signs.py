@@ -70,7 +70,9 @@ class Signs:
     def _ping_due(self, backend: Backend) -> None:
         """Ping the new sockets and those whose interval has passed, and forget closed ones.
 
-        An agent that has not answered its last ping gets no further ping until it does.
+        An agent that has not answered its last ping gets no further ping until it does. Neither
+        does one whose node is gone, has another secret by now, or lacks `shows_life`. If this
+        server's replica is not fresh, every socket is closed instead.
         """
         state = backend.view.state()
         now_s = backend.clock.monotonic_s()

@@ -51,7 +51,9 @@ class DaemonRun:
     def play(self, expected: Expectation | None, limit_s: float) -> Played:
         """Run the daemon and `-meanwhile`, until the state is as expected or `limit_s` is over.
 
-        The first run has no expectation yet, and takes the whole time.
+        The first run has no expectation yet, and takes the whole time. `limit_s` applies to each
+        wait, not to the whole run. The result's exit code is always 0; its `ending` says whether
+        the time ran out.
         """
         seen = self._seen
         began_s = now_s()
@@ -121,7 +123,12 @@ class DaemonRun:
         self._forget_requests()
 
     def _until_done(self, expected: Expectation | None, limit_s: float) -> bool:
-        """Wait until the tool has reached the expected state; say whether it did so in time."""
+        """Wait until the tool has reached the expected state; say whether it did so in time.
+
+        The tool must also be at rest and pass `-check`, and a fault that aims at a request must
+        have hit. Returns `True` at once if the tool has sent no request at all. Otherwise, without
+        `expected`, waits all of `limit_s` and returns `False`.
+        """
 
         def has_caught_up() -> bool:
             if expected is None or self._seen.awaits_request or not self._is_at_rest():
@@ -144,7 +151,8 @@ class DaemonRun:
     def _until(self, condition: Callable[[], object], limit_s: float) -> bool:
         """Wait up to `limit_s` for a condition, and say whether it was met.
 
-        Meanwhile, start the tool whenever it does not run and its next start is due.
+        Meanwhile, start the tool whenever it does not run and its next start is due. In a run
+        without a fault, raises `CannotJudgeError` if the tool exits with a code other than 0.
         """
         end_s = now_s() + limit_s
         while True:
@@ -173,8 +181,10 @@ class DaemonRun:
     def _is_at_rest(self) -> bool:
         """Say whether the tool only waits or polls, and has done nothing new for a while.
 
-        Repeating a request or a call is nothing new. A tool whose latest request failed is not
-        at rest, and neither is one that awaits the answer to anything but a watch.
+        Repeating a request or a call is nothing new. A tool is not at rest before its first
+        request, if its latest request was lost or got a 5xx, or while it awaits the answer to
+        anything but a watch. Without an open watch, it must also have sent a request since
+        `_forget_requests`.
         """
         different_calls = {one.text for one in self._testbed.stubs.calls}
         activity = len(self._kinds), len(different_calls)

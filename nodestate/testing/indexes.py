@@ -36,7 +36,8 @@ def real_request(head: bytes, body: bytearray) -> bytes:
 def shifted_head(head: bytes, request: bytes) -> bytes:
     """Return an answer's head with raised indexes and the other cluster's id.
 
-    `Content-Length` is removed, since raised indexes make the body longer.
+    The id stays as it is if `request` names the real cluster. `Content-Length` is removed, since
+    raised indexes make the body longer.
     """
     # A client that names the real cluster in its request would refuse another cluster's answer.
     if not _REAL_ID.search(request):

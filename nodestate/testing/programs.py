@@ -86,7 +86,10 @@ class Program:
             os.killpg(self._process.pid, signal.SIGKILL)
 
     def finish(self, limit_s: float = 0) -> Ran:
-        """Wait up to `limit_s` for the program to exit, then kill every process of its session."""
+        """Wait up to `limit_s` for the program to exit, then kill every process of its session.
+
+        The result's `exit_code` is `None` if the program was still running by then.
+        """
         try:
             with self._killer:
                 self.has_ended(limit_s)

@@ -84,7 +84,10 @@ def observed_run(
     trial: Trial | None,
     play: Callable[[Injector], Played],
 ) -> Run:
-    """Reset the testbed, play a run, and collect the state and the calls that it has left."""
+    """Reset the testbed, play a run, and collect the state and the calls that it has left.
+
+    Then run `-check`, if it is given and the tool was not killed at its time limit.
+    """
     cluster = testbed.cluster
     began_s = now_s()
     testbed.reset()
@@ -123,7 +126,9 @@ class ScriptPlayer:
     def play_clean(self, order: Order, limit_s: float) -> Played:
         """Run the tool without faults, and `-meanwhile` before or after it, as `order` says.
 
-        Whichever runs second may fail: a second copy of a tool may rightly refuse to work.
+        Whichever runs second may fail: a second copy of a tool may rightly refuse to work. Raises
+        `CannotJudgeError` if `-meanwhile` runs first and fails. A failure of the tool is only
+        returned.
         """
         testbed = self._testbed
         tool = self._tool
@@ -145,7 +150,10 @@ class ScriptPlayer:
         return Played(ran, ran.ending)
 
     def play(self, seen: Injector, limit_s: float) -> Played:
-        """Run the tool with a fault; with `-again`, run it once more if it has failed."""
+        """Run the tool with a fault; with `-again`, run it once more if it has failed.
+
+        A tool that was killed at `limit_s` is not run again.
+        """
         testbed = self._testbed
         tool = self._tool
         others: list[Program] = []

@@ -87,7 +87,11 @@ class Stubs:
 
     @contextmanager
     def installed(self, names: Sequence[str], folder: Path) -> Iterator[None]:
-        """Create the stand-ins in a new folder, and record their calls during the block."""
+        """Create the stand-ins in a new folder, and record their calls during the block.
+
+        At the block's end, kill every process that has the folder on its `PATH`. Raises
+        `CannotJudgeError` if no program can be run from the folder.
+        """
         take = self._take
 
         class Handler(socketserver.StreamRequestHandler):
@@ -115,9 +119,11 @@ class Stubs:
                 server.shutdown()
 
     def _take(self, sent: str) -> None:
-        """Record one call, and restart the agents of the nodes that the call would reboot.
+        """Record one call, and restart the agents of the nodes that it names, in two cases.
 
-        `sent` has the program's name and its arguments, separated by zero bytes.
+        If the command looks like a reboot, all of them restart. With any other command, those whose
+        node has `Holds` restart, provided that no named node is busy. `sent` has the program's name
+        and its arguments, separated by zero bytes.
         """
         # Keep this run's list: the next run may begin while the nodes are read.
         calls = self.calls
@@ -158,7 +164,7 @@ class Stubs:
         return bool(allocations)
 
     def _may_get_work(self, node: Json, present: dict[str, Json]) -> bool:
-        """Say whether the node is eligible, and this run has changed it or drained any node.
+        """Say whether the node is eligible, and this run has changed it or any drained node.
 
         Work may then arrive on the node just before or just after a call, by chance.
         """

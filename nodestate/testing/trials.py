@@ -174,7 +174,12 @@ class _AtRequest(Injector):
         answer: bytes = b"",
         before_answer: Action | None = None,
     ) -> None:
-        """Have the proxy send `answer` for the request at hand, and close the connection."""
+        """Have the proxy send `answer` for the request at hand, and close the connection.
+
+        With `is_applied`, the request first reaches the server, and `before_answer` is awaited once
+        the server has answered. Without it, the server never sees the request. An empty `answer`
+        leaves the tool without any.
+        """
         fault = RequestFault(
             times=1, is_forwarded=is_applied, answer=answer, before_answer=before_answer
         )
@@ -269,6 +274,8 @@ class _FailedRead(_NoLeader):
         trial = self.trial
         count = self.reads[place]
         is_at_place = place == (trial.write, trial.path)
+        # A repeated read shows that the tool waits. Between the trial's write and the next, only a
+        # read of the trial's path after the failed one counts.
         if is_at_place:
             is_waiting = count > trial.read
         else:
@@ -381,6 +388,10 @@ def _once_if_stale(fault: str, clean: CleanRuns) -> list[Trial]:
 
 
 def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
+    """Return trials for the first read at each place, and for the second where one is likely.
+
+    Reads that come after more writes than `clean.write_count` get no trial.
+    """
     trials = []
     for (write, path), count in clean.reads.items():
         if write > clean.write_count:
