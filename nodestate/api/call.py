@@ -67,7 +67,12 @@ from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.text import NO_TIME, excerpt, parse_bool
 from nodestate.observers import Observer
-from nodestate.query.filters import Filter, compile_filter, records_per_step
+from nodestate.query.filters import (
+    SHORT_FILTER_CHARACTERS_MAX,
+    Filter,
+    compile_filter,
+    records_per_step,
+)
 from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
@@ -221,6 +226,10 @@ class HttpCall(Caller):
     def asks_for_all(self) -> bool:
         """Say whether a list is asked for without filter, paging or extra fields."""
         return not self.query or self.query.keys() <= _WHEN
+
+    def has_long_filter(self) -> bool:
+        """Say whether `?filter` is so long that parsing it must wait for a turn."""
+        return len(self.query.get("filter", "")) > SHORT_FILTER_CHARACTERS_MAX
 
     def asked(self) -> Hashable:
         """Return a list's cache key: path, parameters and permissions."""

@@ -46,7 +46,6 @@ from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.model.text import SHOWN_MAX
-from nodestate.query.filters import SHORT_FILTER_CHARACTERS_MAX
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
 
 # Protection against foreign web pages in a browser that can reach this server.
@@ -495,7 +494,7 @@ class Middleware:
         try:
             if self._guards.has_limits:
                 self._guards.admit(call, route)
-            if len(call.query.get("filter", "")) > SHORT_FILTER_CHARACTERS_MAX:
+            if call.has_long_filter():
                 await wait_for_turn_to_parse(call)
             need = route.need
             if (

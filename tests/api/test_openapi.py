@@ -11,6 +11,7 @@ import pytest
 from msgspec import UNSET, UnsetType
 
 from nodestate.api import middleware, request
+from nodestate.api.call import HttpCall
 from nodestate.api.openapi import JsonSchemas, describe, nullable, path_template
 from nodestate.api.request import INVALID_KEY
 from nodestate.api.route import ID, LONG_ID, NEVER, READS
@@ -426,6 +427,8 @@ def looked_at(monkeypatch):
         )
     # Otherwise the middleware looks at `index` itself, to decide what it keeps.
     monkeypatch.setattr(middleware, "KEPT_TARGET_LENGTH_MAX", 0)
+    # And at `filter`, to decide whether the request waits for a turn.
+    monkeypatch.setattr(HttpCall, "has_long_filter", lambda _: False)
     return names
 
 

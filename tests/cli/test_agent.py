@@ -27,7 +27,7 @@ class FakeServer:
         self.config = ServerConfig()
         self.had_directory = False
 
-    def run(self, config, greet=None):
+    def run(self, config, greet=None, settings=None, parts=None):
         self.config = config
         self.had_directory = Path(config.data_dir).is_dir()
         if config.http.endswith(":81"):

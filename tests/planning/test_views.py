@@ -38,7 +38,16 @@ def test_a_view_stays_as_a_copy_would(seed):
                 story.lead()
                 assert read(view) == read(copy)
         assert not view.is_ended
-        assert view.note not in story.state.on_change
+
+
+def test_a_closed_view_hears_of_no_more_writes():
+    state = Story(0).state
+    callbacks = list(state.on_change)
+
+    with JobViews().open(state, JOB):
+        assert state.on_change != callbacks
+
+    assert state.on_change == callbacks
 
 
 def test_a_missed_write_raises_in_the_reader_and_not_in_the_entry(monkeypatch):
