@@ -54,7 +54,8 @@ class Tasks(Part):
     ) -> AsyncGenerator[bytes, None]:
         """Yield a task's output from `offset` on; with `follow`, also what comes later.
 
-        A stream that breaks raises `UnreachableError`, and is not resumed.
+        `offset` is in bytes; with `from_end` it counts back from the end. A stream that breaks
+        raises `UnreachableError`, and is not resumed.
         """
         parameters = written_out(
             task=task,
@@ -165,7 +166,8 @@ class Tasks(Part):
         """Run a command in a task, and yield its output; the last item has the `result`.
 
         The command is never started twice. If the connection ends before the result arrives,
-        `OutcomeUnknownError` is raised.
+        `ResponseError` is raised if the server gave a reason, and otherwise
+        `OutcomeUnknownError`.
         """
         path = path_of("client", "allocation", allocation_id, "exec")
         parameters = written_out(task=task, command=json.dumps([*command]), tty=tty)
@@ -237,7 +239,9 @@ class Tasks(Part):
     ) -> AsyncGenerator[bytes, None]:
         """Yield the data of each frame in the body of a GET.
 
-        A frame is a JSON object, and the frames follow each other without a separator.
+        A frame is a JSON object, and the frames follow each other without a separator. Frames
+        without data, such as heartbeats, yield nothing. A malformed, oversized or incomplete
+        frame raises `ResponseError`.
         """
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         parser = json.JSONDecoder()

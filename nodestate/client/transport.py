@@ -88,10 +88,11 @@ class Fate(Enum):
 
 
 def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -> Fate:
-    """Classify one attempt.
+    """Classify one attempt by whether it settles the request, and whether it may be repeated.
 
-    `in_doubt` means that an earlier attempt may have been applied, or may still be.
-    Then only a success or a replayed refusal settles the request.
+    `in_doubt` means that an earlier attempt may have been applied, or may still be. Then only a
+    success or a replayed refusal, which a server has stored under the idempotency key, settles
+    the request.
     """
     if isinstance(result, OutcomeUnknownError):
         return Fate.IN_DOUBT
@@ -165,7 +166,8 @@ class Transport:
     async def turn_back(self, reply: Reply, cluster_id: str, left: str = "") -> bool:
         """If the reply is from another cluster, switch to a healthy server of `cluster_id`.
 
-        Return whether to ask again: true if such a server was found, unless it is `left`.
+        Return whether to ask again: true if such a server was found, unless its address is
+        `left`. Return false without a search if the ids are equal, or if either is unknown.
         """
         if not differ(reply.cluster_id, cluster_id):
             return False
@@ -198,7 +200,11 @@ class Transport:
         return await self._send(request, contextlib.nullcontext)
 
     async def _send(self, request: Request, waiting_at: _Waiting) -> Reply:
-        """Try servers until the request is settled, each inside `waiting_at(address)`."""
+        """Try servers until the request is settled, each inside `waiting_at(address)`.
+
+        Return and raise as `send` does. A write that may have been applied is tried again only if
+        it has an idempotency key. `waiting_at` may end the call with `ServerLeftError`.
+        """
         if request.repeat is Repeat.KEYED and not request.key:
             # Even a single attempt needs a key: aiohttp repeats some methods by itself,
             # and the caller can use the key to resolve an unknown outcome.
@@ -237,8 +243,9 @@ class Transport:
     ) -> Stream:
         """Open a streaming response at the first server that answers.
 
-        Only opening is retried. A later break raises `UnreachableError`, and the next
-        request goes to the next server.
+        Only opening is retried; an error status that is final, or the last one, raises
+        `ResponseError`. A later break raises `UnreachableError`, and the next request goes to the
+        next server.
         """
         last: NodestateError = UnreachableError("no server was asked")
         async with contextlib.aclosing(self._attempts(request)) as attempts:
@@ -263,7 +270,10 @@ class Transport:
         raise last
 
     async def socket(self, request: Request) -> aiohttp.ClientWebSocketResponse:
-        """Open a WebSocket at the first server that can be reached; the caller closes it."""
+        """Open a WebSocket at the first server that can be reached; the caller closes it.
+
+        If a server refuses the handshake, `ResponseError` is raised and no other is tried.
+        """
         last = UnreachableError("no server was asked")
         async with contextlib.aclosing(self._attempts(request)) as attempts:
             async for address in attempts:
@@ -412,7 +422,10 @@ class Transport:
         answers: frozenset[int] = OK,
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Reply:
-        """Send a write and return the raw reply."""
+        """Send a write and return the raw reply; a status outside `answers` raises as in `send`.
+
+        With `Repeat.KEYED` and no `key`, an idempotency key is generated.
+        """
         all_headers = dict(headers or {})
         if key:
             all_headers["Idempotency-Key"] = key

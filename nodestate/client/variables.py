@@ -97,7 +97,11 @@ class Variables(Part):
         wait_s: float | timedelta | None = None,
         poll_s: float | timedelta = POLL_S,
     ) -> Lock:
-        """Return a context manager that waits for a variable's lock, renews and releases it."""
+        """Return a context manager that waits for a variable's lock, renews and releases it.
+
+        Entering raises `LockBusyError` after `wait_s`; with `None` it waits for ever. If the lock
+        is lost, the block is cancelled and `LockLostError` is raised.
+        """
         path = path.strip("/")
         ttl_s = in_seconds(ttl_s)
         delay_s = in_seconds(delay_s)
@@ -132,7 +136,11 @@ class Variables(Part):
         items: Mapping[str, str] | None = None,
         idempotency_key: str = "",
     ) -> VariableShown:
-        """Try once to lock a variable; the answer's `lock` has the `id` and fencing `index`."""
+        """Try once to lock a variable; the answer's `lock` has the `id` and fencing `index`.
+
+        If anybody holds the lock, even the caller, `ResponseError` is raised with status 409.
+        `items` replace the stored items, which stay if `items` is empty or `None`.
+        """
         lock = {"TTL": _duration(ttl_s), "LockDelay": _duration(delay_s)}
         reply = await self._calls.change(
             _path(path),
@@ -155,7 +163,10 @@ class Variables(Part):
         *,
         timeout_s: float | timedelta = REQUEST_TIMEOUT_S,
     ) -> None:
-        """Restart a lock's TTL; `timeout_s` limits the wait for each server that is tried."""
+        """Restart a lock's TTL; `timeout_s` limits the wait for each server that is tried.
+
+        If the lock is no longer held with `lock_id`, `ResponseError` is raised with status 409.
+        """
         await self._calls.change(
             _path(path),
             _proof(lock_id),
@@ -168,7 +179,10 @@ class Variables(Part):
     async def release_lock(
         self, path: str, lock_id: str, *, idempotency_key: str = ""
     ) -> None:
-        """Free a lock; its variable stays."""
+        """Free a lock; its variable stays.
+
+        If the lock is no longer held with `lock_id`, `ResponseError` is raised with status 409.
+        """
         await self._calls.change(
             _path(path),
             _proof(lock_id),
@@ -187,7 +201,8 @@ class Variables(Part):
     ) -> VariableShown:
         """Take a lock from its holder: the lock runs out, or with `force` is free at once.
 
-        With `index`, only the lock with that fencing number is revoked.
+        With `index`, only the lock with that fencing number is revoked. If the lock has another
+        number, or the variable is not locked, `ResponseError` is raised with status 409.
         """
         reply = await self._calls.change(
             _path(path),

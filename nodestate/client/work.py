@@ -123,7 +123,10 @@ class Jobs(Part):
     def submission(
         self, job_id: str, version: int, query: Query = NOW
     ) -> Reading[JobSubmission]:
-        """Read the source file of a job version, if it was submitted with the job."""
+        """Read the source file of a job version, if it was submitted with the job.
+
+        Otherwise the read raises `ResponseError` with status 404.
+        """
         path = path_of("job", job_id, "submission")
         return self._calls.read(path, JobSubmission, query, {"version": str(version)})
 
@@ -153,7 +156,8 @@ class Jobs(Part):
     ) -> JobWritten:
         """Register a job from its JSON; `enforced_index` makes it a check-and-set.
 
-        With `preserve_counts`, existing groups keep their counts. With `preserve_resources`,
+        `enforced_index` must be the job's `JobModifyIndex`, or 0 for a job that must not exist
+        yet. With `preserve_counts`, existing groups keep their counts. With `preserve_resources`,
         existing tasks keep their resources. `submission` is the job's source file, which is
         stored for people to read.
         """
@@ -267,7 +271,10 @@ class Jobs(Part):
         enforced_index: int = 0,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Scale a group; with `count=None`, only record a scaling event."""
+        """Scale a group; with `count=None`, only record a scaling event.
+
+        A new count is refused unless `enforced_index` is 0 or the job's `JobModifyIndex`.
+        """
         body = ScaleSent(
             count=count,
             target={"Group": group},

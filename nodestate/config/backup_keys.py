@@ -24,7 +24,11 @@ class KeyFile(NamedTuple):
 
 
 def read_key_file(settings: Path) -> KeyFile:
-    """Read `backup.pub` in the folder of `settings`: one key per line, comments after `#`."""
+    """Read `backup.pub` in the folder of `settings`: one key per line, comments after `#`.
+
+    A missing file gives no keys. An unreadable file or an invalid line raises nothing: it is
+    described in `damage`, and the valid lines still count.
+    """
     path = settings.with_name(BACKUP_PUBLIC_KEY)
     try:
         with path.open("rb") as file:
@@ -53,7 +57,8 @@ def warnings_about_backup_keys(
 ) -> list[str]:
     """Return warnings about keys without backups, backups without keys, or a damaged key file.
 
-    `settings` is the path of the server's TOML file, if it has one.
+    `settings` is the path of the server's TOML file. If it is `None`, only keys without backups
+    are warned about.
     """
     if not config.backup_dir:
         unused = (

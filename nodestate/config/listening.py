@@ -35,6 +35,7 @@ def warnings_about_loopback(config: ServerConfig) -> list[str]:
     """Return a warning for each configured name that resolves to loopback on this machine.
 
     The warning says whether the server listens on all interfaces instead, or is out of reach.
+    Loopback addresses and names that contain `localhost` get none.
     """
     settings = ["http", "peer"]
     if config.rpc:
@@ -61,8 +62,8 @@ def _expects_other_machines(config: ServerConfig, host: str) -> bool:
     """Say whether other machines are likely to connect to this server at `host`.
 
     If the settings list other servers, that is so unless all of them resolve to loopback.
-    Otherwise it is so if the server joins a cluster, or if `host` is this machine's own name,
-    which Debian maps to 127.0.1.1.
+    Otherwise it is so if the server joins a cluster, if `host` is this machine's own name, or if
+    it is a name that resolves to 127.0.1.1, as Debian makes a machine's own name do.
     """
     peers = [one.peer for one in config.servers if one.name != config.name]
     if peers:

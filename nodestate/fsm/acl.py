@@ -142,9 +142,11 @@ def decide_upsert_tokens(
 
 
 def _written_token(state: State, write: TokenWrite, index: int) -> ACLToken | Refused:
-    """Return the token as it is stored.
+    """Return the token as it will be stored, or why the write is refused.
 
-    A write with a secret creates a token; a write without a secret updates an existing token.
+    A write with a secret creates a token, and is refused if the accessor or the secret is in use.
+    A write without a secret updates an existing token. Either is refused if it links to a role
+    that does not exist.
     """
     known = state.acl_tokens.get(write.token.accessor_id)
     if write.secret is None:
@@ -175,7 +177,11 @@ def _new_token(
 
 
 def _changed_token(known: ACLToken | None, token: ACLToken) -> ACLToken | Refused:
-    """Return the updated token; immutable fields must be omitted or unchanged."""
+    """Return `known` with the name, type, policies and roles of `token`.
+
+    Refuse if there is no such token, if `is_global` differs, or if the expiration's TTL or time
+    is given and differs.
+    """
     accessor_id = token.accessor_id
     if known is None:
         return Refused(RefusalCode.NOT_FOUND, f"cannot find token {accessor_id}")
@@ -216,7 +222,7 @@ def _linked_roles(
 def decide_delete_tokens(
     state: State, command: DeleteTokens, _: int
 ) -> list[Event] | Refused:
-    """Remove tokens, all or none."""
+    """Remove the tokens; if any of them does not exist, refuse and remove none."""
     accessor_ids = list(dict.fromkeys(command.accessor_ids))
     absent = [id_ for id_ in accessor_ids if id_ not in state.acl_tokens]
     if absent:
@@ -278,8 +284,9 @@ def decide_bootstrap_by_digest(
 ) -> list[Event] | Refused:
     """Create the first management token from its secret's digest, unless ACLs are bootstrapped.
 
-    The record of the bootstrap survives the token's deletion and any restore, so a deleted
-    token is not created again.
+    If they are, do nothing, without a refusal. The record of the bootstrap survives the token's
+    deletion and any restore, so a deleted token is not created again. Refuse if the accessor or
+    the secret is in use.
     """
     if BOOTSTRAP_KEY in state.acl_bootstrap:
         return []
@@ -362,7 +369,7 @@ def _written_role(state: State, write: RoleWrite, index: int) -> ACLRole | Refus
 def decide_delete_roles(
     state: State, command: DeleteRoles, _: int
 ) -> list[Event] | Refused:
-    """Remove roles, all or none."""
+    """Remove the roles; if any of them does not exist, refuse and remove none."""
     ids = list(dict.fromkeys(command.ids))
     if any(id_ not in state.acl_roles for id_ in ids):
         return Refused(RefusalCode.NOT_FOUND, ACL_ROLE_NOT_FOUND)
@@ -436,10 +443,11 @@ def knows_permit(state: State, accessor_id: str) -> bool:
 def permit_of(state: State, accessor_id: str) -> Permit:
     """Return the current ACL indexes that a caller's permissions depend on.
 
-    The first is the token's `modify_index`, and the second the last change of policies or
-    roles; that is 0 for management tokens and agents, which do not depend on policies. An agent
-    has its node's `create_index` in place of a token's index, and a task has its allocation's.
-    So their permits hold until the node is purged or the allocation has ended.
+    The first is the token's `modify_index`, and the second the last change of policies or roles;
+    that is 0 for management tokens and agents, which do not depend on policies. An agent has its
+    node's `create_index` in place of a token's index, and a task has its allocation's. The first
+    index is 0 once the token is deleted, the node is purged or the allocation has ended, so that
+    earlier permits no longer match.
     """
     if accessor_id.startswith(AGENT_PREFIX):
         return Permit(
@@ -472,6 +480,9 @@ def _node_create_index(state: State, node_id: str) -> int:
 
 
 def is_outdated(state: State, command: Command) -> bool:
-    """Say whether the caller's token or the policies changed since the permission check."""
+    """Say whether `permit_of` the caller has changed since the permission check.
+
+    A command that carries no permit is never outdated.
+    """
     permit = command.permit
     return permit is not None and permit != permit_of(state, command.asked_by)

@@ -49,10 +49,11 @@ def decide_admit(state: State, key: NodeKey, *, is_over_http: bool) -> list[Even
 
 @decides(AdmitAgents)
 def decide_admit_agents(state: State, command: AdmitAgents, _: int) -> list[Event]:
-    """Admit the listed nodes as agents, and store the key for task tokens if there is none yet.
+    """Record that agents run the listed nodes; store the key for task tokens if there is none.
 
-    A node whose secret has changed since the proposal is skipped: somebody else may have
-    registered its id.
+    A node that is gone or trusted already is skipped. So is one whose secret has changed since
+    the proposal: somebody else may have registered its id. Before `ADMISSIONS_VERSION`, nothing
+    is written.
     """
     if state.version < ADMISSIONS_VERSION:
         return []  # an older snapshot was restored meanwhile

@@ -139,9 +139,9 @@ def settled_count(group_name: str, headcount: Headcount) -> int:
 def group_budget(group: TaskGroup, headcount: Headcount) -> int:
     """Return how many more of the group's allocations a drain may mark to migrate, at least 0.
 
-    The group must keep `count - max_parallel` allocations that are settled and have no trouble
-    with their checks. `headcount` has the job's allocations on all nodes; other groups are
-    ignored.
+    The group must keep `count - max_parallel` allocations that are `is_settled` and whose checks
+    are neither failing nor recovering. A group without a `migrate` block gets 0. `headcount` has
+    the job's allocations on all nodes; other groups are ignored.
     """
     if group.migrate is None:
         return NO_BUDGET
@@ -179,9 +179,10 @@ def is_expendable(allocation: Allocation) -> bool:
 
 
 def _awaits_node(state: State, one: Allocation) -> bool:
-    """Say whether the allocation is pending on a node that is away, to start again there.
+    """Say whether the allocation is pending on a node that is down, disconnected or purged.
 
-    Such an allocation keeps its old health verdict, though it does not run.
+    Such an allocation waits to start again there, and keeps its old health verdict though it does
+    not run. Before `REBOOTS_VERSION` the answer is always false.
     """
     is_away = host_of(state.node(one.node_key)) is Host.GONE
     return state.version >= REBOOTS_VERSION and is_away and one.client_status == PENDING
@@ -194,9 +195,10 @@ def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """Return how many of the group's allocations drains may move now.
 
-    The limit is `migrate.max_parallel`, less the instances that are missing already. In a group
-    with rolling updates, every instance that is not available counts as missing. In other
-    groups, `group_budget` decides.
+    The limit is `migrate.max_parallel`, less the instances that are missing already; it is 0
+    without a `migrate` block. In a group with rolling updates, every instance that is not
+    available counts as missing. In other groups, `group_budget` decides, without the allocations
+    that wait for their node or are on a suspected one.
     """
     if group.migrate is None:
         return MoveLimit(NO_BUDGET)
@@ -251,9 +253,10 @@ def within_limit(
 ) -> Iterator[Allocation]:
     """Yield those of the allocations that may move now, taking them in the order of `in_turn`.
 
-    All of them must be of one group, and on draining nodes. An allocation whose checks fail
-    takes nothing from `limit.budget`, and one whose copy would start first may exceed that
-    budget.
+    All of them must be of one group, and on draining nodes. Only the first `max(budget,
+    harmless_budget)` are considered. Among those, an allocation whose checks fail takes nothing
+    from `limit.budget`, and one whose copy would start first may exceed that budget. The caller
+    deals with `frees_expendable`.
     """
     budget = limit.budget
     count_max = max(budget, limit.harmless_budget)
@@ -296,10 +299,12 @@ _ENDED_BY_AGENT: Final = frozenset({COMPLETE, FAILED})
 def decide_report_allocations(
     state: State, command: ReportAllocations, index: int
 ) -> Decision | Refused:
-    """Record agents' reports on their allocations; one on another node's allocation is ignored.
+    """Record what agents report about their allocations, and create the evaluations this needs.
 
-    The command may hold the reports of several agents, and each is accepted or refused on its
-    own. If it holds only one report and that is refused, the whole command is refused.
+    News of an allocation that does not exist, or is not on the reporting node, is ignored. The
+    command may hold the reports of several agents. Each is refused on its own if its node is
+    unknown or disconnected, or its secret is wrong; `refused_reports` lists those. If the command
+    holds only one report and that is refused, the whole command is refused.
     """
     reported: dict[str, Allocation] = {}
     refused: list[RefusedReport] = []
@@ -317,6 +322,8 @@ def decide_report_allocations(
                 continue
             news = failed_if_cut_short(state, stored, sent)
             if state.version >= DEPLOYMENTS_VERSION and _is_overtaken(stored, sent):
+                # A newer report is stored already. Keep its status and task states, and take only
+                # the health and the network status from this one.
                 news = replace(
                     sent,
                     client_status=stored.client_status,
@@ -340,7 +347,8 @@ def _reported(
 ) -> Allocation | None:
     """Return the allocation after the report, `None` if nothing changes.
 
-    A client-terminal allocation can only become complete or failed.
+    The whole report is ignored if its status is `lost` or no client status at all. It is also
+    ignored if the allocation is client-terminal, unless it says complete or failed.
     """
     if sent.client_status not in _REPORTABLE:
         return None
@@ -368,9 +376,12 @@ def _reported(
 def _is_overtaken(stored: Allocation, sent: ReportedAllocation) -> bool:
     """Say whether a report is older than the stored one, going by the tasks' events.
 
-    An agent that gets no answer sends a newer report through another server, and the first
-    report may enter the log after that. Its outdated status would then stay for good, since
-    agents report only changes.
+    That is so if the last event of each reported task is stored already, and for some task a
+    later one is too. It is never so unless both statuses are pending or running.
+
+    An agent that gets no answer sends a newer report through another server, and the first report
+    may enter the log after that. Its outdated status would then stay for good, since agents
+    report only changes.
     """
     live = (PENDING, RUNNING)
     if stored.client_status not in live or sent.client_status not in live:
@@ -409,7 +420,9 @@ def _health(
 ) -> DeploymentStatus | None:
     """Return the allocation's deployment status after the report.
 
-    A report without a health verdict changes nothing once a status is stored.
+    A report without a health verdict changes nothing once a status is stored. A reported verdict
+    replaces a stored one, unless it comes with the state of the checks, or a system allocation
+    was found unhealthy. In those cases only `checks` is updated.
     """
     told = sent.deployment_status
     known = stored.deployment_status
@@ -464,11 +477,13 @@ def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
     if job is None:
         # The job was purged, and its last evaluation missed this allocation.
         return None if allocation.is_client_terminal else Trigger.JOB_DEREGISTER
+    # The state still has the allocation as it was before the report.
     if state.allocations[allocation.id].is_unknown:
         return Trigger.RECONNECT
     group = job.group(allocation.task_group)
     if group is None or allocation.client_status != FAILED:
         return None
+    # A later evaluation is planned for it already, as for a delayed replacement.
     if allocation.followup_eval_id:
         return None
     policy = group.reschedule_policy
@@ -482,6 +497,9 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
     These are the cases that the reschedule policy does not cover. The allocation completed
     while its job still wants it. Or it was lost, and its replacement had to wait for the agent
     to stop it. Or it is batch work that was killed before it was done.
+
+    The answer is false if it has a replacement, was `unknown` until this report, or had the same
+    status before, and always before `DEFAULT_DEPLOYMENTS_VERSION`.
     """
     stored = state.allocations[ended.id]
     if state.version < DEFAULT_DEPLOYMENTS_VERSION or ended.next_allocation:
@@ -502,9 +520,13 @@ def _leaves_gap(state: State, ended: Allocation) -> bool:
 def decide_mark_allocations(
     state: State, command: MarkAllocations, index: int
 ) -> list[Event] | Refused:
-    """Set the allocations' desired transition, and create one evaluation per job.
+    """Set the desired transition of live allocations, and create one evaluation per job.
 
-    For a drain, only the allocations that the drain's limits allow to move now are marked.
+    Unknown ids are skipped; if all are unknown, the command is refused unless it is a drain's. A
+    terminal allocation gets no evaluation, and no mark but `no_shutdown_delay`. For a drain, only
+    the allocations that may move now are marked, and only a new mark gets an evaluation. With
+    `is_paced`, a listed allocation that has waited for its copy is stopped if that copy is
+    available.
     """
     found = [
         state.allocations[id_]
@@ -551,8 +573,11 @@ def _drainable(
 ) -> tuple[list[Allocation], set[str]]:
     """Return the allocations that drains may move now, and the ids whose copy would start first.
 
-    Past its deadline, a drain moves allocations regardless of `migrate` limits. The deadline is
-    checked again here, because it may have been extended since the leader planned the command.
+    Left out are allocations whose node does not drain, those that stay through a shutdown, and
+    those of system jobs that the drain ignores. Past its deadline, a drain moves the others
+    regardless of `migrate` limits, unless the command `is_paced`. The deadline is checked again
+    here, because it may have been extended since the leader planned the command. The ids may
+    include allocations that cannot move yet.
     """
     unpaced: list[Allocation] = []
     paced: list[Allocation] = []
@@ -584,9 +609,9 @@ def _drainable(
 def _is_system_due(
     state: State, allocation: Allocation, command: MarkAllocations
 ) -> bool:
-    """Say whether it is the turn of a system job's allocation: the node's other work has ended.
+    """Say whether the allocation is a system job's, and all other work on its node has ended.
 
-    A paced command never moves such allocations.
+    Other system jobs are not waited for. For a command that `is_paced`, the answer is false.
     """
     if command.is_paced or not allocation.job_type.is_daemon:
         return False
@@ -594,7 +619,11 @@ def _is_system_due(
 
 
 def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
-    """Return the allocations that may move now within their groups' `migrate` limits."""
+    """Return the allocations that may move now within their groups' `migrate` limits.
+
+    Allocations that are terminal or migrating already, or whose job or group is gone, are left
+    out.
+    """
     candidates: dict[tuple[JobKey, str], list[Allocation]] = {}
     for one in allocations:
         if not (one.is_terminal or one.is_migrating):
@@ -673,7 +702,11 @@ _NO_JOBS: Final = frozenset[JobKey]()
 def decide_collect_garbage(
     state: State, command: CollectGarbage, index: int
 ) -> list[Event]:
-    """Remove jobs, deployments, allocations, evaluations and nodes; expire keys."""
+    """Remove the listed records that are no longer needed, and expire old idempotency keys.
+
+    The records are jobs, deployments, allocations, evaluations and nodes. One that is gone or
+    still needed is skipped, without a refusal.
+    """
     jobs = [
         state.jobs[seen.key]
         for seen in dict.fromkeys(command.jobs)
@@ -740,9 +773,14 @@ def is_allocation_spent(
 ) -> bool:
     """Say whether garbage collection may remove the allocation.
 
+    It must exist and be `is_off_its_node`. That is enough if its job was purged, even if the id
+    is in use again, or is in `removed_jobs`, which the same entry removes. Otherwise it must have
+    been told to stop, be complete or have a replacement; so a failed allocation that was neither
+    stopped nor replaced is kept.
+
     A batch job's allocations are kept as long as the job is, or the finished work would run
-    again. A failed allocation that was not replaced is kept too. `removed_jobs` has the jobs
-    that the same entry removes.
+    again. So are those of a system job's `failed_deployment`, and an allocation is kept while
+    `_awaits_repair` holds.
     """
     allocation = state.allocations.get(id_)
     if allocation is None or not is_off_its_node(state, allocation):
@@ -764,10 +802,12 @@ def is_allocation_spent(
 
 
 def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
-    """Say whether an unfinished deployment may still need the record of an ended allocation.
+    """Say whether the job's latest deployment may still need the record of an ended allocation.
 
     A deployment that is paused, has failed or has canaries places an instance only as the
     replacement of such a record. If the record were collected, the instance would stay missing.
+    The answer is false if the allocation has a replacement, if its instance is no longer wanted,
+    or if there is no deployment or the latest was successful.
     """
     if ended.next_allocation:
         return False
@@ -788,8 +828,9 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
 def is_off_its_node(state: State, allocation: Allocation) -> bool:
     """Say whether the allocation no longer counts as running on its node.
 
-    That is so if it is client-terminal. It is also so if it was told to stop, its node is down
-    or purged, and no doubt about the network covers it.
+    That is so if it is client-terminal. It is also so if it was told to stop and its node is down
+    or purged, unless it `is_in_doubt`: its node fell silent together with most others, so it may
+    still run.
     """
     if allocation.is_client_terminal:
         return True
@@ -833,8 +874,9 @@ def is_deployment_spent(state: State, id_: str) -> bool:
 def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
     """Say whether garbage collection may remove the node.
 
-    The node must be unchanged since the leader saw it, and down. It must have no live
-    allocation, and no hold or doubt may keep it.
+    The node must exist, be unchanged since the leader saw it, be down, and have no live
+    allocation. It is kept if it has a hold other than a shutdown's (`is_pinned`), or if its work
+    is still waited for (`doubted_until`).
     """
     node = state.node(seen.key)
     return (

@@ -59,7 +59,11 @@ def is_failed_or_judged_unhealthy(allocation: Allocation) -> bool:
 
 
 def health_to_remember(allocation: Allocation) -> bool | UnsetType:
-    """Return the new `was_healthy` of an allocation whose verdict an in-place update resets."""
+    """Return the new `was_healthy` of an allocation whose verdict an in-place update resets.
+
+    That is whether it is healthy now. If it has failed or is not judged, it is its first verdict
+    instead, or without one the old `was_healthy`, which may be unset.
+    """
     health = present_health(allocation)
     if health in (Health.UNJUDGED, Health.TASKS_FAILED):
         verdict = first_verdict(allocation)

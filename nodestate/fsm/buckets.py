@@ -185,7 +185,7 @@ class JobBuckets:
 
 
 class InBuckets(Index[JobBuckets]):
-    """Keeps `JobBuckets` up to date. It is the only index that follows two tables.
+    """Keeps `JobBuckets` up to date with two tables: allocations and nodes.
 
     A change of a node, such as going down, moves the node's allocations to other buckets.
     """

@@ -16,7 +16,7 @@ from nodestate.model.node_rule import OWNER_PREFIX, Budget, NodeRule, RuleCase
 
 
 def _row_of(node: Node) -> tuple[int, int]:
-    """Return the node's row in `BudgetCounts.alive`."""
+    """Return the node's entry for `BudgetCounts.alive`: its `create_index` and a hash."""
     node_hash = crc32(f"{node.computed_class}/{node.name}".encode()) + 1
     return node.create_index, node_hash
 
@@ -105,7 +105,10 @@ class BudgetCounts:
             self._count(key, 1)
 
     def _count(self, key: NodeKey, sign: int) -> None:
-        """Add the rules' holds on a node to the counts (`sign` 1), or subtract them (-1)."""
+        """Add the rules' holds on a node to the counts (`sign` 1), or subtract them (-1).
+
+        A hold counts only if its rule still exists, and that rule's case has closed the node.
+        """
         if (node := self._nodes.get(key)) is None:
             return
         for hold in node.holds or ():

@@ -68,7 +68,10 @@ class Claim(Struct, frozen=True, gc=False):
 
 
 def claim_of(resources: AllocatedResources) -> Claim:
-    """Add up the resources of an allocation's group and tasks."""
+    """Add up the resources of an allocation's group and tasks.
+
+    If tasks have lifecycles, CPU and memory are the most that is used at one time, not the sum.
+    """
     cpu = memory_mb = 0
     cores: tuple[int, ...] = ()
     devices: tuple[InstanceKey, ...] = ()
@@ -109,8 +112,8 @@ def by_address(
 def held_part(claim: Claim) -> Claim | None:
     """Return the part of a claim that stays taken while its allocation is stopping.
 
-    A new task can share CPU and memory with one that is shutting down, but not a port, a core
-    or a device. Return `None` if the claim has no networks, cores or devices.
+    A new task can share CPU, memory, disk and bandwidth with one that is shutting down, but not a
+    port, a core or a device. Return `None` if the claim has no networks, cores or devices.
     """
     if not (claim.networks or claim.cores or claim.devices):
         return None
@@ -403,7 +406,8 @@ class Room:
     def shortfall_for(self, claim: Claim) -> str | None:
         """Return the resource that is too short for the claim, or `None` if the claim fits.
 
-        A collision of ports, cores or devices among the node's other claims is ignored.
+        A collision of ports, cores or devices among the node's other claims is ignored. The limit
+        on the number of allocations is not checked: see `has_too_many`.
         """
         cores = claim.cores
         devices = claim.devices
@@ -437,7 +441,8 @@ class Room:
     def shortfall(self, *, counts_held: bool = True) -> str | None:
         """Return a resource that is overcommitted already, or `None` if everything fits.
 
-        Ports and cores are checked only if `counts_held` is true. Devices are never checked.
+        Ports and cores are checked only if `counts_held` is true; a port or core may be taken
+        twice while a new allocation waits for its predecessor to end. Devices are never checked.
         """
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
@@ -476,7 +481,10 @@ def room_left(node: Node, allocations: Iterable[Allocation]) -> Room:
 
 
 def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
-    """Say whether the allocations fit on the node once those that are told to stop have ended."""
+    """Say whether the allocations fit on the node once those that are told to stop have ended.
+
+    As in `Room.shortfall`, devices are not checked.
+    """
     wanted = (one for one in allocations if not one.is_terminal)
     return room_left(node, wanted).shortfall() is None
 
@@ -488,11 +496,11 @@ def shortfall_of_changes(
 
     `freed` has the allocations that the plan stops or updates. `taken` has, for each new claim:
     the claim, the id of its predecessor, and whether to check its devices with
-    `is_any_instance_held` too. This function changes `room`, which must not be used afterwards.
+    `is_any_instance_held` too. Without new claims the answer is `None`, even on an overcommitted
+    node. This function changes `room`, which must not be used afterwards.
 
     A new claim may reuse the ports, cores and devices of its own predecessor, if that is freed,
-    but not those of any other freed allocation. The agent waits only for the predecessor to
-    end.
+    but not those of any other freed allocation. The agent waits only for the predecessor to end.
     """
     held: dict[str, Claim] = {}
     for allocation in filter(takes_room, freed):

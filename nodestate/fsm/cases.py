@@ -77,11 +77,12 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
 
 
 def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
-    """Say whether the rule must not close this node, because it is down or in doubt.
+    """Say whether the rule must not close this node, because it is down or its work is awaited.
 
     A hold on a node that is down would only use up the budget. But a repair job may revive the
-    node, so a rule that has one may close it once each time the condition becomes unhealthy. A
-    silent node whose work is waited for (`doubted_until`) is never closed.
+    node, so a rule that has one may close it once each time the condition becomes unhealthy. For
+    a node that is down or disconnected and has `doubted_until`, the answer is always true. For
+    any other node that lacks the rule's condition, it is false.
     """
     # A drain would stop the work that may still be running on the node.
     if node.is_silent and node.doubted_until:
@@ -119,7 +120,8 @@ def census_of(state: State, create_index_max: int | None = None) -> Census:
     """Return a checksum of the nodes that were created up to an index; by default, of all nodes.
 
     The checksum changes when one of them is purged or changes its computed class. From
-    `LIVE_BUDGETS_VERSION` on, it also changes when one is renamed, falls silent or returns.
+    `LIVE_BUDGETS_VERSION` on, nodes that are down or disconnected are left out. It then also
+    changes when a node falls silent or returns, or when one that counts is renamed.
     """
     if state.version >= LIVE_BUDGETS_VERSION:
         return state.budget_counts.census(create_index_max)

@@ -60,7 +60,10 @@ def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Ev
 
 
 def _has_running_child(state: State, key: JobKey) -> bool:
-    """Say whether the job has a child that is not dead, or whose allocation is still stopping."""
+    """Say whether the job has a child that is not dead, or whose allocation is still stopping.
+
+    Before `TIMETABLES_VERSION`, the allocations of dead children do not count.
+    """
     if state.live_children.count(key):
         return True
     if state.version < TIMETABLES_VERSION:
@@ -77,9 +80,11 @@ def _has_running_child(state: State, key: JobKey) -> bool:
 def decide_force_launch(
     state: State, command: ForceLaunch, index: int
 ) -> list[Event] | Refused:
-    """Launch a child of a periodic job now.
+    """Launch a child of a periodic job now, regardless of `prohibit_overlap`.
 
     The child's id ends in the current second, or in the first later second whose id is free.
+    Refuse if the job is missing, not periodic, stopped or parameterized, or if its `periodic`
+    block is disabled.
     """
     parent = state.job(command.key)
     if parent is None:
@@ -131,7 +136,9 @@ def decide_dispatch_job(
 ) -> Decision | Refused:
     """Create a child of a parameterized job, with the command's payload and meta.
 
-    If a child with the same idempotency token exists, answer with that child and write nothing.
+    Refuse if the job is missing, stopped, not parameterized or itself dispatched, or if the
+    dispatch breaks its `parameterized` block. Then, if a child with the same idempotency token
+    exists, answer with that child and write nothing. Otherwise refuse if the child's id is taken.
     """
     namespace, id_ = command.key
     parent = state.job(command.key)

@@ -56,7 +56,10 @@ def decide_set_conditions(
     """Apply all of the reports about one node, or none if any is refused.
 
     A report with neither `healthy` nor `alerts` clears its condition. If no condition changes,
-    there is no event.
+    there is no event. A report is ignored, not refused, if it `is_overruled`, or if the command
+    `spares_other_sources` and the condition is another source's. Refusals are for an unknown
+    node, a wrong secret, a TTL out of range, too many conditions, and a node's own report about a
+    condition that `_is_protected`.
     """
     node = state.node(command.key)
     if node is None:
@@ -123,7 +126,8 @@ def is_overruled(state: State, node: Node, name: str) -> bool:
 def _is_protected(state: State, one: Condition) -> bool:
     """Say whether the node's own secret may not change or clear the condition.
 
-    That is so if an ACL token, Alertmanager or the servers made the last report.
+    That is so if an ACL token, Alertmanager or the servers made the last report. The servers'
+    `unreachable` is an exception from `OWN_VERDICTS_VERSION` on.
     """
     is_verdict = one.name == UNREACHABLE and one.source == SERVERS_SOURCE
     if is_verdict and state.version >= OWN_VERDICTS_VERSION:
@@ -141,8 +145,9 @@ def _reported(
 ) -> Condition:
     """Return the condition after a report; `known` itself if the report changes nothing.
 
-    The condition's end is set to 1.5 times the TTL from now, so that most repeated reports need
-    no entry. A condition thus becomes unknown between 1 and 1.5 TTLs after its last report.
+    The condition's end is set to 1.5 times the TTL from now. A repeated report moves it only once
+    less than one TTL is left, so that most need no entry. A condition thus becomes unknown
+    between 1 and 1.5 TTLs after its last report; with a TTL of 0, never.
     """
     status = ConditionStatus.HEALTHY if report.healthy else ConditionStatus.UNHEALTHY
     condition = Condition(
@@ -170,8 +175,9 @@ def _alerted(
     """Return the condition after a report of alerts; `None` if there was none and no alert fires.
 
     The report's alerts are merged into the stored ones, because the alerts of one condition may
-    come in several requests, through several servers. Resolving an alert that the condition
-    does not have changes nothing.
+    come in several requests, through several servers. An alert whose text is `None` is resolved;
+    resolving one that the condition does not have changes nothing. The condition is unhealthy
+    while any alert fires, and keeps at most `ALERTS_MAX` of them.
     """
     before = (known.alerts if known else None) or {}
     # Sorted: which alerts are over the limit must not depend on the order of a map.
