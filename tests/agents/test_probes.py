@@ -367,6 +367,14 @@ async def test_a_body_that_never_comes_is_given_up_before_the_next_run(limit):
         assert await reader.read() == b""
 
 
+async def test_a_body_is_given_up_early_enough_to_leave_the_task_idle(monkeypatch):
+    monkeypatch.setattr(probes, "IDLE_S_MIN", 20)
+    async with answering_late(b"HTTP/1.1 200 X\r\n\r\n") as (probe, connections):
+        assert (await run_probe(probe._replace(interval_s=20))).status == "success"
+        reader, _ = await connections.get()
+        assert await reader.read() == b""
+
+
 async def test_an_endless_body_is_given_up_at_the_limit_of_bytes(monkeypatch):
     monkeypatch.setattr(probes, "DROPPED_BYTES_MAX", 10)
     async with answering_late(b"HTTP/1.1 200 X\r\n\r\n") as (probe, connections):

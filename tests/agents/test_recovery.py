@@ -368,6 +368,23 @@ async def test_the_files_of_0_3_0_are_taken_over_without_a_server(node, runs, st
     )
 
 
+@virtual
+async def test_a_task_that_ended_under_0_3_0_without_kept_tasks_is_not_run_again(node):
+    """Such an agent saved the tasks' states, and no assignment."""
+    node.add("batch", task("run_s=3"))
+    await node.at(2)
+    while_running = node.stored
+    await node.at(5)
+    node.machine.store.files = {
+        f"alloc/{ALLOCATION_ID}/.tasks.json": encode_json(node.stored.task_states)
+    }
+    node.start()
+    node.cluster.put(node.id, while_running)
+    await node.at(20)
+
+    assert (node.status(), node.times("start")) == ("complete", [0])
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 @virtual
 async def test_interrupted_tasks_start_again_in_the_order_of_their_lifecycle(

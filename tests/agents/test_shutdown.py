@@ -6,9 +6,11 @@ import pytest
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 
+from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle.record import Now
 from nodestate.agents.host.service import HostAgent
 from nodestate.errors import ResponseError
-from tests.agents.assigned import ALLOCATION_ID, SECOND
+from tests.agents.assigned import ALLOCATION_ID, SECOND, assigned
 from tests.agents.cluster import unreachable
 from tests.agents.test_membership import conditions_of
 from tests.agents.virtual import OTHER_ID, task, virtual
@@ -281,6 +283,21 @@ async def test_the_last_log_line_names_the_work_that_waits_for_the_node(node):
     assert line["allocations"] == "db.main[0] (a sticky disk)"
     assert line["wait"] == "10m0s"
     assert line["to_move_now"] == f"nodestate node drain -enable -yes {node.id}"
+
+
+@virtual
+async def test_the_last_log_line_skips_an_allocation_whose_job_lacks_its_group(node):
+    node.start(keeps_tasks=False)
+    node.add("service", task(), fields={"Name": "db.main[0]"}, **STICKY)
+    await node.at(10)
+    await last_log_line(node)
+    sticky = node.agent.allocations[ALLOCATION_ID].record
+    groupless = inputs.received(assigned(TaskGroup="gone"), "", Now(0.0, 1))
+
+    with capture_logs() as logs:
+        node.agent._hold.log_waiting([groupless, sticky])
+
+    assert logs[-1]["allocations"] == "db.main[0] (a sticky disk)"
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,8 @@
 """The real agent beside a driver that does not answer, in virtual time."""
 
 import asyncio
+from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -37,6 +39,22 @@ async def test_an_agent_ends_though_a_driver_never_opens(node):
     await node.at(30)
 
     assert node.running.done()
+
+
+@virtual
+async def test_a_driver_that_has_listed_its_runs_is_not_asked_again_without_servers(
+    node,
+):
+    node.cut_off()
+    docker = start_with_docker(node)
+    docker.allocation_ids = AsyncMock(wraps=docker.allocation_ids)
+    await node.at(10)
+    docker.allocation_ids.assert_awaited()
+    docker.allocation_ids.reset_mock()
+
+    await node.at(30)
+
+    docker.allocation_ids.assert_not_awaited()
 
 
 @virtual
@@ -122,5 +140,26 @@ async def test_this_boots_instances_stay_while_the_driver_is_silent(
     node.start()
 
     for second in range(21, 60):
+        await node.at(second)
+        assert node.listed() == ["own", "shared"]
+
+
+@virtual
+async def test_this_boots_instances_stay_while_the_driver_looks_for_their_runs(node):
+    await serving_until_the_driver_hangs(node)
+    driver = node.machine.driver
+    driver.hang.set(is_on=False)
+    taken_up = driver.taken_up
+
+    @asynccontextmanager
+    async def taken_up_late(start):
+        await node.at(20)
+        async with taken_up(start) as run:
+            yield run
+
+    driver.taken_up = taken_up_late
+    node.start()
+
+    for second in range(11, 30):
         await node.at(second)
         assert node.listed() == ["own", "shared"]

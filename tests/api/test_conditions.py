@@ -21,6 +21,7 @@ from tests.api.restoring import restore, snapshot_of
 from tests.api.streaming import streaming
 from tests.api.test_authorization import lagging
 from tests.fsm.acls import delete_tokens, uuid
+from tests.fsm.entries import purge
 
 DISK = f"{NODE_PATH}/condition/disk"
 FULL = {"Healthy": False, "Message": "98 % used", "Source": "df"}
@@ -421,6 +422,24 @@ async def test_a_report_named_unreachable_is_stored_with_a_warning(api):
     assert "the servers replace" in answer.headers[WARNING]
     assert (await conditions(api))["unreachable"]["Source"] == "ping"
     assert WARNING not in (await api.ask("DELETE", UNREACHABLE)).headers
+
+
+async def test_a_report_is_answered_though_its_node_is_purged_right_after_it(
+    api, monkeypatch
+):
+    propose = api.proposer.propose
+
+    async def propose_and_purge(command, **options):
+        outcome = await propose(command, **options)
+        api.replica.apply(purge(KEY))
+        return outcome
+
+    monkeypatch.setattr(api.proposer, "propose", propose_and_purge)
+
+    answer = await api.put(UNREACHABLE, {"Healthy": True, "Source": "ping"})
+
+    assert answer.status == 200
+    assert KEY not in api.replica.state().nodes
 
 
 @pytest.mark.parametrize(

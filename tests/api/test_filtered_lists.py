@@ -307,6 +307,34 @@ async def test_a_kept_filter_shows_each_token_only_its_namespaces(guarded):
     assert set(answer.each("Namespace")) == {"default"}
 
 
+@pytest.mark.parametrize("changed", ["team", "default"])
+async def test_watchers_with_different_rights_do_not_share_a_verdict(guarded, changed):
+    api = guarded.api
+    secrets = {
+        "team": guarded.may(team=IN_TEAM),
+        "default": guarded.may(default=IN_TEAM.replace("team", "default")),
+    }
+    asked = {"namespace": "*", "filter": 'JobID == "new"'}
+    # The newer token's index, since a reader whose token is newer than its index does not wait.
+    first = await guarded.get(allocations_path(**asked), secrets["default"])
+    path = allocations_path(index=first.index, wait="1s", **asked)
+    readings = {
+        namespace: asyncio.create_task(guarded.get(path, secret))
+        for namespace, secret in secrets.items()
+    }
+    await api.until_waiting(2)
+
+    await guarded.run_job("new", changed)
+    concerned = readings.pop(changed)
+    await api.until(concerned.done)
+
+    assert set(concerned.result().each("Namespace")) == {changed}
+    (unconcerned,) = readings.values()
+    await still_waits(api)
+    await api.pass_time(unconcerned, 2)
+    assert (await unconcerned).json == []
+
+
 @pytest.mark.parametrize("namespace", ["team", "*"])
 @pytest.mark.parametrize("part", [{}, {"per_page": 5}, {"fields": "Name"}])
 async def test_a_filter_never_runs_on_an_allocation_that_its_caller_may_not_see(

@@ -7,7 +7,12 @@ from msgspec.structs import replace
 from nodestate.fsm.conditions import PROTECTED
 from nodestate.fsm.machine import check
 from nodestate.model.command import ExpireConditions
-from nodestate.model.conditions import ALERTS_MAX, SERVERS_SOURCE, TTL_NS_MAX
+from nodestate.model.conditions import (
+    ALERTS_MAX,
+    SERVERS_SOURCE,
+    TTL_NS_MAX,
+    UNREACHABLE,
+)
 from nodestate.model.node import CONDITIONS_MAX, Condition, NodeEvent
 from nodestate.model.outcome import RefusalCode
 from nodestate.model.text import Timestamp
@@ -172,6 +177,14 @@ def test_a_nodes_secret_changes_only_what_the_node_wrote(fields, version, is_pro
     assert (outcome == PROTECTED) is is_protected
     log.accept(report(healthy=True))
     assert not log.node().is_unhealthy
+
+
+def test_a_tokens_condition_named_unreachable_is_protected_like_any_other():
+    log = Ruled(1)
+    log.accept(report(name=UNREACHABLE, source="ping", is_by_token=True))
+    own = replace(report(name=UNREACHABLE, healthy=True), secret_sha256=SECRET)
+
+    assert log.apply(own).outcome == PROTECTED
 
 
 @pytest.mark.parametrize(("source", "is_healthy"), [("df", True), ("other", False)])

@@ -147,6 +147,17 @@ def test_no_report_ends_a_suspicion(foreign, version, is_new):
     assert log.node().condition("disk") is not None
 
 
+def test_a_suspected_nodes_other_conditions_still_follow_their_reports():
+    log = two_nodes()
+    log.accept(report("disk"))
+    log.accept(suspect(N1))
+    recovered = ConditionReport("disk", healthy=True)
+
+    log.accept(SetConditions(at_ns=START_NS, key=N1, reports=(recovered,)))
+
+    assert log.node().condition("disk").healthy
+
+
 @around(OWN_VERDICTS_VERSION)
 def test_a_nodes_own_report_is_not_refused_after_a_verdict(version, is_new):
     log = two_nodes(version)

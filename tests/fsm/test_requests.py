@@ -329,6 +329,10 @@ def test_a_restored_snapshot_of_another_cluster_expires_no_key():
     assert replica.key(2).is_repeat
 
 
+def test_a_state_without_a_version_has_expired_no_key():
+    assert requests.expired_keys_index(new_state(version=0)) == 0
+
+
 def test_before_version_4_a_key_expires_by_the_times_in_the_log():
     replica = Replica(version=3)
     replica.key(1)

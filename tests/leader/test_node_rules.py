@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
@@ -380,6 +381,28 @@ async def test_a_rule_that_fails_keeps_its_holds_and_harms_no_other(fleet):
     fleet.accept(DeleteNodeRule(at_ns=1, name="disk", seed=bytes(16)))
     await fleet.step(2)
     assert fleet.world.metrics.gauges["nodestate_leader_set_aside_records"]() == 0
+
+
+async def test_a_rule_that_is_deleted_amid_a_pass_is_skipped_without_an_error(
+    world, fleet, monkeypatch
+):
+    fleet.start()
+    fleet.rule("memory", condition="memory")
+    propose = world.proposer.propose
+
+    async def delete_the_next_rule(command, **options):
+        if isinstance(command, TakeRuleStep):
+            fleet.accept(DeleteNodeRule(at_ns=1, name="memory", seed=bytes(16)))
+        return await propose(command, **options)
+
+    monkeypatch.setattr(world.proposer, "propose", delete_the_next_rule)
+    fleet.tell(1)
+
+    with capture_logs() as lines:
+        assert await fleet.closed_after(1) == [1]
+
+    assert "memory" not in fleet.state.node_rules
+    assert [one for one in lines if one["log_level"] == "error"] == []
 
 
 async def test_a_node_whose_step_raises_harms_no_other(world, fleet, monkeypatch):

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.command import DeregisterJob, RaiseVersion
+from nodestate.model.job import job_text
 from nodestate.model.node import HostVolume
 from nodestate.model.versions import LATEST_VERSION, RESTORED_EARLY_JOBS_VERSION
 from tests.build import new_state
@@ -146,6 +147,24 @@ def test_only_version_8_notes_which_jobs_are_older_than_version_7(version, is_no
     )
 
 
+def test_a_version_of_a_job_that_is_not_stored_yet_is_not_of_0_3_0():
+    cluster = stored_by(6, job())
+    cluster.upgrade()
+
+    assert cluster.state.is_early_version(cluster.state.job(job().key))
+    assert not cluster.state.is_early_version(job())
+
+
+def test_only_a_job_created_before_the_noted_index_is_of_0_3_0():
+    cluster = stored_by(6, job())
+    cluster.upgrade()
+    state = cluster.state
+    other = job({"ID": "other"})
+
+    assert state.is_early(replace(other, create_index=state.later_fields_index - 1))
+    assert not state.is_early(replace(other, create_index=state.later_fields_index))
+
+
 # A restore into a cluster with a shorter log
 
 LONG_LOG = 5000
@@ -196,6 +215,37 @@ def test_a_restored_job_of_0_3_0_that_is_purged_and_run_again_is_a_new_job():
     cluster.register(job()).rest()
 
     assert early_ids(cluster.state) == {"daemon"}
+
+
+def noted_ids(state):
+    """Return the ids of the jobs that the last restore has noted as early."""
+    noted = state.settings["version"].early_jobs or {}
+    return {one.id for key, one in state.jobs.items() if job_text(key) in noted}
+
+
+def test_a_second_restore_drops_the_note_of_a_job_that_was_purged_and_run_again():
+    cluster = restored_from(with_a_long_log(8))
+    cluster.accept(DeregisterJob(at_ns=0, seed=SEED, key=job().key, is_purge=True))
+    cluster.register(job()).rest()
+
+    assert noted_ids(restored_from(cluster).state) == {"daemon"}
+
+
+def test_a_restore_notes_a_parent_of_0_3_0_and_none_of_its_children():
+    parent = job({"Type": "batch", "ParameterizedJob": {}})
+    saved = stored_by(6, parent)
+    saved.accept(dispatch(parent))
+
+    state = restored_from(saved).state
+
+    assert noted_ids(state) == {"job"}
+    assert len(early_ids(state)) == 2
+
+
+def test_a_restore_notes_the_jobs_of_a_snapshot_of_state_version_1():
+    cluster = restored_from(stored_by(1, job()))
+
+    assert noted_ids(cluster.state) == {"job"}
 
 
 @pytest.mark.parametrize("version", [6, 7, 8])

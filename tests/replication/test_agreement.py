@@ -352,6 +352,15 @@ async def test_memory_is_bounded(cluster):
         assert 0 < len(kept) <= KEPT_MAX
 
 
+async def test_a_verdict_is_compared_with_the_oldest_digests_that_are_kept(cluster):
+    for index in range(100, 100 + KEPT_MAX):
+        await cluster.apply(index, B=digests())
+
+    cluster["B"].agreement.on_verdict(DigestVerdict(100, digests(nodes="other")))
+
+    assert cluster["B"].is_stopped()
+
+
 async def test_one_server_cannot_push_out_the_reports_of_another(cluster):
     leader = cluster["A"].agreement
     leader.on_digest("B", StateDigest(100, digests()))

@@ -1,6 +1,7 @@
 """The cluster's time follows a majority of clocks, and no single one."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, strategies as st
@@ -106,6 +107,19 @@ async def test_a_majority_of_clocks_moves_the_time(cluster, by_s):
     await asyncio.sleep(POLL_S + 0.1)
 
     assert errors_s(cluster) == {by_s}
+
+
+@with_cluster()
+async def test_once_the_time_is_set_each_peer_is_asked_once_per_poll(cluster, leader):
+    await asyncio.sleep(SETTLE_S)
+    answers = leader.replica.peer_requests.plain_answers
+    answer = Mock(wraps=answers[CLOCK])
+    answers[CLOCK] = answer
+    peer_count = len(cluster.servers) - 1
+
+    await asyncio.sleep(5 * POLL_S)
+
+    assert answer.call_count == pytest.approx(5 * peer_count, abs=peer_count)
 
 
 @either_way

@@ -258,6 +258,16 @@ async def test_a_journal_that_is_blank_and_was_not_is_damage():
     assert (fault(disk).offset, fault(disk).was_durable) == (0, True)
 
 
+async def test_a_journal_that_lost_its_only_durable_record_is_damage():
+    disk = MemoryDisk()
+    await written(disk, entries(1, 1))
+    disk.put_file(FIRST, bytes(SEGMENT_BYTES))
+
+    reason = fault(disk).reason
+
+    assert reason == "the end is lost: position 0 is the last, but 1 was durable"
+
+
 async def test_a_torn_closing_mark_matters_to_nobody_once_the_next_segment_is_begun():
     disk = await long_journal()
     data = disk.read_file(FIRST)

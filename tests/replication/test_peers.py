@@ -201,6 +201,14 @@ async def test_a_member_of_another_cluster_is_an_error_with_advice(server):
     ]
 
 
+async def test_a_peers_refusal_is_logged_again_only_with_another_reason(server):
+    with capture_logs() as lines:
+        for reason in (OTHER_DIRECTORY, OTHER_DIRECTORY, NO_MEMBER):
+            server.peers.was_refused("B", reason)
+
+    assert [one["reason"] for one in lines] == [OTHER_DIRECTORY, NO_MEMBER]
+
+
 async def test_the_founder_forms_when_everyone_is_empty(empty):
     assert empty.peers.judge_hello(hello("B", formation=None)) == HelloRefusal(
         NOT_FORMED

@@ -146,6 +146,24 @@ async def test_a_directory_of_an_earlier_release_waits_for_a_leader(
 
 
 @with_cluster(3)
+async def test_seeming_caught_up_ends_no_recovery_while_the_states_age_is_unknown(
+    cluster, leader, follower
+):
+    """A deposed leader can make a follower seem caught up, but cannot tell it the age."""
+    index = await served_by(follower, leader)
+    cluster.kill(follower.server_id, has_power_loss=False)
+    cluster.disks[follower.server_id].remove_file(APPLIED_FILE)
+    replica = await restart_alone(cluster, follower)
+
+    replica.engine.is_caught_up = lambda: True
+    await until(replica.is_caught_up)
+
+    assert replica.recovery() is Recovery.NO_MARK
+    del replica.engine.is_caught_up
+    await assert_recovers_with_its_peers(cluster, replica, index)
+
+
+@with_cluster(3)
 async def test_an_emptied_server_waits_for_a_leader(cluster, leader, follower):
     index = await served_by(follower, leader)
     cluster.kill(follower.server_id, has_power_loss=False)

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from nodestate.errors import (
     FormationError,
     JournalError,
     OutcomeUnknownError,
+    StateDisagreementError,
 )
 from nodestate.model.command import CollectGarbage, SeenNode
 from nodestate.model.node import NodeKey, NodeStatus
@@ -22,6 +24,7 @@ from nodestate.ports import Role
 from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import (
     AppendReply,
+    DigestVerdict,
     Proposal,
     SnapshotReply,
     StateDigest,
@@ -218,6 +221,35 @@ async def test_an_error_while_applying_stops_every_server_at_that_entry(
     indexes = {s.replica.applied_index() for s in servers(cluster)}
     assert len(indexes) == 1
     assert all(isinstance(s.spawner.error, JournalError) for s in servers(cluster))
+
+
+@with_cluster()
+async def test_a_server_whose_state_is_not_the_majoritys_stops(leader, follower):
+    replica = follower.replica
+    agreement = replica._agreement
+    index = replica.applied_index()
+    agreement.on_applied_index(index, replica.state())
+    await until(lambda: index in agreement._own)
+    majority = tuple((table, b"other") for table, _ in agreement._own[index])
+
+    replica.on_message(leader.server_id, DigestVerdict(index, majority))
+
+    await until(lambda: follower.spawner.error is not None, timeout_s=1)
+    assert isinstance(follower.spawner.error, StateDisagreementError)
+
+
+@with_cluster()
+async def test_a_new_connection_causes_a_tick_without_waiting_for_the_timer(
+    leader, follower
+):
+    await settle()
+    engine = leader.replica.engine
+    engine.tick = Mock(wraps=engine.tick)
+
+    leader.replica.on_connected(follower.server_id)
+    await settle()
+
+    assert engine.tick.called
 
 
 @with_cluster()

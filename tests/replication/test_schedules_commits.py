@@ -84,6 +84,16 @@ def test_a_consistent_read_does_not_wait(cluster, a, streak):
     assert confirmed == [cluster["B"].engine.applied_index()]
 
 
+def test_a_proposal_that_a_follower_can_be_sent_asks_for_a_tick(cluster, a):
+    cluster.settle()
+    a.tick()
+    assert not a.is_woken
+
+    a.propose("v")
+
+    assert a.is_woken
+
+
 def test_the_leaders_own_sync_asks_for_a_tick_only_if_it_can_commit(cluster, a):
     a.propose("first")
     a.tick()
