@@ -85,8 +85,8 @@ class _Socket(Connection):
     def _note_ping(self, value: int) -> None:
         """Note a server's ping, whose `value` says when the next ping is due.
 
-        If it also says that the leader took the previous answer for a heartbeat, the agent counts
-        its TTL from the time of that answer.
+        If `value` also says that the leader took the answer to the previous ping for a heartbeat,
+        the agent counts its TTL from the time of that answer.
         """
         ping = Ping.of(value)
         if ping.is_counted:

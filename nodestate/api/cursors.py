@@ -57,10 +57,11 @@ async def read_since(
     selection: Selection,
     encode: Callable[[Any], bytes] | None,
 ) -> Reply:
-    """Answer with the rows that changed since the cursor, or the whole list if that is unknown.
+    """Answer with the rows changed since the cursor; with all rows if the changes are unknown.
 
     With `index` or a `wait` above 0, the read first waits for a change after the cursor. Raises
-    `RequestError` for a malformed cursor, and if the request asks for a page or for the past.
+    `RequestError` for a malformed cursor, and for `per_page`, `next_token`, `at` or `at_index`.
+    See `_index_of_cursor` and `ListChanges.wait` for the errors of waiting.
 
     Use this only for a list of which a caller may see either all rows or none.
     """
@@ -126,9 +127,10 @@ async def read_since(
 async def _index_of_cursor(call: HttpCall, view: View[Any], digest: str) -> int:
     """Return the index in the request's cursor, or -1 if the reader needs the whole list.
 
-    The result is -1 for `since=0`, and for a cursor of another cluster or other parameters. If
-    the cursor is ahead of this server, the server first catches up with the leader; a cursor that
-    is still ahead gives -1 too. A malformed cursor raises `RequestError`.
+    The result is -1 for `since=0`, and for a cursor of another cluster or other parameters. If the
+    cursor is ahead of this server, the server first catches up with the leader; a cursor that is
+    still ahead gives -1 too. A malformed cursor raises `RequestError`, and a failure to catch up
+    `NoLeaderError`.
     """
     text = call.query["since"] or FIRST
     current_state = call.services.view.state

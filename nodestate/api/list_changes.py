@@ -119,7 +119,8 @@ class ListChanges:
     async def wait(self, options: ReadOptions, keys: list[WatchKey]) -> None:
         """Return when the reader's list or rights have changed, or the wait is over.
 
-        It also returns if the changes since `index` are not remembered.
+        It also returns if the changes since `index` are not remembered. Raises the errors of
+        `wait_until`, for example if the reader has lost the permission to read.
         """
         logs = self.call.services.change_logs
         more_tables = self.view.also_reads(logs.state)

@@ -39,7 +39,8 @@ async def admit(
 ) -> None:
     """Propose that these nodes be admitted, each only if it still has the given secret.
 
-    The command also brings a key to sign tasks' tokens, which is used if the state has none.
+    The command also brings a key to sign tasks' tokens, which is used if the state has none. A
+    refusal raises `ProblemError`; proposing may raise `NoLeaderError` or `OutcomeUnknownError`.
     """
     command = AdmitAgents(
         secrets_sha256=secrets_sha256,
@@ -57,10 +58,13 @@ async def admit(
 async def with_true_identity(caller: Caller, sent: Registration) -> Registration:
     """Return a registration that lists the feature `identity` only if the node gets tokens.
 
-    A caller with a management token can read every variable anyway, so its node is marked as an
-    agent's, as over RPC. A node that is neither admitted nor joining with a join token loses
-    the feature. Otherwise the scheduler, which reads only the node's record, would place tasks
-    there that wait for their tokens for ever.
+    A registration without the feature, or with `is_agent`, is returned unchanged. A caller with
+    management rights gets `is_agent` set, as over RPC: it can read every variable anyway.
+
+    For other callers, the node loses the feature unless it is admitted, or is new and brings a
+    join token. The scheduler reads only the node's record, and would place tasks there that wait
+    for their tokens for ever. For a node that is not admitted, this server first catches up with
+    the leader, or raises `NoLeaderError`.
     """
     node = sent.node
     view = caller.services.view
@@ -117,9 +121,10 @@ async def task_tokens(
     """Return the tokens of an allocation's tasks by task name, for the agent of its node.
 
     A node that is not admitted yet is admitted first if the caller `joins_as_agent`, or if ACLs
-    are off. The result is empty if the allocation's task group is unknown, or nothing can sign
-    its tokens. Raises `ProblemError` if the state's version is too old, the node is unknown or
-    has another secret, the allocation is not on the node, or the node is still not admitted.
+    are off. The result is empty if the allocation's task group is unknown, or nothing can sign its
+    tokens. Raises `ProblemError` if the state's version is too old, the node is unknown or has
+    another secret, the allocation is not on the node, or the node is still not admitted. Catching
+    up with the leader may raise `NoLeaderError`, and `admit` also `OutcomeUnknownError`.
     """
     services = caller.services
     key = caller.node_key()

@@ -148,8 +148,8 @@ async def register(
 
     The TTL is 0 if the node is down. `is_restart` says that the agent has just started, even if
     its node has stayed ready. `join_secret` is a join token's secret, with which a caller may add
-    a node without other rights. Raises `RequestError` for a missing or invalid node, and
-    `ProblemError` if the registration is refused.
+    a node without other rights. Raises `RequestError` for a missing or invalid node,
+    `ProblemError` if the registration is refused, and the other errors of `Caller.propose`.
     """
     if sent is None:
         raise RequestError("missing node for client registration")
@@ -203,7 +203,8 @@ async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegist
     """Register nodes in one log entry; each is accepted or refused on its own.
 
     An invalid or refused node raises nothing: its result has the error. If no node is valid, or
-    this server can refuse them all itself, no entry is written and the index is 0.
+    this server can refuse them all itself, no entry is written and the index is 0. The errors of
+    `Caller.propose` are raised for the whole batch.
     """
     judged = [_registration_or_error(caller, node) for node in sent]
     good = tuple(one for one in judged if isinstance(one, Registration))
@@ -471,9 +472,10 @@ def _status(word: str) -> NodeStatus:
 async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     """Pass a heartbeat to the leader, and return the answer with the new TTL.
 
-    The answer's index is 0 unless the heartbeat changed the node. A refusal, as for an unknown
-    node or a wrong secret, raises `ProblemError`. See `_ask_until_answered` for the errors if the
-    leader does not answer.
+    The answer's index is 0 unless the heartbeat changed the node. An invalid status, or a missing
+    or malformed id or secret, raises `RequestError`. A refusal, as for an unknown node or a wrong
+    secret, raises `ProblemError`. See `_ask_until_answered` for the errors if the leader does not
+    answer.
     """
     caller.check_id_given()
     services = caller.services
@@ -575,8 +577,9 @@ async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatA
 async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
     """Add events to a node's history.
 
-    Raises `RequestError` if there are no events or one is too large, and `ProblemError` for an
-    unknown node or a wrong secret.
+    Raises `RequestError` if there are no events, one is too large, or the node's id or secret is
+    missing or malformed. Raises `ProblemError` for an unknown node or a wrong secret, and the
+    other errors of `Caller.propose`.
     """
     key = caller.node_key()
     command = EmitNodeEvents(
@@ -607,7 +610,7 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 
 
 async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
-    """Return the error to raise: a 403 or 404 becomes "wrong secret" if nodes are hidden.
+    """Return `error`, but "wrong secret" for a 403 or 404 unless the caller `may_know_nodes`.
 
     A caller that may not read nodes must not learn whether a node exists. As a result, the
     agent of a purged node is told to register again only if the agent has a token.
@@ -666,7 +669,8 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
 
     An allocation over the size limits is cut to fit instead of refused, and a node event says so.
     Raises `RequestError` for an empty or invalid report, and `ProblemError` for too many
-    allocations, an unknown node or a wrong secret.
+    allocations, an unknown node or a wrong secret. The other errors of `Caller.propose` are raised
+    too.
     """
     reported, cut = report_of(caller, sent)
     command = ReportAllocations(
@@ -696,7 +700,7 @@ def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, 
     """Validate a report and return it in the form for the log, or raise `RequestError`.
 
     The second value is empty unless an allocation was cut to the size limits. Then it has the
-    details for `note_cut`.
+    details for `note_cut`. Too many allocations raise `ProblemError`.
     """
     key = caller.node_key()
     secret_sha256 = proof(caller, sent.secret_id)

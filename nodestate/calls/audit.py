@@ -234,7 +234,7 @@ class AuditLog:
         return NOT_WRITTEN if is_blocked and self.is_enforced else None
 
     def takes(self, audit: Audit, status: int, *, is_write: bool) -> bool:
-        """Say whether an answer gets an audit line."""
+        """Say whether an answer gets an audit line, by the rules that `Audit` describes."""
         if self._takes_all or status == FORBIDDEN_STATUS:
             return True
         if audit is Audit.ROUTINE:
@@ -242,7 +242,11 @@ class AuditLog:
         return is_write or audit is Audit.SECRETS
 
     def take(self, entry: Entry) -> None:
-        """Complete an entry and queue its line, or count it as lost if the queue takes no more."""
+        """Queue an entry's line, or count it as lost if the queue is full or the log is closed.
+
+        A queued entry is changed in place: `time`, `server` and `allowed` are set, and long texts
+        are cut.
+        """
         if self._is_closed or len(self._lines) >= LINES_MAX:
             self._lost.add()
             return

@@ -52,8 +52,9 @@ async def authorize(call: Caller, need: Need) -> None:
 
     A refusal is checked again after trying to catch up with the leader. A granted permission is
     checked again after catching up if the need is exclusive, or if an agent writes with only its
-    node's SecretID; a `?stale` read skips that. The first use of the token of
-    `acl_bootstrap_sha256` bootstraps the ACLs, and so writes a log entry.
+    node's SecretID; a `?stale` read skips that, and for any other request a failure to catch up
+    raises `NoLeaderError`. The first use of the token of `acl_bootstrap_sha256` bootstraps the
+    ACLs, and so writes a log entry.
     """
     try:
         call.permit(need)
@@ -213,9 +214,10 @@ async def make_current(call: Caller) -> None:
 async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) -> bool:
     """Say whether this server can refuse a wrong node secret itself, without a log entry.
 
-    That requires that ACLs are on, and that `is_refused` still holds after catching up with the
-    leader. A request whose idempotency key was used before is never refused here: it must get
-    the outcome of its first attempt from the state machine.
+    That requires that ACLs are on, and that `is_refused` holds before and after catching up with
+    the leader; if catching up fails, the answer is `False`. A request whose idempotency key was
+    used before is never refused here: it must get the outcome of its first attempt from the state
+    machine.
     """
     services = call.services
     if not services.config.acl_enabled or not is_refused(services.view.state()):

@@ -307,7 +307,7 @@ class Caller(ABC):
         """Set the callback for a disconnect; `None` removes it."""
 
     def requires_leader(self) -> bool:
-        """Say whether a blocking read fails as soon as this server's replica is not fresh."""
+        """Say whether the request asks that a blocking read fail once the replica is not fresh."""
         return False
 
     def idempotency(self) -> IdempotencyKey | None:
@@ -485,7 +485,7 @@ class Caller(ABC):
         self.started_at_s = self.services.clock.monotonic_s()
 
     def is_out_of_time(self) -> bool:
-        """Say whether a request that needs the leader has waited long enough."""
+        """Say whether the request's deadline is at most `DEADLINE_S_MIN` away, or has passed."""
         return self.remaining_s() <= DEADLINE_S_MIN
 
     async def wait_for_leader(self) -> None:
@@ -515,9 +515,9 @@ class Caller(ABC):
         """Propose a command, and return its outcome; a refusal raises `ProblemError`.
 
         If the caller's token or policies changed meanwhile, the permission is checked again and
-        the command proposed again. Too many writes under way raise `ProblemError` too. After a
-        `NoLeaderError` nothing was changed; after an `OutcomeUnknownError` the command may have
-        been applied.
+        the command proposed again; that check may raise `PermissionDeniedError`. Too many writes
+        under way raise `ProblemError` too. After a `NoLeaderError` nothing was changed; after an
+        `OutcomeUnknownError` the command may have been applied.
         """
         services = self.services
         limit = services.config.proposals_max
@@ -603,7 +603,8 @@ UNKNOWN: Final = "unknown"
 def caller_of(call: Caller) -> str:
     """Return a token's accessor, `client:` and a node's id, `anonymous` or `unknown`.
 
-    Without ACLs tokens are ignored, and every caller is anonymous.
+    A caller without a token is `anonymous`, and one with an invalid token `unknown`. Without ACLs
+    tokens are ignored, and every caller is anonymous.
     """
     services = call.services
     secret = call.token() if services.config.acl_enabled else ""
@@ -618,7 +619,7 @@ def caller_of(call: Caller) -> str:
 
 
 def client_of(call: Caller) -> str:
-    """Return the key of per-client limits: the caller, or else the address.
+    """Return the key of per-client limits: `caller_of`, or the address if anonymous or unknown.
 
     A request with an invalid token counts for its address, so guessing tokens is limited too.
     """

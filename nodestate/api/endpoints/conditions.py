@@ -132,7 +132,9 @@ async def _write(call: HttpCall, report: ConditionReport) -> Reply:
 async def _is_change(call: HttpCall, command: SetConditions) -> bool:
     """Say whether the command would change the state, and so needs a log entry.
 
-    If the state machine would refuse the command, raise that refusal without a log entry.
+    If the state machine would refuse the command, raise that refusal without a log entry. Before a
+    refusal or `False`, this server catches up with the leader and checks the caller's permission
+    again; either step may raise.
     """
     view = call.services.view
     decided = decide_set_conditions(view.state(), command, 0)

@@ -94,8 +94,9 @@ on every unrelated write.
 async def read_drain(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/drain`: show the progress of the node's drain.
 
-    If the node is not draining, or the query has settings for a drain, the answer shows what such
-    a drain would do. Nothing is changed.
+    If the node is not draining, the answer shows what a drain with default settings would do. The
+    parameters `deadline`, `ignore_system_jobs` and `start_first` replace the default or running
+    drain's settings in the answer. Nothing is changed.
     """
     options = call.read_options()
     await wait_until_fresh(call, options)
@@ -202,7 +203,7 @@ def _job_keys(state: State, key: NodeKey) -> dict[JobKey, None]:
 
 
 def _watch_keys(state: State, key: NodeKey) -> Iterator[WatchKey]:
-    """Yield the watch keys of all records in the drain's view, except the node itself.
+    """Yield the watch keys of the node's allocations, and its jobs' allocations and evaluations.
 
     A job that is new on the node wakes the reader through the node's allocations, and a new
     version of a job through the job's evaluations.
@@ -214,9 +215,9 @@ def _watch_keys(state: State, key: NodeKey) -> Iterator[WatchKey]:
 
 
 def _index(state: State) -> int:
-    """Return the highest index of the tables that a drain's view is made from; never 0.
+    """Return the highest index of the tables of nodes, allocations and evaluations; never 0.
 
-    Deletions and other nodes' drains affect the view too. An index taken from the view's own
+    Deletions and other nodes' drains affect a drain's view too. An index taken from the view's own
     records would miss those changes, and could fall.
     """
     tables = NODES, ALLOCATIONS, EVALUATIONS
@@ -286,7 +287,7 @@ def _redacted(group: GroupShown) -> GroupShown:
 def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
     """Describe an instance that has left the node and does not serve again yet.
 
-    Its names, ids and cause of failure are left out unless the caller may read its job.
+    A caller that may not read its job sees only what it lacks, and its newest allocation's node.
     """
     moved = missing.moved
     newest = missing.newest or Allocation()
@@ -468,7 +469,8 @@ def _verdict_shown(call: HttpCall, verdict: Verdict) -> VerdictShown:
 def _prospect_shown(call: HttpCall, state: State, prospect: Prospect) -> ProspectShown:
     """Describe what would become of one allocation.
 
-    Its names and the reasons are left out unless the caller may read its job.
+    Its id, names, job type, `reason` and `left_behind` are left out unless the caller may read its
+    job. The nodes are always shown.
     """
     allocation, fate, leaves, successor, failure = prospect
     shown = ProspectShown(

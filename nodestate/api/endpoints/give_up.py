@@ -107,8 +107,9 @@ def _keys_in_query(call: HttpCall, state: State) -> set[NodeKey]:
 def _keys_without_list(call: HttpCall, state: State, body: bytes) -> list[NodeKey]:
     """Return the nodes to give up for a request without `node_id` or a list in `NodeIDs`.
 
-    These are all nodes in doubt, unless the request seems to choose nodes in an unsupported way.
-    Then the result is empty, and the caller gets a warning.
+    These are all nodes in doubt, unless the name of a parameter or of another key in the body
+    matches `_SELECTOR`, or the query or the body contains a known node's whole id. Then the result
+    is empty, and the caller gets a warning.
 
     Giving up replaces work that may still run, so `?node=…` must not be taken for "all". Nor is
     it taken for that one node: under an unknown name such as `except`, an id may mean the

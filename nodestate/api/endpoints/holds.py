@@ -110,8 +110,9 @@ async def follow_shutdown(call: HttpCall) -> Reply:
 
     A request with neither a deadline nor a wait means that the machine is back, and releases the
     hold. The agent repeats its request to learn whether to keep waiting; a repeat writes nothing.
-    Nor does a request with other values change the hold, unless that is left over from an earlier
-    shutdown. Without a deadline there is no drain, and the agent is never told to wait.
+    An existing hold stays as it is even if the values differ. It is replaced only if it is left
+    over: the node went down under that hold, and is up again. Without a deadline there is no
+    drain, and the agent is never told to wait.
     """
     sent = await call.decoded(ShutdownSent)
     if (sent.wait or 0) < 0:
@@ -159,8 +160,9 @@ async def follow_shutdown(call: HttpCall) -> Reply:
 async def _gains_by_waiting(call: HttpCall, now_ns: int, drain: DrainStrategy) -> bool:
     """Say whether more work would move or end if the agent delayed its shutdown.
 
-    If the node keeps its work until it returns, an allocation moves only if it finds room. Then
-    waiting helps only if an allocation is leaving already, or another node has room for one.
+    That needs a group in the drain's `advancing`. If the node keeps its work until it returns
+    (`is_awaited`), an allocation of such a group must also be leaving already, or have room on
+    another node.
     """
     state = call.services.view.state()
     key = call.node_key()

@@ -348,8 +348,8 @@ async def write_node(
 ) -> Reply:
     """Propose a change of the node in the path, and return the reply.
 
-    If `cas` fails, the reply is a 409 with the node as it is now. Any other refusal raises
-    `ProblemError`.
+    If `cas` fails, the reply is a 409 with the node as it is now. Any other error of
+    `Caller.propose` is raised.
     """
     try:
         accepted = await call.propose(command)
