@@ -45,7 +45,7 @@ async def changed_names(
 
     The list may be empty: the wait also ends at its timeout and when the caller's permissions
     change, and without names there is no wait. With ACLs enabled, raises a 403 if the node has
-    not joined as an agent.
+    not joined as an agent. Other errors are those of `wait_until_fresh` and `wait_until`.
     """
     backend = caller.services
     key = caller.node_key()

@@ -253,7 +253,7 @@ def interest_in(
 
 
 def check_instance(instance: ServiceInstance) -> None:
-    """Raise `RequestError` if an agent's instance cannot be registered."""
+    """Raise `RequestError` if an agent's instance is too large or has an `instance_fault`."""
     check_sizes(instance, "Services", names=("service_name", "address", "alloc_id"))
     if fault := instance_fault(instance):
         raise RequestError(fault)
@@ -270,7 +270,8 @@ async def update(
 
     The instances must have passed `check_instance`. Each allocation in `replaced_ids` loses
     every instance that is not in `instances`. Before `SERVICE_HEALTH_VERSION`, instances of
-    provider `consul` are dropped without an error. A wrong `secret` raises `ProblemError`.
+    provider `consul` are dropped without an error. A wrong `secret` raises `ProblemError`; other
+    errors are those of `Caller.propose`.
 
     If the state version has no service registry yet, this writes nothing and returns 0. An
     error would make the agent fail the allocation. The agent registers its instances again once

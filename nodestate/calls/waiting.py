@@ -85,7 +85,11 @@ async def wait_until_linearizable(services: Backend, *, deadline_s: float) -> No
 
 
 def is_fresh(services: Backend) -> bool:
-    """Say whether the replica is recent enough to answer for the cluster."""
+    """Say whether the replica is recent enough to answer for the cluster.
+
+    Its `last_contact_s` must be at most `read_staleness_max_s`, and it must have caught up once
+    since its start.
+    """
     contact_s = services.leadership.status().last_contact_s
     if contact_s is None or contact_s > services.config.read_staleness_max_s:
         return False

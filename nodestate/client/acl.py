@@ -149,7 +149,11 @@ class Acl(Part):
     async def update_token(
         self, spec: TokenSpec, *, idempotency_key: str = ""
     ) -> Token:
-        """Update the token named by `spec.accessor_id`."""
+        """Update the token named by `spec.accessor_id`.
+
+        The name, type, policies and roles are all replaced by those of `spec`. Changing
+        `is_global` or `expiration_ttl` raises `ResponseError`.
+        """
         path = path_of("acl", "token", spec.accessor_id)
         return await self._calls.write(path, _sent(spec), Token, idempotency_key)
 
@@ -200,12 +204,18 @@ class Acl(Part):
     async def update_role(
         self, spec: RoleSpec, *, idempotency_key: str = ""
     ) -> ACLRole:
-        """Update the role named by `spec.id`."""
+        """Update the role named by `spec.id`.
+
+        The name, description and policies are all replaced by those of `spec`.
+        """
         path = path_of("acl", "role", spec.id)
         return await self._calls.write(path, spec, ACLRole, idempotency_key)
 
     async def delete_role(self, role_id: str, *, idempotency_key: str = "") -> None:
-        """Delete a role; tokens keep a dangling link to it."""
+        """Delete a role; tokens keep a dangling link to it.
+
+        An unknown `role_id` raises `ResponseError`.
+        """
         await self._delete("role", role_id, idempotency_key)
 
     async def _delete(self, noun: str, name: str, key: str) -> None:

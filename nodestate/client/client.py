@@ -70,10 +70,10 @@ class Client:
         no effect. `on_attempt` is called after each attempt, with the server's address and
         the error or `None`; not for streams and WebSockets.
 
-        With `stale`, every read is answered even without a leader. With `past`, reads show
-        the state at that query's `at` or `at_index`. The history records `reason` with every
-        write. With `cluster_id`, an address counts as unreachable unless a server of that
-        cluster answers there.
+        With `stale`, reads ask for an answer even without a leader; this overrides a query's
+        `consistent`. With `past`, reads show the state at that query's `at` or `at_index`. The
+        history records `reason` with every write. With `cluster_id`, an address counts as
+        unreachable unless a server of that cluster answers there.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         headers[INDEX_CLUSTER_HEADER] = "*"  # asks servers to name their cluster

@@ -229,7 +229,8 @@ class Connections:
         """Send once and return the response, whatever its status.
 
         `timeout_s` limits each silence, not the total time. Without a response, raises
-        `OutcomeUnknownError` if a write may have been applied, else `UnreachableError`.
+        `OutcomeUnknownError` if the request may have been sent and is not `Repeat.HARMLESS`,
+        else `UnreachableError`. A response from the wrong cluster raises as in `_ask`.
         """
         url = self._url(address, request)
         silence_s = request.timeout_s + request.wait_s
@@ -247,7 +248,7 @@ class Connections:
     async def stream(
         self, address: str, request: Request, when_broken: Callable[[], None]
     ) -> "Stream":
-        """Open a streaming response of any status, or raise `UnreachableError`.
+        """Open a streaming response of any status; errors are those of `send`.
 
         `timeout_s` limits the silence between chunks. `when_broken` is called if the
         connection breaks later.
@@ -275,7 +276,9 @@ class Connections:
     ) -> aiohttp.ClientWebSocketResponse:
         """Open a WebSocket, which is pinged after `timeout_s` of silence.
 
-        Raises `ResponseError` if the server refuses, or `UnreachableError`.
+        Raises `ResponseError` if the server refuses. Without a response, raises
+        `OutcomeUnknownError` if the request may have been sent and is not `Repeat.HARMLESS`,
+        else `UnreachableError`.
         """
         assert self._socket_session is not None, "the client is open"
         url = self._url(address, request)

@@ -110,7 +110,8 @@ class _Cursor:
     async def follow(self) -> AsyncGenerator[EventsStreamed, None]:
         """Yield entries for ever, connecting again whenever a connection ends.
 
-        Raises `UnreachableError` if a connection fails or ends before its first line.
+        Raises `UnreachableError` if a connection fails or ends before its first line, and
+        `ResponseError` for an error status or a line that is undecodable or too long.
         """
         while True:
             has_begun = False

@@ -22,8 +22,8 @@ _KEY: Final = re.compile(rb"[A-Za-z0-9+/]{43}=")
 def read_keyring(path: Path) -> bytes:
     """Return a keyring file's keys, one per line; `TextError` if unreadable or no keyring.
 
-    Words that are no keys are dropped. A file with the text `NO_KEYS` gives `b""`; any other
-    file without a key counts as no keyring.
+    Words that are no keys are dropped. A file with only the text `NO_KEYS` gives `b""`; any
+    other file without a key counts as no keyring.
     """
     try:
         content = _beginning(path)
@@ -41,8 +41,9 @@ def add_to_keyring(path: Path, keys: bytes) -> None:
     """Add keys to a keyring file, and keep its existing keys, which older snapshots may need.
 
     A missing file is created, and gets the text `NO_KEYS` if there are no keys. Raises
-    `TextError`, and leaves the file alone, if it is too long or has a line with anything
-    but keys or that text. Such a line may be a mistyped key, which would otherwise be lost.
+    `TextError`, and leaves the file alone, if it is too long or has a line with anything but
+    keys or that text. Such a line may be a mistyped key, which would otherwise be lost. An
+    `OSError` is raised as `TextError` too.
     """
     try:
         before = _beginning(path) if path.is_file() else b""

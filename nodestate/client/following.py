@@ -165,7 +165,11 @@ class _ListReader:
         return _Answer(await reading.answer(), since, asked_at_s)
 
     async def _leave_server(self, address: str, reason: str) -> None:
-        """Warn, switch to the next server and pause; or raise if all are too old."""
+        """Warn, switch to the next server and pause.
+
+        Unless `waits_for_upgrade`, raise `ResponseError` instead once `reason` has been
+        `TOO_OLD` as often as the client has addresses.
+        """
         # One old server is no reason to give up: during an upgrade the next may be newer.
         if reason == TOO_OLD:
             self._too_old_count += 1
@@ -246,7 +250,8 @@ class FollowedNodes(NodeMapping):
     def changes(self) -> AsyncIterator[tuple[Node | None, Node | None]]:
         """Yield `(old, new)` for each node that changes, with `None` for an absent node.
 
-        The nodes that are already in the cache come first, as `(None, node)`.
+        The nodes that are already in the cache come first, as `(None, node)`. A node's unread
+        changes are merged into one pair, or into none if they cancel out.
         """
         return Changes(self, self._cache)
 
@@ -254,7 +259,8 @@ class FollowedNodes(NodeMapping):
         """Return once the cache shows the write with this index; with 0, all writes so far.
 
         Raises `UnreachableError` if that takes longer than `wait_s`, and `RuntimeError` after
-        the `with` block has ended.
+        the `with` block has ended. Raises `ResponseError` if a server refuses this read, or has
+        refused an earlier update.
         """
         if self._has_ended():
             raise RuntimeError("the block of this `follow()` has ended")

@@ -96,7 +96,10 @@ class NodeRules(Part):
     async def set_budget(
         self, *, nodes: int = 0, percent: int = 0, idempotency_key: str = ""
     ) -> None:
-        """Limit the nodes that all rules together keep closed; 0 is no limit."""
+        """Limit the nodes that all rules together keep closed; 0 is no limit.
+
+        `percent` is a share of the nodes. If both limits are given, the lower one counts.
+        """
         body = Budget(nodes=nodes, percent=percent)
         await self._calls.change(
             path_of("node-rules", "budget"), body, key=idempotency_key

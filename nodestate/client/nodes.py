@@ -143,7 +143,8 @@ class Nodes(Part):
     ) -> FollowedNodes:
         """Return a context manager that keeps a local cache of whole nodes up to date.
 
-        Entering it waits up to `wait_s` for the first list, and then raises `UnreachableError`.
+        Entering it waits for the first list. It raises `UnreachableError` if none comes within
+        `wait_s`, and `ResponseError` if a server refuses or the servers are too old.
         """
         return FollowedNodes(self._calls, {"filter": filter, "prefix": prefix}, wait_s)
 
@@ -319,7 +320,11 @@ class Nodes(Part):
         return await self._report("DELETE", node_id, name, None, secret_id)
 
     async def evaluate(self, node_id: str, *, idempotency_key: str = "") -> NodeWritten:
-        """Create evaluations for the jobs that concern a node."""
+        """Create evaluations for the jobs that concern a node.
+
+        These are the jobs with an unfinished allocation on the node, and the system jobs that
+        are not stopped and want the node's pool and datacenter.
+        """
         path = await self._path(node_id, "evaluate")
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
@@ -538,7 +543,8 @@ class Agents(Part):
         """Read a node's full allocations, each decoded as `kind`.
 
         With `since`, which is "0" or the last answer's `cursor`, the answer may list only the
-        changes. It is not compressed, because it is small, frequent, and has only one reader.
+        changes. With or without `since`, it is not compressed: it is small, frequent, and has
+        only one reader.
         """
         path = path_of("node", node_id, "allocations")
         headers = _blocking_headers(secret_id) | {"Accept-Encoding": "identity"}
@@ -603,6 +609,7 @@ class Agents(Part):
         """Wait up to `wait_s` for changes of services, and return those that may have changed.
 
         `names` maps each `NAMESPACE.SERVICE` to the index of the last answer about it, or to 0.
+        A bare `NAMESPACE` asks for its list of services.
         """
         reply = await self._calls.change(
             path_of("node", node_id, "service-lookup"),
@@ -661,7 +668,10 @@ class Agents(Part):
     async def connect(
         self, node_id: str, secret_id: str
     ) -> aiohttp.ClientWebSocketResponse:
-        """Open the WebSocket in which servers call the agent; the caller closes it."""
+        """Open the WebSocket in which servers call the agent; the caller closes it.
+
+        Only the client's current server is tried, once.
+        """
         request = Request(
             method="GET",
             path=path_of("node", node_id, "connect"),

@@ -172,7 +172,10 @@ class Operator(Part):
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
 
     async def reconcile_summaries(self) -> None:
-        """Do nothing, as job summaries are always current; kept for compatibility."""
+        """Do nothing, as job summaries are always current; kept for compatibility.
+
+        The request is sent all the same, and may fail like any other.
+        """
         path = path_of("system", "reconcile", "summaries")
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
 
@@ -220,8 +223,9 @@ class Operator(Part):
         management token. They are added to the file if `keyring` is a path, and passed to it if
         it is a function.
 
-        Raises `ResponseError` if the snapshot is damaged or does not match its digest. After any
-        error, discard what was written.
+        Raises `ResponseError` if the snapshot is damaged or does not match its digest, and
+        `TextError` if the keys cannot be added to the file. After any error, discard what was
+        written.
         """
         staleness = Query(stale=stale).parameters()
         request = Request(
@@ -278,7 +282,7 @@ class Operator(Part):
         cluster raises `ResponseError` with status 412.
 
         The snapshot's file is read twice, first for its digest. Raises `OSError` if it cannot be
-        read.
+        read, and `TextError` if the keyring's file cannot be read or is no keyring.
         """
         keys = files.read_keyring(keyring) if isinstance(keyring, Path) else keyring
         parameters = written_out(force=force, same_cluster=same_cluster)

@@ -19,7 +19,10 @@ class Services(Part):
         return self._calls.read(path_of("services"), Listed, query)
 
     def failing(self, query: Query = NOW) -> Reading[Failing]:
-        """Count the instances that fail a check or are disconnected, by job and service."""
+        """Count the instances that fail a check or are disconnected, by job and service.
+
+        An instance counts if its health is warning, critical, disconnected or unreachable.
+        """
         return self._calls.read(path_of("services", "failing"), Failing, query)
 
     def read(

@@ -187,8 +187,9 @@ class LoopThread:
     def run(self, awaitable: Awaitable[T]) -> T:
         """Run an awaitable and return its result.
 
-        If the caller is interrupted, the awaitable is cancelled before the exception
-        propagates. Raises `RuntimeError` if `stop` comes first.
+        If the caller is interrupted, the awaitable is cancelled before the exception propagates.
+        Raises `RuntimeError` after `stop`, if `stop` cancels the awaitable, or in a process that
+        was forked while the thread ran.
         """
         call = _Call(awaitable)
         try:
@@ -334,7 +335,10 @@ class SyncRead(Generic[P, T]):
         return self._loop.run(self._reading(*args, **kwargs).answer())
 
     def watch(self, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        """Yield the value now, and again whenever it has changed."""
+        """Yield the value now, and again whenever it has changed.
+
+        A change is a higher index, so a value may equal the one before.
+        """
         return Iterating(self._loop, self._reading(*args, **kwargs).watch())
 
     @property
@@ -396,7 +400,10 @@ class SyncLock:
         return self._lock.remaining_s
 
     def wait_until_lost(self, timeout_s: float | None = None) -> bool:
-        """Block until the lock is lost or `timeout_s` has passed; return whether it is lost."""
+        """Block until the lock is lost or `timeout_s` has passed; return whether it is lost.
+
+        A lock that was released, or never acquired, counts as lost.
+        """
         if self.is_held:
             self._ended.wait(timeout_s)
         return not self.is_held

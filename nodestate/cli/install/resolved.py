@@ -56,7 +56,7 @@ def _remove_link() -> None:
 def configure(agent: Session, *, is_wanted: bool) -> None:
     """Set up the routing of `.consul` names to the agent, or remove it unless `is_wanted`.
 
-    The file of release 0.4.0 is removed in both cases. A set-up that fails raises no
+    The file `CONFIG_OF_0_4_0` is removed in both cases. A set-up that fails raises no
     `CommandError`. Instead a test name is looked up after every set-up, and if it does not
     resolve, a warning with the likely cause is printed.
     """

@@ -71,10 +71,9 @@ class Observed:
 
     @cached_property
     def is_settled(self) -> bool:
-        """Say whether the scheduler had nothing to do while the allocations were read.
+        """Say whether all evaluations have ended, and are the same as `evaluations_before`.
 
-        That is so if the evaluations are the same before and after that read, and all have
-        ended.
+        The scheduler then had nothing to do while the allocations were read.
         """
         if self.evaluations_before != self.evaluations:
             return False
@@ -82,7 +81,7 @@ class Observed:
 
     @cached_property
     def recent_evaluations(self) -> list[Evaluation]:
-        """Return the evaluations that were written with the job's last change, or later."""
+        """Return the evaluations that were created or updated at or after `job_modify_index`."""
         changed_index = self.job.job_modify_index
         return [one for one in self.evaluations if one.modify_index >= changed_index]
 
@@ -128,10 +127,10 @@ class Observed:
 
     @cached_property
     def sample_ids(self) -> set[str]:
-        """Return the id of one current allocation per group, whose agent is asked for checks.
+        """Return the id of one allocation in `current` per group; it need not be running.
 
-        The set is empty if the awaited version has a deployment, even one that has ended,
-        because the deployment judges the checks.
+        `needs_checks` uses these samples. The set is empty if the awaited version has a
+        deployment, even one that has ended, because the deployment judges the checks.
         """
         if self.deployment:
             return set()
@@ -242,8 +241,8 @@ def _judge_placement(observed: Observed) -> Failed | Waiting | None:
 
     An active deployment never gives `None`. It is waited for, unless an evaluation is blocked:
     then the job counts as unplaced. The job is unplaced too if a group has fewer allocations
-    than its count, or if the job runs on every node and the scheduler is not done. Unplaced
-    batch work is `Failed` once the scheduler is done; any other unplaced job is `Waiting`.
+    than its count, or if the job runs on every node and `is_settled` is false. Unplaced batch
+    work is `Failed` once `is_settled` is true; any other unplaced job is `Waiting`.
     """
     job = observed.job
     active = observed.active_deployment
