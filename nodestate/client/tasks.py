@@ -138,7 +138,10 @@ class Tasks(Part):
     async def restart(
         self, allocation_id: str, task: str = "", *, all_tasks: bool = False
     ) -> None:
-        """Restart one task in place, or all running tasks; `all_tasks` includes ended ones."""
+        """Restart one task in place, or all running tasks; `all_tasks` includes ended ones.
+
+        Without `task`, the running tasks are restarted. Give `all_tasks` only without `task`.
+        """
         await self._calls.change(
             path_of("client", "allocation", allocation_id, "restart"),
             RestartSent(task_name=task, all_tasks=all_tasks),
@@ -165,9 +168,10 @@ class Tasks(Part):
     ) -> AsyncGenerator[ExecOutput, None]:
         """Run a command in a task, and yield its output; the last item has the `result`.
 
-        The command is never started twice. If the connection ends before the result arrives,
-        `ResponseError` is raised if the server gave a reason, and otherwise
-        `OutcomeUnknownError`.
+        The command is never started twice. Raises `UnreachableError` if no server can be reached,
+        and `ResponseError` if a server refuses. If the connection ends before the result arrives,
+        `ResponseError` is raised if the server gave a reason, and otherwise `OutcomeUnknownError`.
+        If iterating over `stdin` raises, the connection is cut and that error is raised.
         """
         path = path_of("client", "allocation", allocation_id, "exec")
         parameters = written_out(task=task, command=json.dumps([*command]), tty=tty)
@@ -272,7 +276,10 @@ async def _send_input(
     socket: aiohttp.ClientWebSocketResponse,
     stdin: bytes | AsyncIterable[bytes | TerminalSize],
 ) -> None:
-    """Send `stdin` to the command, and then the message that closes the command's input."""
+    """Send `stdin` to the command, and then the message that closes the command's input.
+
+    If iterating over `stdin` raises, close the socket without that message, and raise the error.
+    """
 
     async def send(**message: object) -> None:
         with suppress(ConnectionError):  # the reader of the output reports the end

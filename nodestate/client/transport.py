@@ -175,7 +175,10 @@ class Transport:
         return found is not None and found != left
 
     async def outlasting(self, ask: Callable[..., Awaitable[T]], *args: object) -> T:
-        """Return `await ask(*args)`; with `watch_forever`, retry every temporary failure."""
+        """Return `await ask(*args)`; with `watch_forever`, retry every temporary failure.
+
+        Temporary are `UnreachableError`, `OutcomeUnknownError`, status 429, and any 5xx but 501.
+        """
         while True:
             try:
                 return await ask(*args)
@@ -200,10 +203,12 @@ class Transport:
         return await self._send(request, contextlib.nullcontext)
 
     async def _send(self, request: Request, waiting_at: _Waiting) -> Reply:
-        """Try servers until the request is settled, each inside `waiting_at(address)`.
+        """Try servers until the request is settled; return and raise as `send` does.
 
-        Return and raise as `send` does. A write that may have been applied is tried again only if
-        it has an idempotency key. `waiting_at` may end the call with `ServerLeftError`.
+        A write that may have been applied is tried again only if it has an idempotency key. Each
+        attempt runs inside the context `waiting_at(address)`. With `Lookout.waiting_at`, the
+        server is probed meanwhile, and `ServerLeftError` is raised if the client switches away
+        from it.
         """
         if request.repeat is Repeat.KEYED and not request.key:
             # Even a single attempt needs a key: aiohttp repeats some methods by itself,
@@ -243,9 +248,14 @@ class Transport:
     ) -> Stream:
         """Open a streaming response at the first server that answers.
 
-        Only opening is retried; an error status that is final, or the last one, raises
-        `ResponseError`. A later break raises `UnreachableError`, and the next request goes to the
-        next server.
+        Opening is retried if a server cannot be reached, or after an error status that `judge`
+        does not find `ANSWERED`, such as 503. Any other error status raises `ResponseError` at
+        once. When the retries are used up, the last error is raised. `waiting_at` is as in
+        `_send`.
+
+        A later break raises `UnreachableError`, and the next request goes to the next server. If
+        the request is not `Repeat.HARMLESS`, a break or a missing answer raises
+        `OutcomeUnknownError` instead.
         """
         last: NodestateError = UnreachableError("no server was asked")
         async with contextlib.aclosing(self._attempts(request)) as attempts:
@@ -272,7 +282,9 @@ class Transport:
     async def socket(self, request: Request) -> aiohttp.ClientWebSocketResponse:
         """Open a WebSocket at the first server that can be reached; the caller closes it.
 
-        If a server refuses the handshake, `ResponseError` is raised and no other is tried.
+        Raises `UnreachableError` if none can be. Raises `ResponseError` if a server refuses the
+        handshake, and `OutcomeUnknownError` if the request may have been sent, got no answer and
+        is not `Repeat.HARMLESS`. After either of these two, no other server is tried.
         """
         last = UnreachableError("no server was asked")
         async with contextlib.aclosing(self._attempts(request)) as attempts:

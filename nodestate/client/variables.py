@@ -201,6 +201,8 @@ class Variables(Part):
     ) -> VariableShown:
         """Take a lock from its holder: the lock runs out, or with `force` is free at once.
 
+        Without `force`, the lock can no longer be renewed, and expires as if its holder had died.
+
         With `index`, only the lock with that fencing number is revoked. If the lock has another
         number, or the variable is not locked, `ResponseError` is raised with status 409.
         """
@@ -214,7 +216,10 @@ class Variables(Part):
         return reply.decoded(VariableShown)
 
     def root_keys(self, query: Query = NOW) -> Reading[builtins.list[RootKeyShown]]:
-        """List the ids of the keys that have encrypted variables."""
+        """List the ids of the keys that have encrypted variables.
+
+        A key is listed until it is removed, even if no variable needs it any more.
+        """
         path = path_of("operator", "keyring", "keys")
         return self._calls.read(path, list[RootKeyShown], query)
 

@@ -303,7 +303,10 @@ class Jobs(Part):
         no_shutdown_delay: bool = False,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Stop a job; `purge` also deletes it, and `no_shutdown_delay` stops its tasks at once."""
+        """Stop a job; `purge` also deletes it, and `no_shutdown_delay` stops its tasks at once.
+
+        `no_shutdown_delay` skips only the `shutdown_delay`: tasks still get their `kill_timeout`.
+        """
         reply = await self._calls.change(
             path_of("job", job_id),
             method="DELETE",
@@ -338,7 +341,10 @@ class Allocations(Part):
         no_shutdown_delay: bool = False,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Stop an allocation and have it replaced; `no_shutdown_delay` stops it at once."""
+        """Stop an allocation and have it replaced; `no_shutdown_delay` stops it at once.
+
+        `no_shutdown_delay` skips only the `shutdown_delay`: tasks still get their `kill_timeout`.
+        """
         reply = await self._calls.change(
             path_of("allocation", allocation_id, "stop"),
             {},
@@ -412,8 +418,10 @@ class Evaluations(Part):
     ) -> EvaluationsCounted:
         """Delete evaluations by id, or by a filter over all namespaces.
 
-        The evaluation broker must be paused (`pause_eval_broker`). A filter skips evaluations
-        whose allocations still run.
+        The evaluation broker must be paused (`pause_eval_broker`). An evaluation is kept if its
+        job is neither stopped, dead nor gone, and one of its allocations is running, is unknown,
+        or has failed without a replacement. A filter skips such an evaluation. Giving its id, or
+        an unknown id, raises `ResponseError`, and nothing is deleted.
         """
         reply = await self._calls.change(
             path_of("evaluations"),

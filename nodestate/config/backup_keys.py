@@ -58,7 +58,8 @@ def warnings_about_backup_keys(
     """Return warnings about keys without backups, backups without keys, or a damaged key file.
 
     `settings` is the path of the server's TOML file. If it is `None`, only keys without backups
-    are warned about.
+    are warned about. Damage is reported only if `backup_dir` is set and the keys in use are the
+    file's.
     """
     if not config.backup_dir:
         unused = (

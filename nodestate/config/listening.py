@@ -32,7 +32,7 @@ def listen_address(config: ServerConfig, setting: str) -> tuple[str, int]:
 
 
 def warnings_about_loopback(config: ServerConfig) -> list[str]:
-    """Return a warning for each configured name that resolves to loopback on this machine.
+    """Return a warning for each name in `http`, `peer` or `rpc` that resolves to loopback here.
 
     The warning says whether the server listens on all interfaces instead, or is out of reach.
     Loopback addresses and names that contain `localhost` get none.
@@ -52,7 +52,11 @@ def warnings_about_loopback(config: ServerConfig) -> list[str]:
 
 
 def _is_guarded(config: ServerConfig, setting: str) -> bool:
-    """Say whether the port is safe on all interfaces: TLS, plus ACLs or client certificates."""
+    """Say whether the port is safe on all interfaces.
+
+    For every port, HTTP must have TLS, and either ACLs or client certificates. For `rpc`,
+    `rpc_tls_cert` must be set too.
+    """
     # The peers' own TLS needs no check here: `check_config` requires it if `peer` is a name.
     has_tls = config.has_http_tls and (setting != "rpc" or bool(config.rpc_tls_cert))
     return has_tls and (config.acl_enabled or config.http_tls_verify_client)

@@ -170,8 +170,8 @@ class MoveLimit(NamedTuple):
 def is_expendable(allocation: Allocation) -> bool:
     """Say whether a group with rolling updates loses nothing if the allocation moves.
 
-    That is so for a canary, and for an allocation that has failed or was found unhealthy and
-    has not passed its checks since.
+    That is true for a canary, for an allocation whose client status is `failed`, and for one that
+    was judged unhealthy and has not passed its checks since.
     """
     if is_canary(allocation):
         return True
@@ -195,10 +195,11 @@ def _is_judged_and_up(view: NodeView, one: Allocation) -> bool:
 def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
     """Return how many of the group's allocations drains may move now.
 
-    The limit is `migrate.max_parallel`, less the instances that are missing already; it is 0
+    The `budget` is `migrate.max_parallel`, less the instances that are missing already; it is 0
     without a `migrate` block. In a group with rolling updates, every instance that is not
     available counts as missing. In other groups, `group_budget` decides, without the allocations
-    that wait for their node or are on a suspected one.
+    that wait for their node or are on a suspected one. Both budgets are at most `max_parallel`
+    less the allocations that are marked `start_first` and are not client-terminal.
     """
     if group.migrate is None:
         return MoveLimit(NO_BUDGET)
@@ -254,9 +255,9 @@ def within_limit(
     """Yield those of the allocations that may move now, taking them in the order of `in_turn`.
 
     All of them must be of one group, and on draining nodes. Only the first `max(budget,
-    harmless_budget)` are considered. Among those, an allocation whose checks fail takes nothing
-    from `limit.budget`, and one whose copy would start first may exceed that budget. The caller
-    deals with `frees_expendable`.
+    harmless_budget)` are considered. One whose checks fail is always yielded, and takes nothing
+    from `limit.budget`. Any other takes 1, and is yielded if budget is left or if
+    `would_start_first` holds for it. The caller deals with `frees_expendable`.
     """
     budget = limit.budget
     count_max = max(budget, limit.harmless_budget)
@@ -284,7 +285,10 @@ def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
 
 
 def is_unfinished(allocation: Allocation) -> bool:
-    """Say whether a drain must wait for the allocation to end; it waits for no system job."""
+    """Say whether a drain must wait for the allocation to end.
+
+    It must if the allocation is not client-terminal, and its job's type is not `system`.
+    """
     return not allocation.job_type.is_daemon and not allocation.is_client_terminal
 
 
@@ -421,8 +425,8 @@ def _health(
     """Return the allocation's deployment status after the report.
 
     A report without a health verdict changes nothing once a status is stored. A reported verdict
-    replaces a stored one, unless it comes with the state of the checks, or a system allocation
-    was found unhealthy. In those cases only `checks` is updated.
+    replaces a stored one, with two exceptions in which only `checks` is updated: the report also
+    has `checks`, or the stored verdict is unhealthy and the job is a system job.
     """
     told = sent.deployment_status
     known = stored.deployment_status
@@ -574,10 +578,12 @@ def _drainable(
     """Return the allocations that drains may move now, and the ids whose copy would start first.
 
     Left out are allocations whose node does not drain, those that stay through a shutdown, and
-    those of system jobs that the drain ignores. Past its deadline, a drain moves the others
-    regardless of `migrate` limits, unless the command `is_paced`. The deadline is checked again
-    here, because it may have been extended since the leader planned the command. The ids may
-    include allocations that cannot move yet.
+    those of system jobs that the drain ignores. If the drain's deadline has passed and the command
+    is not `is_paced`, all others move. Otherwise those move that `_paced` or `_is_system_due`
+    allows, except for an available copy that has yet to take over.
+
+    The deadline is checked again here, because it may have been extended since the leader planned
+    the command. The ids may include allocations that cannot move yet.
     """
     unpaced: list[Allocation] = []
     paced: list[Allocation] = []
@@ -804,10 +810,14 @@ def is_allocation_spent(
 def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
     """Say whether the job's latest deployment may still need the record of an ended allocation.
 
-    A deployment that is paused, has failed or has canaries places an instance only as the
-    replacement of such a record. If the record were collected, the instance would stay missing.
-    The answer is false if the allocation has a replacement, if its instance is no longer wanted,
-    or if there is no deployment or the latest was successful.
+    The allocation must have no replacement, its instance must still be wanted, and the job must
+    have a latest deployment whose status is anything but successful. For a canary, that deployment
+    must also be its own, and active. For any other allocation, `has_deployments` must hold, and
+    the job must not be stopped.
+
+    The reason: a deployment that is paused, has failed or has canaries places an instance only as
+    the replacement of such a record. If the record were collected, the instance would stay
+    missing.
     """
     if ended.next_allocation:
         return False

@@ -61,8 +61,8 @@ def is_failed_or_judged_unhealthy(allocation: Allocation) -> bool:
 def health_to_remember(allocation: Allocation) -> bool | UnsetType:
     """Return the new `was_healthy` of an allocation whose verdict an in-place update resets.
 
-    That is whether it is healthy now. If it has failed or is not judged, it is its first verdict
-    instead, or without one the old `was_healthy`, which may be unset.
+    That is whether its `present_health` is `HEALTHY`. For `TASKS_FAILED` and `UNJUDGED`, it is the
+    first verdict instead, or without one the old `was_healthy`, which may be unset.
     """
     health = present_health(allocation)
     if health in (Health.UNJUDGED, Health.TASKS_FAILED):

@@ -114,7 +114,7 @@ class JobBuckets:
         return fork
 
     def buckets(self, key: JobKey) -> Iterable[dict[str, int]]:
-        """Return the members of each of the job's buckets, in no fixed order."""
+        """Return the job's buckets in no fixed order; each has `modify_index` by id."""
         return self._by_job[key].values() if key in self._by_job else ()
 
     def group(self, key: JobKey) -> Iterable[str]:

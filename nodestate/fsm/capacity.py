@@ -442,7 +442,8 @@ class Room:
         """Return a resource that is overcommitted already, or `None` if everything fits.
 
         Ports and cores are checked only if `counts_held` is true; a port or core may be taken
-        twice while a new allocation waits for its predecessor to end. Devices are never checked.
+        twice while a new allocation waits for its predecessor to end. Devices and the number of
+        allocations are never checked.
         """
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
@@ -483,7 +484,7 @@ def room_left(node: Node, allocations: Iterable[Allocation]) -> Room:
 def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
     """Say whether the allocations fit on the node once those that are told to stop have ended.
 
-    As in `Room.shortfall`, devices are not checked.
+    As in `Room.shortfall`, devices and the number of allocations are not checked.
     """
     wanted = (one for one in allocations if not one.is_terminal)
     return room_left(node, wanted).shortfall() is None

@@ -79,10 +79,11 @@ def ailment_of(rule: NodeRule, node: Node, case: RuleCase | None) -> Condition |
 def is_left_for_dead(rule: NodeRule, node: Node, case: RuleCase | None) -> bool:
     """Say whether the rule must not close this node, because it is down or its work is awaited.
 
-    A hold on a node that is down would only use up the budget. But a repair job may revive the
-    node, so a rule that has one may close it once each time the condition becomes unhealthy. For
-    a node that is down or disconnected and has `doubted_until`, the answer is always true. For
-    any other node that lacks the rule's condition, it is false.
+    The answer is true if the node is down or disconnected and has `doubted_until`. It is also true
+    if the node is down and has the rule's condition, and the rule either has no repair job or has
+    closed the node since the condition's status last changed.
+
+    A hold on a node that is down would only use up the budget, but a repair job may revive it.
     """
     # A drain would stop the work that may still be running on the node.
     if node.is_silent and node.doubted_until:

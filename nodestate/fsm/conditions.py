@@ -115,8 +115,9 @@ def decide_set_conditions(
 def is_overruled(state: State, node: Node, name: str) -> bool:
     """Say whether a report is ignored because it would overwrite the servers' `unreachable`.
 
-    That holds while the servers find the node unreachable. A tool that pings the machine may
-    still reach it while its agent is frozen, and must not end the servers' suspicion.
+    That holds from `OWN_VERDICTS_VERSION` on, for a report of that name, while the servers find
+    the node unreachable. A tool that pings the machine may still reach it while its agent is
+    frozen, and must not end the servers' suspicion.
     """
     if state.version < OWN_VERDICTS_VERSION:
         return False
@@ -126,8 +127,8 @@ def is_overruled(state: State, node: Node, name: str) -> bool:
 def _is_protected(state: State, one: Condition) -> bool:
     """Say whether the node's own secret may not change or clear the condition.
 
-    That is so if an ACL token, Alertmanager or the servers made the last report. The servers'
-    `unreachable` is an exception from `OWN_VERDICTS_VERSION` on.
+    It may not if an ACL token, Alertmanager or the servers made the last report. From
+    `OWN_VERDICTS_VERSION` on, the answer for the servers' `unreachable` is false.
     """
     is_verdict = one.name == UNREACHABLE and one.source == SERVERS_SOURCE
     if is_verdict and state.version >= OWN_VERDICTS_VERSION:
