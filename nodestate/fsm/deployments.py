@@ -115,7 +115,10 @@ NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy alloca
 
 
 def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
-    """Return the deployment if it is active, else a refusal: "can't `verb` terminal deployment"."""
+    """Return the deployment if it is running or paused, else a refusal.
+
+    A missing one is `NOT_FOUND`. One that has ended gives "can't `verb` terminal deployment".
+    """
     deployment = state.deployments.get(id_)
     if deployment is None:
         return Refused(RefusalCode.NOT_FOUND, DEPLOYMENT_NOT_FOUND)
@@ -273,9 +276,10 @@ class ProgressCounts:
     def changed_index(self) -> int:
         """Return the index of the last change of an allocation that the scheduler must act on.
 
-        Those are allocations that are deployed, that have a status of their checks, or, while
-        the deployment is running, that completed without a replacement. They must be of one of
-        its groups, and not told to stop. Return 0 if there is none.
+        Those are allocations that are `is_deployed`, that have a status of their checks, or,
+        while the deployment is running, that completed without a replacement. They must be of
+        one of its groups, and not told to stop, but may belong to an earlier deployment. Return
+        0 if there is none.
         """
         state = self._state
         deployment = self.deployment
@@ -300,7 +304,8 @@ class ProgressCounts:
     def deadlines(self) -> dict[str, int]:
         """Return the progress deadline, in ns, of each group that still lacks healthy allocations.
 
-        There are none while the deployment is paused, or while the network is in doubt.
+        There are none unless the deployment is running, and none while any node of the cluster
+        has `doubted_until`.
         """
         if self.deployment.status != DEPLOYMENT_RUNNING or self._state.doubted_keys:
             return {}
@@ -364,9 +369,10 @@ def system_members(
 
 
 def _is_abandoned(state: State, ended: Allocation) -> bool:
-    """Say whether the allocation's node is ineligible or excluded by the job.
+    """Say whether the allocation's node is ineligible, or outside the job's pool or datacenters.
 
-    Such a node takes no replacement. The answer is false if the node or the job is purged.
+    Such a node takes no replacement. Constraints are not looked at. The answer is false if the
+    node or the job is purged.
     """
     node = state.node(ended.node_key)
     job = state.job(ended.job_key)
@@ -378,9 +384,10 @@ def _is_abandoned(state: State, ended: Allocation) -> bool:
 def is_rolled_out(
     state: State, deployment: Deployment, stopped_ids: AbstractSet[str] = frozenset()
 ) -> bool:
-    """Say whether no group waits for promotion, and each has all its allocations deployed.
+    """Say whether no group waits for promotion, and each has reached its `desired_total`.
 
-    The allocations in `stopped_ids` do not count.
+    An allocation of the deployment counts if it `is_deployed`, is no canary, and is not in
+    `stopped_ids`.
     """
     counts: Counter[str] = Counter()
     for one, count in _staying(state, deployment.job_key, stopped_ids):
@@ -454,8 +461,9 @@ def decide_promote(
 ) -> Decision | Refused:
     """Promote all of the chosen groups, or none; unknown names are ignored, as in Nomad.
 
-    Refused if the deployment is missing or has ended, or if a chosen group lacks healthy
-    canaries. Nothing changes if all chosen groups are promoted already.
+    Refused if the deployment is missing or has ended, or if a chosen group has fewer healthy
+    canaries than it wants. Nothing changes if all chosen groups are promoted already. If all
+    names are unknown, the deployment is still written, and gets an evaluation.
     """
     found = find_active(state, command.id, "promote")
     if isinstance(found, Refused):
@@ -527,8 +535,8 @@ def decide_fail(
 ) -> Decision | Refused:
     """Fail the deployment, and revert its job if any group has `auto_revert`.
 
-    The job is reverted only if it has a stable version with another specification. Refused if
-    the deployment is missing or has ended.
+    The job goes back to its newest stable version, if that has another specification (see
+    `_fail`). Refused if the deployment is missing or has ended.
     """
     found = find_active(state, command.id, "fail")
     if isinstance(found, Refused):
@@ -653,7 +661,12 @@ def _is_on_trial(state: State, one: Allocation) -> bool:
 def decide_set_health(
     state: State, command: SetAllocationHealth, index: int
 ) -> Decision | Refused:
-    """Set allocations' health as an operator says; an unhealthy one fails the deployment."""
+    """Set allocations' health as an operator says; an unhealthy one fails the deployment.
+
+    The job is then reverted as in `_fail`, if an unhealthy one's group has `auto_revert`.
+    Refused if the deployment is missing or has ended, if no allocation is named, or if a named
+    one is unknown or not in the deployment.
+    """
     verdicts = dict.fromkeys(command.healthy_ids, True)
     verdicts |= dict.fromkeys(command.unhealthy_ids, False)
     if not verdicts:
@@ -695,7 +708,7 @@ def decide_set_health(
 def decide_advance(
     state: State, command: AdvanceDeployments, index: int
 ) -> list[Event]:
-    """Take the step that is due for each deployment that is still active."""
+    """Take the `next_step` of each of the command's deployments that is still active."""
     cause = Cause(index, command.at_ns, command.seed)
     events: list[Event] = []
     for id_ in dict.fromkeys(command.ids):
@@ -709,9 +722,9 @@ def next_step(state: State, progress: ProgressCounts, cause: Cause) -> list[Even
     """Return the events of the step that is due for an active deployment; none if no step is due.
 
     The first of these that applies is taken: mark allocations healthy that get no verdict from
-    their agent, fail the deployment, promote it, or have the scheduler evaluate it. The last
-    step also marks failed and unhealthy allocations for rescheduling, as they fail the
-    deployment only if they get no retry.
+    their agent, fail the deployment (`_is_fatal`, or a missed progress deadline), promote it
+    automatically, or create an evaluation. With that evaluation, failed and unhealthy
+    allocations are marked for rescheduling.
     """
     deployment = progress.deployment
     now = Timestamp(cause.at_ns)
@@ -767,12 +780,11 @@ def presumed_healthy(
 ) -> list[tuple[int, Allocation]]:
     """Return the allocations that will count as healthy without a report, and from when.
 
-    Each item is a wall time in ns, which may lie ahead, and the allocation. An agent that was
-    written against the HTTP API may never report health, or not again after an in-place update.
-    In a group without an update block of its own, running for `min_healthy_time` on such an
-    agent is enough then. That does not hold on a suspected node, nor if the agent has reported
-    health for any allocation, unless this one was healthy before an in-place update. System jobs
-    have their own rule, in `_presumed_of_system`.
+    Each item is a wall time in ns, which may lie ahead, and the allocation. A third-party agent
+    may never report health, or not again after an in-place update. So running there for
+    `min_healthy_time` is enough, if the group has no update block of its own and the node is not
+    suspected. In addition, either no allocation on the node has reported health, or this one was
+    healthy before an in-place update. System jobs have their own rule, in `_presumed_of_system`.
     """
     if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
@@ -849,8 +861,8 @@ def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
 def _has_unseen_health(state: State, progress: ProgressCounts) -> bool:
     """Say whether the job needs an evaluation for the latest change of its allocations.
 
-    It needs none if an evaluation has already seen that change, or if a pending one is about
-    to.
+    That change is `changed_index`. The job needs none if an evaluation that was not cancelled
+    has seen it, or if one is pending without a delay.
     """
     key = progress.deployment.job_key
     if any(

@@ -58,7 +58,11 @@ TASK_KILLED: Final = "Killed"
 
 
 def disconnect_of(allocation: Allocation, job: Job | None) -> Disconnect:
-    """Return the `disconnect` block of the allocation's group; `job` is the version it runs."""
+    """Return the `disconnect` block of the allocation's group; `job` is the version it runs.
+
+    Without a block, it is made from the group's older fields. It has the defaults if `job` is
+    `None` or lacks the group.
+    """
     group = None if job is None else job.group(allocation.task_group)
     return Disconnect() if group is None else group.on_disconnect
 
@@ -219,9 +223,9 @@ def refuse_report(state: State, key: NodeKey) -> Refused | None:
 def reconnected(reported: Allocation, at_ns: int) -> Allocation:
     """Record the reconnect of an allocation that was unknown until this report.
 
-    A live allocation now competes with its replacement, so its `next_allocation` is cleared. A
-    failed or stopped allocation keeps that link. So does an outgoing one, which still waits for
-    its copy; only a doubt makes such an allocation unknown.
+    Its `next_allocation` is cleared, so that it competes with its replacement. That link stays
+    if the allocation has failed, is told to stop, or is outgoing. An outgoing one still waits
+    for its copy; only a doubt makes such an allocation unknown.
     """
     is_replaced = (
         reported.client_status == FAILED

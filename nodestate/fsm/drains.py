@@ -64,8 +64,9 @@ def decide_set_drain(
 ) -> list[Event] | Refused:
     """Start, change or stop a drain. The node is written even if its drain stays the same.
 
-    On a node that has holds, a new drain is stored as one more hold, and the node gets the drain
-    that all its holds ask for together. A stop with `mark_eligible` is refused there.
+    On a node that has holds, a new drain is stored in the hold of `_owner_of`, and the node gets
+    the drain that all its holds ask for together. Refused if the node is unknown, if `cas_index`
+    does not match, or for a stop with `mark_eligible` on a node that has holds.
     """
     node = state.node(command.key)
     if node is None:
@@ -99,9 +100,9 @@ def decide_set_drain(
 def _owner_of(command: SetDrain) -> str:
     """Return the built-in owner of the hold that stores this drain, on a node that has holds.
 
-    An agent's own drain gets the owner `agent`, whose hold goes when the drain is over.
-    Otherwise an agent that drains its node as it shuts down, say for a reboot under a hold,
-    would keep the node ineligible after that hold.
+    It is `agent` for an agent's own drain, and `eligibility` for any other. The hold of `agent`
+    goes when the drain is over. If it stayed, an agent that drains its node as it shuts down,
+    say for a reboot under a hold, would keep the node ineligible after that hold.
     """
     return AGENT if command.accessor_id.startswith(AGENT_PREFIX) else ELIGIBILITY
 

@@ -34,8 +34,8 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
     """Say whether the drain would keep the allocation running until a copy is healthy.
 
     That needs a running allocation that is no canary and whose health is not `NEVER_HEALTHY`.
-    The job or the drain must ask to start first, and the group must allow it. The drain's
-    deadline is not considered.
+    The job or the drain must ask to start first (`_is_wished`). The drain's deadline is not
+    considered.
     """
     if state.version < START_FIRST_VERSION or one.client_status != RUNNING:
         return False
@@ -45,7 +45,11 @@ def would_start_first(state: State, one: Allocation, strategy: DrainStrategy) ->
 
 
 def _is_wished(state: State, one: Allocation, strategy: DrainStrategy) -> bool:
-    """Say whether the job or the drain asks to start first, and the group allows it."""
+    """Say whether the job or the drain asks to start first, and the group allows it.
+
+    Only a service's group does, and only if neither the current job version nor the allocation's
+    says no. The drain's wish alone does not cover a group with state (`why_stateful`).
+    """
     job = state.job(one.job_key)
     running = state.job_of(one)
     if job is None or running is None:
@@ -61,7 +65,7 @@ def copy_ids_of(state: State, key: JobKey) -> list[str]:
 
 
 def is_relieved(state: State, one: Allocation) -> bool:
-    """Say whether an allocation is outgoing and may stop, because its copy is available."""
+    """Say whether an allocation is outgoing and may stop, because its copy `is_available`."""
     copy = state.allocations.get(one.next_allocation)
     return one.is_outgoing and copy is not None and is_available(state, copy)
 

@@ -71,8 +71,9 @@ def decide_set_hold(
 ) -> list[Event] | Refused:
     """Place a hold, or replace the one that its owner has; an equal hold changes nothing.
 
-    A replaced hold keeps its `since`. Refused if the owner is built in, if the hold's end is not
-    in the future, or if a new hold would exceed `HOLDS_MAX`.
+    A replaced hold keeps its `since`. Refused if the node is unknown, if `refuse_unknown`
+    refuses the command, if `cas_index` does not match, if the owner is built in, if the hold's
+    end is not in the future, or if a new hold would exceed `HOLDS_MAX`.
     """
     node = state.node(command.key)
     if node is None:

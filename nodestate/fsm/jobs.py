@@ -478,8 +478,9 @@ def decide_revert_job(
     """Register the specification of an earlier version, as a new version.
 
     As in any registration, a specification equal to the current one normally makes no new
-    version. Refused for the current version, for one that has left the job's history, and if
-    `prior_version` is given and is not the current version.
+    version. Refused for an unknown job, for the current version or one that is not in the job's
+    history, and if `prior_version` is given and is not the current version. Also refused if that
+    version's node pool is gone, or if it has a `namespace_fault`.
     """
     job = state.job(command.key)
     if job is None:
@@ -582,9 +583,10 @@ def decide_scale_job(state: State, command: ScaleJob, index: int) -> Decision | 
     """Record a scaling event and, if the command has a count, scale the group.
 
     Scaling always creates a new version, even if the count is unchanged. It also creates an
-    evaluation, unless the job is periodic or parameterized. A count is refused if it is out of
-    bounds, or while a job with an update block of its own has an active deployment. No scaling
-    event is recorded then.
+    evaluation, unless the job is periodic or parameterized. An unknown job or group is refused.
+    A count is refused if it is out of bounds, if the job's namespace is gone, if
+    `enforced_index` does not match, or while a job with an update block of its own has an active
+    deployment. A refusal records no scaling event.
     """
     job = state.job(command.key)
     if job is None:
@@ -667,7 +669,8 @@ def decide_evaluate_job(
 ) -> Decision | Refused:
     """Create an evaluation; with `force_reschedule`, mark failed allocations for replacement.
 
-    Refused if the job is unknown, periodic or parameterized.
+    Only those are marked that are neither replaced nor told to stop, and whose group is still in
+    the job. Refused if the job is unknown, periodic or parameterized.
     """
     job = state.job(command.key)
     if job is None:
@@ -738,7 +741,7 @@ def evolve_job_source(state: State, event: JobSourceKept) -> None:
 def prune_versions(state: State, key: JobKey) -> None:
     """Drop the versions that have left the job's history, unless an allocation still uses them.
 
-    The source file of such a version is dropped in either case.
+    A version that has left the history loses its source file, even if an allocation uses it.
     """
     job = state.job(key)
     kept = () if job is None else set(map(version_key, state.history_of(job)))

@@ -85,8 +85,8 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
 
     The scheduler then declares lost the allocations whose status is still unknown. Nodes without
     the field are skipped; if any is cleared, the progress deadlines of active deployments
-    restart. If this clears the last of the nodes that have returned, the jobs of all silent
-    nodes in doubt are evaluated.
+    restart. If some nodes have returned but still have the field, and this clears it on all of
+    them, the jobs of every silent node in doubt are evaluated, named in the command or not.
     """
     cause = Cause(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]

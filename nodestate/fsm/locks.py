@@ -38,7 +38,10 @@ def held_lease(state: State, key: VariableKey, lock_sha256: bytes) -> Lease | No
 def decide_acquire_lock(
     state: State, command: AcquireLock, index: int
 ) -> list[Event] | Refused:
-    """Write the variable and lock it; refused if anybody holds its lock, even the caller."""
+    """Write the variable and lock it; refused if anybody holds its lock, even the caller.
+
+    The refusals of `decide_write` apply too.
+    """
     key = command.variable.key
     namespace, path = key
     if refused := refuse_other_holder(state, key, b""):
@@ -139,7 +142,8 @@ def disown_leases(restored: State, index: int) -> None:
 def keep_leases(state: State, restored: State, index: int) -> None:
     """Copy the locks that are held now into a restored state, even if it lacks their variables.
 
-    The snapshot's other locks are left to expire (`disown_leases`).
+    A missing variable is not copied, only its lease. The snapshot's other locks are left to
+    expire (`disown_leases`).
     """
     disown_leases(restored, index)
     for key, lease in state.leases.items():

@@ -101,8 +101,9 @@ def apply(
 ) -> Applied:
     """Apply one entry. This must not raise: every command has an outcome in every state.
 
-    A `request` that was applied before is not applied again: its first outcome comes back, and
-    nothing changes. `decided` is what `decide_ahead` returned for this entry.
+    A `request` that was applied before is not applied again: its first outcome comes back, or a
+    refusal if that may have been forgotten. `decided` is what `decide_ahead` returned for this
+    entry.
     """
     if state.restore is not None:
         restores.drop_if_late(state, index)
@@ -236,7 +237,10 @@ def _apply_under_key(
     key: IdempotencyKey,
     decided: Decided | None,
 ) -> Applied:
-    """Apply a request, or replay the outcome stored under its idempotency key."""
+    """Apply a request, or replay the outcome stored under its idempotency key.
+
+    Refused if the key was used for a different request.
+    """
     known = requests.decide_key(state, key, command)
     if known is not None:
         return Applied(known, (), (), is_repeat=True)
