@@ -94,7 +94,11 @@ def _jobs_in(state: State, namespace: Namespace) -> Iterator[Job]:
 
 
 def has_namespace(state: State, job: Job) -> bool:
-    """Say whether a job's namespace exists; a dead job may outlive its namespace."""
+    """Say whether a job's namespace exists, whatever the job's status.
+
+    The default namespace always counts as existing, and before `NAMESPACES_VERSION` every one
+    does. A stored job can lack its namespace, because dead jobs stay when it is deleted.
+    """
     is_implicit = (
         job.namespace == DEFAULT_NAMESPACE or state.version < NAMESPACES_VERSION
     )
@@ -130,7 +134,7 @@ def namespace_fault(state: State, job: Job, *, may_create: bool) -> str:
 
 
 def _network_modes(job: Job) -> Iterator[str]:
-    """Yield the mode of each group's networks, or else of the networks of its tasks."""
+    """Yield each group's network modes; for a group without networks, those of its tasks."""
     for group in job.task_groups:
         task_networks = (
             one for task in group.tasks for one in task.resources.networks or ()

@@ -26,7 +26,10 @@ FLAG_ONLY_DRAIN: Final = DrainStrategy(deadline=-1_000_000_000)
 
 
 def canonical(node: Node) -> Node:
-    """Return the node in its canonical form; a node that is in that form comes back equal."""
+    """Return the node in its canonical form; a node that is in that form comes back equal.
+
+    The module's docstring describes the form.
+    """
     strategy = node.drain_strategy
     if strategy is None and node.drain:
         strategy = FLAG_ONLY_DRAIN
@@ -51,7 +54,7 @@ def canonical(node: Node) -> Node:
 
 
 def shared_texts(texts: dict[str, str] | None) -> dict[str, str] | None:
-    """Return the map with interned strings, `None` for an empty one."""
+    """Return the map with its strings interned, except `unique.` values; `None` if empty."""
     if not texts:
         return None
     return {
@@ -75,7 +78,7 @@ def shared_drivers(drivers: dict[str, Driver] | None) -> dict[str, Driver] | Non
 
 
 def shared_event(event: NodeEvent) -> NodeEvent:
-    """Return the node event with interned strings."""
+    """Return the node event with its message and subsystem interned."""
     return replace(
         event, message=intern(event.message), subsystem=intern(event.subsystem)
     )

@@ -80,7 +80,7 @@ def decide_delete_node_pools(
 
 
 def decide_pool_of_node(state: State, node: Node, index: int) -> list[Event]:
-    """Create the node's pool if it does not exist."""
+    """Create the node's pool if it does not exist; do nothing before `NODE_POOLS_VERSION`."""
     if state.node_pool(node.node_pool) is not None or not has_pools(state):
         return []
     return [NodePoolUpserted(_written(None, NodePool(name=node.node_pool), index))]

@@ -79,7 +79,12 @@ TOO_MANY: Final = Refused(
 def decide_upsert_node_rule(
     state: State, command: UpsertNodeRule, index: int
 ) -> list[Event] | Refused:
-    """Create or replace a rule. Replacing a suspended rule does not resume it."""
+    """Create or replace a rule.
+
+    A suspended rule stays suspended, and a resumed one becomes active if it changes. Refused if
+    `cas_index` is given and is not the rule's `modify_index` (0 for a new rule), or if a new
+    rule would exceed `NODE_RULES_MAX`.
+    """
     known = state.node_rules.get(command.rule.name)
     if command.cas_index not in (None, known.modify_index if known else 0):
         return CHANGED
@@ -164,8 +169,9 @@ def decide_take_rule_step(
 ) -> list[Event] | Refused:
     """Take a rule's step on a node, or refuse it if what the leader based it on has changed.
 
-    That is the rule, the node's computed class, and the status of its condition. Other changes
-    of the node are ignored: a steady stream of them would keep the step from ever being taken.
+    The leader based it on the rule, the node's computed class, and the status and `since` of the
+    node's condition. Other changes of the node are ignored: a steady stream of them would keep
+    the step from ever being taken.
 
     `CLOSE` is refused if the rule holds the node already, and the later steps if it does not. A
     suspended rule may only release and forget. `FORGET` removes the case of a node that the
@@ -208,7 +214,8 @@ def _open(
 ) -> list[Event] | Refused:
     """Release the rule's hold on the node, unless the case has changed since the leader read it.
 
-    Also refused while a repair runs, or if a node that was given up as down has come back.
+    From `REPAIRS_VERSION` on, also refused while a repair runs or may start
+    (`is_repair_placed`), or if the reason is `GONE` and the node is no longer down.
     """
     if command.case_index != case.modify_index:
         return OUTDATED
@@ -232,7 +239,8 @@ def _close(
 
     Refused if a budget is used up, with the reason. Refused as outdated if the condition no
     longer calls for a hold (`ailment_of`), the node is in another budget group than the leader
-    saw, or it is down or in doubt and must be left alone (`is_left_for_dead`).
+    saw, or it is down or in doubt and must be left alone (`is_left_for_dead`). A refusal of the
+    hold itself is passed on.
     """
     condition = ailment_of(rule, node, known)
     if condition is None or command.group != rule.budget.group_of(node):

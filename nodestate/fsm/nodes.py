@@ -223,8 +223,9 @@ def _decide_return(
 ) -> list[Event]:
     """Make the agent of a node that was down or purged register its services again.
 
-    This concerns the allocations that are still live, because the node is back before they were
-    marked lost. Nothing happens if the new `status` is `down`.
+    This raises `alloc_modify_index` of the node's live allocations that have services. There are
+    such allocations if the node is back before they were marked lost. Nothing happens if the new
+    `status` is `down`.
     """
     if status is NodeStatus.DOWN or state.version < SERVICES_VERSION:
         return []
@@ -236,8 +237,11 @@ def refuse_registration(
 ) -> Refused | None:
     """Refuse a new node that the caller may not add, a wrong secret, or a forbidden node pool.
 
-    The join token is ignored if the node exists and shows its own secret. So a retry or a
-    restart neither uses the token again, nor fails because the token has expired.
+    With `is_known`, a new node needs a join token. A pool is forbidden if the node's join token
+    allows only another one.
+
+    A join token that is sent is not checked if the node exists and shows its own secret. So a
+    retry or a restart neither uses the token again, nor fails because the token has expired.
     """
     is_new = state.node(registration.key) is None
     secret = state.node_secrets.get(registration.key)
@@ -580,7 +584,11 @@ def decide_set_eligibility(
 def decide_evaluate(
     state: State, command: EvaluateNode, index: int
 ) -> list[EvaluationCreated] | Refused:
-    """Create evaluations for the jobs that concern the node, without changing the node."""
+    """Create evaluations for the node's jobs, without changing the node.
+
+    Those are the jobs with an unfinished allocation on it, and the system jobs that are not
+    stopped and want its pool and datacenter. Refused if the node is unknown.
+    """
     node = state.node(command.key)
     if node is None:
         return UNKNOWN_NODE

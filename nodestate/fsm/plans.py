@@ -83,11 +83,12 @@ P = TypeVar("P", bound=Stop | Placement | InPlaceUpdate | Annotation)
 def decide_apply_plan(
     state: State, command: ApplyPlan, index: int
 ) -> Decision | Refused:
-    """Apply the parts of the plan that fit; refuse it if its evaluation has changed since.
+    """Apply the parts of the plan that fit, and list the dropped ones in the result.
 
-    If all parts are dropped, the plan is still accepted, and the result lists them. That
-    happens if the plan is outdated (`_is_outdated`), if it starts a copy beside an allocation
-    that a drain no longer keeps running, or if it is `all_at_once` and any part is dropped.
+    The plan is refused only if its evaluation is gone, is terminal, or has changed since. It is
+    accepted with every part dropped if it is outdated (`_is_outdated`), if it starts a copy
+    beside an allocation that a drain no longer keeps running, or if it is `all_at_once` and any
+    part is dropped.
     """
     plan = command.plan
     evaluation = state.evaluations.get(plan.eval_id)
@@ -118,9 +119,9 @@ def decide_apply_plan(
 def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
     """Say whether the whole plan must be made again, because of a change since its snapshot.
 
-    A restore counts only if the command would complete the evaluation. A change of the job or
-    its deployment counts only for a plan with a `rollout`. A raised state version counts only
-    for a plan that has stops and no `rollout`.
+    A restore counts only if the command would complete the evaluation. A change of the job's
+    version, or of its deployment's status or promotion, counts only for a plan with a `rollout`
+    (`is_stale`). A raised state version counts only for a plan that has stops and no `rollout`.
     """
     plan = command.plan
     if command.completed is not None and plan.snapshot_index < restore_index(state):
@@ -200,7 +201,11 @@ class _Check:
         )
 
     def _is_to_stop(self, stop: Stop) -> bool:
-        """Say whether the stop is still needed: it stops the allocation, or marks it lost."""
+        """Say whether the stop is still needed.
+
+        It is if the allocation is on the stop's node, and either is not yet told to stop, or is
+        to be marked lost and is not client-terminal.
+        """
         stored = self._state.allocations.get(stop.id)
         if stored is None or stored.node_key != stop.node_key:
             return False
@@ -576,6 +581,7 @@ class _PlanEvents:
     def _link_back(self, placement: Placement) -> None:
         """Point `next_allocation` of the allocations that the placement replaces at it.
 
+        Those are the one that it runs `beside`, and its predecessor unless that has reconnected.
         Their `alloc_modify_index` stays, so that their agents do not fetch them again.
         """
         for id_ in filter(None, (placement.previous_allocation, placement.beside)):

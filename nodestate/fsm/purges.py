@@ -21,8 +21,9 @@ def decide_purge(
     """Remove all of the nodes, or none if any is unknown, has changed, or is kept by holds.
 
     Their allocations stay in the state, their jobs get evaluations, and the repair jobs that
-    node rules dispatched for them are stopped. Built-in holds and the hold of a shutdown do not
-    keep a node (`is_pinned`). A node that is down can be purged if only node rules hold it.
+    node rules dispatched for them are stopped. Every hold keeps a node, except `AGENT`,
+    `ELIGIBILITY` and `SHUTDOWN` (`is_pinned`). A node that is down can be purged if only node
+    rules hold it.
     """
     cause = Cause(index, command.at_ns, command.seed)
     decided: list[Event] = []

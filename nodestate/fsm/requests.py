@@ -81,7 +81,10 @@ def decide_request(state: State, request: Request) -> Outcome | None:
 def evolve_request_answered(
     state: State, request: Request, outcome: Outcome, index: int
 ) -> None:
-    """Store a new request's outcome, and drop the session's outcomes below the request's floor."""
+    """Store a new request's outcome, and drop the session's outcomes below the request's floor.
+
+    If the session then has more than `OUTCOMES_MAX` outcomes, the oldest eighth is dropped too.
+    """
     origin = request.origin
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:
@@ -183,7 +186,7 @@ def latest_key(state: State) -> KeptKey | None:
 
 
 def _log_time_ns(state: State, command: Command) -> int:
-    """Return the latest timestamp of any request with an idempotency key, this one included."""
+    """Return the later of the command's time and the time stored with the newest key."""
     latest = latest_key(state)
     return command.at_ns if latest is None else max(command.at_ns, latest.at_ns)
 

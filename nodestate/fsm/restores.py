@@ -191,7 +191,11 @@ def _decide_finish(state: State, command: FinishRestore) -> Refused | None:
 def _finish(state: State, command: FinishRestore, index: int) -> None:
     """Replace the state's tables with the restored ones, and carry over what must survive.
 
-    Raises `SnapshotError` if the pieces are not a whole state.
+    These survive: the tables with `is_restored=False`, the keys' expiry mark, the ACL bootstrap,
+    the locks that are held, and the records of removed root keys. But all one-time tokens are
+    removed.
+
+    Raises `SnapshotError` if the pieces are not a whole state, or its version is too new.
     """
     restore = _find(state, command.restore_id)
     assert restore is not None

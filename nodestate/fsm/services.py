@@ -152,11 +152,12 @@ def _health(
 ) -> str | UnsetType:
     """Derive the instance's health from its checks, its allocation and its node.
 
-    It is the check status (`UNSET` if none was reported), with these exceptions. On a silent
-    node it is `DISCONNECTED`. But an instance that would otherwise be passing or `UNSET` is
-    `UNREACHABLE` while `_may_serve_unheard`. A withheld instance is `PENDING` in place of
-    passing or `UNSET`. Any other that has a check status is `STOPPING` once its allocation is
-    terminal.
+    Start with the check status, `UNSET` if none was reported. If the instance is withheld,
+    passing or `UNSET` becomes `PENDING`. Otherwise any reported status becomes `STOPPING` if the
+    allocation is terminal.
+
+    Then the node counts. While `_may_serve_unheard`, what is still passing or `UNSET` becomes
+    `UNREACHABLE`. In every other case, a silent node gives `DISCONNECTED`.
     """
     health = instance.check_status
     if instance.withheld and health in (UNSET, PASSING):

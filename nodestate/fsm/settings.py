@@ -126,7 +126,10 @@ def _pools_in_use(state: State, index: int) -> list[NodePoolUpserted]:
 def decide_update_setting(
     state: State, command: UpdateSetting, index: int
 ) -> list[Event] | Refused:
-    """Write a setting; a failed check-and-set is not refused, but gives no events."""
+    """Write a setting; refuse it only if the command needs a higher state version.
+
+    A failed check-and-set is accepted, and gives no events.
+    """
     refused = refuse_unknown(state, command)
     if refused is not None:
         return refused

@@ -65,7 +65,7 @@ _NO_TRANSITION: Final = DesiredTransition()
 
 
 def share_loaded(allocation: Allocation) -> None:
-    """Share all parts of an allocation from a snapshot."""
+    """Replace parts of an allocation from a snapshot, in place, by equal cached objects."""
     own = _atoms_of(allocation)
     shared = map(_atoms.setdefault, own, own)
     # This sets each field to its shared value. The empty `deque` runs the loop in C, which
@@ -156,7 +156,7 @@ def share_task_states(allocation: Allocation) -> None:
 
 
 def _part(own: T) -> T:
-    """Return the cached object that equals `own`; if there is none, cache `own` and return it."""
+    """Return the cached object that equals `own`, or else `own`, which is cached if small."""
     key = _encode(own)
     known: T | None = _parts.get(key)
     if known is not None and type(known) is type(own):

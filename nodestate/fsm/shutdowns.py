@@ -50,8 +50,9 @@ def is_awaited(node: Node | None) -> bool:
 def stays(view: WorkView, one: Allocation) -> bool:
     """Say whether the allocation stays on its node through a shutdown, even with room elsewhere.
 
-    That holds for system and sysbatch jobs, and for groups with state, but only while the node
-    keeps its work (`is_awaited`).
+    Two things must hold. The node keeps its work (`is_awaited`). And the job is a system or
+    sysbatch job, or the group has a sticky or migrating disk, a device, or a writable volume or
+    mount (`why_stateful`).
     """
     if not is_awaited(view.node(one.node_key)):
         return False

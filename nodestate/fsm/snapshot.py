@@ -187,7 +187,7 @@ class StateLoader:
     def feed(self, piece: bytes, *, index_max: int | None = None) -> None:
         """Load the next piece; `SnapshotError` if it is invalid or out of order.
 
-        Indexes in records are capped at `index_max`.
+        The `_INDEX_FIELDS` of records are capped at `index_max`, except a job's `create_index`.
         """
         self.byte_count += len(piece)
         try:

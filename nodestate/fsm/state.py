@@ -162,7 +162,8 @@ def _launched_by(allocation: Allocation) -> JobKey | None:
 def _instance_in_transit(one: Allocation) -> InstanceName | None:
     """Return the instance name of an allocation that waits for another, is stopping, or is lost.
 
-    A replacement may have to wait for a stopping or lost allocation. Any other gives `None`.
+    Return `None` if it is none of the three. A replacement may have to wait for a stopping or
+    lost allocation.
     """
     is_in_transit = one.waits_for or one.is_stopping or one.client_status == LOST
     return one.instance if is_in_transit else None
@@ -468,7 +469,10 @@ class State(Tables):
         return [self.deployments[id_] for id_ in ids]
 
     def latest_deployment(self, key: JobKey) -> Deployment | None:
-        """Return a job's newest deployment, `None` if it has none."""
+        """Return the deployment of a job's highest version that has one, else `None`.
+
+        Among several of that version, an active one comes first, and then the newest.
+        """
         # By version first: a restore may give several the same index.
         return max(
             self.deployments_of(key),
@@ -483,7 +487,7 @@ class State(Tables):
         )
 
     def system_jobs(self) -> list[Job]:
-        """Return the system jobs, sorted by key."""
+        """Return the jobs of type `system` (not `sysbatch`), stopped ones too, sorted by key."""
         keys = self.system_job_keys
         return [self.jobs[key] for key in sorted(keys)] if keys else []
 
@@ -494,7 +498,10 @@ class State(Tables):
         )
 
     def usage_of(self, key: NodeKey) -> Usage:
-        """Return the resources allocated on a node, even a purged one."""
+        """Return the resources that a node's allocations hold, even if the node is purged.
+
+        An allocation holds them until it is client-terminal, even after it was told to stop.
+        """
         return self.usage_by_node.get(key, NO_USAGE)
 
     def allocations_on(self, key: NodeKey) -> list[Allocation]:
