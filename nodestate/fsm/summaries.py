@@ -86,7 +86,11 @@ class _JobCounts:
     def count_allocation(
         self, before: Allocation | None, after: Allocation | None
     ) -> None:
-        """Update the counts for a changed allocation; `None` means that it is new, or removed."""
+        """Update the counts for a changed allocation; `None` means that it is new, or removed.
+
+        A new allocation also lowers its group's queued count. A removed one stays in the summary
+        if it was complete, failed or lost.
+        """
         self.live_count += _live(after) - _live(before)
         bins = self._bins_of(before if after is None else after)
         if bins is None:

@@ -21,8 +21,8 @@ def is_departure(event: NodeChanged) -> bool:
     """Say whether the event's node is purged, dead, shutting down, or drained automatically.
 
     Dead means down or disconnected, unless the leader doubts that the node has died
-    (`doubted_until`). A drain counts only if the node's agent or a node rule has closed the node,
-    and no operator has.
+    (`doubted_until`). Shutting down means that it has the `SHUTDOWN` hold. Drained automatically
+    means draining, but not `_is_closed_by_operator`.
     """
     node = event.node
     is_dead = node.is_silent and not node.doubted_until
@@ -32,10 +32,11 @@ def is_departure(event: NodeChanged) -> bool:
 
 
 def _is_closed_by_operator(node: Node | None, since_ns: int) -> bool:
-    """Say whether the node is ineligible, and not just because of its agent or a node rule.
+    """Say whether an operator, rather than its agent or a node rule, made the node ineligible.
 
-    The answer is `False` for a missing node. If the node has holds, their owners decide.
-    Otherwise the answer is `True` unless the node's last drain was the agent's own, and was last
+    The answer is `False` for a missing or eligible node. A node with holds was closed by an
+    operator if any hold has an owner other than the agent or a node rule. A node without holds
+    always was, with one exception: its agent asked for its last drain, and that drain was last
     updated at `since_ns` or later, to the second.
     """
     if node is None or node.scheduling_eligibility == ELIGIBLE:
@@ -51,7 +52,10 @@ def _is_closed_by_operator(node: Node | None, since_ns: int) -> bool:
 
 
 def failed_deployment(state: State, job: Job) -> Deployment | None:
-    """Return the deployment of a system job's current version, if that has failed."""
+    """Return a system job's latest deployment, if that is of this version and has failed.
+
+    The result is `None` for any other type of job, and before `SYSTEM_FAILURES_VERSION`.
+    """
     if not job.type.is_daemon or state.version < SYSTEM_FAILURES_VERSION:
         return None
     latest = state.latest_deployment(job.key)

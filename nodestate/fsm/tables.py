@@ -127,7 +127,8 @@ class Table(Part[dict[K, R]]):
     def load(self, state: "Tables", items: list[Item]) -> None:
         """Check records of a snapshot, and add them to the table and its indexes.
 
-        The records have to arrive in the order in which `Table.items` yields them.
+        The records have to arrive in the order in which `Table.items` yields them. Raises
+        `SnapshotError` if a record fails the table's `check`, or is under the wrong key.
         """
         if self._check or self.key_of:
             for key, record in items:
@@ -216,7 +217,10 @@ class Tables:
         return copy
 
     def tables_of(self, version: int) -> list[Table[Any, Any]]:
-        """Return the tables that a state version knows, and any other that is in use."""
+        """Return the tables that a state version knows, and any other that has been written.
+
+        A table has been written if it has records, or a last index in `indexes`.
+        """
         return [
             table
             for table in self.tables

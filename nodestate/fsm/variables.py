@@ -110,7 +110,7 @@ def decide_write(
 
     Refused if the namespace does not exist, the root key is retired, or the check-and-set fails.
     The caller has to check who holds the lock. An `AcquireLock` with `keeps_items` sets only the
-    lock of an existing variable.
+    lock if the variable exists, and otherwise creates the variable as sent.
     """
     sent = command.variable
     at_ns = command.at_ns

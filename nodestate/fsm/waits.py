@@ -109,8 +109,8 @@ def _with_updated_wait(
     An allocation that runs or is terminal is always returned, without a wait. A canary is left
     unchanged. Any other is stopped if another allocation has finished the same batch work. A wait
     stays as it is if its limit is 0, or if the awaited allocation is in `same_instance` and this
-    entry does not end it. Otherwise the longest of the waits for the other allocations is chosen,
-    if there is any.
+    entry does not end it. Otherwise it gets the longest of the waits for the other allocations,
+    or loses its wait if there is none.
 
     `same_instance` has the instance's allocations that the entry writes, or that wait, are
     stopping or are lost.
@@ -153,12 +153,15 @@ def _wait_for(
 ) -> Wait | None:
     """Return the wait of `new` for the end of `old`, `None` if `new` need not wait for it.
 
-    Only a stopping or lost `old` is waited for, and not if `new` is meant to start first. If
-    `old` is stopping on a live node, the wait lasts until the stop is overdue, or has no limit if
-    two copies must never run (`is_exclusive`). If `old` is lost, or its node is silent or gone,
-    the wait normally lasts until the agent will have stopped `old` by itself. There is no wait if
-    that time has passed, or if the group does not ask the agent to do so. The two exceptions are
-    commented below.
+    Only a stopping or lost `old` is waited for, and not if `starts_first` lets the two overlap.
+    If `old` is stopping on a live node, the wait lasts until the stop is overdue, or has no limit
+    if two copies must never run (`is_exclusive`). If `old` is lost, or its node is silent or
+    gone, the wait lasts until the agent will have stopped `old` by itself. There is no wait if
+    that time has passed, or if the group does not ask the agent to do so.
+
+    Exclusive or batch work waits without a limit for a stopping `old` that `is_in_doubt`. If the
+    node of a lost `old` is back, exclusive work on another node waits at least until the stop is
+    overdue, counted from the node's return.
     """
     if not (old.is_stopping or old.client_status == LOST):
         return None
@@ -203,7 +206,8 @@ def _overdue_after_ns(group: TaskGroup) -> int:
 def wait_end_ns(state: State, awaited_id: str) -> int | None:
     """Return when the wait for the allocation `awaited_id` runs out, in Unix nanoseconds.
 
-    Return 0 if the wait's limit is 0, and `None` if no allocation waits for it with a limit.
+    Return 0 if the wait's limit is 0, and `None` if no allocation waits for it with a limit. If
+    several do, the one with the lowest id counts.
     """
     old = state.allocations.get(awaited_id)
     if old is None:

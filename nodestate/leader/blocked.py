@@ -133,10 +133,10 @@ class BlockedEvaluations:
     def pass_over(
         self, state: State, vacancies: Vacancies, after_index: int, index: int
     ) -> Steps[bool]:
-        """Keep each closed line closed up to `index`, if its demand fits none of the vacancies.
+        """Note that a closed line has no room up to `index`, if its demand fits no vacancy.
 
-        `vacancies` has to have all vacancies from `after_index` to `index`. Returns whether any
-        line was passed over in this way.
+        `vacancies` has to have all vacancies from `after_index` to `index`. A line without a
+        `Demand` is never passed over in this way. Returns whether any line was.
         """
         has_passed = False
         for line in list(self._lines.values()):
@@ -171,8 +171,10 @@ class BlockedEvaluations:
     def unblock_passed(self) -> list[Evaluation]:
         """Remove and return the first evaluation of each line that `pass_over` has kept closed.
 
-        Room can come without a vacancy: an allocation is lost on a node that is ready again,
-        or a node that raised an exception in the last search no longer does.
+        The first evaluations of lines that were open already are returned too.
+
+        Room can come without a vacancy: an allocation is lost on a node that is ready again, or a
+        node that raised an exception in the last search no longer does.
         """
         return self._open(lambda line: line.passed_index)
 

@@ -100,7 +100,11 @@ class Drainer(LeaderService):
         return await in_slices(work, clock)
 
     async def _mark(self, command: MarkAllocations) -> bool:
-        """Propose the marks, leaving out jobs that raise; say whether the rest was written."""
+        """Propose the marks, leaving out the jobs that raise.
+
+        Return false if a proposal failed, was refused or changed nothing. Otherwise return true,
+        even if every job was left out.
+        """
 
         async def attempt(ids: Sequence[str]) -> bool:
             # Evaluation ids are derived from the seed. If the guard splits the batch, each part

@@ -171,7 +171,7 @@ class ServiceGuard(Guard):
             self.release(subject)
 
     def _postpone(self, subject: Subject, reason: str) -> None:
-        """Set the record aside, and double its back-off if it was set aside already."""
+        """Set the record aside for twice its last back-off, from `RETRY_S_MIN` to `RETRY_S_MAX`."""
         last_s = self._aside[subject].pause_s if subject in self._aside else 0.0
         pause_s = min(max(2 * last_s, RETRY_S_MIN), RETRY_S_MAX)
         due_s = self._clock.monotonic_s() + pause_s
@@ -183,8 +183,9 @@ class ServiceGuard(Guard):
     def _fingerprint(self, subject: Subject) -> object:
         """Return a fingerprint of the record, which differs once the record has changed.
 
-        The fingerprint ignores the status description. Otherwise writing the reason there would
-        count as a change, and make the record due again.
+        For a job it is the `job_modify_index`, and for a node all but the status description and
+        `modify_index`. Otherwise writing the reason into the description would count as a change,
+        and make the record due again.
         """
         table, key = subject
         record = getattr(self._view.state(), table).get(key)
@@ -262,9 +263,10 @@ class ServiceGuard(Guard):
         return self._error_count
 
     def trouble(self) -> Trouble | None:
-        """Return the service's report for operators.
+        """Return the service's report for operators, `None` if there is nothing to report.
 
-        Return `None` if the service is not failing and has set no record aside.
+        There is a report if a record is set aside, if the last `ERRORS_MAX` passes have raised,
+        or if the last `STALLS_MAX` passes that did not raise have made no progress.
         """
         failure = ""
         if self._error_count >= ERRORS_MAX:

@@ -172,10 +172,11 @@ class GarbageCollector(LeaderService):
     async def _make_pass(
         self, ages: Ages, asked: CollectNow
     ) -> CollectedAnswer | NotAnswered:
-        """Remove garbage in batches; after a failed proposal, leave the rest to the next pass.
+        """Remove garbage in at most `SWEEPS_MAX` sweeps, and stop at a failed proposal.
 
         Return `NotAnswered` if a proposal failed or its outcome is unknown. Otherwise the answer
-        has `is_whole=True`, even if a batch was refused or changed nothing, and garbage is left.
+        has `is_whole=True`, even if garbage is left, as when a batch was refused or changed
+        nothing.
         """
         self._metrics.passes.add()
         counts = dict.fromkeys(KINDS, 0)
@@ -230,7 +231,10 @@ class GarbageCollector(LeaderService):
     async def _remove(
         self, batch: CollectGarbage, counts: dict[str, int], part: Sequence[_Garbage]
     ) -> bool:
-        """Propose `batch` with only the records in `part`; say whether the state changed."""
+        """Propose `batch` with only the records in `part`; say whether the state changed.
+
+        The removals are added to `counts`. The errors of `LeaderTerm.propose` are raised.
+        """
         fields = {
             name: tuple(item for item_table, item in part if item_table == table)
             for table, name in _FIELDS.items()
@@ -509,7 +513,10 @@ def read_reset_file(read_file: ReadFile) -> ResetFileAnswer:
 
 
 def parse_reset_index(content: bytes | None) -> int:
-    """Return the number in the file's content, 0 if it is not a number."""
+    """Return the number in the file's content, 0 unless it is 1 to `DIGITS_MAX` digits.
+
+    White space around the digits is ignored.
+    """
     digits = (content or b"").strip()
     if len(digits) > DIGITS_MAX or not digits.isdigit():
         return 0

@@ -96,9 +96,12 @@ class _NodeMemory(StateObserver):
     def since_ns(self, key: NodeKey, condition: Condition) -> int:
         """Return when the condition's status changed, by this leader's clock.
 
-        `condition.since` is by the clock of the server that took the report, and is used only
-        if that clock is about right. A clock that is behind would cut short the rule's `For`,
-        and a clock that is ahead would keep a node closed.
+        That is `condition.since`, or the time when this leader saw the change if the two differ
+        by more than `SKEW_NS_MAX`. An earlier change, which this leader did not see, keeps its
+        `since` unless that is more than `SKEW_NS_MAX` in the future; then it counts from now.
+
+        `since` is by the clock of the server that took the report. A clock that is behind would
+        cut short the rule's `For`, and a clock that is ahead would keep a node closed.
         """
         stamp = (key, condition.name, condition.since.ns)
         now_ns = self._now_ns()

@@ -79,7 +79,11 @@ class Rekeyer(LeaderService):
         return 0.0 if is_written else None
 
     def _next_batch(self, key_ids: Sequence[str]) -> list[Variable]:
-        """Return as many variables encrypted with these root keys as fit in one command."""
+        """Return the next variables that are encrypted with these root keys, and not set aside.
+
+        The batch ends at `VARIABLES_PER_COMMAND_MAX` variables, or with the one that brings its
+        ciphertexts to `BYTES_PER_COMMAND_MAX` or more.
+        """
         state = self._term.view.state()
         byte_count = 0
         batch: list[Variable] = []

@@ -45,7 +45,7 @@ class _Wanted:
 
 
 def _room_index(state: State) -> int:
-    """Return the index of the last write that may have changed the cluster's free room."""
+    """Return the index of the last write to nodes, allocations, jobs or settings."""
     return max(map(state.table_index, _ROOM_TABLES))
 
 
@@ -140,7 +140,8 @@ class RuleDrains(LeaderService):
         tried in turn. A preview for each node would take quadratic time, because every preview
         simulates all drains under way.
 
-        Return false if a proposal got no answer.
+        A case whose preview or step raises is set aside. Return false if a proposal got no
+        answer; the remaining drains are not tried then.
         """
         due = self._still_due(keys)
         if not due:

@@ -230,7 +230,9 @@ class Scheduler(LeaderService):
     async def _retry(self) -> None:
         """Retry the nodes and jobs that were set aside after an error, and are due again.
 
-        A job with an evaluation in the broker stays set aside: the broker has its own back-off.
+        A node is tested with the job that met its error; a job's open evaluations are enqueued or
+        blocked again. A job with an evaluation in the broker stays set aside: the broker has its
+        own back-off.
         """
         state = self._term.view.state()
         for subject in self._retried:
@@ -615,8 +617,9 @@ class Scheduler(LeaderService):
     ) -> None:
         """End evaluations that need no plan of their own: write `end(evaluation)`, in batches.
 
-        One that has ended or is gone is skipped. If a batch's proposal fails, its evaluations go
-        back to the broker, and the error is only logged.
+        One that has ended or is gone is skipped. After `NoLeaderError` or `OutcomeUnknownError`
+        the batch's evaluations go back to the broker, and the error is only logged. Raises
+        `_StaleError` if a batch is refused.
         """
         if not evaluations:
             return

@@ -177,8 +177,8 @@ class LeaderServices:
     async def answer(self, question: bytes) -> bytes:
         """Answer an encoded question that a server, maybe this one, has sent to the leader.
 
-        The answer is an encoded `NotAnswered` if the question cannot be decoded, or if this
-        server does not lead.
+        The answer is an encoded `NotAnswered` if the question cannot be decoded, if this server
+        does not lead, or if the service that is asked returns one, as `collect_now` may.
         """
         return MSGPACK.encode(await self._answer(question))
 

@@ -73,7 +73,8 @@ class SymptomWatcher(LeaderService):
     async def _write(self, key: NodeKey, reports: tuple[ConditionReport, ...]) -> bool:
         """Propose the node's conditions; return false only if the proposal got no answer.
 
-        A refusal is no failure: it means that the node has changed since it was examined.
+        Nothing is proposed if the node has changed again, and the node is set aside if proposing
+        raises. A refusal is no failure: it means that the node has changed since it was examined.
         """
         if key in self._changed.keys:
             return True  # the node has changed again, and the next pass examines it

@@ -65,8 +65,10 @@ class LeaderTerm:
     async def propose(self, command: Command) -> Outcome:
         """Propose a command in this term only; it is never forwarded to a later leader.
 
-        Raises `NoLeaderError` once the term is over, and `OutcomeUnknownError` if the command
-        may still be applied later.
+        A refusal is returned. Raises `NoLeaderError` if the proposal failed and certainly has no
+        effect, as when the term is over or the leader is too busy, and `OutcomeUnknownError` if
+        it may have one. An exception from the command's dry run (`machine.check`) is raised as it
+        is.
         """
         return await self.proposer.propose_as_leader(
             command, term=self.number, deadline_s=self.config.propose_timeout_s
@@ -123,11 +125,12 @@ class LeaderService:
         self._trusted = self._term.clock.now_ns(), self._term.clock.monotonic_s()
 
     def trusted_now_ns(self) -> int:
-        """Return the wall time, ignoring a forward jump of the clock for `CLOCK_DISTRUST_S`.
+        """Return the wall time, ignoring a forward jump of the clock for up to `CLOCK_DISTRUST_S`.
 
         Use this for actions that may happen late but cannot be undone, such as removing records
         or failing deployments. While a jump is ignored, the time goes on by the monotonic clock.
-        A jump that lasts longer is accepted as a correction of the clock. A backward jump, or a
+        `CLOCK_DISTRUST_S` counts from this service's last accepted reading, not from the jump;
+        after that the jump is accepted as a correction of the clock. A backward jump, or a
         forward one of at most `CLOCK_JUMP_NS_MIN`, is accepted at once.
         """
         now_ns, now_s = self._term.clock.now_ns(), self._term.clock.monotonic_s()
@@ -191,7 +194,7 @@ class LeaderService:
         await self._waiter.wait(self._term.clock, rest_s)
 
     def wake(self) -> None:
-        """Start the next pass now."""
+        """End the rest between passes, so that the next one starts; a back-off is not cut short."""
         if self._waiter is not None:
             self._waiter.wake()
 

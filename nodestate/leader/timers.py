@@ -33,7 +33,10 @@ class NodeTimers:
         return self._due_ticks.keys()
 
     def start(self, key: NodeKey, due_s: float) -> None:
-        """Set the node's timer to fire at `due_s`, replacing any timer that the node has."""
+        """Set the node's timer to fire at `due_s`, replacing any timer that the node has.
+
+        The time is rounded up to the next multiple of `TICK_S` that `take_due` has not passed.
+        """
         self.stop(key)
         tick = self._tick_of(due_s)
         self._due_ticks[key] = tick
