@@ -140,8 +140,8 @@ def set_silence(
     """Have the keeper silence or revive the nodes that match, and wait until it is done.
 
     A node must match both `node` (its name, id or short id) and the filter `expression`; ""
-    matches all. Prints the keeper's answer. Raises ClusterError if no simulated node matches, or
-    the keeper fails or does not answer.
+    matches all. Prints the keeper's answer. Raises ClusterError if no simulated node matches, the
+    keeper fails or does not answer, or the servers do not notice the change in time.
     """
     if not cluster.requests_path.exists():
         raise ClusterError(

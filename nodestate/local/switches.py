@@ -163,7 +163,10 @@ def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
 
 
 def _fault_of(path: Path, name: str) -> str:
-    """Return the faults of the named server as one text; `path` is that of the switches."""
+    """Return the named server's faults, joined by commas; "" if it has none.
+
+    `path` is that of the switches. The faults are in the file `FAULTS_NAME` beside it.
+    """
     with suppress(FileNotFoundError):
         text = path.with_name(FAULTS_NAME).read_bytes()
         faults = msgspec.json.decode(text, type=dict[str, list[str]])

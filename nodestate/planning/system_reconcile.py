@@ -129,7 +129,10 @@ def _reconcile_existing(
     allocations: list[Allocation],
     found: Reconciled,
 ) -> Steps[_Places]:
-    """Add the stops and updates of existing allocations to `found`, and return their places."""
+    """Add the stops and updates of existing allocations to `found`, and return their places.
+
+    A place is a node and an allocation name.
+    """
     places = _Places(taken=set(), ended={})
     names = system_names(job)
     versions = VersionComparer(job, inputs.view)

@@ -342,7 +342,8 @@ class Engine(SyncObjBase):
     def _stand_if_due(self) -> None:
         """Start a pre-vote if an election is due, unless the term or vote is not durable yet.
 
-        If the disk took longer than a heartbeat to store them, the election timeout is extended.
+        If the disk took longer than a heartbeat to store them, the election deadline is put off
+        by twice that time, but at most by `DISK_TIMEOUTS_MAX` of the longest election timeouts.
         """
         now = self._clock.monotonic_s()
         voters = self._configurations.voters()
@@ -479,7 +480,8 @@ class Engine(SyncObjBase):
         """Count a granted vote or pre-vote, or become a follower if the reply has a later term.
 
         A granted pre-vote carries the term that was asked about, not the voter's, so it never
-        makes this server a follower. Votes for an earlier election are ignored.
+        makes this server a follower. Votes for an earlier election, or for another incarnation of
+        this server, are ignored.
         """
         if message.is_granted and message.incarnation not in ("", self._incarnation):
             # The vote was for a candidate with this server's id, but another data directory. An
@@ -609,7 +611,7 @@ class Engine(SyncObjBase):
 
         Raises NoLeaderError if this server does not lead or is transferring its leadership,
         TooBusyError if too many bytes are uncommitted, and RequestError if the body is too large.
-        After any of these errors, nothing was appended.
+        After any of these errors, nothing was appended. Raises JournalError if the journal fails.
         """
         if self._state != LEADER or self._transfer is not None:
             raise NoLeaderError(NO_LEADER)
@@ -1025,8 +1027,8 @@ class Engine(SyncObjBase):
 
         The configuration takes effect at once, before it is committed (F22). Raises NoLeaderError
         unless this server leads, has applied an entry of its own term, and is not transferring
-        its leadership. Raises RequestError if another change is under way, or if this change is
-        not safe to make in one step.
+        its leadership. Raises RequestError if the previous change is uncommitted, or
+        `check_change` refuses this one. Raises JournalError if the journal fails.
         """
         if not self.is_ready_to_lead() or self._transfer is not None:
             raise NoLeaderError(NO_LEADER)
@@ -1227,8 +1229,9 @@ class Engine(SyncObjBase):
     def last_contact_s(self) -> float | None:
         """Return the seconds since the last contact with the leader; `None` if there was none.
 
-        On a leader, this is the contact with a majority, and up to two heartbeats count as 0.0. A
-        contact dates from when this server sent the message that was answered; see `Contact`.
+        On a leader, this is the contact with a majority, and a result of up to two heartbeats is
+        returned as 0.0. A contact dates from when this server sent the message that was answered;
+        see `Contact`.
         """
         now = self._clock.monotonic_s()
         if self.is_leader():
@@ -1240,7 +1243,8 @@ class Engine(SyncObjBase):
         """Return how many seconds old this server's state may be, `None` if that is not known.
 
         The state has every entry that was committed that long ago. If the server leads, or hears
-        its leader, but lags in applying, the age is that of the first unapplied entry.
+        its leader, but lags in applying, the age is that of the first unapplied entry. A leader
+        that is ready to lead returns an age of up to two heartbeats as 0.0.
         """
         if self.is_ready_to_lead():
             lag_s = self._clock.monotonic_s() - self._lagging_since_s()

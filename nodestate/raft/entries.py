@@ -48,7 +48,7 @@ class Envelope(msgspec.Struct, frozen=True, gc=False, array_like=True):
     idempotency: IdempotencyKey | None = None
 
     def request(self) -> Request:
-        """Return the ids under which the state machine remembers the command's outcome."""
+        """Return the origin, floor and idempotency key, by which the outcome is remembered."""
         return Request(self.origin, self.floor, self.idempotency)
 
 

@@ -119,7 +119,11 @@ class Progress:
         return len(self._in_flight) < IN_FLIGHT_MESSAGES_MAX and self.has_room()
 
     def has_room(self) -> bool:
-        """Say whether the next message, such as a heartbeat, may carry entries."""
+        """Say whether the next message, such as a heartbeat, may carry entries.
+
+        False while a snapshot is being installed, a probe is unanswered, or `IN_FLIGHT_BYTES_MAX`
+        bytes are in flight.
+        """
         if self.is_installing:
             return False
         if self.is_probing:
@@ -157,7 +161,7 @@ class Progress:
         return self.is_probing or self.match_index < self.next_index - 1
 
     def batch_bytes_max(self) -> int:
-        """Return how many bytes of entries the next message may carry."""
+        """Return how many bytes of entries the next message may carry, as a probe or a batch."""
         return PROBE_BYTES_MAX if self.is_probing else BATCH_BYTES_MAX
 
     def on_sent(
@@ -205,7 +209,11 @@ class Progress:
     def on_rejection(
         self, sequence: int, hint: ConflictHint, term_at: TermAt, base_index: int = 0
     ) -> None:
-        """Probe again at an earlier index, unless the rejected message predates this probe."""
+        """Start a new probe after a rejection, unless the message predates the latest probe.
+
+        A follower that is being probed goes back as `next_probe_index` says. Any other goes back
+        to the entry after `match_index`, whatever the hint.
+        """
         if self._floor_sequence is None or sequence < self._floor_sequence:
             return
         if self.is_probing:
@@ -329,7 +337,7 @@ class Followers:
     # Sending
 
     def may_send(self, last_index: int) -> bool:
-        """Say whether any follower should be sent entries now."""
+        """Say whether any follower should be sent entries or a probe now."""
         for progress in self._progress.values():
             if progress.may_send(last_index):
                 return True
@@ -462,7 +470,8 @@ class Followers:
         """Update a follower's progress from a reply of this term.
 
         Returns false, and changes nothing, if the reply names a message that was never sent or an
-        entry beyond the log (F12). A reply from a server that is no follower is ignored.
+        entry beyond the log (F12). Otherwise returns true, also for a reply from a server that is
+        no follower, which is ignored.
         """
         progress = self._progress.get(peer_id)
         if progress is None:

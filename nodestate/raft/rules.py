@@ -148,7 +148,11 @@ class ConflictHint(NamedTuple):
 def conflict_hint(
     prev_index: int, *, last_index: int, commit_index: int, term_at: TermAt
 ) -> ConflictHint:
-    """Return the hint for a rejection, which lets the leader skip a conflicting term (5.3)."""
+    """Return the hint for a rejection, which lets the leader skip a conflicting term (5.3).
+
+    If the log ends before `prev_index`, the hint has the index after its end, and term 0.
+    Otherwise it has the term at `prev_index`, and that term's first uncommitted index.
+    """
     if prev_index > last_index:
         return ConflictHint(last_index + 1, 0)
     term = term_at(prev_index)
@@ -169,7 +173,7 @@ def next_probe_index(
 ) -> int:
     """Return a follower's new `next_index` after it rejected the entries after `prev_index`.
 
-    The result is above `match_index`, and otherwise at most `prev_index`, so every rejection
+    The result is at most `prev_index`, but never below `match_index + 1`. So every rejection
     brings the leader nearer to the match, whatever the hint says. A result up to `base_index`
     means that the leader's log does not go back far enough, and the follower needs a snapshot.
     """
@@ -267,7 +271,10 @@ class FirstElection:
         self._is_over = True
 
     def is_due(self, now_s: float, voters: Sequence[str]) -> bool:
-        """Say whether it is this server's turn to campaign. Call at every tick."""
+        """Say whether it is this voter's turn to campaign ahead of its election timeout.
+
+        Call at every tick.
+        """
         if self._is_over or self._server_id not in voters:
             return False
         others = (voter for voter in voters if voter != self._server_id)

@@ -294,18 +294,28 @@ class Administration:
         return replace(ends, digest_index=index, digest=digest)
 
     async def health(self, *, deadline_s: float) -> tuple[MemberHealth, ...]:
-        """Return the members' health as the leader sees it, sorted by id."""
+        """Return the members' health as the leader sees it, sorted by id.
+
+        Raises the errors of `_ask`.
+        """
         answer = await self._ask(ReadHealth(), deadline_s)
         assert isinstance(answer, Healths), answer
         return answer.members
 
     async def add_server(self, server: ServerAddress, *, deadline_s: float) -> int:
-        """Add a learner, or change a member's addresses; return the entry's index."""
+        """Add a learner, or change a member's addresses; return the entry's index.
+
+        Raises RequestError if the leader refuses the address or the change, and the other errors
+        of `_ask`.
+        """
         done = await self._do(AddServer(server), deadline_s)
         return done.index
 
     async def remove_server(self, server_id: str, *, deadline_s: float) -> int:
-        """Remove a member, which may be the leader; return the entry's index."""
+        """Remove a member, which may be the leader; return the entry's index.
+
+        Raises RequestError if the leader refuses (see `_remove`), and the other errors of `_ask`.
+        """
         done = await self._do(RemoveServer(server_id), deadline_s)
         return done.index
 
@@ -315,8 +325,8 @@ class Administration:
         """Transfer the leadership to a voter, and return the new leader's id.
 
         With `None`, the leader chooses the most up-to-date voter. Naming the leader itself
-        changes nothing. Raises RequestError if there is no such voter, or it does not take over
-        in time.
+        changes nothing. Raises RequestError if there is no such voter, or the old leader still
+        leads when the transfer ends. Also raises the other errors of `_ask`.
         """
         done = await self._do(Transfer(server_id), deadline_s)
         return done.leader_id
@@ -342,7 +352,11 @@ class Administration:
         return answer
 
     async def _ask(self, errand: Errand, deadline_s: float) -> Done | Healths:
-        """Have the leader carry out a request; raises RequestError if the leader declines."""
+        """Have the leader carry out a request, and return its answer.
+
+        Raises RequestError if the leader declines, NoLeaderError if no leader took the request,
+        and OutcomeUnknownError if it may have been carried out.
+        """
         body = await self._replica.peer_requests.ask_leader(
             MSGPACK.encode(errand), deadline_s=deadline_s, kind=ADMINISTRATION
         )
@@ -357,7 +371,7 @@ class Administration:
         """Carry out an encoded request on the leader, and return the encoded answer.
 
         A RequestError becomes the answer `Declined`. Raises NoLeaderError if this server does not
-        lead, or cannot decode the request.
+        lead, or cannot decode the request. Raises OutcomeUnknownError as `_change` does.
         """
         try:
             errand = _errand_decoder.decode(question)
@@ -384,7 +398,8 @@ class Administration:
         """Remove a member, once a majority of the remaining voters has every root key.
 
         Raises RequestError if there is no such member, it is the last voter, or the keys cannot
-        be given to that majority.
+        be given to that majority. Raises NoLeaderError if this server does not lead, or the term
+        or members change while the keys are sent. Also raises the errors of `_change`.
         """
         before = self._engine().configuration()
         if before.member(server_id) is None:
@@ -445,9 +460,9 @@ class Administration:
     async def _check_address(self, server: ServerAddress) -> None:
         """Raise RequestError if a server's peer address is unusable.
 
-        That is so if it is malformed, is another member's, is on another machine while the
-        servers have no TLS, or if a trial handshake with it finds an objection. An address at
-        which no server runs yet is accepted.
+        An address is unusable if it is malformed, is another member's, is not a loopback address
+        while the servers have no TLS, or if a trial handshake with it finds an objection. An
+        address at which no server runs yet is accepted.
         """
         address = server.peer_address
         try:
@@ -508,8 +523,8 @@ class Administration:
 
         With `None`, the most up-to-date voter is chosen; this server's own id changes nothing.
         The result names the new leader, who need not be the chosen voter, or the chosen voter if
-        no leader is known in time. Raises RequestError if there is no successor, or this server
-        still leads afterwards.
+        no leader is known in time. Raises RequestError if there is no such voter, or this server
+        still leads afterwards. Raises NoLeaderError if it does not lead at the start.
         """
         engine = self._engine()
         if server_id is None:
@@ -548,7 +563,10 @@ class Administration:
             await self._replica.wait_for_change(POLL_S)
 
     async def run(self) -> None:
-        """Run autopilot until cancelled."""
+        """Run autopilot whenever this server leads, until cancelled.
+
+        Any server in a cluster also runs `Peers.forget_strangers` and `Peers.save_settings` here.
+        """
         while True:
             await self._replica.wait_for_change(AUTOPILOT_PAUSE_S)
             engine = self._replica.engine
@@ -632,7 +650,9 @@ class Administration:
     def _promotions(self, engine: Engine) -> Iterator[_Change]:
         """Yield a promotion for each learner that has caught up and been healthy for long enough.
 
-        While there are `VOTERS_MAX` voters, no learner is promoted.
+        The learner must be within `PROMOTION_ENTRIES_MAX` of the commit index, have answered
+        within the shortest election timeout, and have been healthy for
+        `server_stabilization_time`. While there are `VOTERS_MAX` voters, no learner is promoted.
         """
         configuration = engine.configuration()
         if len(configuration.voters()) >= VOTERS_MAX:
@@ -658,7 +678,7 @@ class Administration:
                 )
 
     def _address_change(self, engine: Engine) -> _Change | None:
-        """Return a change that records a member's new addresses, if any member has moved."""
+        """Return a change that records a member's new addresses, if `Peers.moved` has any."""
         configuration = engine.configuration()
         for member in configuration.members:
             moved = self._replica.peers.moved(member)

@@ -184,7 +184,7 @@ class PendingProposals:
                 del self._by_index[attempt.index]
 
     def expire(self, now_s: float) -> float | None:
-        """End the attempts whose deadline has passed; return the next deadline, if any."""
+        """End overdue attempts as `Expired`; return the next deadline, if any."""
         next_s: float | None = None
         for attempt in self._by_id.values():
             if attempt.give_up_at_s <= now_s:
@@ -207,10 +207,10 @@ class PendingProposals:
         The attempt ends as `NotAppended` if the leader refused it. A reply is ignored if the
         attempt is closed, or was sent to another peer.
 
-        `applied_term` is the term of the entry that is already applied here at the reply's index.
-        It is 0 if that entry is compacted, and `None` if the index is not applied yet. If the
-        applied entry were the attempt's own, `resolve` would have ended the attempt, so another
-        term, or 0, is taken to mean that the attempt's entry was replaced.
+        `applied_term` is the term of the entry that is applied here at the reply's index. With
+        `None` (not applied yet), the index and term are recorded. With another term than the
+        reply's, or 0 (compacted), the attempt ends as `REPLACED`: had the entry been its own,
+        `resolve` would have ended it. With the reply's term, nothing is left to do.
         """
         attempt = self._by_id.get(reply.proposal_id)
         if attempt is None or attempt.peer_id != peer_id:
@@ -253,8 +253,8 @@ class PendingProposals:
     def on_leader_changed(self, leader_id: str | None) -> None:
         """End the attempts that went to another leader than the new one, so they are tried again.
 
-        An attempt with `is_only` stays open. While there is no leader all attempts stay open,
-        because no server could take a retry.
+        They end as `MaybeAppended`. An attempt with `is_only` stays open. While there is no
+        leader all attempts stay open, because no server could take a retry.
         """
         if leader_id is None:
             return
@@ -343,7 +343,10 @@ class Appender:
             raise NoLeaderError(NO_LEADER)
 
     def _append(self, engine: Engine, attempt: Attempt, body: bytes) -> bool:
-        """Append here; return false if the journal fails, or this server takes no proposals now."""
+        """Append here; return false if the journal fails, or this server takes no proposals now.
+
+        Raises RequestError and TooBusyError as `Engine.propose` does.
+        """
         try:
             index, term = engine.propose(body)
             self._proposals.place(attempt, index, term)

@@ -74,8 +74,8 @@ class ClusterClock:
         """Set the cluster's time as an offset; with `None`, follow this machine's wall clock.
 
         After a correction of more than `STAMP_ERROR_NS_MAX`, `confirms` checks timestamps for
-        `request_s_max`. That is how long a request that read the old time can last. It also does
-        so after the first call, if the machine's clock had jumped before.
+        `request_s_max`, which is how long a request that read the old time can last. The first
+        call starts these checks too, if the machine's clock had jumped before it.
         """
         before_ns = self.now_ns()
         self._offset_ns = offset_ns
@@ -261,7 +261,7 @@ class Timekeeper:
         return Span(time_ns - int(answered_s * 1e9), time_ns - int(asked_s * 1e9))
 
     def _adjust(self) -> None:
-        """Drop outdated readings, and set the cluster's time from the others if they suffice.
+        """Drop outdated readings, and set the cluster's time from the rest if they suffice.
 
         The only voter of a cluster follows its machine's clock.
         """
@@ -339,7 +339,7 @@ class Timekeeper:
         The choice is the median of `walls`. If the two middle clocks disagree, returns `None` for
         `TIE_S_MAX`, so that another voter can break the tie. After that the earlier clock wins,
         because what is done too early cannot be undone. But the later clock wins if the earlier
-        one is well behind a timestamp in a log.
+        one is more than `STAMP_ERROR_NS_MAX` behind a timestamp in a log.
         """
         middle = majority_span(walls, len(walls))
         now_s = self._clock.monotonic_s()

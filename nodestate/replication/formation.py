@@ -169,11 +169,13 @@ class FormationState:
     def judge(self, claim: PeerClaim) -> str:
         """Return why a peer's connection is refused, or "" to accept it.
 
-        A server in a cluster accepts peers of the same cluster, and founding members that lack
-        entry 1. A server in no cluster accepts only a peer that is in one, and only if the peer
-        is configured here, has dialled this server by name, or this server is joining. It also
-        records which peers are in no cluster, for `new_formation`. A peer with this server's own
-        id is always refused.
+        A server in a cluster accepts peers of the same cluster, and its founding members that are
+        in no cluster yet. A server in no cluster accepts only a peer that is in one, and only if
+        the peer is configured here, has dialled this server by name, or this server is joining. A
+        peer with this server's own id is always refused.
+
+        As a side effect, a server in no cluster records which configured peers are in none
+        either. `new_formation` waits for that.
         """
         if claim.server_id == self.own.server_id:
             return f"this is server {claim.server_id!r}"
