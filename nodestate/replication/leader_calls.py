@@ -109,7 +109,8 @@ class PeerRequests:
     ) -> bytes:
         """Return the leader's answer to a request; if this server leads, it answers itself.
 
-        Raises `NoLeaderError` at once if no leader is known, and otherwise the errors of `ask`.
+        Raises `NoLeaderError` at once if no leader is known, and otherwise the errors of `ask`, or
+        of `answer_here` if this server leads.
         """
         engine = self._engine
         leader_id = None if engine is None else engine.leader_id()
@@ -124,8 +125,9 @@ class PeerRequests:
     ) -> bytes:
         """Send a request to a peer, and return its answer.
 
-        Raises `NoLeaderError` if the peer certainly did nothing. Raises `OutcomeUnknownError` if
-        the connection breaks, or no answer comes within `deadline_s` seconds.
+        Raises `NoLeaderError` if the peer certainly did nothing; its subclass `TooBusyError` if
+        either server is overloaded. Raises `OutcomeUnknownError` if the connection breaks, or no
+        answer comes within `deadline_s` seconds. Raises `FrameError` if `body` is too large.
         """
         if len(self._open) >= PEER_REQUESTS_MAX:
             raise TooBusyError(TOO_MANY_PEER_REQUESTS)
@@ -142,13 +144,17 @@ class PeerRequests:
             del self._open[request_id]
 
     async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
-        """Return the summary of the peer's metrics."""
+        """Return the summary of the peer's metrics; raises the errors of `ask`."""
         return await self.ask(peer_id, b"", deadline_s=deadline_s, kind=METRICS)
 
     async def answer_here(
         self, body: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
-        """Answer a request with this server's own handlers; raises the same errors as `ask`."""
+        """Answer a request with this server's own handlers, whether or not it leads.
+
+        Raises `NoLeaderError` if the kind has no handler, and `OutcomeUnknownError` after
+        `deadline_s` seconds. A handler's own errors pass through.
+        """
         if kind not in self._answerers:
             raise NoLeaderError(NO_LEADER)
         answer = self._quick_answerers[kind](body)
@@ -247,7 +253,7 @@ class ReadReplica(Protocol):
         """Return whether the entry was applied here in time."""
 
     async def wait_for_change(self, timeout_s: float) -> None:
-        """Return at the next change of leader, connections or members, or after `timeout_s`."""
+        """Wait up to `timeout_s` for a change of leadership or members, or a new connection."""
 
 
 class Reads:

@@ -82,8 +82,8 @@ class TlsStream:
     def feed(self, data: bytes) -> bytes:
         """Take received bytes and return the plaintext they complete.
 
-        Raises `PeerRefusedError` if authentication or decryption fails, or the stream has ended
-        before. Check `peer_name`, `has_ended` and `take_outgoing` afterwards. Send the outgoing
+        Raises `PeerRefusedError` if authentication or decryption fails, or `has_ended` was true
+        already. Check `peer_name`, `has_ended` and `take_outgoing` afterwards. Send the outgoing
         bytes even after a `PeerRefusedError`: they hold the alert.
         """
         if self.has_ended:
@@ -349,7 +349,7 @@ class _TlsProtocol(asyncio.Protocol):
         raise NotImplementedError
 
     def _refuse(self, reason: str) -> None:
-        """Record why the peer was refused."""
+        """Record why TLS failed with the peer; the caller closes the connection."""
         raise NotImplementedError
 
 

@@ -180,7 +180,7 @@ class Peers:
             await self._transport.close()
 
     def send(self, peer_id: str, message: Message) -> bool:
-        """Send to a peer; `False` if it cannot be sent now."""
+        """Send to a peer; `False` if it cannot be sent now, `FrameError` if it is too large."""
         return self._transport is not None and self._transport.send(peer_id, message)
 
     def is_connected(self, peer_id: str) -> bool:
@@ -190,7 +190,8 @@ class Peers:
     async def try_handshake(self, server: ServerAddress, *, deadline_s: float) -> str:
         """Try a handshake with a server, and return why the server cannot become a member.
 
-        Returns "" if there is no objection, and also if the server cannot be reached.
+        Returns "" if there is no objection, and also if the server cannot be reached. Raises
+        `ValueError` if its peer address is malformed.
         """
         host, port = split_address(server.peer_address)
         transport = self._transport
@@ -224,7 +225,7 @@ class Peers:
         self.form_from_now_on()
 
     def form_from_now_on(self) -> None:
-        """Allow this server to form a cluster, and form it now if the conditions are met."""
+        """Allow this server to form a cluster, and form it now if `new_formation` returns one."""
         self._may_form = True
         self._form_if_due()
 
@@ -286,8 +287,8 @@ class Peers:
     def judge_welcome(self, welcome: Welcome) -> str:
         """Return why to hang up on the server that was dialled; "" keeps the connection.
 
-        A different incarnation is accepted at a member's logged address: the member has lost
-        its disk. It is refused at an address that only the local settings have.
+        An incarnation other than the log's is accepted at a member's logged address: the member has
+        lost its disk. It is refused at an address that only the local settings have.
         """
         claim = PeerClaim(welcome.server_id, welcome.incarnation, welcome.formation)
         reason = self._judge(claim, "")
@@ -337,7 +338,7 @@ class Peers:
             self._releases[peer_id] = self._reached[peer_id].release
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Forget the peer's incarnation: it may come back with another data directory."""
+        """Forget the incarnation that answered at the peer's address: another may answer next."""
         self._reached.pop(peer_id, None)
 
     def _judge(self, claim: PeerClaim, address: str) -> str:
@@ -358,10 +359,10 @@ class Peers:
         return reason
 
     def _is_unwelcome(self, server_id: str, address: str) -> bool:
-        """Say whether a peer must be refused as a non-member.
+        """Say whether a peer must be refused with `NO_MEMBER`.
 
-        That is so only if `_is_certainly_no_member` says it. Without TLS, a peer that announces a
-        malformed or non-loopback `address` is refused too, even if it is a member.
+        It must if `_is_certainly_no_member` says so. Without TLS, it must also if its `address` is
+        malformed or not loopback, even if it is a member. An empty `address` is not checked.
         """
         if self._is_certainly_no_member(server_id):
             return True
@@ -392,10 +393,10 @@ class Peers:
     def _take_address(self, hello: Hello) -> None:
         """Dial a member at the address in its `Hello`, if that is newer than the local log's.
 
-        It is newer if the caller says that it has moved, or has a newer Raft configuration. If the
-        member itself announces no move, a pending move of it is dropped. A caller that the local
-        log does not list is dialled at the address it announces, unless that has a wildcard host or
-        port 0.
+        It is newer if the caller says that it has moved, or has a newer Raft configuration. If a
+        caller with the member's incarnation announces no newer address, the member's pending move
+        is dropped. A caller that the local log does not list is dialled at the address it
+        announces, if that passes `_is_dialable`.
         """
         engine = self._engine
         member = None
@@ -532,8 +533,9 @@ class Peers:
     def moved(self, member: MemberEntry) -> MemberEntry | None:
         """Return the member with its new addresses, if the leader should write them to the log.
 
-        Returns `None` if the member has not moved, if a log has the new addresses already, or
-        if another server's move is not yet confirmed by a connection to its incarnation.
+        Returns `None` if the member has not moved, or if some server's log has the new addresses
+        already. For a member other than this server, also returns `None` until
+        `reached_incarnation` is the member's.
         """
         move = self._moves.get(member.server_id)
         if move is None or move.members_index:
@@ -590,10 +592,11 @@ class Peers:
         return places
 
     def _compare_settings(self, engine: Engine, formation: Formation) -> None:
-        """Record a move for each member whose address in the settings is newer than the log.
+        """Record a move for each member whose addresses in the settings are newer than the log.
 
-        An address counts as newer only if it has changed since the settings were last saved. An
-        unchanged address may be long outdated, or be one on which a server only listens.
+        They count as newer only if the peer or the HTTP address has changed since the settings were
+        last saved; then each that can be dialled is taken. Unchanged addresses may be long
+        outdated, or be ones on which a server only listens.
         """
         before = {
             server_id: ServerAddress(server_id, peer, http)
@@ -641,7 +644,7 @@ class Peers:
 
 
 def _is_dialable(address: str) -> bool:
-    """Say whether an address can be dialled: no wildcard host, no port 0."""
+    """Say whether an address can be dialled: well-formed, no wildcard host, no port 0."""
     try:
         host, port = split_address(address)
     except ValueError:

@@ -87,10 +87,10 @@ class LogProposer:
         """Propose a command, and return its outcome once it is applied here; `None` is a barrier.
 
         Retries for up to `deadline_s` seconds. Each attempt appends the same bytes, and the state
-        machine applies an id only once, however often it is in the log. Raises NoLeaderError if the
-        command certainly has no effect, and OutcomeUnknownError if it may have one. A refusal by
-        the state machine is returned, not raised, and may come from a check before the command
-        enters the log.
+        machine applies an id only once, however often it is in the log. Raises NoLeaderError
+        (TooBusyError under overload) if the command certainly has no effect, OutcomeUnknownError if
+        it may have one, and RequestError if it is too large. A refusal by the state machine is
+        returned, not raised, and may come from a check before the command enters the log.
         """
         checked = None if command is None else self._checked(command)
         if isinstance(checked, Refused):
@@ -158,8 +158,10 @@ class LogProposer:
     ) -> Outcome:
         """Propose a command once, if this server leads in `term`, and return its outcome.
 
-        Raises NoLeaderError if this server does not lead in `term`, or the command certainly has no
-        effect for another reason. Raises OutcomeUnknownError if it may have one.
+        A command that `machine.check` refuses is not proposed: its `Refused` is returned, whoever
+        leads. Raises NoLeaderError if this server does not lead in `term`, or the command certainly
+        has no effect for another reason (TooBusyError under overload). Raises OutcomeUnknownError
+        if it may have one, and RequestError if it is too large.
         """
         checked = self._checked(command)
         if isinstance(checked, Refused):
@@ -189,7 +191,10 @@ class LogProposer:
             self._leave(started_at_s)
 
     async def barrier(self, *, deadline_s: float) -> int:
-        """Commit an entry that changes nothing, and return its index once applied here."""
+        """Commit an entry that changes nothing, and return its index once applied here.
+
+        Raises NoLeaderError and OutcomeUnknownError as `propose` does.
+        """
         outcome = await self.propose(None, deadline_s=deadline_s)
         assert isinstance(outcome, Accepted), "a barrier is never refused"
         return outcome.index
@@ -202,7 +207,10 @@ class LogProposer:
         return proposals.begin()
 
     def _checked(self, command: Command) -> Command | Refused:
-        """Return the command in the form that may enter the log, or the refusal if it may not."""
+        """Return the refusal of `machine.check`, or else the command as it may enter the log.
+
+        Fields that are newer than the state's version are dropped.
+        """
         state = self._replica.state()
         # A command that makes the state machine raise must fail here, where it costs one
         # request: as an entry of the log it would stop every server.

@@ -38,7 +38,7 @@ class RecoveryTracker:
         self.stage = Recovery.BEHIND_MARK if mark.is_exact else Recovery.POWER_LOST
 
     def advance(self, engine: Engine, index: int, *, is_caught_up: bool) -> None:
-        """Finish the recovery if the applied `index` allows it; once finished, mark `index`.
+        """Finish the recovery if possible; once finished, save the applied `index` as the mark.
 
         The recovery ends when `index` has reached `marked_index`. Without an exact mark, the server
         must also be caught up and know the age of its state. Call whenever the applied index moves,

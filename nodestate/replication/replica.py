@@ -157,7 +157,10 @@ class AppliedWaiters:
         self._ended_count = 0
 
     async def wait(self, index: int, timeout_s: float) -> bool:
-        """Wait until `index` is applied; return `False` if `timeout_s` seconds pass first."""
+        """Wait until `wake` reports `index` or a later one; return `False` after `timeout_s`.
+
+        The caller must check first whether `index` is applied already.
+        """
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._count += 1
         item = (index, self._count, future)
@@ -195,7 +198,7 @@ class AppliedWaiters:
 
 
 class ChangeWaiters:
-    """The requests that wait for a change of the leader, the connections or the members."""
+    """The requests that wait for a change of leadership or members, or for a new connection."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -628,7 +631,7 @@ class Replica:
         return Resolved(remembered.index, remembered.outcome)
 
     async def wait_for_change(self, timeout_s: float) -> None:
-        """Wait for a change of leader, connections or members, but at most `timeout_s` seconds."""
+        """Wait up to `timeout_s` for a change of leadership or members, or a new connection."""
         await self._change_waiters.wait(timeout_s)
 
     # The keyring's view of the cluster
@@ -647,7 +650,7 @@ class Replica:
         """Send a peer a keyring request with `keys`, and return the keys that it answers with.
 
         Raises the errors of `PeerRequests.ask`. If `keys` is not empty, also raises `NoLeaderError`
-        if the peer has answered but lacks the member's incarnation.
+        if the peer has answered but lacks the member's incarnation; it has got the keys by then.
         """
         theirs = await self.peer_requests.ask(
             peer_id, keys, deadline_s=deadline_s, kind=KEYRING
@@ -676,7 +679,7 @@ class Replica:
         return self._is_caught_up
 
     def recovery(self) -> Recovery:
-        """Return `DONE` once the replica is as new as anything this server has served."""
+        """Return `DONE` once the replica is as new as anything it has served, or else why not."""
         return Recovery.NO_MARK if self._recovery is None else self._recovery.stage
 
     async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:
@@ -707,7 +710,10 @@ class Replica:
         return self.engine is not None and self._agreement.is_in_dispute()
 
     def latest_digest(self) -> tuple[int, str]:
-        """Return the index and the digest of the last digested state; (0, "") before any."""
+        """Return the index and the digest of the last digested state; (0, "") before any.
+
+        Call this only once the server has an `engine`.
+        """
         return self._agreement.latest()
 
     def last_stamp_ns(self) -> int:

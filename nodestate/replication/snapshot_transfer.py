@@ -195,8 +195,8 @@ class SnapshotSender:
         """Send a chunk and handle its answer; return whether the transfer is over.
 
         It is over once the peer has installed the snapshot, or `_end` was called. Raises
-        `_NotTakenError` if the peer refuses, stays silent for `ATTEMPTS_MAX` chunks, or takes
-        longer than `SENDING_S_MAX`.
+        `_NotTakenError` if the peer stays silent for `ATTEMPTS_MAX` chunks in a row, or the whole
+        transfer has taken `SENDING_S_MAX`. Also raises the errors of `_read` and `_handle_reply`.
         """
         data = await self._read(sending)
         if data is None:
@@ -243,7 +243,7 @@ class SnapshotSender:
         return data
 
     def _pause_s(self, sending: _Sending) -> float:
-        """Return how long to wait before the next chunk."""
+        """Return the rate limit's pause before the next chunk; `POLL_S` once the file is sent."""
         if sending.is_sent():
             # The peer is verifying and installing the snapshot.
             return POLL_S
@@ -494,7 +494,7 @@ class SnapshotReceiver:
     ) -> _Received | None:
         """Return the file that the chunk belongs to, and discard any other unfinished file.
 
-        A chunk at offset 0 starts a new file. For a later chunk of an unknown file, returns
+        For a chunk of an unknown file, starts a new file if its offset is 0, and otherwise returns
         `None`.
         """
         received = self._received

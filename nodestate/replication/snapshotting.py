@@ -165,8 +165,8 @@ class Compactor:
     def start_if_possible(self) -> None:
         """Start writing a snapshot, due or not.
 
-        Does nothing while a snapshot is being written, during the back-off after a failure, or
-        if `capture` returns no state.
+        Does nothing while a snapshot or its compaction is under way, during the back-off after a
+        failure, or if `capture` returns no state.
         """
         if self._under_way is not None:
             return
@@ -249,8 +249,8 @@ class Compactor:
     async def _let_go(self, index: int) -> None:
         """Compact the log up to a new snapshot's `index`, but keep a tail for followers.
 
-        The tail has `tail_entries` entries, or more if the slowest follower needs them, within
-        a limit in bytes.
+        The tail has `tail_entries` entries, or more if the slowest follower needs them. A limit in
+        bytes can cut it shorter, even below `tail_entries`.
         """
         tail_entries = self._limits.tail_entries
         tail_start = min(index - tail_entries, self._slowest_index()) + 1
@@ -471,8 +471,8 @@ class Snapshotting:
     async def save(self, *, deadline_s: float) -> SavedSnapshot:
         """Return a verified snapshot that covers every entry applied so far.
 
-        A new snapshot is written unless the newest one will do. Raises `SnapshotError` if the
-        snapshot cannot be written in time.
+        A new snapshot is written unless the newest one will do. Raises `SnapshotError` if none can
+        be written, as during a restore, or after `deadline_s` seconds.
         """
         wanted_index = self._owner.engine.applied_index()
         try:
@@ -501,7 +501,7 @@ class Snapshotting:
         return await self._store.read_piece(snapshot, offset, length)
 
     def log_ends(self) -> LogEnds:
-        """Return where the log and the newest snapshot of this server end."""
+        """Return the log's first index, and the last index and term of log and newest snapshot."""
         snapshot = self._store.newest()
         return LogEnds(
             first_index=self._journal.first_index(),
@@ -555,8 +555,8 @@ class Snapshotting:
     def _capture(self) -> Capture | None:
         """Return a copy of the state with its index, or `None` if no snapshot is to be written.
 
-        That is so during a restore, if the newest snapshot is at the applied index and not known to
-        be damaged, or if it is beyond that index.
+        Returns `None` in three cases: a restore is under way; the newest snapshot is beyond the
+        applied index; or it is at that index and not known to be damaged.
         """
         engine = self._owner.engine
         state = self._owner.state()

@@ -97,7 +97,10 @@ class Outgoing:
         return self._is_open
 
     def send(self, message: Message) -> bool:
-        """Send a message; `False` if the link is not open or its write buffer is full."""
+        """Send a message; `False` if the link is not open or its write buffer is full.
+
+        Raises `FrameError` if the message is too large for a frame.
+        """
         connection = self._connection
         if not self._is_open or connection is None:
             return False
@@ -326,7 +329,10 @@ class PeerTransport:
         self._declare(metrics)
 
     async def start(self) -> None:
-        """Listen, and dial every peer until closed."""
+        """Listen, and start a task for each peer that keeps dialling it.
+
+        Raises the `ConfigError` of `Network.listen`.
+        """
         host, port = self._listen
         self._listener = await self._network.listen(
             host, port, lambda: Incoming(self, self._clock)
@@ -460,9 +466,9 @@ class PeerTransport:
     def judge(self, link: Incoming, hello: Hello) -> Welcome | HelloRefusal:
         """Check a `Hello`'s protocol and server name, and then let the `Handshake` decide.
 
-        An unknown peer is refused before that if its address is malformed, or `PEERS_MAX` peers are
-        known. If the peer is accepted, this link replaces the peer's older incoming link, and an
-        unknown peer is dialled from now on.
+        An unknown peer is refused without asking the `Handshake` if its address is malformed, or
+        `PEERS_MAX` peers are known. If the peer is accepted, this link replaces the peer's older
+        incoming link, and an unknown peer is dialled from now on.
         """
         if hello.protocol != PROTOCOL_VERSION:
             return HelloRefusal(

@@ -70,9 +70,9 @@ class Signs:
     def _ping_due(self, backend: Backend) -> None:
         """Ping the new sockets and those whose interval has passed, and forget closed ones.
 
-        An agent that has not answered its last ping gets no further ping until it does. Neither
-        does one whose node is gone, has another secret by now, or lacks `shows_life`. If this
-        server's replica is not fresh, every socket is closed instead.
+        An agent that has not answered its last ping gets no further ping until it does. An agent is
+        also skipped while its node is gone, has another secret, or lacks `shows_life`. If this
+        server's replica fails `is_fresh`, every socket is closed instead.
         """
         state = backend.view.state()
         now_s = backend.clock.monotonic_s()
@@ -115,7 +115,7 @@ class Signs:
     def _hear(
         self, socket: _Socket, monotonic_s: Callable[[], float], value: int
     ) -> None:
-        """Note an agent's answer to a ping for the next report, unless it came too late."""
+        """Note an agent's answer to a ping for the next report, if it is within `ANSWER_S_MAX`."""
         if not value or socket.is_answered:  # 0 answers the connection's own keep-alive
             return
         socket.is_answered = True

@@ -22,10 +22,11 @@ _OTHER_ID: Final = re.compile(rb"(?im)^(x-nodestate-(?:index-)?cluster: )other-"
 
 
 def real_request(head: bytes, body: bytearray) -> bytes:
-    """Return a request with the real indexes and cluster id, to be sent to the server.
+    """Return a request for the server: indexes lowered by `SHIFT`, and no `other-` in the id.
 
-    The body is padded to its old length, so that `Content-Length` stays right. The request asks
-    for HTTP/1.0 and no compression, so that the answer is plain text that the proxy can rewrite.
+    An index of at most `SHIFT` stays as it is. The body is padded to its old length, so that
+    `Content-Length` stays right. The request asks for HTTP/1.0 and no compression, so that the
+    answer is plain text that the proxy can rewrite.
     """
     head = _OTHER_ID.sub(rb"\1", _IN_QUERY.sub(_lowered, head))
     head = re.sub(rb"(?im)^(accept-encoding|connection):.*\n", b"", head)

@@ -56,7 +56,8 @@ class Played(NamedTuple):
     def owes_state(self) -> bool:
         """Say whether the end state must be that of a run without faults.
 
-        It must if the tool exited with 0 or was run again, unless `-meanwhile` failed.
+        It must if the tool exited with 0 or was run again, unless `-meanwhile` has an exit code
+        other than 0. A `-meanwhile` that was killed at its time limit has none.
         """
         has_other_failed = self.other and self.other.exit_code
         return (self.ran.exit_code == 0 or self.is_restarted) and not has_other_failed
@@ -109,7 +110,10 @@ def observed_run(
 
 
 def run_check(testbed: Testbed, tool: Tool, code: int, address: str = "") -> Ran:
-    """Run the command of `-check`, and tell it that the tool has exited with `code`."""
+    """Run the command of `-check`, with the tool's exit `code` in `EXIT_CODE_VARIABLE`.
+
+    With an `address`, the check reaches the cluster there, and not where the tool does.
+    """
     check = testbed.start(tool.check, address, **{EXIT_CODE_VARIABLE: str(code)})
     return check.finish(tool.timeout_s or CLEAN_S_MAX)
 
@@ -152,7 +156,8 @@ class ScriptPlayer:
     def play(self, seen: Injector, limit_s: float) -> Played:
         """Run the tool with a fault; with `-again`, run it once more if it has failed.
 
-        A tool that was killed at `limit_s` is not run again.
+        `-meanwhile` runs only if the fault starts it. For such a fault, `limit_s` grows by the time
+        for which a write may be held. A tool that was killed at its limit is not run again.
         """
         testbed = self._testbed
         tool = self._tool

@@ -164,9 +164,10 @@ class Stubs:
         return bool(allocations)
 
     def _may_get_work(self, node: Json, present: dict[str, Json]) -> bool:
-        """Say whether the node is eligible, and this run has changed it or any drained node.
+        """Say whether work may arrive on the node just before or just after a call, by chance.
 
-        Work may then arrive on the node just before or just after a call, by chance.
+        It may if the node is eligible, and this run has changed either this node or any node that
+        has a `LastDrain`.
         """
         changed = [x for x in present.values() if x != self._first_nodes.get(x["ID"])]
         has_changed = any(one is node for one in changed)

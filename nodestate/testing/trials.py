@@ -388,9 +388,10 @@ def _once_if_stale(fault: str, clean: CleanRuns) -> list[Trial]:
 
 
 def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
-    """Return trials for the first read at each place, and for the second where one is likely.
+    """Return trials for the first read at each `ReadPlace`, and at some for the second too.
 
-    Reads that come after more writes than `clean.write_count` get no trial.
+    The second gets one if `clean.reads` counts several there, or the last write before it went to a
+    drain. Reads that come after more writes than `clean.write_count` get no trial.
     """
     trials = []
     for (write, path), count in clean.reads.items():

@@ -70,7 +70,10 @@ class Stale(ProxyFault):
 
     @override
     def on_answer(self, exchange: Exchange, piece: bytes) -> None:
-        """Keep the first successful answer to each stale read that is no stream, if it fits."""
+        """Keep the first 200 answer for each `subject` of stale reads that are no streams.
+
+        An answer that exceeds `room_bytes` is dropped, and no later one is kept.
+        """
         if exchange.is_stale and not exchange.is_stream and piece.startswith(_OK):
             self._first_reads.setdefault(exchange.subject, exchange)
         if self._first_reads.get(exchange.subject) is exchange:
