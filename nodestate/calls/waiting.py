@@ -47,7 +47,11 @@ async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
 
 
 def is_recovered(services: Backend) -> bool:
-    """Say whether the replica is at least as new as anything that this server has served."""
+    """Say whether the replica is at least as new as anything that this server has served.
+
+    That is in question only after a start. Without an exact record of what it served, as in a new
+    directory or after a power cut, the server must first catch up with a leader.
+    """
     return services.view.recovery() is Recovery.DONE
 
 

@@ -624,7 +624,11 @@ class Agents(Part):
     async def task_tokens(
         self, node_id: str, secret_id: str, allocation_id: str
     ) -> TaskTokens:
-        """Return the tokens of an allocation's tasks; the node must have joined as an agent."""
+        """Return the tokens of an allocation's tasks; the node must have joined as an agent.
+
+        A node that has not joined so yet does so by this call, if ACLs are off or the caller may
+        join as an agent. Any other node is refused.
+        """
         body = {"SecretID": secret_id, "AllocID": allocation_id}
         path = path_of("node", node_id, "task-tokens")
         return await self._calls.question(path, body, TaskTokens)

@@ -392,7 +392,10 @@ class Transport:
         answers: frozenset[int] = OK,
         wait_s: float = 0.0,
     ) -> Reply:
-        """GET a raw reply; `answers` are the statuses that count as success."""
+        """GET a raw reply; `answers` are the statuses that count as success.
+
+        `wait_s` extends the deadline, for a blocking query. Other statuses raise as in `send`.
+        """
         request = Request(
             method="GET",
             path=path,

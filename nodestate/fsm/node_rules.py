@@ -212,10 +212,11 @@ def _open(
     case: RuleCase,
     index: int,
 ) -> list[Event] | Refused:
-    """Release the rule's hold on the node, unless the case has changed since the leader read it.
+    """Release the rule's hold on the node, and mark the case as open.
 
-    From `REPAIRS_VERSION` on, also refused while a repair runs or may start
-    (`is_repair_placed`), or if the reason is `GONE` and the node is no longer down.
+    Refused if the case has changed since the leader read it. From `REPAIRS_VERSION` on, also
+    refused while an allocation of the repair job is on its node, or if the reason is `GONE` and
+    the node is no longer down. A repair job that has no allocation yet prevents nothing.
     """
     if command.case_index != case.modify_index:
         return OUTDATED

@@ -314,7 +314,10 @@ class NodeUnpacker:
         self._known = {kind: [None] for kind in _KINDS}
 
     def _learn(self, new: _Parts) -> None:
-        """Add a piece's new parts to the dictionary, with their strings interned."""
+        """Remember the shared values that first occur in this piece of the snapshot.
+
+        Nodes refer to them by number. Their strings are interned.
+        """
         known = self._known
         known["frames"] += map(_shared_frame, new.frames)
         known["texts"] += map(shared_texts, new.texts)

@@ -162,7 +162,7 @@ def _decide_add_piece(state: State, command: AddRestorePiece) -> Refused | None:
 
 
 def _add_piece(state: State, command: AddRestorePiece, index: int) -> None:
-    """Load a piece; `SnapshotError` if it is invalid."""
+    """Add a piece to the staged restore, not to the live tables; `SnapshotError` if invalid."""
     restore = _find(state, command.restore_id)
     assert restore is not None
     # Cap the indexes of all pieces at the same index. If each piece had its own entry's index

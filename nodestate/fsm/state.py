@@ -433,7 +433,10 @@ class State(Tables):
         return self.jobs.get(key)
 
     def job_of(self, allocation: Allocation) -> Job | None:
-        """Return the version of the job that an allocation runs; it exists for every placed one."""
+        """Return the version of the job that an allocation runs, `None` if it is not stored.
+
+        The state keeps that version for as long as it has the allocation.
+        """
         return self.job_versions.get(allocation.version_key)
 
     def versions_of(self, key: JobKey) -> list[Job]:

@@ -322,6 +322,7 @@ class TokenExpiry(LeaderService):
         )
 
     async def _remove(self, now_ns: int, ids: Sequence[str]) -> bool:
+        """Propose the removal of these tokens, and say whether that changed the state."""
         tokens = self._term.view.state().acl_tokens
         count = sum(id_ in tokens and tokens[id_].is_expired(now_ns) for id_ in ids)
         command = ExpireTokens(at_ns=now_ns, asked_by=SERVER, accessor_ids=tuple(ids))

@@ -460,8 +460,8 @@ class Scheduler(LeaderService):
 
         A system job needs room on every new node, while other jobs can go elsewhere. This worker
         plans the system jobs itself, since all other workers may be waiting here too. The wait is
-        limited by `SYSTEM_FIRST_S_MAX`, and for as long again after a timeout no worker waits.
-        The evaluation of a system job never waits.
+        limited by `SYSTEM_FIRST_S_MAX`. After a timeout, all workers skip the wait for another
+        `SYSTEM_FIRST_S_MAX`. The evaluation of a system job never waits.
         """
         clock = self._term.clock
         until_s = clock.monotonic_s() + SYSTEM_FIRST_S_MAX

@@ -462,7 +462,8 @@ class Administration:
 
         An address is unusable if it is malformed, is another member's, is not a loopback address
         while the servers have no TLS, or if a trial handshake with it finds an objection. An
-        address at which no server runs yet is accepted.
+        address at which no server runs yet is accepted. A member's present address gets no
+        handshake.
         """
         address = server.peer_address
         try:

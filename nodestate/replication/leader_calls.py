@@ -308,7 +308,10 @@ class Reads:
         return index
 
     async def _answer(self, _: bytes) -> bytes:
-        """Answer a follower's ReadIndex request, which joins the next round of the local reads."""
+        """Return the commit index for a follower's read, once a majority confirms this leader.
+
+        The request shares that ReadIndex round with this server's own reads.
+        """
         return (await self._rounds.join()).to_bytes(INDEX_BYTES, "big")
 
 

@@ -322,7 +322,7 @@ class Peers:
         log("connection refused by peer", peer=peer_id, reason=reason)
 
     def is_refused_as_no_member(self) -> bool:
-        """Say whether some member last refused this server with `NO_MEMBER`.
+        """Say whether a member's last refusal was `NO_MEMBER`, as after this server's removal.
 
         A connection to that member clears its refusal. `NOT_MEMBER`, the refusal for a server that
         is in no cluster yet, does not count.

@@ -200,7 +200,11 @@ class LogProposer:
         return outcome.index
 
     def _begin_anew(self, stale: Pending) -> Pending:
-        """Finish a proposal that was refused as stale, and begin one under a new boot id."""
+        """Discard a proposal that was refused as stale, and return a blank one.
+
+        Its boot id is new, unless another proposal has renewed the id already. The caller must
+        encode the command again.
+        """
         proposals = self._replica.proposals
         proposals.finish(stale)
         proposals.renew(stale.origin, self._ids.new_id())

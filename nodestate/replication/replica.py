@@ -742,8 +742,9 @@ class Replica:
     def on_message(self, peer_id: str, message: Message) -> None:
         """Handle a message from a peer.
 
-        Votes, acknowledgements and digests are dropped unless the peer has the member's
-        incarnation. So are all of Raft's messages while this server is in no cluster.
+        Digests, and replies to vote requests, appends and snapshot chunks, are dropped unless the
+        peer has the incarnation that the log records for it. While this server is in no cluster,
+        all of Raft's messages are dropped.
         """
         if isinstance(message, _COUNTED) and not self.peers.has_member_incarnation(
             peer_id
@@ -793,7 +794,8 @@ class Replica:
     def _write_first_entry(self, formation: Formation) -> None:
         """Append the log's first entry, which names the cluster, unless that was done already.
 
-        The server joins the cluster once the entry is durable.
+        A server does so when it founds a cluster, and also when it joins an existing one. It takes
+        part once the entry is durable.
         """
         assert self._journal is not None
         if self._forming is None:

@@ -80,7 +80,7 @@ class _Sending:
         return self.answered_sequence < reply.sequence == self.sequence
 
     def take_reply(self) -> SnapshotReply | None:
-        """Return the waiting reply and clear it; `None` if no reply is waiting."""
+        """Take the waiting reply, and mark its chunk as answered; `None` if no reply waits."""
         reply = self.reply
         self.reply = None
         if reply is not None:
