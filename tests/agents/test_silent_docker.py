@@ -51,6 +51,12 @@ def silence(request, node):
     return (hang, wake) if is_hung else (node.engine.stop, node.engine.start)
 
 
+async def joined(node):
+    """Wait for the driver too: on a busy machine the node joins before its driver is open."""
+    await soon(lambda: node.agent._registered)
+    await soon(node.agent._is_open["docker"].is_set)
+
+
 async def noticed(node):
     await soon(lambda: node.agent._registered and not node.is_healthy())
     await asyncio.sleep(0.1)
@@ -136,7 +142,7 @@ async def test_an_end_before_a_held_up_signal_is_the_tasks_own(node, silence):
 
 async def test_a_start_waits_for_docker_and_uses_up_no_restart(node, silence):
     async with node.running():
-        await soon(lambda: node.agent._registered)
+        await joined(node)
         await silence[0]()
         node.add("batch", container())
         await noticed(node)
@@ -150,7 +156,7 @@ async def test_a_start_waits_for_docker_and_uses_up_no_restart(node, silence):
 async def test_a_start_waits_no_longer_than_a_stop_or_its_limit(node, monkeypatch, end):
     monkeypatch.setattr(docker, "START_S_MAX", 0 if end == "limit" else 99)
     async with node.running():
-        await soon(lambda: node.agent._registered)
+        await joined(node)
         await node.engine.stop()
         node.add("batch", container())
         if end == "stop":
@@ -192,7 +198,7 @@ async def test_a_port_that_a_dying_daemon_has_leaked_is_not_tried_again(
 
     node.engine.before["start"] = refuse
     async with node.running():
-        await soon(lambda: node.agent._registered)
+        await joined(node)
         if has_died:
             await node.engine.stop()
         node.add("service", container())

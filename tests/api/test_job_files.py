@@ -127,7 +127,8 @@ async def test_a_client_with_many_files_delays_only_itself(api, stuck):
     assert one_more.status == 503
     assert not any(task.done() for task in many)
     stuck.resume()
-    assert {answer.body for answer in await asyncio.gather(*many)} == {of_another}
+    bodies = {answer.body for answer in await asyncio.gather(*many)}
+    assert bodies == {bytes(of_another.job)}
 
 
 @pytest.mark.slow
