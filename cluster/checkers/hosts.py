@@ -502,6 +502,8 @@ class HostJudge:
             return True
         if group.on_disconnect.stop_on_client_after and self._reached_for_s < math.inf:
             return True
+        if self._versions(run)[-1].templates:  # `suspects` judges why they have changed
+            return True
         latest = {one.task: one for one in runs}
         for spec in group.tasks:
             last = latest.get(spec.name)

@@ -346,11 +346,14 @@ class InstanceJudge:
                 yield Violation(DONE, f"{life} was cut short, and does not run again")
 
     def _has_room(self, allocation: Allocation) -> bool:
+        job = self._state.job(allocation.job_key)
+        datacenters = job.datacenters if job else (DATACENTER,)
         for key, node in self._state.nodes.items():
             used = (x for x in self._state.allocations_on(key) if not x.is_terminal)
             needed = sum(total_cpu(x.allocated_resources) for x in (allocation, *used))
             if (
-                (node.datacenter, node.scheduling_eligibility) == (DATACENTER, ELIGIBLE)
+                node.datacenter in datacenters
+                and node.scheduling_eligibility == ELIGIBLE
                 and node.node_resources is not None
                 and needed <= node.node_resources.cpu.cpu_shares
             ):

@@ -1,31 +1,53 @@
 """Draws the scenarios `silence`: real agents with the default TTLs, and links that hang.
 
-Nodes are cut off briefly or die, servers freeze, and links to single servers swallow bytes.
-All nodes, or most, are cut off and return one by one, also around an election. The jobs are
-plain and stay as they are, so that `cluster.checkers.liveness` can blame each stop on silence.
+A fleet is plain, is a single node, has a remote datacenter, or has retired machines. Nodes are
+cut off briefly or die, servers freeze, and links to single servers swallow bytes. All nodes, or
+most, or a datacenter, are cut off and return one by one, also around an election. All servers
+lose power, also with machines that boot late.
+
+The jobs are plain, and operators give at most two orders for each incident. So the judges can
+blame most stops on silence; `cluster.checkers.liveness` has their promises.
 """
 
+import itertools
 import random
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from cluster.scenario import Environment, Scenario, Step
 from cluster.scenarios.hosts import GAPS_MS
 from cluster.stage import LEADER, names_of
 from cluster.workload import operations as ops
-from cluster.workload.jobs import GROUP as GROUP_SERVICE
+from cluster.workload.jobs import DATACENTER, GROUP as GROUP_SERVICE
 
-SERVER_COUNTS: Final = (1, 3, 3, 3, 5)
-SETTINGS: Final = {"raft_heartbeat_s": 0.5, "election_timeout_s_min": 1.2}
+SERVER_COUNTS: Final = (1, 1, 3, 3, 3, 3, 5)
+SETTINGS: Final = {
+    "raft_heartbeat_s": 0.5,
+    "election_timeout_s_min": 1.2,
+    "services_healthy_only": True,
+}
 """Slow servers leave most of a seed's processor time to the agents."""
 DOUBTS_S: Final = (0.0, 10.0, 600.0, 600.0, 600.0, 600.0)
 BEGINNING_MS: Final = 3000
+RETIREMENT_MS: Final = 4500
 FIRST_INCIDENT_MS: Final = 7000
+DOWN_MS: Final = 26_000
+"""By when a node with a short TTL is down."""
 BRIEF_MS: Final = (5000, 7000, 12_000, 18_000)
 """Long enough for a suspicion, and too short for `down`."""
 LONG_MS: Final = (24_000, 27_000, 30_000, 40_000)
 STAGGERS_MS: Final = (0, 0, 300, 2000, 8000, 15_000, 40_000)
-INCIDENTS: Final = ("blip", "death", "hang", "hang", "cut", "cut")
+REMOTE: Final = "remote"
+INCIDENTS: Final = {
+    "plain": ("blip", "death", "hang", "hang", "cut", "cut", "outage"),
+    "single": ("blip", "cut", "cut", "cut", "outage"),
+    "remote": ("blip", "death", "cut", "cut_remote", "cut_remote", "cut_remote"),
+    "retired": ("death", "death", "cut"),
+}
+"""By the kind of fleet."""
+FLEETS: Final = ("plain",) * 4 + ("remote", "remote", "single", "retired")
 OTHER_JOBS: Final[dict[str, dict[str, Any]]] = {
     "batch": {"kind": "batch", "count": 2},
     "system": {"kind": "system"},
@@ -35,21 +57,30 @@ OTHER_JOBS: Final[dict[str, dict[str, Any]]] = {
     "hasty": {"max_disconnect_ms": 4000},
     "fenced": {"stop_after_disconnect_ms": 3000},
 }
+ORDERS: Final = ("stop", "change", "scale", "drain", "give_up", "collect", "new_job")
 
 _Drawn = Iterator[Step | ops.Operation]
+_Fault = Step | ops.Partition | ops.EndAgent
 
 
 def draw_silence(seed: int, server_count: int | None) -> Scenario:
     rng = random.Random(f"silence {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
-    draw = _Draw(rng, names_of(server_count or drawn_count))
-    drawn, at_ms, end_ms = list(draw.fleet()), FIRST_INCIDENT_MS, 0
-    for name in rng.choices(INCIDENTS, k=rng.choice((1, 1, 2))):
+    fleet = rng.choice(FLEETS)
+    incidents = rng.choices(INCIDENTS[fleet], k=rng.choice((1, 1, 1, 2)))
+    draw = _Draw(rng, names_of(server_count or drawn_count), fleet)
+    drawn = [*draw.machines(), *draw.jobs(incidents)]
+    at_ms = FIRST_INCIDENT_MS
+    if fleet == "retired":
+        at_ms += rng.choice((3000, 3000, 12_000, 28_000))
+    end_ms = 0
+    for name in incidents:
         at_ms += rng.randrange(1000)
-        faults = list(getattr(draw, name)(at_ms))
-        drawn += faults
+        faults: list[_Fault] = list(getattr(draw, name)(at_ms))
+        drawn += [*faults, *draw.orders(faults)]
         end_ms = max(end_ms, *(one.at_ms + one.for_ms for one in faults))
         at_ms = rng.choice((rng.randrange(at_ms, end_ms), end_ms, end_ms + 12_000))
+    drawn += draw.retirements(end_ms)
     drawn.sort(key=lambda one: one.at_ms)
     return Scenario(
         name=f"silence {seed}",
@@ -69,33 +100,84 @@ def draw_silence(seed: int, server_count: int | None) -> Scenario:
 
 
 class _Draw:
-    def __init__(self, rng: random.Random, servers: Sequence[str]) -> None:
+    def __init__(self, rng: random.Random, servers: Sequence[str], fleet: str) -> None:
         self.servers = servers
         self._rng = rng
-        self._nodes = ("m1", "m2", "m3", "m4")[: rng.choice((2, 3, 3, 3, 4))]
+        self._op_numbers = itertools.count(1)
+        self._jobs: list[ops.RunTasks] = []
+        counts = {"single": (1,), "retired": (2,)}.get(fleet, (2, 3, 3, 3, 4))
+        self._nodes = ("m1", "m2", "m3", "m4")[: rng.choice(counts)]
+        """The nodes that work; the retired ones come on top."""
+        self._remote: Sequence[str] = ()
+        if fleet == "remote":
+            self._remote = self._nodes[-(len(self._nodes) // 2) :]
+        self._retired: Sequence[str] = ()
+        if fleet == "retired":
+            self._retired = ("old1", "old2", "old3")[: rng.choice((2, 3))]
 
-    def fleet(self) -> _Drawn:
-        rng = self._rng
-        for node in self._nodes:
+    # The fleet
+
+    def machines(self) -> _Drawn:
+        for node in (*self._nodes, *self._retired):
             yield ops.AddMachine(
                 at_ms=0,
                 node=node,
                 keeps_tasks=True,
-                knows_one_server=rng.random() < 0.3,
-                asks=(GROUP_SERVICE,) * (node == "m1"),
+                knows_one_server=self._rng.random() < 0.3,
+                asks=(GROUP_SERVICE,) if node == "m1" else (),
+                datacenter=REMOTE if node in self._remote else "",
+                renders_templates=True,
             )
+
+    def jobs(self, incidents: Sequence[str]) -> list[ops.RunTasks]:
+        rng = self._rng
+        everywhere = (DATACENTER, REMOTE)
         jobs = {name: OTHER_JOBS[name] for name in rng.sample(sorted(OTHER_JOBS), 2)}
-        jobs["web"] = {"count": rng.choice((2, 3)), "has_service": True}
-        for op, (name, fields) in enumerate(jobs.items(), 1):
-            life = f" run_s={rng.choice((20, 45))}" * (name == "batch")
-            yield ops.RunTasks(
-                at_ms=BEGINNING_MS,
-                op=op,
-                server=LEADER,
-                job=name,
-                tasks=(ops.TaskPlan(name="main", command=f"task{life}"),),
-                **fields,
+        if "outage" in incidents:  # so that a machine that boots late has a disk
+            jobs["sticky"] = {"is_sticky": True, "count": len(self._nodes)}
+        for name, fields in jobs.items():
+            life = f" run_s={rng.choice((20, 45))}" if name == "batch" else ""
+            bound = rng.choice(((REMOTE,), (REMOTE,), everywhere))
+            datacenters = bound if self._remote else everywhere
+            task = ops.TaskPlan(name="main", command=f"task{life}")
+            self._add_job(name, task, datacenters=datacenters, **fields)
+        task = ops.TaskPlan(name="main")
+        count = rng.choice((2, 3))
+        self._add_job(
+            "web", task, count=count, has_service=True, datacenters=everywhere
+        )
+        if rng.random() < 0.4:  # the only instance of the service with its tag
+            self._add_job(
+                "primary", task, has_service=True, tag=1, datacenters=everywhere
             )
+        if rng.random() < 0.4:
+            function: Any = rng.choice(("service", "nomadService"))
+            self._add_job("reader", replace(task, lists_by=function))
+        return self._jobs
+
+    def _add_job(self, name: str, task: ops.TaskPlan, **fields: Any) -> None:
+        sent = self._sent_at(BEGINNING_MS)
+        self._jobs.append(ops.RunTasks(**sent, job=name, tasks=(task,), **fields))
+
+    def _sent_at(self, at_ms: int) -> dict[str, Any]:
+        """Return the fields that every request of an operator has."""
+        return {"at_ms": at_ms, "op": next(self._op_numbers), "server": LEADER}
+
+    def retirements(self, end_ms: int) -> _Drawn:
+        """Drain the retired nodes, and mostly switch them off until the faults end."""
+        stay_on = self._rng.random() < 0.3
+        for node in self._retired:
+            yield ops.DrainNode(
+                **self._sent_at(RETIREMENT_MS), node=node, deadline_ms=-1
+            )
+            if not stay_on:
+                how: Any = self._rng.choice(("power_cut", "stop"))
+                at_ms = FIRST_INCIDENT_MS + self._rng.choice(GAPS_MS[:5])
+                yield ops.EndAgent(
+                    at_ms=at_ms, node=node, how=how, for_ms=end_ms - at_ms
+                )
+
+    # Incidents
 
     def blip(self, at_ms: int) -> _Drawn:
         rng = self._rng
@@ -105,19 +187,21 @@ class _Draw:
             yield self._election(at_ms + rng.randrange(-2000, 8000))
 
     def death(self, at_ms: int) -> _Drawn:
-        rng, for_ms = self._rng, self._rng.choice(BRIEF_MS[2:] + LONG_MS[:3])
+        rng = self._rng
+        for_ms = rng.choice((*BRIEF_MS[2:], 27_000, 30_000, 34_000, 34_000))
         node = rng.choice(self._nodes[1:])
         if how := rng.choice(("", "power_cut", "kill", "stop")):
             ending: dict[str, Any] = {"how": how, "for_ms": for_ms}
             yield ops.EndAgent(at_ms=at_ms, node=node, **ending)
         else:
             yield self._partition(node, at_ms, for_ms)
-        if len(self.servers) > 1 and rng.random() < 0.5:
+        if len(self.servers) > 1 and rng.random() < 0.3:
             yield Step(at_ms=at_ms, fault="pause", target=LEADER, for_ms=for_ms)
 
     def hang(self, at_ms: int) -> _Drawn:
         """Let up to a minority of the servers hang, and some links to all but one of the rest."""
-        rng, for_ms = self._rng, self._rng.choice(LONG_MS[1:])
+        rng = self._rng
+        for_ms = rng.choice(LONG_MS[1:])
         servers = rng.sample(self.servers, len(self.servers))
         hung_count = rng.choice((0, 1, 2, 2)) * (len(servers) // 2) // 2
         for name in servers[:hung_count]:
@@ -131,17 +215,42 @@ class _Draw:
             )
 
     def cut(self, at_ms: int) -> _Drawn:
-        rng, for_ms = self._rng, self._rng.choice(LONG_MS + BRIEF_MS[1:])
-        count = len(self._nodes) - (len(self._nodes) > 2 and rng.random() < 0.3)
-        for turn, node in enumerate(rng.sample(self._nodes, count)):
+        """Cut all nodes off, or all but one."""
+        count = len(self._nodes)
+        if count > 2 and self._rng.random() < 0.3:
+            count -= 1
+        return self._cut_off(self._rng.sample(self._nodes, count), at_ms)
+
+    def cut_remote(self, at_ms: int) -> _Drawn:
+        return self._cut_off(self._remote, at_ms)
+
+    def _cut_off(self, nodes: Sequence[str], at_ms: int) -> _Drawn:
+        rng = self._rng
+        for_ms = rng.choice(LONG_MS + BRIEF_MS[1:])
+        for turn, node in enumerate(nodes):
             later_ms = at_ms + rng.choice(GAPS_MS[:5])
             own_ms = for_ms + rng.choice(STAGGERS_MS)
-            # At least one stays away until it would be down.
-            yield self._partition(
-                node, later_ms, own_ms if turn else max(own_ms, LONG_MS[2])
-            )
-        if rng.random() < 0.5:
+            if turn == 0:  # at least one stays away until it would be down
+                own_ms = max(own_ms, LONG_MS[2])
+            yield self._partition(node, later_ms, own_ms)
+        if rng.random() < 0.35:
             yield self._election(at_ms + rng.randrange(-2000, for_ms + 8000))
+
+    def outage(self, at_ms: int) -> _Drawn:
+        """Switch all servers off. One machine is back late, and the others may lose power too."""
+        rng = self._rng
+        for_ms = rng.choice(BRIEF_MS)
+        fault = rng.choice(("power_loss", "kill"))
+        yield Step(at_ms=at_ms, fault=fault, target="all", for_ms=for_ms)
+        late, *others = rng.sample(self._nodes, len(self._nodes))
+        late_ms = for_ms + rng.choice((33_000, 45_000))
+        if rng.random() < 0.3:
+            yield self._partition(late, at_ms, late_ms)
+            return
+        yield ops.EndAgent(at_ms=at_ms, node=late, how="power_cut", for_ms=late_ms)
+        for node in others if rng.random() < 0.7 else ():
+            own_ms = for_ms + rng.choice(STAGGERS_MS[:5])
+            yield ops.EndAgent(at_ms=at_ms, node=node, how="power_cut", for_ms=own_ms)
 
     def _partition(self, node: str, at_ms: int, for_ms: int) -> ops.Partition:
         how: Any = self._rng.choice(("silent", "silent", "refused"))
@@ -155,3 +264,46 @@ class _Draw:
             target=LEADER,
             for_ms=self._rng.choice((3000, 9000)),
         )
+
+    # Operators
+
+    def orders(self, faults: Sequence[_Fault]) -> _Drawn:
+        """Give up to two orders while a node is away, mostly once it is down."""
+        rng = self._rng
+        absences = [
+            one
+            for one in faults
+            if not isinstance(one, Step) and not getattr(one, "servers", ())
+            if one.for_ms > DOWN_MS
+        ]
+        for _ in range(rng.choice((0, 0, 1, 1, 2)) if absences else 0):
+            absence = rng.choice(absences)
+            earliest_ms = rng.choice((0, DOWN_MS, DOWN_MS, DOWN_MS))
+            at_ms = absence.at_ms + rng.randrange(earliest_ms, absence.for_ms)
+            kind = rng.choice(ORDERS)
+            if kind == "new_job":  # for the first node that is back
+                at_ms = min(one.at_ms + one.for_ms for one in absences) + 4000
+            yield self._order(kind, absence.node, self._sent_at(at_ms))
+
+    def _order(self, kind: str, node: str, sent: dict[str, Any]) -> ops.Operation:
+        rng = self._rng
+        job = rng.choice(self._jobs)
+        match kind:
+            case "stop":
+                return ops.StopJob(**sent, job=job.job, is_purge=rng.random() < 0.3)
+            case "change":
+                return replace(job, **sent, version=sent["op"])
+            case "scale":
+                job = rng.choice([one for one in self._jobs if one.kind != "system"])
+                return replace(job, **sent, count=job.count + rng.choice((-1, 1)))
+            case "drain":
+                return ops.DrainNode(
+                    **sent, node=node, deadline_ms=rng.choice((-1, 4000))
+                )
+            case "give_up":
+                return ops.GiveUpNodes(**sent)
+            case "collect":
+                return ops.ForceCollection(**sent)
+            case _:
+                tasks = (ops.TaskPlan(name="main"),)
+                return ops.RunTasks(**sent, job=f"new{sent['op']}", tasks=tasks)

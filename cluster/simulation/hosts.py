@@ -2,9 +2,11 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import msgspec
@@ -13,13 +15,16 @@ from typing_extensions import override
 
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
 from cluster.checkers.instances import InstanceJudge
-from cluster.checkers.liveness import LivenessJudge, Presence
+from cluster.checkers.liveness import LivenessJudge
 from cluster.checkers.names import NameJudge
+from cluster.checkers.presence import Fleet, Presence
 from cluster.checkers.raft import Violation
+from cluster.checkers.silent_work import SilentWorkJudge
+from cluster.checkers.suspects import SuspectJudge
 from cluster.scenario import Scenario
 from cluster.simulation.agent_http import HttpPorts, Uplink
 from cluster.simulation.jobs import SimulatedJobs
-from cluster.simulation.machine import SimulatedMachine
+from cluster.simulation.machine import NO_ROOT, SimulatedMachine
 from cluster.simulation.sender import DEADLINE_S
 from cluster.simulation.stage import SimulatedStage
 from cluster.workload import operations as ops
@@ -32,13 +37,13 @@ from nodestate.client.messages import Reply, Request
 from nodestate.errors import NodestateError, ResponseError, RpcError
 from nodestate.fsm.state import State
 from nodestate.model.acl import secret_digest
-from nodestate.model.command import CreateJoinToken
+from nodestate.model.command import CreateJoinToken, MissHeartbeats
 from nodestate.model.join_token import JoinToken, join_token_id
 from nodestate.model.outcome import Accepted
-from nodestate.model.service import ServiceInstance
 from nodestate.model.text import Timestamp
 from nodestate.testing.simulated.loop import START_NS
 from nodestate.testing.simulated.ports import SeededIds
+from nodestate.wire.services import FoundInstance
 
 REST_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 45.0
@@ -59,11 +64,13 @@ class SimulatedHosts(SimulatedJobs):
         self._history = stage.history
         self._hosts: dict[str, Host] = {}
         config, *_ = stage.cluster.configs.values()
-        self._liveness = LivenessJudge(
-            stage.cluster.judge, config, stage.cluster.loop.time
-        )
-        self._new_host = partial(Host, stage, HttpPorts(stage.cluster), self._liveness)
-        self._instances = InstanceJudge(stage.cluster.judge)
+        judge = stage.cluster.judge
+        self._fleet = Fleet(config, stage.cluster.loop.time)
+        self._liveness = LivenessJudge(judge, self._fleet)
+        self._silent_work = SilentWorkJudge(judge, self._fleet)
+        self._suspects = SuspectJudge(judge, self._fleet, self._silent_work)
+        self._new_host = partial(Host, stage, HttpPorts(stage.cluster), self._fleet)
+        self._instances = InstanceJudge(judge)
         self._state_index = 0
         self._looking = stage.begin(self._look())
         stage.moves_servers = True
@@ -71,10 +78,13 @@ class SimulatedHosts(SimulatedJobs):
 
     @override
     def take(self, step: ops.WorkStep) -> None:
-        self._liveness.on_step(step)
+        self._fleet.on_step(step)
+        self._silent_work.on_step(step)
         if isinstance(step, ops.AddMachine):
             self._hosts[step.node] = host = self._new_host(step, self._scenario.seed)
             self._instances.add(host.judge)
+            self._silent_work.add(host.presence)
+            self._suspects.add(host.presence)
         elif not isinstance(step, ops.MachineStep):
             self._instances.on_order(step)
             super().take(step)
@@ -88,7 +98,16 @@ class SimulatedHosts(SimulatedJobs):
                 host.judge.see(state)
                 host.names.see(index, state)
             self._instances.see(state)
-            self._liveness.see(index, state)
+            self._judge_silence(index, state)
+
+    def _judge_silence(self, index: int, state: State) -> None:
+        command = getattr(self._cluster.judge.body_at(index), "command", None)
+        is_missed = type(command) is MissHeartbeats
+        for node in self._fleet.see(state, are_heartbeats_missed=is_missed):
+            self._liveness.on_silent(node)
+            self._silent_work.on_silent(node)
+        self._silent_work.see(command)
+        self._suspects.see()
 
     async def _look(self) -> None:
         while True:
@@ -103,7 +122,12 @@ class SimulatedHosts(SimulatedJobs):
                     host.judge.on_cut_off()
                 host.judge.look(LOOK_S)
             name = leader.server_id if leader else ""
-            self._liveness.look(self._sound_servers(), name, fault_count)
+            is_outage = not self._cluster.running_servers()
+            self._fleet.look(
+                self._sound_servers(), name, fault_count, is_outage=is_outage
+            )
+            self._silent_work.look()
+            self._suspects.look()
 
     def _sound_servers(self) -> list[str]:
         """Return the servers that work, and have lacked a leader for an election at most."""
@@ -130,7 +154,9 @@ class SimulatedHosts(SimulatedJobs):
             for host in hosts:
                 await host.let_in()
             left = [one for host in hosts for one in host.unfinished()]
-            left += [*self._instances.unfinished(), *self._liveness.unfinished()]
+            left += self._instances.unfinished()
+            left += self._liveness.unfinished()
+            left += self._silent_work.unfinished()
             rested = 0 if left else rested + 1
             if self._cluster.loop.time() > give_up_at_s:
                 judge.violations += left
@@ -151,32 +177,37 @@ class Host:
         self,
         stage: SimulatedStage,
         ports: HttpPorts,
-        liveness: LivenessJudge,
+        fleet: Fleet,
         step: ops.AddMachine,
         seed: int,
     ) -> None:
+        datacenter = step.datacenter or DATACENTER
         spec = HostSpec(
             name=step.node,
-            datacenter=DATACENTER if step.takes_work else "elsewhere",
+            datacenter=datacenter if step.takes_work else "elsewhere",
             has_raw_exec=True,
             drain_deadline_s=step.drain_ms / 1000,
         )
-        machine = SimulatedMachine(step.node, seed=seed, spec=spec, cpu_mhz=step.cpu)
+        self._directories = ExitStack()
+        root = NO_ROOT
+        if step.renders_templates:
+            root = Path(self._directories.enter_context(TemporaryDirectory()))
+        machine = SimulatedMachine(
+            step.node, seed=seed, spec=spec, root=root, cpu_mhz=step.cpu
+        )
         self.machine = machine
         self.judge = HostJudge(machine, stage.cluster.judge)
         self.names = NameJudge(machine, self.judge, step.asks)
-        self._presence = Presence(
-            self.judge, step.takes_work, self._in_reach, self._answers
-        )
-        self._liveness = liveness
-        liveness.add(self._presence)
+        self.presence = Presence(self.judge, self._in_reach, self._answers)
+        self._fleet = fleet
+        fleet.nodes[machine.node_id] = self.presence
         self._stage = stage
         self._ports = ports
         self._step = step
         self._ids = SeededIds(machine.rng)
         self._uplink = Uplink(ports, machine.rng, machine.struck)
         self._uplink.on_reply = self._on_reply
-        self._uplink.on_counted = self._presence.on_ttl
+        self._uplink.on_counted = self.presence.on_ttl
         self._given = list(ports.addresses())[: 1 if step.knows_one_server else None]
         self._heard: list[str] = []
         """The addresses of servers that the running agent must know."""
@@ -246,7 +277,7 @@ class Host:
             self.names.look(agent.catalog)
             await agent.catalog.until_changed(ASK_EVERY_S)
 
-    def _answers(self) -> list[Sequence[ServiceInstance]]:
+    def _answers(self) -> list[Sequence[FoundInstance]]:
         if self._agent is None:
             return []
         known = map(self._agent.catalog.known_instances, self._step.asks)
@@ -297,6 +328,7 @@ class Host:
         self.machine.on_happening = lambda _: None
         self.machine.process.kill()
         self._uplink.hang_up()
+        self._directories.close()
 
     # Faults
 
@@ -398,8 +430,8 @@ class Host:
     def _tell_reach(self) -> None:
         faults = map(self._uplink.faults, self._stage.names)
         is_cut = all("silent" in one or "refused" in one for one in faults)
-        self._liveness.on_reach(
-            self._presence,
+        self._fleet.on_reach(
+            self.presence,
             is_absent=is_cut or self._agent is None,
             is_hindered=bool(self._uplink.partitions),
         )
@@ -424,7 +456,7 @@ class Host:
             return
         written, now_s = msgspec.json.decode(reply.body), self.machine.loop.time()
         if written["HeartbeatTTL"]:
-            self._presence.on_ttl(sent_s, written["HeartbeatTTL"] / 1e9)
+            self.presence.on_ttl(sent_s, written["HeartbeatTTL"] / 1e9)
         if written.get("HasTwin"):
             self.judge.blame(NO_DEFECT, "the only agent is taken for one of two")
         if cluster := written.get("Cluster"):

@@ -27,7 +27,7 @@ from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of, job_with_ta
 from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink, Link
-from nodestate.api.endpoints import conditions
+from nodestate.api.endpoints import conditions, give_up
 from nodestate.calls import agents, services
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.keyring import Cipher
@@ -155,6 +155,9 @@ class SimulatedJobs(Jobs):
             await self._report(asked, op, step)
         elif isinstance(step, ops.StopAllocation):
             await self._stop_allocation(asked, op, step)
+        elif isinstance(step, ops.GiveUpNodes):
+            call = DirectCall(asked, path="/v1/nodes/give-up", method="PUT")
+            await self._ask_route(asked, op, give_up.give_up_nodes(call))
         else:
             if isinstance(step, ops.RunJob) and step.is_broken:
                 self._broken[step.job] = step
@@ -172,14 +175,19 @@ class SimulatedJobs(Jobs):
             method, handler = "PUT", conditions.set_condition
             body = msgspec.json.encode(sent)
         asked = handler(DirectCall(server, node_id, "", path, method, body))
+        await self._ask_route(server, op, asked)
+        indexes = range(first, self._last_index() + 1)
+        key = node_key(node_id)
+        self.reports.append(Acknowledged(key, step.condition, step.status, indexes))
+
+    async def _ask_route(
+        self, server: SimulatedServer, op: str, asked: Coroutine[Any, Any, object]
+    ) -> None:
         limit_s = server.config.propose_timeout_s
         try:
             await self._sender.ask_once(op, server, asked, limit_s)
         except ProblemError as error:
             raise ResponseError(error.problem.status, str(error)) from error
-        indexes = range(first, self._last_index() + 1)
-        key = node_key(node_id)
-        self.reports.append(Acknowledged(key, step.condition, step.status, indexes))
 
     async def _stop_allocation(
         self, server: SimulatedServer, op: str, step: ops.StopAllocation
@@ -450,6 +458,7 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
     )
     asked_by, seed = f"{OP}{step.op}", step.op.to_bytes(16, "big")
     common: dict[str, Any] = {"at_ns": at_ns, "asked_by": asked_by, "seed": seed}
+    assert not isinstance(step, ops.GiveUpNodes)
     if isinstance(step, ops.RuleStep):
         return _rule_command_of(step, seed, at_ns=at_ns, asked_by=asked_by)
     if isinstance(step, ops.RunJob):

@@ -50,6 +50,7 @@ ANSWER_S_MAX: Final = 10.0
 """How long a driver that hangs takes to open, as Docker's does."""
 MISSING: Final = "missing"
 """The command that cannot be started."""
+NO_ROOT: Final = Path("/nonexistent/allocations")
 _FEATURES: Final = (
     *features.later_features(),
     SIGNS_OF_LIFE,
@@ -152,7 +153,7 @@ class SimulatedMachine:
         *,
         seed: float = 0,
         spec: HostSpec | None = None,
-        root: Path = Path("/nonexistent/allocations"),
+        root: Path = NO_ROOT,
         cpu_mhz: int = 4000,
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -382,7 +383,8 @@ class MemoryFolders:
     """`made` has each allocation's tasks with their payloads; `room` counts directories.
 
     `written` has the runs whose data a directory holds, and `evicted` those whose data was
-    removed while the disk was short of room.
+    removed while the disk was short of room. If `root` exists, each task also gets a real
+    directory there, for its templates.
     """
 
     def __init__(self, machine: SimulatedMachine, root: Path) -> None:
@@ -395,6 +397,7 @@ class MemoryFolders:
         self.closed: set[str] = set()
         self.small: set[str] = set()
         self._store = machine.store
+        self._is_on_disk = root.exists()
 
     def ids(self) -> list[str]:
         return sorted(self.made)
@@ -412,6 +415,8 @@ class MemoryFolders:
             self._store.check(id_, needs_room=True)
             self.made.setdefault(id_, {})[task] = payload
         self.closed.discard(id_)
+        if self._is_on_disk:
+            Path(launch["directory"]).mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240  no time passes here
 
     async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
         del tasks

@@ -33,6 +33,8 @@ DATACENTER: Final = "work"
 """The agents' own datacenter, so that the clients' nodes do not disturb the jobs."""
 GROUP: Final = "group"
 """The name of each job's group, and with real agents of the group's service."""
+LIST_FILE: Final = "local/instances"
+"""Where a task's template lists the ids of the instances of the service `GROUP`."""
 SPARES: Final = ("spare1", "spare2")
 SPARE_CPU: Final = 50_000
 SPARE_GPUS: Final = 32
@@ -223,6 +225,23 @@ def identity_of(name: str, cpu: int = 0) -> Identity:
     return replace(identity, name=name, node={**identity.node, "Name": name})
 
 
+def datacenters_of(step: ops.RunTasks) -> tuple[str, ...]:
+    return step.datacenters or (DATACENTER,)
+
+
+def _templates_of(plan: ops.TaskPlan) -> list[dict[str, Any]] | None:
+    if not plan.lists_by:
+        return None
+    text = "{{ range " + f'{plan.lists_by} "{GROUP}"' + " }}{{ .ID }} {{ end }}"
+    template = {
+        "EmbeddedTmpl": text,
+        "DestPath": LIST_FILE,
+        "ChangeMode": "restart",
+        "Splay": 100 * MS,
+    }
+    return [template]
+
+
 def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
     """Return a job for real agents; a failed allocation is rescheduled once at most."""
 
@@ -253,6 +272,7 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
             "Services": services(plan.name, has_one=plan.has_service),
             "ShutdownDelay": plan.shutdown_delay_ms * MS,
             "KillTimeout": plan.kill_timeout_ms * MS,
+            "Templates": _templates_of(plan),
         }
 
     group: dict[str, Any] = {
@@ -297,7 +317,7 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
     return {
         "ID": step.job,
         "Type": step.kind,
-        "Datacenters": [DATACENTER],
+        "Datacenters": list(datacenters_of(step)),
         "TaskGroups": [group],
     }
 

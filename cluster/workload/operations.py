@@ -247,6 +247,10 @@ class PurgeNode(_Request, frozen=True, kw_only=True, tag="purge_node"):
     node: str
 
 
+class GiveUpNodes(_Request, frozen=True, kw_only=True, tag="give_up_nodes"):
+    """Do `node give-up` for all nodes that are in doubt."""
+
+
 class SaveState(_Request, frozen=True, kw_only=True, tag="save_state"):
     """Keep a snapshot of a server's state, as `operator snapshot save -stale` does."""
 
@@ -340,6 +344,10 @@ class AddMachine(_Operation, frozen=True, kw_only=True, tag="add_machine"):
     asks: tuple[str, ...] = ()
     """The services that are looked up on it."""
     takes_work: bool = True
+    datacenter: str = ""
+    """If set, it takes only the work of jobs that name this datacenter."""
+    renders_templates: bool = False
+    """Its tasks get real directories, since the agent writes templates by itself."""
     cpu: int = 4000
 
 
@@ -355,6 +363,8 @@ class TaskPlan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     shutdown_delay_ms: int = 0
     kill_timeout_ms: int = 1000
     cpu: int = 20
+    lists_by: Literal["", "service", "nomadService"] = ""
+    """If set, a template lists the groups' service with that function, and restarts the task."""
 
 
 class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
@@ -381,6 +391,8 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     max_disconnect_ms: int = 0
     stop_after_disconnect_ms: int = 0
     max_run_ms: int = 0
+    datacenters: tuple[str, ...] = ()
+    """Without any, the one that machines are in by default."""
     tasks: tuple[TaskPlan, ...]
 
 
@@ -488,6 +500,7 @@ OrderStep = (
     | OpenNode
     | EvaluateNode
     | PurgeNode
+    | GiveUpNodes
     | SaveState
     | RestoreState
     | ForceCollection

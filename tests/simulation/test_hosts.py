@@ -70,6 +70,7 @@ def test_real_agents_keep_their_promises_and_each_fault_strikes():
 SILENCE_SEEDS = range(1, 13)
 SILENCE_EFFECTS = {
     "answers judged after a death",
+    "deaths judged",
     "instances withheld as unreachable",
     "messages held up by one server's link",
     "missed heartbeats judged",
