@@ -46,6 +46,7 @@ from nodestate.fsm.nodes import (
     refuse_agent,
     refuse_registration,
 )
+from nodestate.fsm.returns import as_told_to_agent
 from nodestate.fsm.state import State
 from nodestate.jobspec.agent_support import is_own_agent, is_simulated, runs_real_tasks
 from nodestate.jobspec.features import features_of
@@ -817,6 +818,8 @@ async def allocations_of(
         removed_ids = sorted(id_ for id_ in changed_ids if id_ not in state.allocations)
         found = [state.allocations[id_] for id_ in changed_ids.difference(removed_ids)]
     seen = [one for one in found if caller.may(READ_JOB, one.namespace)]
+    if key in state.silences and not refuse_agent(state, key, digest):
+        seen = [as_told_to_agent(state, one) for one in seen]
     restored = restore_index(state)
     if restored and not refuse_agent(state, key, digest):
         # After a snapshot restore, raise each live allocation's index to the restore's, as over

@@ -37,6 +37,7 @@ from nodestate.fsm.jobs import (
 )
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
+from nodestate.fsm.returns import is_kept_for_node
 from nodestate.fsm.rules import Decision, decides, evolves
 from nodestate.fsm.sharing import share_task_states
 from nodestate.fsm.shutdowns import stays
@@ -527,8 +528,9 @@ def decide_mark_allocations(
     """Set the desired transition of live allocations, and create one evaluation per job.
 
     Unknown ids are skipped; if all are unknown, the command is refused unless it is a drain's. A
-    terminal allocation gets no evaluation, and no mark but `no_shutdown_delay`. For a drain, only
-    the allocations that may move now are marked, and only a new mark gets an evaluation. With
+    terminal allocation gets no evaluation, and no mark but `no_shutdown_delay`, unless it
+    `is_kept_for_node`: the mark then makes its loss final. For a drain, only the allocations that
+    may move now are marked, and only a new mark gets an evaluation. With
     `is_paced`, a listed allocation that has waited for its copy is stopped if that copy is
     available.
     """
@@ -547,7 +549,7 @@ def decide_mark_allocations(
     trigger = Trigger.NODE_DRAIN if command.is_drain else Trigger.ALLOC_STOP
     wanted: dict[JobKey, EvaluationCreated] = {}
     for allocation in found:
-        if allocation.is_terminal:
+        if allocation.is_terminal and not is_kept_for_node(state, allocation):
             if command.transition.no_shutdown_delay:
                 marked += decide_skip_shutdown_delay([allocation], index)
             continue

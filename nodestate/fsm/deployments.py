@@ -102,12 +102,13 @@ from nodestate.model.event import (
     NodeChanged,
 )
 from nodestate.model.job import Job, JobKey, version_key
-from nodestate.model.node import ELIGIBLE
+from nodestate.model.node import ELIGIBLE, NodeKey
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Accepted, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
 from nodestate.model.versions import (
     CLOSED_GAPS_VERSION,
     DEFAULT_DEPLOYMENTS_VERSION,
+    RETURNS_VERSION,
     SYSTEM_FAILURES_VERSION,
 )
 
@@ -304,10 +305,11 @@ class ProgressCounts:
     def deadlines(self) -> dict[str, int]:
         """Return the progress deadline, in ns, of each group that still lacks healthy allocations.
 
-        There are none unless the deployment is running, and none while any node of the cluster
-        has `doubted_until`.
+        There are none unless the deployment is running, and none while they `_rest_in_doubt`.
         """
-        if self.deployment.status != DEPLOYMENT_RUNNING or self._state.doubted_keys:
+        if self.deployment.status != DEPLOYMENT_RUNNING:
+            return {}
+        if _rest_in_doubt(self._state, self.deployment.job_key):
             return {}
         return {
             name: group.require_progress_by.ns
@@ -316,13 +318,36 @@ class ProgressCounts:
         }
 
 
-def decide_rested(state: State, index: int, at_ns: int) -> Iterator[Event]:
-    """Restart the progress deadlines of all active deployments, when a doubt ends for some nodes.
+def _rest_in_doubt(state: State, key: JobKey) -> bool:
+    """Say whether the job's deadlines rest, because it has work on a doubted node.
+
+    Before `RETURNS_VERSION` the deadlines of all jobs rest while any node is doubted.
+    """
+    if not state.doubted_keys or state.version < RETURNS_VERSION:
+        return bool(state.doubted_keys)
+    return any(
+        state.allocations[id_].node_key in state.doubted_keys
+        for bucket in state.buckets_of(key)
+        if host_of(state.node(bucket.sample.node_key)) is Host.GONE
+        if not bucket.sample.is_client_terminal
+        for id_ in bucket.members
+    )
+
+
+def decide_rested(
+    state: State, keys: Iterable[NodeKey], index: int, at_ns: int
+) -> Iterator[Event]:
+    """Restart the progress deadlines that have rested, when the doubt about these nodes ends.
 
     Time during a doubt about the network must not count. Otherwise a network cut would fail the
     deployments, and their reverts would stop work that is fine.
     """
-    for id_ in sorted(state.active_deployment_ids):
+    ids = set(state.active_deployment_ids)
+    if ids and state.version >= RETURNS_VERSION:
+        on_nodes = chain.from_iterable(map(state.allocations_on, keys))
+        job_keys = {one.job_key for one in on_nodes if not one.is_client_terminal}
+        ids = {id_ for id_ in ids if state.deployments[id_].job_key in job_keys}
+    for id_ in sorted(ids):
         deployment = state.deployments[id_]
         groups = {
             name: _extended(group, at_ns)

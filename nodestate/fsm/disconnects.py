@@ -37,12 +37,17 @@ from nodestate.model.event import (
     Event,
     NodeStatusUpdated,
 )
-from nodestate.model.job import Disconnect, Job
+from nodestate.model.job import Disconnect, Job, Task, TaskGroup
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.model.versions import LIVENESS_VERSION, RECONNECTS_VERSION
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    LIVENESS_VERSION,
+    RECONNECTS_VERSION,
+    WHOLE_STOPS_VERSION,
+)
 
 ALLOC_STATES_MAX: Final = 10
 """How many disconnects and reconnects an allocation remembers, the newest ones."""
@@ -89,12 +94,14 @@ def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
     return bool(were_killed) and all(were_killed)
 
 
-def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int) -> int:
+def stopped_by_agent_at_ns(
+    allocation: Allocation, job: Job | None, now_ns: int, version: int = LATEST_VERSION
+) -> int:
     """Return the time by which a cut-off agent will have stopped the allocation by itself.
 
     Return 0 if the group has no `stop_after_client_disconnect` in `job`, the version that the
     allocation runs. The time counts from when the allocation became unknown or lost, or from
-    `now_ns` if it is neither yet.
+    `now_ns` if it is neither yet. Rules of the state machine must pass the state's `version`.
     """
     group = None if job is None else job.group(allocation.task_group)
     if group is None:
@@ -107,11 +114,31 @@ def stopped_by_agent_at_ns(allocation: Allocation, job: Job | None, now_ns: int)
     )
     if allocation.alloc_states and allocation.alloc_states[-1].value == UNKNOWN:
         silent_since_ns = allocation.alloc_states[-1].time.ns
-    kill_ns = max(
-        (task.shutdown_delay + task.kill_timeout for task in group.tasks), default=0
-    )
+    if version >= WHOLE_STOPS_VERSION:
+        kill_ns = sum(map(_longest_stop_ns, _in_order_of_stopping(group)))
+    else:
+        kill_ns = _longest_stop_ns(group.tasks)
     stop_ns = (group.shutdown_delay or 0) + max(kill_ns, KILL_NS_MIN)
     return min(silent_since_ns + after_ns + stop_ns, TIME_NS_MAX)
+
+
+def _in_order_of_stopping(group: TaskGroup) -> tuple[list[Task], ...]:
+    """Return the tasks that an agent stops together: the leader, the others, the sidecars."""
+    leaders: list[Task] = []
+    others: list[Task] = []
+    sidecars: list[Task] = []
+    for task in group.tasks:
+        if task.leader:
+            leaders.append(task)
+        elif task.lifecycle and task.lifecycle.sidecar:
+            sidecars.append(task)
+        else:
+            others.append(task)
+    return leaders, others, sidecars
+
+
+def _longest_stop_ns(tasks: Iterable[Task]) -> int:
+    return max((task.shutdown_delay + task.kill_timeout for task in tasks), default=0)
 
 
 def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
@@ -127,11 +154,14 @@ def is_left_to_doubt(allocation: Allocation, job: Job | None) -> bool:
 def is_in_doubt(view: WorkView, allocation: Allocation) -> bool:
     """Say whether a doubt covers the allocation: it may still run, and must not be lost yet.
 
-    That is so while its node has `doubted_until`, if `is_left_to_doubt` holds. The allocation's
-    own status is not looked at.
+    That needs `is_left_to_doubt`, and lasts while the node has `doubted_until`. On a node that
+    has returned, it lasts while the allocation is unknown: the agent reports in a moment.
     """
     node = view.node(allocation.node_key)
-    if node is None or not node.doubted_until:
+    if node is None:
+        return False
+    awaits_report = allocation.is_unknown and not node.is_silent
+    if not (node.doubted_until or awaits_report):
         return False
     return is_left_to_doubt(allocation, view.job_of(allocation))
 
@@ -177,7 +207,7 @@ def decide_silence(
             alloc_modify_index=cause.entry_index,
             modify_time=cause.at_ns,
         )
-        events.append(AllocationUpdated(_with_state(unknown, cause.at_ns)))
+        events.append(AllocationUpdated(with_state(unknown, cause.at_ns)))
     return status, [*events, *timeouts.values()]
 
 
@@ -199,7 +229,7 @@ def _timeout(allocation: Allocation, after_ns: int, cause: Cause) -> EvaluationC
     )
 
 
-def _with_state(allocation: Allocation, at_ns: int) -> Allocation:
+def with_state(allocation: Allocation, at_ns: int) -> Allocation:
     """Return the allocation with its client status appended to its `alloc_states`."""
     newest = AllocState(value=allocation.client_status, time=Timestamp(at_ns))
     states = (*(allocation.alloc_states or ()), newest)
@@ -233,7 +263,7 @@ def reconnected(reported: Allocation, at_ns: int) -> Allocation:
         or reported.is_outgoing
     )
     return replace(
-        _with_state(reported, at_ns),
+        with_state(reported, at_ns),
         followup_eval_id="",
         next_allocation=reported.next_allocation if is_replaced else "",
     )

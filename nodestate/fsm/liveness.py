@@ -2,8 +2,10 @@
 
 A doubt means that silent nodes may only be cut off from the servers. It begins in
 `nodes.decide_miss_heartbeats`, which sets `doubted_until` on those nodes. Their allocations are
-not declared lost while the field is set. A node that has returned keeps the field for a while,
-so that it is not given the work of the nodes that are still away.
+not declared lost while the field is set. A node loses the field when it returns.
+
+In state version 8 a node that had returned kept the field as a mark, and so did a node that had
+only been suspected with the others. The rules for those marks stay, for logs of that version.
 """
 
 from msgspec import UNSET
@@ -18,15 +20,16 @@ from nodestate.fsm.nodes import (
     cluster_event,
     without_suspicions,
 )
+from nodestate.fsm.returns import decide_give_up_work
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
-from nodestate.model.command import EndDoubt, SuspectNodes
+from nodestate.model.command import SERVER, EndDoubt, SuspectNodes
 from nodestate.model.conditions import SERVERS_SOURCE, UNREACHABLE
 from nodestate.model.event import EvaluationCreated, Event, NodeConditionsUpdated
 from nodestate.model.job import JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import OWN_VERDICTS_VERSION
+from nodestate.model.versions import OWN_VERDICTS_VERSION, RETURNS_VERSION
 
 
 def takes_verdict(state: State, node: Node) -> bool:
@@ -50,12 +53,7 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     """
     cause = Cause(index, command.at_ns, command.seed)
     wanted = dict.fromkeys(command.keys, True) | dict.fromkeys(command.heard, False)
-    still_away = (
-        state.nodes[key] for key in state.doubted_keys if key not in state.returned_keys
-    )
-    last_cut_off = max(
-        still_away, key=lambda one: (one.status_updated_at, one.id), default=None
-    )
+    last_cut_off = _last_cut_off(state) if state.version < RETURNS_VERSION else None
     decided: list[Event] = []
     for key, is_unreachable in wanted.items():
         node = state.node(key)
@@ -79,14 +77,24 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     return decided
 
 
+def _last_cut_off(state: State) -> Node | None:
+    """Return the silent node in doubt that fell silent last, `None` if there is none."""
+    away = (
+        state.nodes[key] for key in state.doubted_keys if key not in state.returned_keys
+    )
+    return max(away, key=lambda one: (one.status_updated_at, one.id), default=None)
+
+
 @decides(EndDoubt)
 def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]:
     """Clear `doubted_until` on the nodes, and evaluate the jobs of those that are still silent.
 
-    The scheduler then declares lost the allocations whose status is still unknown. Nodes without
-    the field are skipped; if any is cleared, the progress deadlines of active deployments
-    restart. If some nodes have returned but still have the field, and this clears it on all of
-    them, the jobs of every silent node in doubt are evaluated, named in the command or not.
+    The scheduler then declares lost the allocations whose status is still unknown. If an
+    operator ends the doubt, the nodes do not take those back when they return. Nodes without the
+    field are skipped. The progress deadlines that have rested begin again.
+
+    If this clears the last marks of returned nodes, the jobs of every silent node in doubt are
+    evaluated, named in the command or not.
     """
     cause = Cause(index, command.at_ns, command.seed)
     keys = [key for key in dict.fromkeys(command.keys) if key in state.doubted_keys]
@@ -98,8 +106,10 @@ def decide_end_doubt(state: State, command: EndDoubt, index: int) -> list[Event]
         events = add_node_events(node, ended)
         updated = replace(node, doubted_until=UNSET, events=events, modify_index=index)
         decided.append(NodeConditionsUpdated(key, updated, previous=availability(node)))
+        if command.asked_by != SERVER:
+            decided += decide_give_up_work(state, key)
     if keys:
-        decided += decide_rested(state, index, command.at_ns)
+        decided += decide_rested(state, keys, index, command.at_ns)
     if state.returned_keys and state.returned_keys.keys() <= set(keys):
         # No returned node keeps its mark, so the work of all doubted nodes may move again.
         keys = list(state.doubted_keys)

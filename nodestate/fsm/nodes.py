@@ -16,6 +16,7 @@ from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_pool
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.node_pools import decide_pool_of_node
+from nodestate.fsm.returns import decide_remember_work, decide_take_back
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.shutdowns import decide_wait
 from nodestate.fsm.state import State
@@ -76,6 +77,7 @@ from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     LIVENESS_VERSION,
+    RETURNS_VERSION,
     SERVICES_VERSION,
     TRUE_COUNTS_VERSION,
 )
@@ -214,11 +216,13 @@ def decide_register(
         )
     is_maybe_purged = known is None and state.version >= TRUE_COUNTS_VERSION
     if is_maybe_purged or (known is not None and known.status is NodeStatus.DOWN):
-        events += _decide_return(state, key, node.status, cause)
+        events += _decide_services_again(state, key, node.status, cause)
+    if known is not None and known.is_silent and not node.is_silent:
+        events += decide_take_back(state, key, cause)
     return events
 
 
-def _decide_return(
+def _decide_services_again(
     state: State, key: NodeKey, status: NodeStatus, cause: Cause
 ) -> list[Event]:
     """Make the agent of a node that was down or purged register its services again.
@@ -297,10 +301,13 @@ def _after_silence(state: State, known: Node, node: Node, cause: Cause) -> Node:
 
     If the new status is down or disconnected, an earlier `doubted_until` is cleared, so that
     the node's work is no longer waited for. If the old record `known` was silent and the node
-    is back, its condition `unreachable` becomes healthy.
+    is back, its condition `unreachable` becomes healthy, and its doubt ends. Before
+    `RETURNS_VERSION` it keeps `doubted_until`, until the leader ends the doubt.
     """
     if node.is_silent:
         return replace(node, doubted_until=UNSET)
+    if known.is_silent and state.version >= RETURNS_VERSION:
+        node = replace(node, doubted_until=UNSET)
     if known.is_silent and node.is_unreachable and state.version >= LIVENESS_VERSION:
         return replace(node, conditions=node.conditions_with(False, cause.at_ns))
     return node
@@ -427,7 +434,9 @@ def _decide_status(
             state, key, updated, cause, node_modify_index=cause.entry_index
         )
     if node.status is NodeStatus.DOWN:
-        decided += _decide_return(state, key, status, cause)
+        decided += _decide_services_again(state, key, status, cause)
+    if node.is_silent and not updated.is_silent:
+        decided += decide_take_back(state, key, cause)
     return decided
 
 
@@ -438,9 +447,8 @@ def decide_miss_heartbeats(
     """Mark nodes down or disconnected; skip those that are purged or silent already.
 
     `doubt_ns` is set if most nodes fell silent together, so that the network is the suspect.
-    The nodes then get `doubted_until`, and their work is waited for until that time. The last
-    node that came back meanwhile (`_last_returned`) gets `doubted_until` too, but keeps its
-    status.
+    The nodes then get `doubted_until`, and their work is waited for until that time. With
+    `keeps_work`, the nodes may take their work back even after it is lost (`fsm.returns`).
     """
     cause = Cause(index, command.at_ns, command.seed)
     is_doubted = command.doubt_ns > 0 and state.version >= LIVENESS_VERSION
@@ -457,8 +465,12 @@ def decide_miss_heartbeats(
                 state, key, status, cause, missed, doubted_until=until
             )
             decided += on_node
-    # A node that came back just before this entry is marked too. Without the mark it would be
-    # given the work of all the nodes that are still away.
+            if command.keeps_work and state.version >= RETURNS_VERSION:
+                decided += decide_remember_work(state, key)
+    if state.version >= RETURNS_VERSION:
+        return decided
+    # In version 8 a node that came back just before this entry is marked too. The mark keeps
+    # that release's scheduler from giving it the work of the nodes that are still away.
     returned_key = _last_returned(state, set(command.keys)) if is_doubted else None
     if returned_key:
         node = state.nodes[returned_key]

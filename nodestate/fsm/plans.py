@@ -30,6 +30,7 @@ from nodestate.fsm.deployments import (
 )
 from nodestate.fsm.disconnects import decide_no_longer_unknown, restore_index
 from nodestate.fsm.evaluations import created_evaluation, decide_evaluation_changed
+from nodestate.fsm.returns import has_come_back, is_kept_for_node
 from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import (
@@ -104,6 +105,7 @@ def decide_apply_plan(
         result = PlanResult(dropped=tuple(sorted(check.dropped)), refresh_index=index)
         return Decision([], Accepted(plan=result))
     check.dropped |= dict.fromkeys(over_budget(state, plan, check.stops))
+    check.dropped |= dict.fromkeys(_overtaken_by_returns(state, plan))
     check.settle()
     # A placement with `beside` is a copy that starts beside an outgoing allocation. If that
     # allocation is no longer outgoing (it has handed over, or its drain was cancelled), the
@@ -137,6 +139,32 @@ def _is_outdated(state: State, command: ApplyPlan, index: int) -> bool:
         return False
     raised_index = state.settings[VERSION].modify_index
     return plan.snapshot_index < raised_index < index
+
+
+def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
+    """Return the ids of the parts that give up work whose node has returned since the plan.
+
+    Those are the stops that mark such work as lost, and the placements that replace it without
+    stopping it otherwise.
+    """
+    if not state.silences:
+        return []
+    stops = {stop.id: stop for stop in plan.stops}
+
+    def is_given_up_in_vain(id_: str) -> bool:
+        one = state.allocations.get(id_)
+        if one is None or not has_come_back(state, one):
+            return False
+        # Without a stop, the plan has seen the allocation as lost or unknown already.
+        return stops[id_].is_lost if id_ in stops else bool(one.alloc_states)
+
+    stop_ids = [id_ for id_ in stops if is_given_up_in_vain(id_)]
+    placement_ids = [
+        placement.id
+        for placement in plan.placements
+        if is_given_up_in_vain(placement.previous_allocation)
+    ]
+    return stop_ids + placement_ids
 
 
 class _Check:
@@ -582,13 +610,16 @@ class _PlanEvents:
         """Point `next_allocation` of the allocations that the placement replaces at it.
 
         Those are the one that it runs `beside`, and its predecessor unless that has reconnected.
-        Their `alloc_modify_index` stays, so that their agents do not fetch them again.
+        Their `alloc_modify_index` stays, so that their agents do not fetch them again, unless an
+        agent has yet to learn of the stop (`is_kept_for_node`).
         """
         for id_ in filter(None, (placement.previous_allocation, placement.beside)):
             previous = self._changed.get(id_) or self._state.allocations.get(id_)
             # Skip a predecessor that has reconnected since the plan was made: the scheduler may
             # yet keep it, and stop the replacement.
             if previous and (id_ == placement.beside or not previous.is_reconnected):
+                if is_kept_for_node(self._state, previous):
+                    previous = replace(previous, alloc_modify_index=self._index)
                 self._changed[id_] = replace(
                     previous, next_allocation=placement.id, modify_index=self._index
                 )

@@ -68,6 +68,7 @@ from nodestate.model.settings import (
     Setting,
     StateVersion,
 )
+from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable, VariableKey
 from nodestate.model.versions import LATER_FIELDS_VERSION, LIVENESS_VERSION
 from nodestate.secret import Secret
@@ -122,6 +123,11 @@ def _check_task_tokens(state: "State", allocation_id: str, _: object) -> None:
 def _check_admission(state: "State", key: NodeKey, _: Admission) -> None:
     if key not in state.node_secrets:
         raise SnapshotError(f"there is no node {key}, but its admission")
+
+
+def _check_silence(state: "State", key: NodeKey, _: Silence) -> None:
+    if key not in state.nodes:
+        raise SnapshotError(f"there is no node {key}, but its silence")
 
 
 def _check_case(state: "State", key: str, case: RuleCase) -> None:
@@ -353,6 +359,8 @@ class State(Tables):
         lambda one: one.secret_sha256,
         lambda accessor_id, _: f"the one-time token of {accessor_id} is another's, too",
     )
+
+    silences = Table[NodeKey, Silence](since=9, check=_check_silence)
 
     def __init__(self) -> None:
         super().__init__()

@@ -32,6 +32,7 @@ from nodestate.model.node_rule import NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import Setting
+from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable, variable_text
 from nodestate.secret import Secret
 
@@ -213,6 +214,15 @@ class AdmissionUpdated(_Event, frozen=True, tag="admission.updated"):
 
     key: NodeKey
     admission: Admission
+
+
+class SilenceUpdated(_Event, frozen=True, tag="silence.updated"):
+    """A node has missed its heartbeats, was given up, or has returned."""
+
+    table: ClassVar[str] = "silences"
+
+    key: NodeKey
+    silence: Silence
 
 
 class NodeConditionsUpdated(NodeChanged, frozen=True, tag="node.conditions_updated"):
@@ -665,6 +675,7 @@ Event = (
     | RuleCaseRemoved
     | OverallBudgetSet
     | AdmissionUpdated
+    | SilenceUpdated
     | JoinTokenUpserted
     | JoinTokenDeleted
     | TaskKeyAdded

@@ -153,6 +153,11 @@ OWN_VERDICTS_VERSION: Final = 9
 report changes the verdict while the node is unreachable."""
 RESTORED_EARLY_JOBS_VERSION: Final = 9
 """A restore notes which jobs are older than version 7."""
+RETURNS_VERSION: Final = 9
+"""A node that returns takes back its lost work that was not replaced, and is no longer in doubt.
+A doubt lets only the deadlines of those jobs rest that have work on a doubted node."""
+WHOLE_STOPS_VERSION: Final = 9
+"""The wait for a lost allocation allows for tasks that stop in turn, and holds on its own node."""
 LATEST_VERSION: Final = 9
 """The newest version of the state that this code knows."""
 

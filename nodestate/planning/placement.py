@@ -63,6 +63,7 @@ from nodestate.planning.ranking import (
     networks_of,
     spares_running,
 )
+from nodestate.planning.returns import JUST_RETURNED, IsWithheld
 from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
 
@@ -169,6 +170,7 @@ class NodeSearch:
         "_counts",
         "_grants",
         "_has_distinct",
+        "_is_withheld",
         "_needs",
         "_penalised",
         "_size",
@@ -187,6 +189,7 @@ class NodeSearch:
         candidates: Candidates,
         spread_scores: SpreadScores,
         penalised: AbstractSet[NodeKey] = frozenset(),
+        is_withheld: IsWithheld | None = None,
     ) -> None:
         self._context = context
         self._usage_of = context.state.usage_of
@@ -196,6 +199,7 @@ class NodeSearch:
         self._needs = needs
         self._spread_scores = spread_scores
         self._penalised = penalised
+        self._is_withheld = is_withheld
         self._counts = context.occupancy.counts_of(needs.group.name)
         self._has_distinct = needs.distinct.is_asked
         self._grants: dict[NodeKey, Grant] = {}
@@ -207,6 +211,10 @@ class NodeSearch:
     def visit(self, key: NodeKey, check: NodeCheck) -> None:
         """Count the node as filtered or exhausted, or make it a candidate."""
         self.record.evaluated_count += 1
+        is_feasible = check.refusal is None
+        if self._is_withheld and is_feasible and self._is_withheld(key, check.node):
+            self.record.filter(check.node, JUST_RETURNED)
+            return
         usage = self._usages.get(key) or self._usage_of(key)
         # A search visits about a dozen nodes and changes one, so most visits repeat another.
         basis = usage, self._counts.get(key), self._size
@@ -390,15 +398,18 @@ class GroupSearches:
             self._limit = sample_limit(job.type, count)
             self._set_aside_max = SET_ASIDE_MAX
 
-    def choose(self, penalised: AbstractSet[NodeKey]) -> Steps[Choice]:
+    def choose(
+        self, penalised: AbstractSet[NodeKey], is_withheld: IsWithheld | None = None
+    ) -> Steps[Choice]:
         """Choose a node; a failure that depends only on state and size is remembered."""
         needs, occupancy = self.needs, self._context.occupancy
         if (
             occupancy.touched
+            or is_withheld is not None
             or not occupancy.holds_ports
             or (needs.networks or needs.cores or needs.distinct.is_asked)
         ):
-            return (yield from self._choose_anew(penalised))
+            return (yield from self._choose_anew(penalised, is_withheld))
         failures = self._survey.failures(self._context.state)
         size = needs.cpu, needs.memory_mb, needs.disk_mb
         if size in failures:
@@ -408,14 +419,18 @@ class GroupSearches:
             failures[size] = choice.metrics
         return choice
 
-    def _choose_anew(self, penalised: AbstractSet[NodeKey]) -> Steps[Choice]:
+    def _choose_anew(
+        self, penalised: AbstractSet[NodeKey], is_withheld: IsWithheld | None = None
+    ) -> Steps[Choice]:
         context, needs = self._context, self.needs
         scores = yield from needs.conditions.spreads.scores(context.occupancy)
         while True:
             sampler = yield from self._ranked_sampler(scores)
             is_complete = not sampler.out
             candidates = Candidates(self._limit, set_aside_max=self._set_aside_max)
-            search = NodeSearch(context, needs, candidates, scores, penalised)
+            search = NodeSearch(
+                context, needs, candidates, scores, penalised, is_withheld
+            )
             if self._findings is not None:
                 search.record = SearchRecord(self._findings.refusals)
             choice = yield from self._search(search, sampler, len(penalised))
@@ -576,11 +591,13 @@ class NodeSelector:
         *,
         penalised: AbstractSet[NodeKey] = frozenset(),
         preferred: NodeKey | None = None,
+        is_withheld: IsWithheld | None = None,
     ) -> Steps[Choice]:
         """Choose a node for one allocation of the group, and take its resources.
 
         `penalised` are nodes where it failed before. `preferred` wins if it is ready and
-        fits, and is waited for while it is unreachable: it has the data.
+        fits, and is waited for while it is unreachable: it has the data. The search passes
+        over the other nodes for which `is_withheld` is true.
         """
         if preferred is not None and self._may_place_on(preferred):
             choice = yield from self.choose_on(group, preferred)
@@ -593,7 +610,7 @@ class NodeSelector:
                 self._searches = GroupSearches(
                     self._context, self._job, needs, self._ready
                 )
-        choice = yield from self._searches.choose(penalised)
+        choice = yield from self._searches.choose(penalised, is_withheld)
         if choice.selected is None:
             self._searches = None
         return choice

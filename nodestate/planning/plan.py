@@ -49,6 +49,7 @@ from nodestate.planning.reconcile import (
     stop,
     tracker_after,
 )
+from nodestate.planning.returns import JUST_RETURNED, IsWithheld, ReturnedNodes
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
@@ -119,8 +120,6 @@ class Backlog:
             node = state.node(request.node_key)
             if node is None or node.modify_index > self.snapshot_index:
                 return False
-        if state.returned_keys and request.previous and request.previous.is_unknown:
-            return False
         return request.previous is None or self.is_unchanged(state, request.previous.id)
 
 
@@ -230,6 +229,9 @@ class _PlanBuilder:
         self._annotations: list[Annotation] = []
         self._follow_ups: list[Evaluation] = []
         self._failed: dict[str, AllocMetric] = {}
+        self._returned = ReturnedNodes(attempt.state, attempt.now_ns)
+        self._held_back_groups: set[str] = set()
+        """The groups in `_failed` for which a node that has just returned may have room."""
         self._full_keys: dict[NodeKey, None] = {}
         self._refusals: dict[str, dict[NodeKey, str]] = defaultdict(dict)
         self._queued: dict[str, int] = {}
@@ -270,7 +272,6 @@ class _PlanBuilder:
             view=attempt.state,
             now_ns=attempt.now_ns,
             steady=steady,
-            are_nodes_returning=bool(attempt.state.returned_keys),
         )
 
     def _selector(self, job: Job) -> Steps[NodeSelector]:
@@ -341,6 +342,8 @@ class _PlanBuilder:
             yield from self._take_turns(selector, job, self._system)
         yield from self._shorten_stops(selector)
         yield from self._fail_groups_without_nodes(selector)
+        if self._failed:
+            found.retry_by(self._returned.first_free_ns)
         return found
 
     def _take_turns(
@@ -559,8 +562,8 @@ class _PlanBuilder:
     def _place(self, selector: NodeSelector, request: PlacementRequest) -> Steps[None]:
         previous = request.previous
         failed = self._failed.get(request.group.name)
-        # An old version may fit where the canaries do not.
-        if failed is not None and request.node_key is None and request.old_job is None:
+        is_withheld = self._returned.withheld_from(previous)
+        if failed is not None and self._fails_likewise(request, is_withheld):
             self._coalesce(request, failed)
             return
         if request.is_update and previous is not None:
@@ -569,7 +572,7 @@ class _PlanBuilder:
         if outgoing := self._attempt.state.allocations.get(request.beside):
             selector.pair(outgoing, outgoing.node_key)  # it is not in its copy's way
         with selector.handing_over(previous):
-            choice = yield from _choose(selector, request)
+            choice = yield from _choose(selector, request, is_withheld)
         if outgoing:
             selector.pair(outgoing, choice.selected.key if choice.selected else None)
         if choice.selected is not None:
@@ -586,10 +589,24 @@ class _PlanBuilder:
             selector.keep(previous)
         if request.node_key is not None:
             self._full_keys[request.node_key] = None
+        if JUST_RETURNED not in reasons:
+            self._held_back_groups.discard(request.group.name)
+        elif failed is None:
+            self._held_back_groups.add(request.group.name)
         if failed is not None:
             self._coalesce(request, failed)
         else:
             self._failed[request.group.name] = choice.metrics
+
+    def _fails_likewise(
+        self, request: PlacementRequest, is_withheld: IsWithheld | None
+    ) -> bool:
+        """Say whether a search is in vain, because one for the same group has failed."""
+        # An old version may fit where the canaries do not.
+        if request.node_key is not None or request.old_job is not None:
+            return False
+        has_more_nodes = is_withheld is None
+        return not (has_more_nodes and request.group.name in self._held_back_groups)
 
     def _coalesce(self, request: PlacementRequest, failed: AllocMetric) -> None:
         self._failed[request.group.name] = replace(
@@ -733,7 +750,9 @@ class _PlanBuilder:
         )
 
 
-def _choose(selector: NodeSelector, request: PlacementRequest) -> Steps[Choice]:
+def _choose(
+    selector: NodeSelector, request: PlacementRequest, is_withheld: IsWithheld | None
+) -> Steps[Choice]:
     if request.node_key is not None:
         return (yield from selector.choose_on(request.group, request.node_key))
     previous = request.previous
@@ -746,7 +765,10 @@ def _choose(selector: NodeSelector, request: PlacementRequest) -> Steps[Choice]:
         penalised = failed_on(previous)
     return (
         yield from selector.choose(
-            request.group, penalised=penalised, preferred=preferred
+            request.group,
+            penalised=penalised,
+            preferred=preferred,
+            is_withheld=is_withheld,
         )
     )
 

@@ -87,7 +87,6 @@ class ReconcilerInput(NamedTuple):
     now_ns: int
     reschedule_blocked_ids: frozenset[str] = frozenset()
     steady: Mapping[str, Steady] = MappingProxyType({})
-    are_nodes_returning: bool = False
 
     def steady_in(self, group: TaskGroup) -> Steady:
         return self.steady.get(group.name) or Steady()
@@ -98,12 +97,9 @@ class ReconcilerInput(NamedTuple):
         return node is None or (node.is_silent and not is_in_doubt(self.view, one))
 
     def is_replaced_in_doubt(self, unknown: Allocation) -> bool:
-        """Say whether it is a stateless service, in both versions, whose node stays away.
-
-        Nothing moves while nodes return: the first one would get everybody's work.
-        """
+        """Say whether it is a stateless service, in both versions, whose node stays away."""
         node = self.view.node(unknown.node_key)
-        if self.are_nodes_returning or node is None or not node.is_silent:
+        if node is None or not node.is_silent:
             return False
         return all(
             job is not None

@@ -17,6 +17,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import Node, NodeKey
+from nodestate.model.silence import Silence
 from nodestate.planning.guard import UNGUARDED, Guard
 
 
@@ -27,7 +28,8 @@ class _Nodes(NamedTuple):
     records: dict[NodeKey, Node]
     keys: list[NodeKey]
     draining_keys: dict[NodeKey, None]
-    returned_keys: dict[NodeKey, None]
+    silences: dict[NodeKey, Silence]
+    """A node is written whenever its silence is."""
 
 
 class JobView(State):
@@ -40,7 +42,7 @@ class JobView(State):
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
         self.indexes = state.indexes.copy()
         self.on_change = []
-        _, self.nodes, self.node_keys, self.draining_keys, self.returned_keys = nodes
+        _, self.nodes, self.node_keys, self.draining_keys, self.silences = nodes
         self.settings = state.settings.copy()
         self.node_pools = state.node_pools.copy()
         job = state.job(key)
@@ -128,8 +130,8 @@ class JobViews:
         index = state.table_index(NODES)
         if self._nodes is None or self._nodes.modify_index != index:
             keys, draining = list(state.node_keys), state.draining_keys.copy()
-            returned = state.returned_keys.copy()
-            self._nodes = _Nodes(index, state.nodes.copy(), keys, draining, returned)
+            silences = state.silences.copy()
+            self._nodes = _Nodes(index, state.nodes.copy(), keys, draining, silences)
         view = JobView(state, key, self._nodes)
 
         def observe(change: Change) -> None:

@@ -60,6 +60,7 @@ from nodestate.fsm.keys import (
     node_allocations_key,
     service_names_key,
 )
+from nodestate.fsm.returns import as_told_to_agent
 from nodestate.fsm.state import ALLOCATIONS, NODES, SERVICES, State
 from nodestate.fsm.variables import keys_under
 from nodestate.fsm.waits import wait_end_ns
@@ -540,9 +541,7 @@ async def get_allocs(call: RpcCall) -> Message:
     # The state changes while the reply is sent, so its records are picked now.
     picked = [
         (
-            *_as_listed(
-                state, _as_reconnect(one) if is_unconfirmed(state, one) else one
-            ),
+            *_as_listed(state, _as_told(state, one)),
             signer_of(state, one),
         )
         for one in found
@@ -559,9 +558,12 @@ def _with_tokens(allocation: Allocation, job: Job, signer: Signer | None) -> Mes
     return for_agent(allocation, job) | {"SignedIdentities": tokens}
 
 
-def _as_reconnect(allocation: Allocation) -> Allocation:
-    """Return the form that makes Nomad's agent report; a stop follows that report."""
-    return replace(allocation, client_status=UNKNOWN, desired_status=RUN)
+def _as_told(state: State, allocation: Allocation) -> Allocation:
+    """Return an allocation as its own agent is to see it."""
+    if is_unconfirmed(state, allocation):
+        # This form makes Nomad's agent report; a stop follows that report.
+        return replace(allocation, client_status=UNKNOWN, desired_status=RUN)
+    return as_told_to_agent(state, allocation)
 
 
 async def get_alloc(call: RpcCall) -> Message:

@@ -1,0 +1,70 @@
+"""A node that has just returned replaces no work of the nodes that are still silent.
+
+Nodes that were cut off together come back some seconds apart. If the first one got the work of
+all the others, their tasks would be stopped a moment later, and sticky data would stay behind.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from nodestate.fsm.disconnects import is_in_doubt
+from nodestate.fsm.returns import is_left_as_it_was
+from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.text import NANOSECONDS
+
+FOLLOW_NS: Final = 30 * NANOSECONDS
+"""How long the other silent nodes get to follow a node that has returned."""
+JUST_RETURNED: Final = "node has just returned, and other silent nodes may follow"
+"""A key of `AllocMetric.constraint_filtered`."""
+
+IsWithheld = Callable[[NodeKey, Node], bool]
+"""Says whether a search must pass over a node."""
+
+
+class ReturnedNodes:
+    """Withholds the nodes that have just returned, during one plan."""
+
+    def __init__(self, state: State, now_ns: int) -> None:
+        self._state = state
+        self._now_ns = now_ns
+        self.first_free_ns: int | None = None
+        """When the first of the nodes that were withheld may be used; `None` if none was."""
+
+    def withheld_from(self, previous: Allocation | None) -> IsWithheld | None:
+        """Return which nodes must not replace `previous`; `None` if every node may."""
+        node = self._state.node(previous.node_key) if previous else None
+        if previous is None or node is None or not node.is_silent:
+            return None
+        if previous.is_migrating:
+            return None  # it would be stopped even if its node were back
+        if previous.is_unknown and is_in_doubt(self._state, previous):
+            return partial(self._is_withheld, doubted=node)
+        if is_left_as_it_was(self._state, previous):
+            return self._is_withheld
+        return None
+
+    def _is_withheld(
+        self, key: NodeKey, node: Node, doubted: Node | None = None
+    ) -> bool:
+        """Say whether `node` has just returned; `doubted` is the node in doubt that has the work."""
+        silence = self._state.silences.get(key)
+        returned_ns = silence.returned_ns if silence else 0
+        # `verdict_ns` is when a node was suspected, or was heard again.
+        if (
+            doubted
+            and not node.is_unreachable
+            and node.verdict_ns >= doubted.verdict_ns
+        ):
+            # A node that was only suspected may have shared the cut, and be back before its
+            # TTL ran out. Outside a doubt that does not count: a node that is suspected again
+            # and again would keep a dead machine's work waiting for ever.
+            returned_ns = max(returned_ns, node.verdict_ns)
+        # The return may lie ahead, by the clock of the server that wrote it.
+        if not returned_ns or abs(self._now_ns - returned_ns) >= FOLLOW_NS:
+            return False
+        free_ns = returned_ns + FOLLOW_NS
+        self.first_free_ns = min(self.first_free_ns or free_ns, free_ns)
+        return True
