@@ -311,6 +311,7 @@ def commands():
             keys=few_keys,
             seed=seeds,
             doubt_ns=st.sampled_from([0, 10**9]),
+            keeps_work=st.booleans(),
         ),
         command(
             EmitNodeEvents,

@@ -360,7 +360,7 @@ class State(Tables):
         lambda accessor_id, _: f"the one-time token of {accessor_id} is another's, too",
     )
 
-    silences = Table[NodeKey, Silence](since=9, check=_check_silence)
+    silences = Table[NodeKey, Silence](since=9, has_index=False, check=_check_silence)
 
     def __init__(self) -> None:
         super().__init__()

@@ -219,7 +219,7 @@ class AdmissionUpdated(_Event, frozen=True, tag="admission.updated"):
 class SilenceUpdated(_Event, frozen=True, tag="silence.updated"):
     """A node has missed its heartbeats, was given up, or has returned."""
 
-    table: ClassVar[str] = "silences"
+    table: ClassVar[str] = "nodes"
 
     key: NodeKey
     silence: Silence

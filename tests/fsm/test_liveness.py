@@ -43,7 +43,7 @@ from tests.fsm.entries import (
 from tests.fsm.images import encode_state
 from tests.fsm.saving import load, pieces_of, restoring
 from tests.fsm.versions import around
-from tests.planning import test_doubt
+from tests.planning import doubting
 
 DOUBT_NS = 600 * SECOND_NS
 
@@ -196,7 +196,7 @@ def test_a_node_that_flaps_keeps_its_other_events():
 
 
 def test_only_the_end_of_a_suspicion_makes_evaluations():
-    cluster = test_doubt.running(test_doubt.job())
+    cluster = doubting.running(doubting.job())
 
     assert not cluster.suspect(1).pending()
     assert cluster.do(SuspectNodes, keys=(), heard=cluster.keys([1])).pending()
@@ -278,8 +278,8 @@ def test_a_node_that_is_down_already_is_not_doubted():
         ([purge(N1)], ([], [])),
     ],
 )
-def test_a_mark_outlasts_the_return_but_no_certain_end(commands, expected):
-    log = two_nodes()
+def test_in_version_8_a_mark_outlasts_the_return_but_no_certain_end(commands, expected):
+    log = two_nodes(LIVENESS_VERSION)
     log.accept(cut(N1))
 
     for one in commands:
@@ -288,24 +288,36 @@ def test_a_mark_outlasts_the_return_but_no_certain_end(commands, expected):
     assert marks(log.state) == expected
 
 
+@pytest.mark.parametrize("comeback", [status(NodeStatus.READY), register()])
+def test_the_doubt_about_a_node_ends_with_its_return(comeback):
+    log = two_nodes()
+    log.accept(cut(N1, N2))
+
+    log.accept(comeback)
+
+    assert marks(log.state) == ([N2], [])
+
+
 def test_an_allocation_says_that_it_is_unknown_for_a_doubt():
-    cluster = test_doubt.running(test_doubt.job()).cut(1, 2)
+    cluster = doubting.running(doubting.job()).cut(1, 2)
 
     assert cluster.original.client_description == IN_DOUBT
     assert not cluster.original.followup_eval_id
 
 
 def test_the_end_of_a_doubt_makes_one_evaluation_for_each_job():
-    wanted = test_doubt.job("system")
-    cluster = test_doubt.running(wanted).register(replace(wanted, id="other")).rest()
+    wanted = doubting.job("system")
+    cluster = doubting.running(wanted).register(replace(wanted, id="other")).rest()
     cluster.cut(1, 2, 3).rest().end_doubt(1, 2, 3)
 
     assert sorted(one.job_id for one in cluster.pending()) == ["job", "other"]
     assert {one.doubted_until for one in cluster.state.nodes.values()} == {UNSET}
 
 
-def test_work_moves_again_only_when_the_last_returned_node_loses_its_mark():
-    cluster = test_doubt.running(test_doubt.job()).cut(1, 2, 3).back(2).back(3).rest()
+def test_version_8_evaluates_when_the_last_returned_node_loses_its_mark():
+    cluster = doubting.running(doubting.job())
+    set_version(cluster.state, LIVENESS_VERSION)
+    cluster.cut(1, 2, 3).back(2).back(3).rest()
 
     assert not cluster.end_doubt(2).pending()
     assert cluster.end_doubt(3).pending()
@@ -313,8 +325,8 @@ def test_work_moves_again_only_when_the_last_returned_node_loses_its_mark():
 
 @around(LIVENESS_VERSION)
 def test_a_node_is_down_once_what_was_stopped_while_unknown_is_lost(version, is_new):
-    wanted = test_doubt.job(Disconnect={"Replace": False})
-    cluster = test_doubt.running(wanted).miss(1).rest()
+    wanted = doubting.job(Disconnect={"Replace": False})
+    cluster = doubting.running(wanted).miss(1).rest()
     set_version(cluster.state, version)
     stopped = replace(cluster.original, desired_status="stop")
     cluster.state.put(State.allocations, stopped)
@@ -326,7 +338,7 @@ def test_a_node_is_down_once_what_was_stopped_while_unknown_is_lost(version, is_
 
 
 def test_no_rule_closes_a_node_while_it_is_waited_for():
-    cluster = test_doubt.running(test_doubt.job()).cut(1, 2)
+    cluster = doubting.running(doubting.job()).cut(1, 2)
     rule, key = NodeRule(name="r", condition=UNREACHABLE), cluster.key(1)
 
     assert is_left_for_dead(rule, cluster.state.nodes[key], None)
@@ -334,7 +346,7 @@ def test_no_rule_closes_a_node_while_it_is_waited_for():
 
 
 def test_snapshots_and_restores_keep_marks_and_suspicions():
-    log = two_nodes()
+    log = two_nodes(LIVENESS_VERSION)
     for one in (suspect(N1, N2), cut(N1, N2), status(NodeStatus.READY)):
         log.accept(one)
 
@@ -348,7 +360,7 @@ def test_snapshots_and_restores_keep_marks_and_suspicions():
 
 
 def test_a_suspected_nodes_allocations_are_counted_apart_from_their_like():
-    cluster = test_doubt.running(test_doubt.job("system"))
+    cluster = doubting.running(doubting.job("system"))
     (key,) = cluster.state.jobs
 
     def counts():

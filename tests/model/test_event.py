@@ -27,6 +27,7 @@ from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.node_rule import Budget, NodeRule, OverallBudget, RuleCase
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import StateVersion
+from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable
 from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR, SOURCE
@@ -98,6 +99,7 @@ EVENTS = {
     "join_token.upserted": e.JoinTokenUpserted(JoinToken(id="i", secret_sha256=b"s")),
     "join_token.deleted": e.JoinTokenDeleted(JoinToken(id="i", secret_sha256=b"s")),
     "admission.updated": e.AdmissionUpdated(KEY, Admission(is_agent=True)),
+    "silence.updated": e.SilenceUpdated(KEY, Silence(job_versions={"a": 0})),
     "acl.one_time_created": e.OneTimeTokenCreated(OneTimeToken(secret_sha256=b"s")),
     "acl.one_time_removed": e.OneTimeTokenRemoved("a"),
     "acl.digest_kept": e.ACLDigestKept("a", b"d"),

@@ -22,11 +22,13 @@ from nodestate.model.job import Disconnect, JobType, Lifecycle
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Refused
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import WHOLE_STOPS_VERSION
 from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.scheduling import Scheduling
 from tests import build
 from tests.build import allocation, group
 from tests.fsm.promises import apply_checked
+from tests.fsm.versions import around
 from tests.fsm.work import report, reported
 from tests.planning.clusters import JOB, SECRET, Cluster, roomy
 from tests.planning.flaky import HOUR_NS, RESCHEDULE_DELAY_S, disconnected, running
@@ -234,6 +236,36 @@ def test_a_silent_agent_has_stopped_its_tasks_after_all_their_delays(
     at_ns = stopped_by_agent_at_ns(lost, build.job("web", made), 1000 * SECOND_NS)
 
     assert at_ns == expected_s * SECOND_NS
+
+
+@around(WHOLE_STOPS_VERSION)
+@pytest.mark.parametrize(
+    ("roles", "turn_count"),
+    [
+        ([{}, {}], 1),
+        ([{"leader": True}, {}, {}], 2),
+        ([{}, {"lifecycle": Lifecycle(hook="prestart", sidecar=True)}], 2),
+        ([{}, {"lifecycle": Lifecycle(hook="prestart")}], 1),
+        (
+            [
+                {"leader": True},
+                {},
+                {"lifecycle": Lifecycle(hook="poststart", sidecar=True)},
+            ],
+            3,
+        ),
+    ],
+)
+def test_tasks_that_stop_in_turn_each_get_their_time(
+    roles, turn_count, version, is_new
+):
+    made = group(stop_after_client_disconnect=60 * SECOND_NS)
+    slow = replace(made.tasks[0], kill_timeout=15 * SECOND_NS)
+    made = replace(made, tasks=tuple(replace(slow, **one) for one in roles))
+
+    at_ns = stopped_by_agent_at_ns(allocation(), build.job("web", made), 0, version)
+
+    assert at_ns == (60 + 15 * (turn_count if is_new else 1)) * SECOND_NS
 
 
 @pytest.mark.parametrize(

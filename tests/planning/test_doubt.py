@@ -3,62 +3,31 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import EndDoubt, MissHeartbeats, SuspectNodes
 from nodestate.model.event import DeploymentChanged
 from nodestate.model.node import NodeStatus
+from nodestate.model.versions import LIVENESS_VERSION, RETURNS_VERSION
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from nodestate.planning.scheduling import Scheduling
+from tests.build import set_version
 from tests.fsm.entries import SEED
 from tests.fsm.promises import apply_checked
+from tests.fsm.versions import around
 from tests.planning.clusters import roomy
-from tests.planning.flaky import HOUR_NS, Flaky
+from tests.planning.doubting import (
+    AWAITED,
+    BATCH,
+    STATELESS,
+    STICKY,
+    SYSTEM,
+    Doubting,
+    job,
+    running,
+)
+from tests.planning.flaky import HOUR_NS
 from tests.planning.rolling import DEADLINE_S, home
 from tests.planning.works import SECOND_NS
 from tests.steps import finish
-
-STATELESS = {}
-STICKY = {"EphemeralDisk": {"Sticky": True}}
-NEVER_TWO = {"Migrate": {"StartFirst": False}}
-BATCH = {"kind": "batch"}
-SYSTEM = {"kind": "system"}
-AWAITED = [STICKY, NEVER_TWO, BATCH]
-
-
-def job(kind="service", user="", **fields):
-    task = {"Name": "app", "Driver": "exec", "User": user}
-    group = {"Name": "g", "Count": 1, "Tasks": [task], **fields}
-    return complete_job({"ID": "job", "Type": kind, "TaskGroups": [group]})
-
-
-class Doubting(Flaky):
-    """A cluster whose network fails."""
-
-    def keys(self, numbers):
-        return tuple(map(self.key, numbers))
-
-    def suspect(self, *numbers):
-        return self.do(SuspectNodes, keys=self.keys(numbers))
-
-    def cut(self, *numbers):
-        self.suspect(*numbers)
-        return self.do(MissHeartbeats, keys=self.keys(numbers), doubt_ns=HOUR_NS)
-
-    def end_doubt(self, *numbers):
-        return self.do(EndDoubt, keys=self.keys(numbers))
-
-    def stopped(self):
-        return [x for x in self.state.allocations.values() if x.is_server_terminal]
-
-    def started(self):
-        """Return what an agent that hears the servers would run."""
-        return [one for one in self.live() if not one.waits_for]
-
-
-def running(wanted, node_count=3):
-    """The job runs on node 1; the others came later."""
-    cluster = Doubting().add(roomy(1, 9000)).register(wanted).rest()
-    return cluster.add(*map(roomy, range(2, node_count + 1))).rest()
 
 
 @pytest.mark.parametrize("policy", [None, {"Attempts": 0, "Unlimited": False}])
@@ -119,11 +88,11 @@ def test_a_pending_allocation_is_taken_back():
     assert cluster.statuses() == ["running"]
 
 
-def test_a_node_that_has_returned_gets_the_work_once_its_mark_is_off():
+def test_a_node_that_has_returned_gets_stateless_work_after_30_s_though_most_are_away():
     cluster = running(job()).cut(1, 2, 3).rest().back(2).rest()
-    assert cluster.statuses() == ["unknown"]
 
-    assert cluster.end_doubt(2).rest().statuses() == ["unknown", "running"]
+    assert cluster.after(29).statuses() == ["unknown"]
+    assert cluster.after(1).statuses() == ["unknown", "running"]
 
 
 def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
@@ -134,7 +103,11 @@ def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
 
     cluster.back(2)
     while scheduling.is_open:
-        assert cluster.plan(scheduling, evaluation) is None
+        if command := cluster.plan(scheduling, evaluation):
+            cluster.propose(scheduling, command)
+
+    assert cluster.on(2) == []
+    assert len(cluster.on(3)) > 1
 
 
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
@@ -278,7 +251,7 @@ def test_a_node_that_is_heard_before_it_is_down_does_not_get_everybodys_work():
     cluster.do(SuspectNodes, keys=(), heard=cluster.keys([3])).rest()
 
     assert cluster.statuses() == ["unknown"]
-    assert cluster.end_doubt(3).rest().statuses() == ["unknown", "running"]
+    assert cluster.after(30).statuses() == ["unknown", "running"]
 
 
 @pytest.mark.parametrize(
@@ -295,8 +268,13 @@ def test_a_node_that_is_back_before_the_doubt_gets_work_unless_it_shared_the_cut
     assert cluster.cut(1, 2).rest().statuses() == statuses
 
 
-def test_a_doubt_marks_no_node_as_returned_that_is_unheard_or_silent_itself():
-    cluster = running(job(), 4).suspect(1, 2, 3, 4).miss(4)
+def in_version_8(cluster):
+    set_version(cluster.state, LIVENESS_VERSION)
+    return cluster
+
+
+def test_version_8_marks_no_node_as_returned_that_is_unheard_or_silent_itself():
+    cluster = in_version_8(running(job(), 4)).suspect(1, 2, 3, 4).miss(4)
     cluster.do(SuspectNodes, keys=(), heard=cluster.keys([2]))
 
     cluster.do(MissHeartbeats, keys=cluster.keys([1, 2]), doubt_ns=HOUR_NS)
@@ -306,8 +284,8 @@ def test_a_doubt_marks_no_node_as_returned_that_is_unheard_or_silent_itself():
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
-def test_a_node_that_is_heard_goes_by_the_latest_cut(first, second):
-    cluster = running(job(), 4).cut(first)
+def test_version_8_marks_a_node_that_is_heard_by_the_latest_cut(first, second):
+    cluster = in_version_8(running(job(), 4)).cut(first)
     cluster.now_ns += 60 * SECOND_NS
     cluster.suspect(4).cut(3, second)
 
@@ -317,13 +295,28 @@ def test_a_node_that_is_heard_goes_by_the_latest_cut(first, second):
     assert len(marks) == 1
 
 
-def test_a_node_that_is_suspected_only_after_the_cut_gets_work_when_it_is_heard():
-    cluster = running(job()).cut(1, 2)
+@pytest.mark.parametrize("is_old", [True, False])
+@pytest.mark.parametrize("is_heard_first", [True, False])
+def test_only_version_8_marks_a_node_that_was_only_suspected(is_heard_first, is_old):
+    cluster = in_version_8(running(job())) if is_old else running(job())
+    cluster.suspect(1, 2, 3)
+
+    if is_heard_first:
+        cluster.hear(3).cut(1, 2)
+    else:
+        cluster.cut(1, 2).hear(3)
+
+    assert bool(cluster.state.nodes[cluster.key(3)].doubted_until) is is_old
+    assert cluster.rest().statuses() == ["unknown"]
+
+
+def test_version_8_marks_no_node_that_is_suspected_only_after_the_cut():
+    cluster = in_version_8(running(job())).cut(1, 2)
     cluster.now_ns += SECOND_NS
 
-    cluster.suspect(3).rest().do(SuspectNodes, keys=(), heard=cluster.keys([3]))
+    cluster.suspect(3).hear(3)
 
-    assert cluster.rest().statuses() == ["unknown", "running"]
+    assert not cluster.state.returned_keys
 
 
 def test_a_second_doubt_soon_after_the_first_stops_nothing():
@@ -377,6 +370,29 @@ def test_the_deadline_of_a_deployment_begins_again_after_the_doubt_but_only_once
     cluster.end_doubt(1, 2, 3).wait(DEADLINE_S - 1)
 
     assert cluster.state.deployments[deployment_id].status == "failed"
+
+
+@around(RETURNS_VERSION)
+def test_a_deadline_rests_only_if_the_job_has_work_on_a_doubted_node(version, is_new):
+    cluster = updating().add(roomy(4), roomy(5)).lead()
+    set_version(cluster.state, version)
+    deployment_id = cluster.deployment.id
+
+    cluster.cut(4, 5).wait(DEADLINE_S)
+
+    assert (cluster.state.deployments[deployment_id].status == "failed") is is_new
+
+
+@around(RETURNS_VERSION)
+def test_the_end_of_a_doubt_extends_no_deadline_that_has_not_rested(version, is_new):
+    cluster = updating().add(roomy(4), roomy(5)).lead()
+    set_version(cluster.state, version)
+    deployment_id = cluster.deployment.id
+    cluster.cut(4, 5).wait(DEADLINE_S - 1)
+
+    cluster.back(4).end_doubt(4, 5).wait(1)
+
+    assert (cluster.state.deployments[deployment_id].status == "failed") is is_new
 
 
 def test_a_system_jobs_trial_keeps_its_turn_in_doubt_and_fails_with_its_node():

@@ -9,7 +9,9 @@ from nodestate.model.command import MarkAllocations, StartAllocation
 from nodestate.model.job import DEFAULT_UPDATE, EphemeralDisk, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND
-from tests.build import new_state
+from nodestate.model.versions import WHOLE_STOPS_VERSION
+from tests.build import new_state, set_version
+from tests.fsm.versions import around
 from tests.planning.clusters import roomy
 from tests.planning.instances import Site
 from tests.planning.works import SECOND_NS, group, job, with_command, with_count
@@ -327,3 +329,16 @@ def test_what_a_purged_job_has_left_is_no_predecessor():
     purged_and_run(site)
 
     assert [one.previous_allocation for one in site.lead().live()] == [""]
+
+
+@around(WHOLE_STOPS_VERSION)
+def test_a_job_that_was_purged_waits_for_its_lost_work_on_the_same_node(
+    version, is_new
+):
+    site = Site().run(spare=False, **SINGLE).miss(1).lead()
+    set_version(site.state, version)
+    wanted = site.job
+
+    site.deregister(is_purge=True).lead().register(wanted).lead().back(1).lead()
+
+    assert site.new.waits_for == (site.wait_of(30) if is_new else UNSET)

@@ -1,0 +1,65 @@
+"""A cluster whose network fails, and the kinds of work that silence treats differently."""
+
+from nodestate.jobspec.defaults import complete_job
+from nodestate.model.command import SERVER, EndDoubt, MissHeartbeats, SuspectNodes
+from tests.planning.clusters import roomy
+from tests.planning.flaky import HOUR_NS, Flaky
+
+STATELESS = {}
+STICKY = {"EphemeralDisk": {"Sticky": True}}
+NEVER_TWO = {"Migrate": {"StartFirst": False}}
+BATCH = {"kind": "batch"}
+SYSTEM = {"kind": "system"}
+AWAITED = [STICKY, NEVER_TWO, BATCH]
+
+
+def job(kind="service", user="", **fields):
+    task = {"Name": "app", "Driver": "exec", "User": user}
+    group = {"Name": "g", "Count": 1, "Tasks": [task], **fields}
+    return complete_job({"ID": "job", "Type": kind, "TaskGroups": [group]})
+
+
+class Doubting(Flaky):
+    """A cluster whose network fails."""
+
+    def keys(self, numbers):
+        return tuple(map(self.key, numbers))
+
+    def suspect(self, *numbers):
+        return self.do(SuspectNodes, keys=self.keys(numbers))
+
+    def cut(self, *numbers):
+        self.suspect(*numbers)
+        keys = self.keys(numbers)
+        return self.do(MissHeartbeats, keys=keys, doubt_ns=HOUR_NS, keeps_work=True)
+
+    def lose(self, *numbers):
+        """Mark nodes down that a doubt could cover, but does not."""
+        self.suspect(*numbers)
+        return self.do(MissHeartbeats, keys=self.keys(numbers), keeps_work=True)
+
+    def hear(self, *numbers):
+        return self.do(SuspectNodes, keys=(), heard=self.keys(numbers))
+
+    def after(self, seconds):
+        self.wait(seconds)
+        return self.rest()
+
+    def outlast_doubt(self, *numbers):
+        return self.do(EndDoubt, keys=self.keys(numbers), asked_by=SERVER)
+
+    def end_doubt(self, *numbers):
+        return self.do(EndDoubt, keys=self.keys(numbers))
+
+    def stopped(self):
+        return [x for x in self.state.allocations.values() if x.is_server_terminal]
+
+    def started(self):
+        """Return what an agent that hears the servers would run."""
+        return [one for one in self.live() if not one.waits_for]
+
+
+def running(wanted, node_count=3):
+    """The job runs on node 1; the others came later."""
+    cluster = Doubting().add(roomy(1, 9000)).register(wanted).rest()
+    return cluster.add(*map(roomy, range(2, node_count + 1))).rest()

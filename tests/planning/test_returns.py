@@ -1,0 +1,346 @@
+"""A node returns from `down`: what it takes back, and what it is not given at once."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.returns import as_told_to_agent
+from nodestate.model.allocation import DesiredTransition
+from nodestate.model.command import MarkAllocations
+from nodestate.model.node import NodeStatus
+from nodestate.model.versions import RETURNS_VERSION
+from nodestate.planning.returns import JUST_RETURNED
+from nodestate.planning.scheduling import Scheduling
+from tests.build import set_version
+from tests.fsm.images import encode_state
+from tests.fsm.saving import load, pieces_of
+from tests.fsm.versions import around
+from tests.planning.clusters import roomy
+from tests.planning.doubting import (
+    AWAITED,
+    BATCH,
+    STATELESS,
+    STICKY,
+    SYSTEM,
+    job,
+    running,
+)
+from tests.planning.flaky import HOUR_NS
+from tests.planning.rolling import with_group
+from tests.planning.works import SECOND_NS
+
+SYSBATCH = {"kind": "sysbatch"}
+
+
+def alone(wanted):
+    """A fleet of one, whose node is down."""
+    return running(wanted, 1).lose(1).rest()
+
+
+def is_taken_back(cluster):
+    original_id = cluster.original.id
+    is_kept = not as_told_to_agent(cluster.state, cluster.original).is_terminal
+    cluster.set_status(1, NodeStatus.INITIALIZING)
+    is_wanted = not cluster.state.allocations[original_id].is_server_terminal
+    assert is_kept == is_wanted, "the agent is told of a stop exactly if that stands"
+    return is_wanted
+
+
+@pytest.mark.parametrize("fields", [STATELESS, SYSTEM, SYSBATCH, *AWAITED])
+def test_work_is_lost_while_its_node_is_away_and_runs_on_when_the_node_returns(fields):
+    cluster = alone(job(**fields))
+    assert (cluster.status, cluster.statuses()) == ("down", ["lost"])
+
+    cluster.back(1).rest()
+
+    assert (cluster.statuses(), cluster.stopped()) == (["running"], [])
+    assert not cluster.evaluations("blocked")
+    counts = cluster.state.job_summaries[cluster.job.key].summary["g"]
+    assert (counts.running, counts.lost, counts.queued) == (1, 0, 0)
+
+
+def test_a_node_that_registers_again_takes_its_work_back():
+    cluster = alone(job(**STICKY)).add(roomy(1, 9000)).lead()
+
+    assert cluster.statuses() == ["unknown"]
+
+
+def test_work_is_taken_back_after_each_of_several_silences():
+    cluster = alone(job()).back(1).rest().lose(1).rest().back(1).rest()
+
+    assert cluster.statuses() == ["running"]
+
+
+def test_work_is_taken_back_if_its_node_falls_silent_again_before_it_reports():
+    cluster = alone(job()).set_status(1, NodeStatus.INITIALIZING).lose(1).rest()
+    assert (cluster.status, cluster.statuses()) == ("down", ["lost"])
+
+    assert cluster.back(1).rest().statuses() == ["running"]
+
+
+@around(RETURNS_VERSION)
+def test_work_is_taken_back_from_its_version_on(version, is_new):
+    cluster = running(job(), 1)
+    set_version(cluster.state, version)
+
+    assert is_taken_back(cluster.lose(1).rest()) is is_new
+
+
+def test_a_node_that_no_doubt_covers_takes_nothing_back():
+    assert not is_taken_back(running(job(), 1).miss(1).rest())
+
+
+def test_a_node_that_has_said_itself_that_it_is_down_takes_nothing_back():
+    cluster = alone(job()).back(1).rest().set_status(1, NodeStatus.DOWN).rest()
+
+    assert not is_taken_back(cluster)
+
+
+@pytest.mark.parametrize(
+    "block", [{"Disconnect": {"LostAfter": 0}}, {"StopAfterClientDisconnect": 1000}]
+)
+def test_a_group_with_a_block_of_its_own_is_not_taken_back(block):
+    assert not is_taken_back(alone(job(**block)))
+
+
+def test_work_is_taken_back_on_a_node_that_another_group_keeps_disconnected():
+    patient = replace(job(MaxClientDisconnect=HOUR_NS), id="patient")
+    cluster = running(job(), 1).register(patient).rest().lose(1).rest()
+    assert (cluster.status, cluster.statuses()) == ("disconnected", ["lost", "unknown"])
+
+    assert is_taken_back(cluster)
+
+
+def scaled(cluster, *counts):
+    for count in counts:
+        cluster.register(with_group(cluster.job, count=count)).lead()
+    return cluster
+
+
+def stop_and_run(cluster):
+    wanted = cluster.job
+    cluster.deregister().lead().register(wanted)
+
+
+def purge_and_run(cluster):
+    wanted = cluster.job
+    cluster.deregister(is_purge=True).lead().register(wanted)
+
+
+def stop_long_ago(cluster):
+    stop_and_run(cluster)
+    scaled(cluster, *range(2, 10))
+
+
+def stop_the_allocation(cluster):
+    migrate = DesiredTransition(migrate=True)
+    cluster.do(MarkAllocations, ids=(cluster.original.id,), transition=migrate)
+
+
+CALLED_OFF = {
+    "replaced": lambda cluster: cluster.add(roomy(2)),
+    "job stopped": lambda cluster: cluster.deregister(),
+    "job purged": lambda cluster: cluster.deregister(is_purge=True),
+    "stopped and run": stop_and_run,
+    "purged and run": purge_and_run,
+    "stopped many versions ago": stop_long_ago,
+    "allocation stopped": stop_the_allocation,
+    "task changed": lambda cluster: cluster.register(job(user="new")),
+    "job changed": lambda cluster: cluster.register(replace(job(), meta={"a": "b"})),
+    "scaled away": lambda cluster: scaled(cluster, 0),
+    "scaled away and back": lambda cluster: scaled(cluster, 0, 1),
+    "drained": lambda cluster: cluster.drain(1),
+    "drained and opened": lambda x: x.drain(1).lead().set_eligibility(1, "eligible"),
+}
+
+
+@pytest.mark.parametrize("name", CALLED_OFF)
+def test_work_that_was_called_off_meanwhile_is_not_taken_back(name):
+    cluster = alone(job())
+    told_index = cluster.original.alloc_modify_index
+
+    CALLED_OFF[name](cluster)
+
+    assert not is_taken_back(cluster.lead())
+    assert cluster.original.alloc_modify_index > told_index
+
+
+def test_an_agent_that_only_reads_learns_of_a_late_replacement():
+    cluster = alone(job())
+    told_index = cluster.original.alloc_modify_index
+
+    cluster.add(roomy(2)).lead()
+
+    assert cluster.original.alloc_modify_index > told_index
+
+
+def test_work_that_was_collected_is_placed_anew():
+    cluster = alone(job(**SYSTEM))
+    original_id = cluster.original.id
+
+    cluster.collect()
+
+    assert cluster.back(1).rest().statuses() == ["running"]
+    assert cluster.original.id != original_id
+
+
+def test_a_purge_forgets_the_silence_and_a_snapshot_keeps_it():
+    cluster = alone(job())
+    loaded = load(pieces_of(cluster.state))
+    assert loaded.silences == cluster.state.silences != {}
+    assert encode_state(loaded) == encode_state(cluster.state)
+
+    assert cluster.purge(1).state.silences == {}
+
+
+def test_work_that_was_stopping_when_its_node_fell_silent_is_not_taken_back():
+    cluster = running(job(), 1).register(job(user="new")).lead()
+
+    assert not is_taken_back(cluster.lose(1).rest())
+
+
+def test_work_that_had_yet_to_wait_for_its_predecessor_is_not_taken_back():
+    cluster = running(job(**STICKY), 2).drain(1).lead().lose(2).lead()
+    (waiting,) = cluster.on(2)
+
+    cluster.back(2).lead()
+
+    assert cluster.state.allocations[waiting.id].client_status == "lost"
+
+
+def test_work_of_a_node_that_was_draining_is_not_taken_back():
+    cluster = running(job(**BATCH), 1).drain(1).lead().lose(1).settle()
+
+    assert not is_taken_back(cluster)
+
+
+def test_work_whose_job_was_only_scaled_is_taken_back():
+    cluster = scaled(alone(job()), 3, 2)
+    original_id = cluster.original.id
+
+    cluster.back(1).rest()
+
+    assert original_id in {one.id for one in cluster.live()}
+    assert (len(cluster.live()), cluster.stopped()) == (2, [])
+
+
+def test_work_of_a_closed_node_is_taken_back():
+    assert is_taken_back(alone(job()).set_eligibility(1, "ineligible"))
+
+
+@pytest.mark.parametrize(
+    ("end", "is_back"), [("outlast_doubt", True), ("end_doubt", False)]
+)
+def test_work_outlasts_the_doubt_unless_its_node_is_given_up(end, is_back):
+    cluster = running(job(**STICKY)).cut(1, 2, 3).rest()
+
+    getattr(cluster, end)(1, 2, 3).rest()
+
+    assert cluster.statuses() == ["lost"]
+    assert is_taken_back(cluster) is is_back
+
+
+def test_batch_work_that_has_finished_during_the_silence_does_not_run_again():
+    cluster = alone(job(**BATCH))
+
+    cluster.back(1, "complete").rest()
+
+    assert cluster.statuses() == ["complete"]
+
+
+@pytest.mark.parametrize("has_room", [True, False])
+def test_a_canary_is_taken_back_unless_another_has_taken_its_place(has_room):
+    update = {"Canary": 1, "MaxParallel": 1}
+    cluster = running(job(Update=update), 1).set_eligibility(1, "ineligible")
+    cluster.add(roomy(2)).register(job(user="new", Update=update)).rest()
+    (first,) = cluster.canaries()
+    cluster.lose(2).rest()
+    if has_room:
+        cluster.add(roomy(3)).rest()
+
+    cluster.back(2).rest()
+
+    (canary,) = cluster.canaries()
+    assert (canary.id == first.id) is not has_room
+    assert (cluster.deployment.status, cluster.versions()) == ("running", [0])
+
+
+# Plans that a return overtakes
+
+
+@pytest.mark.parametrize("is_lost_already", [True, False])
+def test_a_plan_gives_up_no_work_whose_node_has_returned_since(is_lost_already):
+    cluster = running(job(**STICKY), 1).lose(1)
+    if is_lost_already:
+        cluster.lead()
+    cluster.add(roomy(2))
+    (evaluation,) = cluster.pending() or cluster.evaluations("blocked")
+    scheduling = Scheduling(evaluation)
+    command = cluster.plan(scheduling, evaluation)
+    assert command.plan.placements
+
+    cluster.set_status(1, NodeStatus.INITIALIZING).propose(scheduling, command)
+
+    assert cluster.back(1).rest().statuses() == ["running"]
+
+
+def test_work_that_was_taken_back_is_updated_like_any_other():
+    cluster = alone(job()).back(1).rest()
+
+    cluster.register(job(user="new")).rest()
+
+    assert cluster.statuses() == ["complete", "running"]
+
+
+# The 30 s after a return
+
+
+@pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
+def test_the_first_node_of_a_site_that_returns_lets_the_other_follow(fields):
+    cluster = running(job(**fields), 2).lose(1, 2).rest().back(2).after(29)
+    assert cluster.statuses() == ["lost"]
+
+    assert cluster.back(1).after(1).statuses() == ["running"]
+    assert not cluster.evaluations("blocked")
+
+
+@pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
+def test_the_work_moves_if_the_other_node_does_not_follow(fields):
+    cluster = running(job(**fields), 2).lose(1, 2).rest().back(2).rest()
+
+    assert cluster.after(30).statuses() == ["lost", "running"]
+
+
+def test_the_evaluation_says_why_the_node_was_passed_over():
+    cluster = running(job(), 2).lose(2).back(2).lose(1).rest()
+
+    (blocked,) = cluster.evaluations("blocked")
+    assert blocked.failed_tg_allocs["g"].constraint_filtered == {JUST_RETURNED: 1}
+
+
+def test_other_placements_use_a_node_that_has_just_returned():
+    cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
+
+    scaled(cluster, 2).register(replace(job(), id="other")).lead()
+
+    assert sorted(one.name for one in cluster.on(2)) == ["job.g[1]", "other.g[0]"]
+
+
+def test_work_that_cannot_be_taken_back_moves_at_once():
+    cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
+
+    cluster.register(job(user="new")).rest()
+
+    assert cluster.statuses() == ["lost", "running"]
+
+
+def test_a_node_that_was_only_suspected_mends_a_single_death_at_once():
+    cluster = running(job(), 2).suspect(1, 2).hear(2)
+
+    assert cluster.lose(1).rest().statuses() == ["lost", "running"]
+
+
+def test_a_clock_that_was_far_ahead_withholds_no_node():
+    cluster = running(job(), 2).lose(2).back(2)
+    cluster.now_ns -= 30 * SECOND_NS
+
+    assert cluster.lose(1).rest().statuses() == ["lost", "running"]
