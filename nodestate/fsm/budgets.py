@@ -2,6 +2,7 @@
 
 from bisect import bisect_left, insort
 from collections import Counter
+from collections.abc import Iterator
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Any
@@ -9,7 +10,7 @@ from zlib import crc32
 
 from typing_extensions import override
 
-from nodestate.fsm.tables import Index, Table
+from nodestate.fsm.tables import Index, Item, Table, sort_in_steps
 from nodestate.model.command import Census
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.node_rule import OWNER_PREFIX, Budget, NodeRule, RuleCase
@@ -43,7 +44,8 @@ class BudgetCounts:
     """Like `held_keys`, but only the silent nodes."""
     # An index is shown only the record that changes. So it keeps its own references to the
     # nodes that have holds, the cases that closed a node, and each rule's budget.
-    _nodes: dict[NodeKey, Node] = field(default_factory=dict)
+    nodes_with_holds: dict[NodeKey, Node] = field(default_factory=dict)
+    """The nodes that have a hold of any owner, not only of a rule."""
     _cases: dict[tuple[str, NodeKey], RuleCase] = field(default_factory=dict)
     _budgets: dict[str, Budget] = field(default_factory=dict)
 
@@ -78,12 +80,24 @@ class BudgetCounts:
                 create_index, node_hash = _row_of(after)
                 insort(self.alive, (create_index, node_hash))
                 self.checksum += node_hash
-        if key in self._nodes:
+        if key in self.nodes_with_holds:
             self._count(key, -1)
-            del self._nodes[key]
+            del self.nodes_with_holds[key]
         if after is not None and after.holds:
-            self._nodes[key] = after
+            self.nodes_with_holds[key] = after
             self._count(key, 1)
+
+    def load_node(self, key: NodeKey, node: Node) -> None:
+        """Add a node of a snapshot, and leave `alive` unsorted.
+
+        No hold is counted here: a snapshot has the cases after the nodes.
+        """
+        if not node.is_silent:
+            create_index, node_hash = _row_of(node)
+            self.alive.append((create_index, node_hash))
+            self.checksum += node_hash
+        if node.holds:
+            self.nodes_with_holds[key] = node
 
     def put_case(self, rule: str, key: NodeKey, case: RuleCase | None) -> None:
         """Update the counts for a rule's case about a node; `None` if the case was removed."""
@@ -109,7 +123,7 @@ class BudgetCounts:
 
         A hold counts only if its rule still exists, and that rule's case has closed the node.
         """
-        if (node := self._nodes.get(key)) is None:
+        if (node := self.nodes_with_holds.get(key)) is None:
             return
         for hold in node.holds or ():
             case = self._cases.get((hold.owner, key))
@@ -160,3 +174,15 @@ class ForBudgets(Index[BudgetCounts]):
             value.put_rule(key, after)
         else:
             value.put_node(key, before, after)
+
+    @override
+    def load(self, value: BudgetCounts, items: list[Item]) -> None:
+        for key, record in items:
+            if isinstance(record, Node):
+                value.load_node(key, record)
+            else:
+                self.update(value, key, None, record)
+
+    @override
+    def sort(self, value: BudgetCounts) -> Iterator[None]:
+        return sort_in_steps(value.alive)

@@ -2,7 +2,7 @@
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Generic, Self, TypeVar
 
@@ -10,7 +10,7 @@ from sortedcontainers import SortedList
 from typing_extensions import override
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.tables import Index, Item, Table
+from nodestate.fsm.tables import Index, Item, Table, sort_in_steps
 
 K = TypeVar("K")
 M = TypeVar("M")
@@ -152,12 +152,20 @@ class SortedInChunks(Index[Sequence[K]]):
         value.update(map(itemgetter(0), items))
 
 
-class ByCreation(Index[list[tuple[int, str]]]):
-    """Each record's `create_index` and key, in ascending order."""
+class _SortedRows(Index[list[R]]):
+    """A list of rows whose order is not that of the table's keys."""
 
     @override
-    def empty(self) -> list[tuple[int, str]]:
+    def empty(self) -> list[R]:
         return []
+
+    @override
+    def sort(self, value: list[R]) -> Iterator[None]:
+        return sort_in_steps(value)
+
+
+class ByCreation(_SortedRows[tuple[int, str]]):
+    """Each record's `create_index` and key, in ascending order."""
 
     @override
     def update(
@@ -170,8 +178,12 @@ class ByCreation(Index[list[tuple[int, str]]]):
         if after is not None:
             insort(value, (after.create_index, key))
 
+    @override
+    def load(self, value: list[tuple[int, str]], items: list[Item]) -> None:
+        value += [(record.create_index, key) for key, record in items]
 
-class SortedBy(Index[list[tuple[Any, ...]]]):
+
+class SortedBy(_SortedRows[tuple[Any, ...]]):
     """A row for each record, in ascending order: some of its fields, and then its key."""
 
     def __init__(
@@ -179,10 +191,6 @@ class SortedBy(Index[list[tuple[Any, ...]]]):
     ) -> None:
         super().__init__(table)
         self._fields_of: Callable[[Any], tuple[Any, ...]] = fields_of
-
-    @override
-    def empty(self) -> list[tuple[Any, ...]]:
-        return []
 
     @override
     def update(
@@ -193,8 +201,12 @@ class SortedBy(Index[list[tuple[Any, ...]]]):
         if after is not None:
             insort(value, (*self._fields_of(after), key))
 
+    @override
+    def load(self, value: list[tuple[Any, ...]], items: list[Item]) -> None:
+        value += [(*self._fields_of(record), key) for key, record in items]
 
-class ByEnd(Index[list[tuple[int, K]]]):
+
+class ByEnd(_SortedRows[tuple[int, K]]):
     """Pairs of a record's end time and its key, the earliest first.
 
     `end_of` returns a record's end time, or 0 to leave the record out.
@@ -203,10 +215,6 @@ class ByEnd(Index[list[tuple[int, K]]]):
     def __init__(self, table: Table[K, R], end_of: Callable[[R], int]) -> None:
         super().__init__(table)
         self._end_of: Callable[[Any], int] = end_of
-
-    @override
-    def empty(self) -> list[tuple[int, K]]:
-        return []
 
     @override
     def update(
@@ -220,6 +228,13 @@ class ByEnd(Index[list[tuple[int, K]]]):
             new_end = self._end_of(after)
             if new_end:
                 insort(value, (new_end, key))
+
+    @override
+    def load(self, value: list[tuple[int, K]], items: list[Item]) -> None:
+        for key, record in items:
+            end = self._end_of(record)
+            if end:
+                value.append((end, key))
 
 
 class Subset(Index[dict[K, None]]):

@@ -8,6 +8,7 @@ tables and fields of its state's version: during an upgrade old servers can read
 
 from collections.abc import Iterator
 from functools import cache
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -180,6 +181,8 @@ class StateLoader:
         self._rest = list(kind.tables)  # the last piece's table, and those after it
         self._last_key: Any = None
         self._nodes = NodeUnpacker()
+        # The steps that are left of sorting the indexes of the tables that are complete.
+        self._sorting: Iterator[None] = iter(())
         self.byte_count = 0
         self.saved_version = StateVersion()
         """The snapshot's record of its state version, with its indexes not capped."""
@@ -201,6 +204,12 @@ class StateLoader:
             # For invalid UTF-8 msgspec raises Python's own error.
             raise SnapshotError(f"a piece cannot be read: {error}") from error
 
+    def sort_indexes(self) -> Iterator[None]:
+        """After the last piece, sort the indexes in steps; `finish` would do so in one go."""
+        while self._rest:
+            self._end_table()
+        yield from self._sorting
+
     def finish(self) -> State:
         """Return the state; `SnapshotError` if records are missing, or its version is too new."""
         if self._head is None:
@@ -217,6 +226,8 @@ class StateLoader:
                 f"{NEWER}: its rules are of version {self._state.version},"
                 f" known is {LATEST_VERSION}"
             )
+        for _ in self.sort_indexes():
+            pass
         return self._state
 
     def _begin(self, head: _Head) -> None:
@@ -242,8 +253,7 @@ class StateLoader:
         if table not in self._rest:
             raise SnapshotError(f"records of table {table.name} are out of order")
         while self._rest[0] is not table:
-            del self._rest[0]
-            self._last_key = None
+            self._end_table()
         if table.name == NODES:
             items: list[Item] = list(self._nodes.decode(piece.records))
         else:
@@ -255,6 +265,14 @@ class StateLoader:
         if index_max is not None:
             items = [(key, _capped(record, index_max)) for key, record in items]
         table.load(self._state, items)
+        # Sort a little with each piece: a restore calls `finish` in one entry, which cannot pause.
+        next(self._sorting, None)
+
+    def _end_table(self) -> None:
+        """Go on to the next table, and queue the sorting of the last one's indexes."""
+        table = self._rest.pop(0)
+        self._last_key = None
+        self._sorting = chain(self._sorting, table.sort_indexes(self._state))
 
     def _check_order(self, table: Table[Any, Any], items: list[Item]) -> None:
         last_key = self._last_key

@@ -147,11 +147,18 @@ class Table(Part[dict[K, R]]):
         for index in self.indexes:
             index.load(getattr(state, index.name), items)
 
+    def sort_indexes(self, state: "Tables") -> Iterator[None]:
+        """Sort this table's indexes after its last `load`; yield where the caller may pause."""
+        for index in self.indexes:
+            if index.table is self:
+                yield from index.sort(getattr(state, index.name))
+
 
 class Index(Part[T]):
     """What is derived from a table's records, and kept up to date by `put` and `remove`."""
 
     def __init__(self, table: Table[Any, Any]) -> None:
+        self.table = table
         table.indexes.append(self)
 
     @abstractmethod
@@ -162,6 +169,15 @@ class Index(Part[T]):
         """Add records of a snapshot to the index's `value`; none of them is in it yet."""
         for key, record in items:
             self.update(value, key, None, record)
+
+    def sort(self, value: T) -> Iterator[None]:
+        """Sort what `load` has only appended, once all records of `table` are loaded.
+
+        Yield where the caller may pause. Inserting each record at its place instead would take
+        quadratic time: seconds for 100,000 records.
+        """
+        del value
+        yield from ()
 
 
 class Change(NamedTuple):
@@ -303,6 +319,20 @@ class Pinned(Mapping[K, R]):
     @override
     def __len__(self) -> int:
         return sum(1 for _ in self)
+
+
+def sort_in_steps(rows: list[Any]) -> Iterator[None]:
+    """Sort a list in place; yield between steps if the list is long."""
+    if len(rows) <= RUN_KEYS:
+        rows.sort()
+        return
+    merged = []
+    for row in in_order(rows):
+        if row is not None:
+            merged.append(row)
+        if row is None or len(merged) % RUN_KEYS == 0:
+            yield None
+    rows[:] = merged
 
 
 def in_order(keys: Iterable[Any]) -> Iterator[Any]:

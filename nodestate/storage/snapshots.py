@@ -245,6 +245,8 @@ class SnapshotStore:
 
         with collector_off():
             meta = await self._scan(read, wanted, use)
+            for _ in loader.sort_indexes():
+                await pace.pause_if_due()
             return meta, self._loaded(loader)
 
     def _loaded(self, loader: StateLoader) -> State:

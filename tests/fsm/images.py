@@ -167,6 +167,7 @@ def decode_state(content: bytes) -> State:
         except (msgspec.MsgspecError, ValueError) as error:
             raise SnapshotError(f"table {name} cannot be read: {error}") from error
         table.load(state, items)
+        list(table.sort_indexes(state))
     for row in image.sessions:
         state.sessions[row.server_id, row.boot_id] = Session(
             row.floor, row.last_index, dict(row.outcomes)

@@ -19,6 +19,7 @@ def test_a_table_that_is_put_back_has_the_same_records():
         items = [item for item in table.items(state) if item is not None]
         assert len(items) == table.count(state) > 0, table.name
         table.load(other, items)
+        list(table.sort_indexes(other))
 
     for name in (part.name for part in State.parts):
         assert getattr(other, name) == getattr(state, name), name

@@ -1,0 +1,47 @@
+"""Counts the lines of Python that work runs between two of its pauses.
+
+Lines are the same on every machine. Calls would not do: a loop over all nodes may call nothing.
+What one built-in does, such as copying a table, counts as one line.
+"""
+
+import sys
+import types
+
+
+class Turns:
+    """The most lines that one turn has run, in `longest`."""
+
+    def __init__(self):
+        self.longest = 0
+        self._line_count = 0
+
+    @types.coroutine
+    def counted(self, work):
+        """Stand in for a coroutine or a generator, and count each of its turns."""
+        resume = work.send
+        given = None
+        while True:
+            try:
+                awaited = self._take_turn(resume, given)
+            except StopIteration as end:
+                return end.value
+            try:
+                given = yield awaited
+                resume = work.send
+            except BaseException as error:  # noqa: BLE001  a cancellation is for the work
+                given = error
+                resume = work.throw
+
+    def _take_turn(self, resume, given):
+        earlier = sys.gettrace()
+        self._line_count = 0
+        sys.settrace(self._count)
+        try:
+            return resume(given)
+        finally:
+            sys.settrace(earlier)
+            self.longest = max(self.longest, self._line_count)
+
+    def _count(self, _frame, _event, _argument):
+        self._line_count += 1
+        return self._count
