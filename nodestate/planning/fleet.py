@@ -7,7 +7,7 @@ empty `Fleet`, and evaluations at different indexes may take turns.
 
 from bisect import bisect_left, insort
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from itertools import chain, compress
+from itertools import chain, compress, islice
 from operator import is_not
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -20,7 +20,7 @@ from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.planning.steps import RUN_RECORDS, STEP_RECORDS, Steps, filtered
 
 L = TypeVar("L", bound=Hashable)
 T = TypeVar("T")
@@ -74,7 +74,9 @@ class _Partition(Generic[L, T]):
         nodes = state.nodes.copy()
         labels, keys = (old.labels, old.keys) if old else ({}, {})
         moved: list[tuple[NodeKey, L | None]] = []
-        changed = _changed_keys(old.nodes, nodes) if old else state.node_keys
+        changed = state.node_keys
+        if old is not None:
+            changed = yield from _changed_keys(old.nodes, nodes)
         for number, key in enumerate(changed, 1):
             node = nodes.get(key)
             try:
@@ -101,11 +103,19 @@ class _Partition(Generic[L, T]):
 
 def _changed_keys(
     old: Mapping[NodeKey, Node], new: Mapping[NodeKey, Node]
-) -> list[NodeKey]:
+) -> Steps[list[NodeKey]]:
     """Return the keys of new, changed and removed nodes, without a Python call per node."""
-    changed = list(compress(new, map(is_not, new.values(), map(old.get, new))))
-    if len(old) + sum(key not in old for key in changed) > len(new):
-        changed += sorted(old.keys() - new.keys())
+    changed: list[NodeKey] = []
+    keys = iter(new)
+    are_changed = map(is_not, new.values(), map(old.get, new))
+    for start in range(0, len(new), RUN_RECORDS):
+        if start:
+            yield
+        changed += compress(islice(keys, RUN_RECORDS), are_changed)
+    added = yield from filtered(lambda key: key not in old, changed)
+    if len(old) + len(added) > len(new):
+        removed = yield from filtered(lambda key: key not in new, list(old))
+        changed += sorted(removed)
     return changed
 
 
