@@ -23,9 +23,10 @@ from nodestate.leader.broker import Rank, rank_of
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobKey
 from nodestate.planning.demands import Demand
+from nodestate.planning.drains import in_batches
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.plan import key_of_id
-from nodestate.planning.steps import Steps
+from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.planning.vacancies import Vacancies
 
 _Place = tuple[JobKey, str]
@@ -147,9 +148,7 @@ class BlockedEvaluations:
             # `after_index`, which the search did not collect.
             if not after_index <= seen_index < vacancies.newest_index:
                 continue
-            found = vacancies.by_node_id.items()
-            keys = (key_of_id(id_) for id_, at in found if at > seen_index)
-            may_fit = yield from line.demand.may_fit(state, keys)
+            may_fit = yield from _may_fit(state, line.demand, vacancies, seen_index)
             if not may_fit:
                 line.passed_index = index
                 has_passed = True
@@ -262,6 +261,19 @@ class EndedWaits(StateObserver):
         """Return the ids of the blocked evaluations that have ended since the last call."""
         ids, self._ids = self._ids, []
         return ids
+
+
+def _may_fit(
+    state: State, demand: Demand, vacancies: Vacancies, after_index: int
+) -> Steps[bool]:
+    """Say whether the demand may fit on a node that has had a vacancy after `after_index`."""
+    for batch in in_batches(vacancies.by_node_id.items(), STEP_RECORDS):
+        keys = [key_of_id(id_) for id_, index in batch if index > after_index]
+        if not keys:
+            yield
+        elif (yield from demand.may_fit(state, keys)):
+            return True
+    return False
 
 
 def _place_of(evaluation: Evaluation) -> _Place:

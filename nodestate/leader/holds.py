@@ -6,6 +6,7 @@ from typing import Final
 
 from typing_extensions import override
 
+from nodestate.clock import in_slices
 from nodestate.fsm.state import NODES
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, EndHolds
@@ -13,13 +14,11 @@ from nodestate.model.node import Hold, NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.guard import of_node
+from nodestate.planning.steps import STEP_RECORDS, Steps
 
 NODES_PER_COMMAND_MAX: Final = 256
 REST_S: Final = 0.5
-"""The pause after a pass.
-
-Each pass reads all nodes, because an index of end times would slow every write of a node.
-"""
+"""The pause after a pass, so that not every write of a node wakes the service."""
 
 
 class HoldExpiry(LeaderService):
@@ -42,25 +41,38 @@ class HoldExpiry(LeaderService):
         # A clock that jumps ahead must not end a hold early: the node would take work again
         # while it is still under maintenance.
         now_ns = self.trusted_now_ns()
-        ends: list[tuple[int, NodeKey]] = []
-        for key, node in term.view.state().nodes.items():
-            if node.holds and not self._guard.skips(of_node(key)):
-                with self._guard.around(of_node(key)):
-                    timed = [hold for hold in node.holds if hold.until.ns]
-                    ends += [(self._end_ns(hold), key) for hold in timed]
-        ends.sort()
-        due = tuple(dict.fromkeys(key for until_ns, key in ends if until_ns <= now_ns))
+        due, next_end_ns = await in_slices(self._find_due(now_ns), term.clock)
         if due:
-            keys = due[:NODES_PER_COMMAND_MAX]
             end = partial(self._end, now_ns)
-            return 0.0 if await self._guard.each(keys, of_node, end) else None
+            return 0.0 if await self._guard.each(due, of_node, end) else None
         self._guard.end_retries()
-        left_s = IDLE_S_MAX
-        if ends:
-            next_end_ns, _ = ends[0]
-            left_s = (next_end_ns - now_ns) / NANOSECONDS
-        await term.clock.sleep(min(REST_S, left_s))
-        return max(0.0, min(IDLE_S_MAX, left_s) - REST_S)
+        left_s = (next_end_ns - self.trusted_now_ns()) / NANOSECONDS
+        await term.clock.sleep(max(0.0, min(REST_S, left_s)))
+        return max(0.0, left_s - REST_S)
+
+    def _find_due(self, now_ns: int) -> Steps[tuple[list[NodeKey], int]]:
+        """Return one command's worth of nodes with an expired hold, and when the next hold ends.
+
+        That time is at most `IDLE_S_MAX` away. Only the nodes that have holds are read.
+        """
+        held = self._term.view.state().budget_counts.nodes_with_holds.copy()
+        due: list[NodeKey] = []
+        next_end_ns = now_ns + round(IDLE_S_MAX * NANOSECONDS)
+        for number, (key, node) in enumerate(held.items(), 1):
+            if number % STEP_RECORDS == 0:
+                yield
+            if self._guard.skips(of_node(key)):
+                continue
+            with self._guard.around(of_node(key)):
+                ends_ns = [
+                    self._end_ns(one) for one in node.holds or () if one.until.ns
+                ]
+                next_end_ns = min([next_end_ns, *ends_ns])
+                if ends_ns and min(ends_ns) <= now_ns:
+                    due.append(key)
+            if len(due) == NODES_PER_COMMAND_MAX:
+                break
+        return sorted(due), next_end_ns
 
     def _end_ns(self, hold: Hold) -> int:
         """Return when the hold ends, which is normally its `until`.

@@ -8,7 +8,7 @@ from typing import Final
 from typing_extensions import override
 
 from nodestate.calls.rule_filters import RuleFilter
-from nodestate.clock import in_slices
+from nodestate.clock import Pace, in_slices
 from nodestate.fsm.state import JOBS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.leader.rule_drains import RuleDrains
@@ -29,7 +29,7 @@ from nodestate.planning.node_rules import (
     step_command,
 )
 from nodestate.planning.observers import StateObserver
-from nodestate.planning.steps import Steps, filtered
+from nodestate.planning.steps import Steps
 from nodestate.query.filters import records_per_step
 
 RULES: Final = State.node_rules.name
@@ -52,10 +52,14 @@ SKEW_NS_MAX: Final = 2 * NANOSECONDS
 
 @dataclass(slots=True)
 class _Matches:
-    """The `keys` of the nodes that pass the filter `text`; those in `changed` need a new test."""
+    """The `keys` of the nodes that pass the filter `text`; those in `changed` need a new test.
+
+    Until `is_complete`, all nodes need a test.
+    """
 
     text: str
-    changed: set[NodeKey]
+    is_complete: bool = False
+    changed: set[NodeKey] = field(default_factory=set)
     keys: set[NodeKey] = field(default_factory=set)
 
 
@@ -122,15 +126,18 @@ class _NodeMemory(StateObserver):
         if not rule.filter:
             return nodes.keys()
         if known is None or known.text != rule.filter:
-            known = _Matches(rule.filter, changed=set(nodes))
+            known = _Matches(rule.filter)
             self._matches[rule.name] = known
-        found = yield from filtered(
-            lambda key: key in nodes and wanted.matches(nodes[key]),
-            list(known.changed),
-            records_per_step(rule.filter),
-        )
-        known.keys -= known.changed
-        known.keys.update(found)
+        untested = known.changed if known.is_complete else nodes
+        step_records = records_per_step(rule.filter)
+        for number, key in enumerate(list(untested), 1):
+            if key in nodes and wanted.matches(nodes[key]):
+                known.keys.add(key)
+            else:
+                known.keys.discard(key)
+            if number % step_records == 0:
+                yield
+        known.is_complete = True
         known.changed = set()
         if wanted.error is not None:
             self._guard.blame(None, wanted.error)
@@ -203,10 +210,12 @@ class RuleKeeper(LeaderService):
             self._memory.close()  # without rules, no write should pay for the cache
             self._drains.want([])
             return IDLE_S_MAX
+        pace = Pace(clock)
         for name in list(view.state().node_rule_names):
             if not self._guard.skips((RULES, name)):
                 with self._guard.around((RULES, name)):
                     await self._act(name, done)
+            await pace.pause_if_due()
         self._guard.end_retries()
         # Drains wait for a pass that closes no node. Otherwise a drain could count on the
         # capacity of a node that is about to close.
@@ -236,9 +245,13 @@ class RuleKeeper(LeaderService):
         term = self._term
         memory = self._memory
         state = term.view.state()
+        rule = state.node_rules.get(name)
+        is_idle = rule is None or not await in_slices(has_work(state, rule), term.clock)
+        # Read again: the rule may have changed between two slices.
+        state = term.view.state()
         memory.catch_up(state)
         rule = state.node_rules.get(name)
-        if rule is None or not has_work(state, rule):
+        if rule is None or is_idle:
             return
         began_s = term.clock.monotonic_s()
         view = pinned(state)
@@ -254,7 +267,9 @@ class RuleKeeper(LeaderService):
             return
         steps: list[TakeRuleStep] = []
         steps_max = max(STEPS_AT_ONCE_MAX, len(plan.findings) // PASSES_PER_PLAN + 1)
+        pace = Pace(term.clock)
         for one in plan.findings:
+            await pace.pause_if_due()
             if one.step is Step.DRAIN:
                 done.drains.append(step_command(view, rule, one, now_ns, b""))
             elif one.step and len(steps) < steps_max:

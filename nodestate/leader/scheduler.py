@@ -16,10 +16,10 @@ from typing import Final
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.clock import give_way, in_slices
+from nodestate.clock import Pace, give_way, in_slices
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.machine import SLICED_EVENTS_MIN
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS
+from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
 from nodestate.leader.blocked import BlockedEvaluations, EndedWaits
 from nodestate.leader.broker import (
     DELIVERIES_MAX,
@@ -62,6 +62,7 @@ from nodestate.planning.scheduling import (
     canceled,
     with_result_of,
 )
+from nodestate.planning.steps import filtered, ordered
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
@@ -122,6 +123,14 @@ class _StaleError(Exception):
     """The evaluation changed while a worker was processing it."""
 
 
+def _is_open(evaluation: Evaluation) -> bool:
+    return not evaluation.is_terminal
+
+
+def _creation_of(evaluation: Evaluation) -> tuple[int, str]:
+    return evaluation.create_index, evaluation.id
+
+
 class Scheduler(LeaderService):
     """The leader's service that feeds evaluations to the broker; its workers run `work`."""
 
@@ -135,6 +144,7 @@ class Scheduler(LeaderService):
         self._is_ready = asyncio.Event()
         self._turn = asyncio.Lock()
         self._generation: int | None = None
+        """The generation of the state whose open evaluations the broker has all been given."""
         self._followed_index = -1
         self._room_index = -1
         """Capacity changes up to this index have been searched for vacancies."""
@@ -175,6 +185,11 @@ class Scheduler(LeaderService):
     async def look(self) -> float | None:
         """Give the broker new and unblocked evaluations; fail those at their delivery limit."""
         had_blocked = len(self._blocked) > 0
+        state = self._term.view.state()
+        if state.generation != self._generation:
+            await self._take_all(state)
+            if self._term.view.state().generation != self._generation:
+                return 0.0
         self._take_new()
         try:
             await self._retry()
@@ -199,33 +214,42 @@ class Scheduler(LeaderService):
         if len(self._blocked):
             await self._batch_capacity_changes()
 
+    async def _take_all(self, state: State) -> None:
+        """Enqueue all open evaluations, in slices: at the start of a term, and after a restore.
+
+        A system job may have an evaluation for each node.
+        """
+        clock = self._term.clock
+        generation = state.generation
+        index = self._term.view.applied_index()
+        stored = list(state.evaluations.values())
+        found = await in_slices(filtered(_is_open, stored), clock)
+        pace = Pace(clock)
+        for evaluation in await in_slices(ordered(found, _creation_of), clock):
+            self._take_guarded(evaluation, is_first=True)
+            await pace.pause_if_due()
+        self._generation = generation
+        self._followed_index = index
+
     def _take_new(self) -> None:
         """Enqueue or block the open evaluations that were created since the last call.
 
-        New evaluations are at the end of the table, so only the end is read. A loaded snapshot
-        has another order, so the first call, and the first after a restore, reads them all.
+        New evaluations are at the end of the table, so only the end is read.
         """
-        state = self._term.view.state()
-        is_first = state.generation != self._generation
-        after_index = -1 if is_first else self._followed_index
-        self._generation = state.generation
+        after_index = self._followed_index
         self._followed_index = self._term.view.applied_index()
-        new: list[Evaluation] = []
-        for evaluation in reversed(state.evaluations.values()):
-            if evaluation.create_index <= after_index:
-                break
-            if not evaluation.is_terminal:
-                new.append(evaluation)
-        for evaluation in sorted(new, key=lambda one: (one.create_index, one.id)):
-            subject = of_job(evaluation.job_key)
-            if (
-                subject in self._guard.subjects
-                and evaluation.triggered_by in _JOB_CHANGES
-            ):
-                # A job that raised has changed and may work now: skip its retry delay.
-                self._broker.hurry(evaluation.job_key)
-            with self._guard.around(subject):
-                self._take_in(evaluation, is_first=is_first)
+        newest = reversed(self._term.view.state().evaluations.values())
+        new = takewhile(lambda one: one.create_index > after_index, newest)
+        for evaluation in sorted(filter(_is_open, new), key=_creation_of):
+            self._take_guarded(evaluation, is_first=False)
+
+    def _take_guarded(self, evaluation: Evaluation, *, is_first: bool) -> None:
+        subject = of_job(evaluation.job_key)
+        if subject in self._guard.subjects and evaluation.triggered_by in _JOB_CHANGES:
+            # A job that raised has changed and may work now: skip its retry delay.
+            self._broker.hurry(evaluation.job_key)
+        with self._guard.around(subject):
+            self._take_in(evaluation, is_first=is_first)
 
     async def _retry(self) -> None:
         """Retry the nodes and jobs that were set aside after an error, and are due again.
@@ -423,7 +447,10 @@ class Scheduler(LeaderService):
 
     async def _work_once(self, queues: Sequence[str]) -> None:
         """Process one evaluation, or wait until there may be one."""
-        is_paused = self._term.view.state().scheduler.pause_eval_broker
+        state = self._term.view.state()
+        # Until `_take_all` is done, the broker may lack the evaluations of the highest priority.
+        is_filled = state.generation == self._generation
+        is_paused = state.scheduler.pause_eval_broker or not is_filled
         delivery = None if is_paused else self._broker.dequeue(queues)
         if delivery is None:
             self._is_ready.clear()

@@ -3,7 +3,9 @@
 A service sets a record aside when handling it raises an exception (`leader/guard.py`).
 """
 
-from typing import Final
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final
 
 from typing_extensions import override
 
@@ -12,6 +14,8 @@ from nodestate.fsm.state import JOBS, NODES, SETTINGS
 from nodestate.leader.guard import ServiceGuard
 from nodestate.leader.term import IDLE_S_MAX, STATUSES, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ExplainStatus
+from nodestate.model.job import Job
+from nodestate.model.node import Node
 from nodestate.model.outcome import Accepted
 from nodestate.model.set_aside import SET_ASIDE, described, reasons_in
 from nodestate.model.versions import SET_ASIDE_VERSION
@@ -82,11 +86,12 @@ class StatusWriter(LeaderService):
         state = term.view.state()
         generation = state.generation
         for table in JOBS, NODES:
-            work = filtered(
-                lambda item: SET_ASIDE in item[1].status_description,
-                list(getattr(state, table).items()),
-            )
-            for key, record in await in_slices(work, term.clock):
+            records = getattr(state, table)
+            work = filtered(partial(_is_described, records), list(records))
+            for key in await in_slices(work, term.clock):
+                record = records.get(key)
+                if record is None:
+                    continue
                 self._described[table, key] = None
                 for name, reason in reasons_in(record.status_description).items():
                     if name in term.guards:
@@ -128,3 +133,9 @@ class StatusWriter(LeaderService):
             node_key=key if table == NODES else None,
             reasons=reasons,
         )
+
+
+def _is_described(records: Mapping[Any, Job | Node], key: object) -> bool:
+    """Say whether the record still exists, and its status says that it is set aside."""
+    record = records.get(key)
+    return record is not None and SET_ASIDE in record.status_description

@@ -7,15 +7,16 @@ from typing import Final
 
 from typing_extensions import override
 
-from nodestate.clock import in_slices
-from nodestate.fsm.state import ALLOCATIONS, NODES, SETTINGS
+from nodestate.clock import Pace, in_slices
+from nodestate.fsm.state import ALLOCATIONS, NODES, SETTINGS, State
 from nodestate.leader.drainer import REST_SHARE
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import SERVER, ConditionReport, SetConditions
 from nodestate.model.node import NodeKey
 from nodestate.model.versions import CONDITIONS_VERSION
 from nodestate.planning.guard import of_node
-from nodestate.planning.symptoms import ChangedNodes, diagnose
+from nodestate.planning.steps import Steps, filtered, ordered
+from nodestate.planning.symptoms import ChangedNodes, Diagnosis, diagnose
 
 REST_S_MIN: Final = 0.5
 REST_S_MAX: Final = 5.0
@@ -48,19 +49,11 @@ class SymptomWatcher(LeaderService):
             await clock.sleep(REST_S_MIN)
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        has_started_anew = self._changed.follow(state)
-        keys = set(state.nodes) if has_started_anew else set()
-        keys |= self._changed.keys | {key for _, key in self._retried}
-        self._changed.keys.clear()
-        if began_s >= self._review_s:
-            keys |= self._open
-            self._review_s = began_s + REVIEW_S
-        work = diagnose(state, sorted(keys), clock.now_ns(), self._guard)
-        found = await in_slices(work, clock)
+        found = await in_slices(self._examine(state), clock)
         took_s = clock.monotonic_s() - began_s
-        self._open -= keys
-        self._open |= {key for key, one in found.items() if one.is_open}
+        pace = Pace(clock)
         for key, diagnosis in found.items():
+            await pace.pause_if_due()
             if diagnosis.reports and not await self._write(key, diagnosis.reports):
                 self._changed.keys.update(found)
                 return None
@@ -69,6 +62,28 @@ class SymptomWatcher(LeaderService):
         if self._open:
             return max(self._review_s - clock.monotonic_s(), 0.0)
         return IDLE_S_MAX
+
+    def _examine(self, state: State) -> Steps[dict[NodeKey, Diagnosis]]:
+        """Examine the nodes that are due, and note which of them need a review later."""
+        clock = self._term.clock
+        has_started_anew = self._changed.follow(state)
+        due = self._changed.keys
+        self._changed.keys = set()
+        due.update(key for _, key in self._retried)
+        if clock.monotonic_s() >= self._review_s:
+            due |= self._open
+            self._review_s = clock.monotonic_s() + REVIEW_S
+        if has_started_anew:
+            keys = state.node_keys.copy()
+        else:
+            keys = yield from ordered(list(due), str)
+        found = yield from diagnose(state, keys, clock.now_ns(), self._guard)
+        still_open = yield from filtered(lambda key: found[key].is_open, list(found))
+        if has_started_anew:
+            self._open.clear()
+        self._open -= due
+        self._open.update(still_open)
+        return found
 
     async def _write(self, key: NodeKey, reports: tuple[ConditionReport, ...]) -> bool:
         """Propose the node's conditions; return false only if the proposal got no answer.

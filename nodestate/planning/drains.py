@@ -40,7 +40,7 @@ from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
 from nodestate.planning.moves import Lack, Missing, awaited_copies, groups_without_room
 from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconcile import BY_CREATION, in_order
-from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, ordered
 
 T = TypeVar("T")
 
@@ -85,11 +85,12 @@ def plan_drains(
     forced. A drain is not completed while `guard` skips a job that has work on the node.
     """
     if waiting is None:
-        waiting, keys = WaitingDrains(), sorted(state.draining_keys)
+        waiting = WaitingDrains()
+        keys = list(state.draining_keys)
     else:
         keys = waiting.to_survey(state, now_ns)
     survey = _Survey(now_ns, guard)
-    for key in keys:
+    for key in (yield from ordered(keys, str)):
         yield
         waiting.remove(key)
         node = state.node(key)
@@ -283,7 +284,7 @@ class WaitingDrains(StateObserver):
         keys = self._changed_keys | (state.draining_keys.keys() - self._queued.keys())
         if min(self.deadlines.values(), default=now_ns + 1) <= now_ns:
             keys.update(key for key, due in self.deadlines.items() if due <= now_ns)
-        return sorted(keys)
+        return list(keys)
 
     def add(self, key: NodeKey, deadline: int | None, found: list[Allocation]) -> None:
         """Enter a node that waits; after an error nothing of it is entered."""

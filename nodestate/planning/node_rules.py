@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from copy import copy
 from enum import StrEnum
-from itertools import islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from nodestate.fsm.cases import (
@@ -37,7 +37,7 @@ from nodestate.model.outcome import Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import REPAIRS_VERSION
 from nodestate.planning.guard import UNGUARDED, Guard, Subject
-from nodestate.planning.steps import Steps, filtered, mapped, ordered
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
 LOOKING_FOR_ROOM: Final = "looking for room for its work"
 DOWN_S_MAX: Final = 3600
@@ -99,21 +99,24 @@ class RulePlan(NamedTuple):
     findings: list[Finding]
     suspicion: str
     """Why the check is the suspect, `""` if it is not."""
-
-    @property
-    def due_ns(self) -> int | None:
-        """Return when time alone changes the plan."""
-        times = (one.due_ns for one in self.findings if one.due_ns is not None)
-        return min(times, default=None)
+    due_ns: int | None
+    """When time alone changes the plan."""
 
 
-def has_work(state: State, rule: NodeRule) -> bool:
-    """Say whether `judge_rule` can find anything; this reads no filter."""
-    return bool(
-        rule.standing is Standing.RESUMED
-        or state.cases_by_rule.count(rule.name)
-        or any(_is_unhealthy(rule, state.nodes[key]) for key in state.unhealthy_keys)
-    )
+def has_work(state: State, rule: NodeRule) -> Steps[bool]:
+    """Say whether `judge_rule` can find anything; this reads no filter.
+
+    The state may change between steps.
+    """
+    if rule.standing is Standing.RESUMED or state.cases_by_rule.count(rule.name):
+        return True
+    for number, key in enumerate(list(state.unhealthy_keys), 1):
+        node = state.node(key)
+        if node is not None and _is_unhealthy(rule, node):
+            return True
+        if number % STEP_RECORDS == 0:
+            yield
+    return False
 
 
 def of_case(rule: NodeRule, key: NodeKey) -> Subject:
@@ -152,7 +155,7 @@ def judge_rule(
         lambda key: key in matching and _is_unhealthy(rule, nodes[key]),
         list(state.unhealthy_keys),
     )
-    suspicion = _suspicion(state, rule, unhealthy, matching, now_ns)
+    suspicion = yield from _suspicion(state, rule, unhealthy, matching, now_ns)
     standing = rule.standing
     if standing is Standing.ACTIVE and suspicion:
         standing = Standing.SUSPENDED
@@ -187,11 +190,21 @@ def judge_rule(
         else:
             due.append((nodes[key].is_silent, due_ns, key))
     if due:
-        keys = [key for *_, key in (yield from ordered(due, tuple))]
+        due = yield from ordered(due, tuple)
+        keys = yield from mapped(itemgetter(-1), due)
         findings += yield from _closings(state, rule, keys, matching)
     if standing is not rule.standing:
         findings = yield from mapped(lambda one: one._replace(step=None), findings)
-    return RulePlan(rule, standing, len(unhealthy), len(matching), findings, suspicion)
+    times_ns = yield from mapped(lambda one: one.due_ns, findings)
+    return RulePlan(
+        rule=rule,
+        standing=standing,
+        unhealthy_count=len(unhealthy),
+        matching_count=len(matching),
+        findings=findings,
+        suspicion=suspicion,
+        due_ns=min(filter(None, times_ns), default=None),
+    )
 
 
 def _is_unhealthy(rule: NodeRule, node: Node) -> bool:
@@ -205,7 +218,7 @@ def _suspicion(
     unhealthy: Collection[NodeKey],
     matching: Collection[NodeKey],
     now_ns: int,
-) -> str:
+) -> Steps[str]:
     """Suspect the check if it fails on most nodes, and on more than the budget allows.
 
     Nodes that are down count only if they are held: where machines come and go, they outnumber
@@ -216,10 +229,12 @@ def _suspicion(
     rebooting: set[NodeKey] = set()
     if rule.standing is Standing.RESUMED:
         # A reboot is no recovery: the rule would become active, and then be suspended again.
-        rebooting = {
-            key for key in unhealthy if _down_s(nodes[key], now_ns) < DOWN_S_MAX
-        }
+        recent = yield from filtered(
+            lambda key: _down_s(nodes[key], now_ns) < DOWN_S_MAX, list(unhealthy)
+        )
+        rebooting = set(recent)
         for case in cases_of(state, rule.name):
+            yield
             if is_held(state, case) and case.node_key in matching:
                 condition = nodes[case.node_key].condition(rule.condition)
                 if condition and condition.status is ConditionStatus.UNKNOWN:
@@ -230,8 +245,15 @@ def _suspicion(
             return True
         return is_held(state, state.rule_cases.get(case_key(rule.name, key)))
 
-    count = sum(map(counts, suspects))
-    total = len([*islice(filter(counts, matching), 2 * count)])  # more would not matter
+    count = len((yield from filtered(counts, list(suspects))))
+    total = 0
+    for number, key in enumerate(matching, 1):
+        if total == 2 * count:
+            break  # more would not matter
+        if counts(key):
+            total += 1
+        if number % STEP_RECORDS == 0:
+            yield
     is_suspect = 2 * count > total and count > rule.budget.allowed(total)
     return f"{count} of {total} nodes were unhealthy" if is_suspect else ""
 
@@ -251,9 +273,13 @@ def _closings(
     nodes, group_of = state.nodes, rule.budget.group_of
     sizes = Counter({"": len(state.budget_counts.alive)})
     if rule.budget.percent and (rule.budget.per or len(matching) != len(nodes)):
-        present = list(filter(None, map(nodes.get, matching)))
-        alive = yield from filtered(lambda node: not node.is_silent, present)
-        sizes = Counter((yield from mapped(group_of, alive)))
+        sizes = Counter()
+        for number, key in enumerate(matching, 1):
+            node = nodes.get(key)
+            if node is not None and not node.is_silent:
+                sizes[group_of(node)] += 1
+            if number % STEP_RECORDS == 0:
+                yield
     spending = Spending(state, rule)
     census = census_of(state) if needs_census(rule) else None
 

@@ -3,7 +3,7 @@
 Every verdict follows from the state and the time, so a new leader agrees with the last one.
 """
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -153,23 +153,27 @@ class _Examination:
 
     def _find_outages(self) -> Steps[set[int]]:
         """Return the minutes around which much of the fleet missed its heartbeats."""
-        missing: defaultdict[int, set[NodeKey]] = defaultdict(set)
+        missed_minutes: set[int] = set()
+        # By minute, how many nodes missed a heartbeat at most `OUTAGE_MINUTES` from it.
+        counts: Counter[int] = Counter()
         fleet_size = 0
-        for number, (key, node) in enumerate(list(self._state.nodes.items()), 1):
+        for number, node in enumerate(list(self._state.nodes.values()), 1):
             misses = self._misses(node)
-            fleet_size += bool(misses) or not node.is_silent
+            if misses or not node.is_silent:
+                fleet_size += 1
+            near: set[int] = set()
             for minute in misses:
-                missing[minute].add(key)
+                missed_minutes.add(minute)
+                near.update(range(minute - OUTAGE_MINUTES, minute + OUTAGE_MINUTES + 1))
+            if near:
+                counts.update(near)
             if number % STEP_RECORDS == 0:
                 yield
-        outages = set()
-        for minute in missing:
-            near = (missing[x] for x in missing if abs(x - minute) <= OUTAGE_MINUTES)
-            count = len(set[NodeKey]().union(*near))
-            if count > 1 and count * OUTAGE_PARTS >= fleet_size:
-                outages.add(minute)
-            yield
-        return outages
+        return {
+            minute
+            for minute in missed_minutes
+            if counts[minute] > 1 and counts[minute] * OUTAGE_PARTS >= fleet_size
+        }
 
     # Failing starts
 

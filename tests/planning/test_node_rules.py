@@ -80,7 +80,7 @@ def test_a_node_is_closed_after_for_and_opened_after_recover_after():
     log.tell(1, healthy=True)
     assert (log.act(119), log.act(1)) == ([1], [])
     log.act(24 * 3600)
-    assert not has_work(log.state, log.plan().rule)
+    assert not finish(has_work(log.state, log.plan().rule))
 
 
 def test_other_conditions_and_other_nodes_are_left_alone():
@@ -437,7 +437,7 @@ def test_an_open_node_says_why_it_is_not_closed_yet(rule, change, expected):
 
     plan = log.plan()
 
-    assert plan[2:] == (1, 10, [expected], "")
+    assert plan[2:6] == (1, 10, [expected], "")
     assert plan.due_ns == expected.due_ns
 
 

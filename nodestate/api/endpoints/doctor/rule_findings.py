@@ -5,6 +5,7 @@ Those about nodes are for anybody with `node:read`, so they quote nothing that m
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from heapq import nsmallest
 from typing import Final
@@ -17,11 +18,11 @@ from nodestate.fsm.state import State
 from nodestate.jobspec.later_fields import ignored_parts
 from nodestate.model.conditions import DUPLICATE_AGENT, UNREACHABLE
 from nodestate.model.job import JobStatus
-from nodestate.model.node import INELIGIBLE, ConditionStatus, NodeKey
+from nodestate.model.node import INELIGIBLE, ConditionStatus, Node, NodeKey
 from nodestate.model.node_rule import Standing
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import Phase, RulePlan, has_work
-from nodestate.planning.steps import Steps
+from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.wire.doctor import NOTE, UNKNOWN, WARNING, Finding
 
 NAMED_MAX: Final = 3
@@ -46,6 +47,24 @@ RULES_TOO_SLOW: Final = Finding(
 )
 
 
+@dataclass(slots=True)
+class _NodeList:
+    """What a finding says of any number of nodes, gathered node by node."""
+
+    count: int = 0
+    first_id: str = ""
+    first_names: list[str] = field(default_factory=list)
+
+    def add(self, node: Node) -> None:
+        self.count += 1
+        self.first_id = min(self.first_id or node.id, node.id)
+        self.first_names = sorted([*self.first_names, node.name])[:NAMED_MAX]
+
+    @property
+    def text(self) -> str:
+        return _first_of(self.first_names, self.count)
+
+
 def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
     """Return the findings of a `pinned` state."""
     findings: list[Finding] = []
@@ -54,42 +73,46 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
     for rule in rules:
         yield
         filters[rule.condition].append(RuleFilter(rule))
-        if rule.standing is Standing.SUSPENDED or has_work(state, rule):
+        if rule.standing is Standing.SUSPENDED or (yield from has_work(state, rule)):
             findings += _of_rule(state, (yield from current_plan(state, rule, now_ns)))
-    keys, names, twins = set[NodeKey](), set[str](), list[NodeKey]()
+    twins = _NodeList()
+    uncovered = _NodeList()
+    names: set[str] = set()
     for key in state.unhealthy_keys:
         yield
         node = state.nodes[key]
+        is_uncovered = False
         for name, condition in (node.conditions or {}).items():
             is_ill = condition.status is ConditionStatus.UNHEALTHY
             is_ill &= not (name == UNREACHABLE and node.is_unreachable)  # only a note
             if is_ill and name == DUPLICATE_AGENT:
-                twins.append(key)
+                twins.add(node)
             elif is_ill and not any(one.matches(node) for one in filters[name]):
-                keys.add(key)
+                is_uncovered = True
                 names.add(name)
-    if twins:
+        if is_uncovered:
+            uncovered.add(node)
+    if twins.count:
         findings.append(
             Finding(
                 check=DUPLICATE_AGENT,
                 severity=WARNING,
-                title=f"Work runs twice: two agents run as {_nodes(state, twins)}",
+                title=f"Work runs twice: two agents run as {twins.text}",
                 advice="The agent's data directory was copied. On the copy, run:",
                 command="nodestate node uninstall -delete-data",
             )
         )
-    if keys:
-        first = min(state.nodes[key].id for key in keys)
+    if uncovered.count:
         findings.append(
             Finding(
                 check="unhealthy-nodes",
                 # Servers report conditions by themselves: that alone must alarm no monitor.
                 severity=WARNING if rules else NOTE,
                 title=f"No rule covers the unhealthy {_named([*names])} of"
-                f" {_nodes(state, [*keys])}",
+                f" {uncovered.text}",
                 advice="Nothing closes such a node. Mend it, hold it, or write a node rule."
                 " To see what is wrong with one:",
-                command=f"nodestate node condition list {first}",
+                command=f"nodestate node condition list {uncovered.first_id}",
             )
         )
     return findings
@@ -97,21 +120,11 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
 
 def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Finding]]:
     """Leave out in silence what the token may not read: notes change no exit code."""
-    dead, notes = defaultdict[str, list[str]](list), []
-    for node in state.nodes.values() if allowed.allows_node_read else ():
-        is_old = now_ns // NANOSECONDS - node.status_updated_at > CLOSED_S_MAX
-        is_meant = is_old and node.scheduling_eligibility == INELIGIBLE
-        if node.is_silent and not is_meant:
-            dead["in doubt" if node.doubted_until else node.status].append(node.name)
-        elif node.is_unreachable and not node.is_silent:
-            dead[UNREACHABLE].append(node.name)
-    note = partial(Finding, severity=NOTE, advice="To see more:")
-    for how, names in sorted(dead.items()):
-        title = f"Nodes that are {how}: {_named(names)}"
-        command = "nodestate node status"
-        notes.append(note(check="dead-nodes", title=title, command=command))
+    notes: list[Finding] = []
     if allowed.allows_node_read:
-        notes += _without_memory_limits(state)
+        notes += yield from _dead_nodes(state, now_ns)
+        notes += yield from _without_memory_limits(state)
+    note = partial(Finding, severity=NOTE, advice="To see more:")
     missing, _ = yield from missing_gauges(state, allowed)
     if jobs := {one["job"] for one in missing.labels}:
         title = f"Jobs that run fewer allocations than they want: {_named([*jobs])}"
@@ -131,25 +144,51 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
     return notes
 
 
-def _without_memory_limits(state: State) -> Iterator[Finding]:
-    """Yield a note for each driver that some live nodes run without memory limits."""
-    by_driver = defaultdict[str, list[NodeKey]](list)
-    for key, node in state.nodes.items():
+def _dead_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
+    """Return a note for each way in which nodes are silent; the state may change meanwhile."""
+    dead = defaultdict[str, _NodeList](_NodeList)
+    for number, node in enumerate(list(state.nodes.values()), 1):
+        is_old = now_ns // NANOSECONDS - node.status_updated_at > CLOSED_S_MAX
+        is_meant = is_old and node.scheduling_eligibility == INELIGIBLE
+        if node.is_silent and not is_meant:
+            dead["in doubt" if node.doubted_until else node.status].add(node)
+        elif node.is_unreachable and not node.is_silent:
+            dead[UNREACHABLE].add(node)
+        if number % STEP_RECORDS == 0:
+            yield
+    return [
+        Finding(
+            check="dead-nodes",
+            severity=NOTE,
+            title=f"Nodes that are {how}: {dead[how].text}",
+            advice="To see more:",
+            command="nodestate node status",
+        )
+        for how in sorted(dead)
+    ]
+
+
+def _without_memory_limits(state: State) -> Steps[list[Finding]]:
+    """Return a note for each driver that some live nodes run without memory limits."""
+    by_driver = defaultdict[str, _NodeList](_NodeList)
+    for number, node in enumerate(list(state.nodes.values()), 1):
         for name, driver in (node.drivers or {}).items():
             if NO_MEMORY_LIMIT in driver.health_description and not node.is_silent:
-                by_driver[name].append(key)
+                by_driver[name].add(node)
+        if number % STEP_RECORDS == 0:
+            yield
     # Agents choose the names of drivers, so there may be any number of them.
-    for name in nsmallest(NAMED_MAX, by_driver):
-        keys = by_driver[name]
-        first = min(state.nodes[key].id for key in keys)
-        yield Finding(
+    return [
+        Finding(
             check="memory-limits",
             severity=NOTE,
-            title=f"Nodes whose {name} tasks get no memory limit: {_nodes(state, keys)}",
+            title=f"Nodes whose {name} tasks get no memory limit: {by_driver[name].text}",
             advice="One task can take all of such a node's memory. Boot the machine with"
             " cgroup v2 and its memory controller. To see what one node's drivers report:",
-            command=f"nodestate node status -verbose {first}",
+            command=f"nodestate node status -verbose {by_driver[name].first_id}",
         )
+        for name in nsmallest(NAMED_MAX, by_driver)
+    ]
 
 
 def _of_rule(state: State, plan: RulePlan) -> Iterator[Finding]:
@@ -202,5 +241,9 @@ def _nodes(state: State, keys: Sequence[NodeKey]) -> str:
 
 
 def _named(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(nsmallest(NAMED_MAX, names)) + more
+    return _first_of(nsmallest(NAMED_MAX, names), len(names))
+
+
+def _first_of(first_names: Sequence[str], count: int) -> str:
+    more = f" and {count - NAMED_MAX} more" if count > NAMED_MAX else ""
+    return ", ".join(first_names) + more

@@ -243,14 +243,26 @@ CONDITIONS_DESCRIPTION: Final = (
 STEP_NODES: Final = 256
 
 
-def node_gauges(state: State) -> GaugeTable:
+def node_gauges(state: State) -> Steps[GaugeTable]:
+    """Return the series; the state may change whenever this yields."""
+    total: Counter[NodeStatus] = Counter()
+    unreachable: Counter[NodeStatus] = Counter()
+    doubted: Counter[NodeStatus] = Counter()
+    closed: Counter[NodeStatus] = Counter()
+    for step, node in enumerate([*state.nodes.values()], 1):
+        total[node.status] += 1
+        if node.is_unreachable:
+            unreachable[node.status] += 1
+        if node.doubted_until:
+            doubted[node.status] += 1
+        if node.scheduling_eligibility == INELIGIBLE:
+            closed[node.status] += 1
+        if step % STEP_NODES == 0:
+            yield
     table = gauge_table(*NODE_GAUGES)
     for status in NodeStatus:
-        nodes = [one for one in state.nodes.values() if one.status is status]
-        unreachable = sum(one.is_unreachable for one in nodes)
-        doubted = sum(bool(one.doubted_until) for one in nodes)
-        closed = sum(one.scheduling_eligibility == INELIGIBLE for one in nodes)
-        table.add([len(nodes), unreachable, doubted, closed], status=status.value)
+        values = total[status], unreachable[status], doubted[status], closed[status]
+        table.add(values, status=status.value)
     return table
 
 

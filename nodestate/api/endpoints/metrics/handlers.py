@@ -80,7 +80,9 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
     gauges = await in_slices(of_jobs, services.clock)
     lack, unserved = await in_slices(missing_gauges(state, permissions), services.clock)
     of_services = service_gauges(state, unserved, permissions)
-    gauges += [lack, node_gauges(state), await in_slices(of_services, services.clock)]
+    gauges.append(lack)
+    gauges.append(await in_slices(node_gauges(state), services.clock))
+    gauges.append(await in_slices(of_services, services.clock))
     if permissions.allows_node_read:
         gauges.append(await in_slices(condition_gauges(state), services.clock))
         work = rule_gauges(services.view.state(), services.clock.now_ns())
