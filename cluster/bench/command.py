@@ -13,6 +13,7 @@ from cluster.bench import (
     dispatches,
     finished_children,
     fleet,
+    handovers,
     history,
     idle_tasks,
     importing,
@@ -66,10 +67,11 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "dispatch": finished_children.measure_dispatch,
     "fleet": fleet.measure_fleet,
 }
-ALL_PARTS: Final = (*PARTS, "scheduling", "agent", "liveness", *PARTS_IN_ROUNDS)
+PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers")
+ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
 DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one != "names")
 """The parts that need no box, and so no root."""
-COMPARABLE: Final = ("loads", "scheduling", "agent", "liveness", *PARTS_IN_ROUNDS)
+COMPARABLE: Final = ("loads", *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
 TEMPLATES: Final = "templates"
 WATCHERS_STEPS: Final = (TEMPLATES, *node_watchers.STEPS)
 NO_HISTORY: Final = "no-history"
@@ -92,6 +94,7 @@ parts (their modules in cluster/bench have the method):
   scheduling  placing, draining, restart and failover
   agent       one real agent with 100 tasks
   liveness    how soon frozen machines are known, and whether living ones are spared
+  handovers   a restart and three handovers with 100,000 nodes, beside busy loops
   start       the time to run a command, and to start a server
   queue       the rate at which 20,000 dispatched jobs pass through 100 places
   children    the leader's memory after 20,000 collected dispatches
@@ -124,7 +127,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add("--against", type=Path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
-    meaning = f"rounds of loads (default: {STARTS}), scheduling and liveness (1), others ({ROUNDS})"
+    meaning = f"rounds of loads (default: {STARTS}), scheduling, liveness and handovers (1), others ({ROUNDS})"
     add("--starts", type=count, metavar="N", help=meaning)
     add(
         "--limit",
@@ -144,7 +147,8 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         f"of watchers: {', '.join(WATCHERS_STEPS)} (default: all)",
     )
     meaning = (
-        f"sizes of the fleet in liveness (default: {_listed(liveness.FULL.nodes)}) "
+        f"sizes of the fleet in liveness (default: {_listed(liveness.FULL.nodes)}), "
+        f"handovers ({_listed(handovers.FULL.nodes)}) "
         f"and watchers ({_listed(node_watchers.FULL.nodes)})"
     )
     add("--nodes", type=count, nargs="+", metavar="N", help=meaning)
@@ -164,7 +168,10 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add("--busy-for", dest="busy_s", type=above_zero, metavar="SECONDS", help=meaning)
     meaning = f"size of its fleet; default: {full.busy_nodes}"
     add("--busy-nodes", type=count, metavar="N", help=meaning)
-    meaning = f"its busy loops; default: {full.busy_loops}"
+    meaning = (
+        f"its busy loops (default: {full.busy_loops}), "
+        f"and those of the part handovers ({handovers.FULL.busy_loops})"
+    )
     add("--busy-loops", type=count, metavar="N", help=meaning)
 
 
@@ -184,8 +191,9 @@ def run_bench(options: argparse.Namespace) -> int:
         raise ClusterError(
             "the part agent can be compared only with Nomad or a checkout"
         )
-    if "history" in parts and options.versus:
-        raise ClusterError("the part history can be compared only with a checkout")
+    for part in "history", "handovers":
+        if part in parts and options.versus:
+            raise ClusterError(f"the part {part} can be compared only with a checkout")
     if "names" in parts and not consul.CONSUL.exists():
         raise ClusterError(f"the part names {consul.NEEDS_CONSUL}")
     report, needs_nomad = Report(), options.versus == comparisons.NOMAD
@@ -229,6 +237,8 @@ def _measure(
         scheduling.measure_scheduling(report, sides, plan)
     elif part == "liveness":
         liveness.measure_liveness(report, sides, _liveness_plan(options))
+    elif part == "handovers":
+        _measure_handovers(report, sides, options)
     elif part in PARTS_IN_ROUNDS:
         starts = options.starts or (1 if options.quick else ROUNDS)
         rounds = Rounds(sides, starts, options.limit, options.quick)
@@ -245,6 +255,18 @@ def _measure(
         comparisons.compare_loads(report, sides, starts=starts)
     else:
         PARTS[part](report, is_quick=options.quick)
+
+
+def _measure_handovers(
+    report: Report, sides: Sides, options: argparse.Namespace
+) -> None:
+    sizes = handovers.QUICK if options.quick else handovers.FULL
+    sizes = sizes._replace(
+        nodes=options.nodes or sizes.nodes,
+        busy_loops=options.busy_loops or sizes.busy_loops,
+    )
+    rounds = Rounds(sides, options.starts or 1, options.limit, options.quick)
+    handovers.measure_handovers(report, rounds, sizes)
 
 
 def _measure_watchers(

@@ -70,7 +70,7 @@ PATIENT_SETTINGS: Final = {
     "NODESTATE_ELECTION_TIMEOUT_S_MAX": "7",
     "NODESTATE_PROPOSE_TIMEOUT_S": "60",
 }
-"""On a busy machine, a batch can take seconds, and so can a new leader's start of its timers."""
+"""On a busy machine a batch can take seconds, and so can an earlier release's start of a term."""
 KERNELS: Final = ("6.1.0-18-amd64", "6.1.0-21-amd64")
 """That of the fleet's nodes, and a newer one."""
 FILTER_CHANGES_PER_S: Final = 5
@@ -166,7 +166,7 @@ def _play(
         for process in cluster.processes:
             process.environment = {**process.environment, **PATIENT_SETTINGS}
         cluster.start()
-        asyncio.run(_register(cluster, _batches(nodes)))
+        asyncio.run(register_through_followers(cluster, _batches(nodes)))
     found = {}
     for step in (one for one in STEPS if one in steps):
         print(f"    {nodes:,} nodes: {step}", flush=True)
@@ -185,7 +185,9 @@ def _batches(nodes: int) -> list[Request]:
     return registrations(range(nodes), BATCH_NODES)
 
 
-async def _register(cluster: BenchCluster, batches: Sequence[Request]) -> None:
+async def register_through_followers(
+    cluster: BenchCluster, batches: Sequence[Request]
+) -> None:
     """Send through both followers, which then share the parsing and spare the leader."""
     left = iter(batches)
 
@@ -354,7 +356,7 @@ def _unwatched(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     batches = _batches(nodes)[: math.ceil(write_count / BATCH_NODES)]
     again = [replace(one, body=one.body.replace(*KERNELS)) for one in batches]
     assert again != batches, "the registrations would change nothing"
-    asyncio.run(_register(cluster, again))
+    asyncio.run(register_through_followers(cluster, again))
     title = "a server's memory after nodes have registered again"
     yield "memory_again", Measured(title, memory_at_rest_mib(cluster), "MB")
 

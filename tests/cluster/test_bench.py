@@ -22,6 +22,7 @@ from cluster.bench import (
     consul,
     dispatches,
     finished_children,
+    handovers,
     history,
     idle_tasks,
     nomad,
@@ -605,3 +606,15 @@ def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_p
     found = {one["name"]: one["value"] for one in figures}
     assert found.keys() >= {"names_a_ratio", "names_srv_ratio", "names_rest_net"}
     assert found["names_woken"] == found["names_watchers"] == 3  # of six nodes
+
+
+@pytest.mark.slow
+def test_handovers_are_measured(measure):
+    sizes = handovers.Sizes(nodes=(20,), busy_loops=0, term_s=0.3)
+
+    found = measure("handovers", handovers, QUICK=sizes)
+
+    assert found["handovers_20_accepted_this"] == handovers.HANDOVERS
+    assert found["handovers_20_leaders_this"] > 1
+    assert found["handovers_20_restart_cpu_this"] > 0
+    assert found["handovers_20_turn_this"] > 0
