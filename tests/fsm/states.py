@@ -16,6 +16,7 @@ from nodestate.model.command import (
 from nodestate.model.join_token import JoinToken
 from nodestate.model.node_rule import Budget, RuleCase
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
+from nodestate.model.silence import Silence
 from nodestate.secret import Secret
 from tests.fsm.acls import acl_commands
 from tests.fsm.deploying import deployment_commands
@@ -67,6 +68,8 @@ def full_state(observer=None):
     log.apply(acquire())
     one_time = OneTimeToken(accessor_id=min(log.state.acl_tokens), secret_sha256=b"o")
     log.apply(CreateOneTimeToken(at_ns=1, token=one_time))
+    silence = Silence(job_versions={"a": 0})
+    log.state.put_at(State.silences, min(log.state.nodes), silence)
     for key_id in "removed", "active":
         log.apply(RotateRootKey(at_ns=1, key_id=key_id))
     log.apply(RemoveRootKey(at_ns=1, key_id="removed"))
