@@ -6,6 +6,7 @@ process (`simulate-agents`). Real work is processes on this machine (`node agent
 - `assignments`, `tasks`, `work`: allocations, task states and health, for both kinds;
 - `environment`, `services`: a task's variables, and the instances to register;
 - `agent`: one node, with its loops for heartbeats, assignments, work and reports;
+- `heartbeat_schedule`: when that node's next heartbeat is due;
 - `links`, `sockets`, `rpc`: one server, by HTTP, WebSocket or RPC; `servers` fails over;
 - `fates`, `simulated`, `identities`, `fleet`: simulated work and nodes;
 - `adoption`: a snapshot's nodes, which a fleet takes over without a write;

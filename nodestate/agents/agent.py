@@ -5,7 +5,6 @@ the leader says that the node is gone, and the node may not join again.
 """
 
 import asyncio
-import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from functools import partial
@@ -16,6 +15,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.agents.assignments import Assignment, Listing
+from nodestate.agents.heartbeat_schedule import HeartbeatSchedule
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import BAD_BODY, Link
 from nodestate.agents.servers import Servers
@@ -23,7 +23,6 @@ from nodestate.agents.work import StartWork, Work
 from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource, wait_or_set
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.allocation import LOST
-from nodestate.model.liveness import WITHOUT_SOCKET_S
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
     NODE_NOT_FOUND,
@@ -37,16 +36,11 @@ WATCH_PAUSE_S: Final = 0.2
 REPORT_EVERY_S: Final = 0.2
 REPORTS_PER_CALL_MAX: Final = 64
 """Keeps a usual call under 1 MiB; `HttpLink.report` splits one that is too large."""
-BEAT_PART: Final = 0.75
-"""Heartbeat after this share of the TTL, which leaves time to try a second server."""
 DROPPED_KEPT_MAX: Final = 64
 END_WAIT_S_MAX: Final = 5.0
 """Longest wait for the end of lost work, which a node that is ready would be sent again."""
 LATE_S: Final = 2.0
-NEW_SOCKET_S: Final = 2.0
-"""How long a socket may take to open before a heartbeat has to stand in."""
 RETRY_S: Final = 5.0
-TTL_S_MIN: Final = 0.1
 ADOPTED_TTL_S: Final = 10.0
 """Assumed until an adopted node's first heartbeat; the leader allows it far longer."""
 SLEEP_S_MAX: Final = 60.0
@@ -143,12 +137,7 @@ class NodeAgent:
         self._cursor = ""
         self._unsettled: dict[str, Work] = {}
         """The machines to look after. Finished ones stay for hours, and may be thousands."""
-        self._ttl_s = TTL_S_MIN
-        self._heard_s = self._answered_s = clock.monotonic_s()
-        self._check_in_s = 0.0
-        """For how long after an answer signs of life can stand in; 0 if the servers take none."""
-        self._socketless_due_s = 0.0
-        """When a heartbeat is due for want of a socket; infinite while there is one."""
+        self._schedule = HeartbeatSchedule(clock.monotonic_s())
         self._due_changed = asyncio.Event()
         self._companions: list[asyncio.Task[None]] = []
         self._work_changed = asyncio.Event()
@@ -182,7 +171,7 @@ class NodeAgent:
 
     @property
     def ttl_end_s(self) -> float:
-        return self._heard_s + self._ttl_s
+        return self._schedule.ttl_end_s
 
     @property
     def overdue_s(self) -> float:
@@ -237,7 +226,7 @@ class NodeAgent:
 
     def adopt(self, status: NodeStatus) -> None:
         """Take over a registered node without a write; one that is down stays silent."""
-        self._ttl_s, self._heard_s = ADOPTED_TTL_S, self._clock.monotonic_s()
+        self._schedule.assume_ttl(ADOPTED_TTL_S, self._clock.monotonic_s())
         self._is_ready = status is NodeStatus.READY
         if status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED):
             self.fall_silent()
@@ -258,7 +247,7 @@ class NodeAgent:
     async def step_out(self) -> None:
         """Report what is left and begin a new TTL, in which the next agent can take over."""
         if self._is_ready and self.overdue_s < 0:
-            node = replace(self.identity, restarts=self._check_in_s > 0)
+            node = replace(self.identity, restarts=self._schedule.are_signs_expected)
             await self._ask(lambda link: link.heartbeat(node, NodeStatus.READY))
         await self._send_unreported()
 
@@ -268,20 +257,23 @@ class NodeAgent:
 
     def registered(self, written: NodeWritten) -> None:
         """Record the TTL from a registration or heartbeat."""
-        self._ttl_s = max(written.heartbeat_ttl / 1e9, TTL_S_MIN)
-        self._heard_s = self._answered_s = self._clock.monotonic_s()
-        self._is_removed, self._refusal = False, ""
+        ttl_s = written.heartbeat_ttl / 1e9
+        self._schedule.note_answer(ttl_s, self._clock.monotonic_s())
+        self._is_removed = False
+        self._refusal = ""
         self._due_changed.set()
         self.on_answer(written)
         self.on_ttl()
 
     def note_counted(self, answered_s: float) -> None:
         """Begin the TTL at the answer to a ping, which the leader has taken for a heartbeat."""
-        self._heard_s = max(self._heard_s, answered_s)
+        self._schedule.note_counted_ping(answered_s)
 
     def note_socket(self, *, is_open: bool) -> None:
-        due_s = min(self._socketless_due_s, self._clock.monotonic_s() + NEW_SOCKET_S)
-        self._socketless_due_s = math.inf if is_open else due_s
+        if is_open:
+            self._schedule.note_socket_open()
+        else:
+            self._schedule.note_socket_closed(self._clock.monotonic_s())
         self._due_changed.set()
 
     async def run(self) -> None:
@@ -291,7 +283,7 @@ class NodeAgent:
             while True:
                 await self._connected.wait()
                 if not self._companions:
-                    self._socketless_due_s = self._clock.monotonic_s() + NEW_SOCKET_S
+                    self._schedule.note_socket_opening(self._clock.monotonic_s())
                     self._companions = [group.create_task(x()) for x in self.companions]
                 self._communicating = group.create_task(self._communicate())
                 # Returns when it is cancelled; an error ends the task group.
@@ -391,42 +383,33 @@ class NodeAgent:
 
     async def _send_heartbeats(self, status: NodeStatus) -> None:
         """Send heartbeats; the first is jittered to spread out a fleet."""
-        due_s = (
-            self._clock.monotonic_s()
-            + self._heartbeat_interval_s() * self._ids.jitter()
-        )
+        schedule = self._schedule
+        planned_s = self._clock.monotonic_s() + schedule.interval_s * self._ids.jitter()
         while True:
-            due_s = await self._until_due(due_s)
+            planned_s = await self._until_due(planned_s)
             # Said every time: an `initializing` that timed out may still have been applied.
             if not await self._heartbeat(status):
-                await self._servers.pause(min(RETRY_S, self._ttl_s / 2))
+                await self._servers.pause(min(RETRY_S, schedule.ttl_s / 2))
                 continue
             now_s = self._clock.monotonic_s()
-            self._tally.late_heartbeat_count += now_s - due_s > LATE_S
-            due_s = now_s + self._heartbeat_interval_s()
+            if now_s - planned_s > LATE_S:
+                self._tally.late_heartbeat_count += 1
+            planned_s = now_s + schedule.interval_s
 
-    async def _until_due(self, due_s: float) -> float:
-        """Wait until a heartbeat is due, and return when that was.
-
-        Counted signs of life put it off until the check-in; a lost socket brings it forward.
-        """
-        began_s = self._answered_s
+    async def _until_due(self, planned_s: float) -> float:
+        """Wait until a heartbeat is due, and return when that was."""
+        schedule = self._schedule
+        known_answer_s = schedule.answered_s
         while True:
             now_s = self._clock.monotonic_s()
-            if self._answered_s > began_s:  # a registration may have told a shorter TTL
-                due_s = min(due_s, self._answered_s + self._heartbeat_interval_s())
-            if self._heard_s > self._answered_s:
-                check_in_s = max(due_s, self._answered_s + self._check_in_s)
-                due_s = min(self._heard_s + self._heartbeat_interval_s(), check_in_s)
+            planned_s = schedule.replanned_s(planned_s, known_answer_s)
+            if schedule.has_counted_ping:
                 self.on_ttl()
-            until_s = min(due_s, self._socketless_due_s) if self._check_in_s else due_s
-            if until_s <= now_s + TIMER_GRAIN_S:
-                return until_s
+            due_s = schedule.due_s(planned_s)
+            if due_s <= now_s + TIMER_GRAIN_S:
+                return due_s
             self._due_changed.clear()
-            await wait_or_set(self._due_changed, self._clock, until_s - now_s)
-
-    def _heartbeat_interval_s(self) -> float:
-        return self._ttl_s * BEAT_PART
+            await wait_or_set(self._due_changed, self._clock, due_s - now_s)
 
     async def _heartbeat(self, status: NodeStatus) -> bool:
         """Send a heartbeat and return whether it succeeded; a node that is gone joins again."""
@@ -452,7 +435,8 @@ class NodeAgent:
             self._communicating.cancel()
             return False
         self._tally.heartbeat_count += 1
-        self._check_in_s = (written.check_in_ttl or 0) / 1e9 * BEAT_PART
+        check_in_ns = written.check_in_ttl
+        self._schedule.note_check_in(check_in_ns / 1e9 if check_in_ns else None)
         self._receipt = written.receipt or self._receipt
         self._twin_countdown = (
             TWIN_HEARTBEATS if written.has_twin else self._twin_countdown - 1
@@ -471,17 +455,14 @@ class NodeAgent:
         if written.register_again and status is NodeStatus.READY:
             await self._succeeds(self.register(status))
             # Signs of life may be expected from now on, which only a heartbeat's answer says.
-            self._check_in_s = self._check_in_s or TTL_S_MIN
+            self._schedule.expect_signs()
         return True
 
     def _beat(self, status: NodeStatus) -> Awaitable[NodeWritten]:
         def beat(link: Link) -> Awaitable[NodeWritten]:
             # Anew for each server that is tried: the socket may have gone meanwhile.
-            has_socket = self._socketless_due_s == math.inf
-            if not has_socket:
-                self._socketless_due_s = self._clock.monotonic_s() + WITHOUT_SOCKET_S
-            # Older servers would warn of the key; they neither count signs nor ask for them.
-            has_socket &= self._check_in_s > 0 or self._heard_s > self._answered_s
+            has_socket = self._schedule.tells_of_socket
+            self._schedule.note_heartbeat_sent(self._clock.monotonic_s())
             node = replace(self.identity, receipt=self._receipt, has_socket=has_socket)
             return link.heartbeat(node, status)
 

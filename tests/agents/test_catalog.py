@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.agents.host.names import catalog
+from nodestate.agents.host.names.sparing import FOLLOW_S
 from nodestate.agents.servers import Servers, View
 from nodestate.errors import UnreachableError
 from nodestate.wire.services import FoundInstance, FoundName, NamesFound, ServiceStub
@@ -156,9 +157,9 @@ async def test_a_node_that_was_cut_off_gives_the_others_time_to_return(
     await node.at(30)
     suspect(registry, at=at)
 
-    await node.at(19 + catalog.FOLLOW_S)
+    await node.at(19 + FOLLOW_S)
     assert await registry.health() == ["passing"]
-    await node.at(30 + catalog.FOLLOW_S)
+    await node.at(30 + FOLLOW_S)
     assert await registry.health() == ["unreachable"]
 
 
@@ -198,7 +199,7 @@ async def test_a_second_cut_prolongs_the_time_that_the_others_get(node):
 
     registry.view.leave(registry)
 
-    await node.at(20 + catalog.FOLLOW_S)
+    await node.at(20 + FOLLOW_S)
     assert await registry.health() == ["passing"]
 
 

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from nodestate.agents import agent
+from nodestate.agents import agent, heartbeat_schedule
 from nodestate.agents.host import local, service
 from nodestate.agents.host.drivers import kept_process
 from nodestate.agents.host.facts import HostSpec
@@ -123,7 +123,7 @@ async def test_a_run_that_the_agent_has_let_go_takes_no_signal(host):
 
 async def test_an_agent_that_ends_leaves_the_next_a_whole_ttl(host, monkeypatch):
     monkeypatch.setattr(service, "LEAVE_S_MAX", 30)
-    monkeypatch.setattr(agent, "TTL_S_MIN", 1e6)
+    monkeypatch.setattr(heartbeat_schedule, "TTL_S_MIN", 1e6)
     async with host.keeping():
         await soon(lambda: host.cluster.statuses.get(host.node_id) == "ready")
         host.cluster.statuses.clear()

@@ -238,7 +238,7 @@ async def test_a_node_that_registers_again_minds_its_lack_of_a_socket_at_once(no
     node.cluster.heartbeat_fields["register_again"] = True
     await node.at(12)
 
-    assert node.agent._agent._check_in_s > 0
+    assert node.agent._agent._schedule.are_signs_expected
 
 
 @virtual
@@ -246,7 +246,7 @@ async def test_a_registration_that_shortens_the_ttl_brings_the_heartbeat_forward
     (server,) = start(node, 1, interval_s=0)
     await node.at(1)
     agent = node.agent._agent
-    agent.on_answer = lambda _: setattr(agent, "_ttl_s", 200)
+    agent.on_answer = lambda _: setattr(agent._schedule, "ttl_s", 200)
     await node.at(20)
     agent.on_answer = lambda _: None
     server.beats.clear()

@@ -16,6 +16,7 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.agents.host.machine import Store
+from nodestate.agents.host.names.sparing import Sparing
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
@@ -47,8 +48,6 @@ PAUSE_S: Final = 0.1
 FETCH_PAUSE_S: Final = 0.01
 REFUSED_S_MAX: Final = 10.0
 BACK_S_MAX: Final = 10.0
-FOLLOW_S: Final = 30.0
-"""How long a node that was cut off ignores the suspicions of that time: others may follow."""
 SAVE_EVERY_S: Final = 1.0
 RENEW_S: Final = 60.0
 UNASKED_S_MAX: Final = 86_400.0
@@ -107,10 +106,7 @@ class Catalog:
         self._index = clock.now_ns() // 1_000_000  # above that of the agent before
         self._fault = ""
         self._watch_s = WATCH_S
-        self._leave_count = 0
-        self._spared_until_s = 0.0
-        self._left_index = self._back_index = 0
-        """The indexes of the answers before and after the node's own cut."""
+        self._sparing = Sparing()
         self._changed = asyncio.Event()
         self._to_fetch = asyncio.Event()
         self._to_watch = asyncio.Event()
@@ -217,7 +213,7 @@ class Catalog:
         )
 
     def _as_seen(self, one: FoundInstance, served_ids: set[str]) -> FoundInstance:
-        may_follow = self._left_index < one.modify_index <= self._back_index
+        may_follow = self._sparing.spares(one.modify_index)
         if one.health == UNREACHABLE and may_follow and one.id in served_ids:
             one = replace(one, health=one.check_status)
         own = self._own.get(one.alloc_id)
@@ -306,13 +302,12 @@ class Catalog:
             if (one.found is None) == are_new
         }
         indexes = {key: one.server_index for key, one in asked.items()}
-        views = self._servers.views.values()
-        leave_count = sum(one.leave_count for one in views)
-        is_steady = all(indexes.values()) and leave_count == self._leave_count
-        wait_s = self._watch_s if is_steady else WATCH_S_MIN
-        if self._back_index:
-            left_s = self._spared_until_s - self._clock.monotonic_s()
-            wait_s = min(wait_s, max(left_s, WATCH_S_MIN))
+        asked_leave_count = self._leave_count()
+        usual_s = self._watch_s if all(indexes.values()) else WATCH_S_MIN
+        now_s = self._clock.monotonic_s()
+        wait_s = max(
+            self._sparing.wait_s(usual_s, asked_leave_count, now_s), WATCH_S_MIN
+        )
         try:
             answer = await link.look_up(self._node, indexes, wait_s)
         except NodestateError:
@@ -322,27 +317,28 @@ class Catalog:
         share_s = answer.node_count / FLEET_QUERIES_PER_S
         self._watch_s = min(max(WATCH_S, share_s), WATCH_S_MAX)
         now_s = self._clock.monotonic_s()
-        is_over = False
-        # A query that has outlasted a short cut may bring news from long after it.
-        if all(x.has_home and now_s - x.back_s >= BACK_S_MAX for x in views):
-            is_back = leave_count != self._leave_count
-            leave_count = sum(one.leave_count for one in views)
-        else:
-            is_back = sum(one.leave_count for one in views) != self._leave_count
-        if is_back:
-            self._back_index, self._spared_until_s = answer.index, now_s + FOLLOW_S
-        elif self._back_index and now_s >= self._spared_until_s and not are_new:
-            self._back_index, is_over = 0, True
-        self._leave_count = leave_count
-        if not self._back_index:
-            self._left_index = answer.index
+        views = self._servers.views.values()
+        is_sparing_over = self._sparing.note_answer(
+            answer.index,
+            now_s,
+            asked_leave_count=asked_leave_count,
+            leave_count=self._leave_count(),
+            is_long_back=all(
+                x.has_home and now_s - x.back_s >= BACK_S_MAX for x in views
+            ),
+            # At the end all known names are read anew, which a query for new names cannot do.
+            may_end=not are_new,
+        )
         for key, entry in asked.items():
-            entry.server_index = 0 if is_over else answer.index
+            entry.server_index = 0 if is_sparing_over else answer.index
             if key in answer.names:
                 self._put(entry, answer.names[key])
         if not (are_new or self.has_heard):
             self.has_heard = True
             self._wake_readers()
+
+    def _leave_count(self) -> int:
+        return sum(one.leave_count for one in self._servers.views.values())
 
     # The disk
 

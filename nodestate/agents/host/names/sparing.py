@@ -1,0 +1,77 @@
+"""The time that a node which was cut off gives to other nodes, to return as well."""
+
+from typing import Final
+
+FOLLOW_S: Final = 30.0
+"""How long a node that was cut off ignores the suspicions of that time: others may follow."""
+
+
+class Sparing:
+    """Says which suspicions the catalog ignores, because they date from the node's own cut.
+
+    After a cut of all nodes, the first node that is back finds all others suspected. Without
+    this it would drop their instances, though they serve and are heard a moment later.
+
+    A cut shows in the `leave_count`: how often the agent has left a server that did not answer.
+    """
+
+    def __init__(self) -> None:
+        self._leave_count = 0
+        """The count at the last answer."""
+        self._left_index = 0
+        """The index of the last answer before the cut."""
+        self._back: tuple[int, float] | None = None
+        """While sparing: the index of the first answer after the cut, and when sparing ends."""
+
+    def spares(self, modify_index: int) -> bool:
+        """Say whether to ignore a suspicion that the servers wrote at this index."""
+        if self._back is None:
+            return False
+        back_index, _ = self._back
+        return self._left_index < modify_index <= back_index
+
+    def wait_s(self, usual_s: float, leave_count: int, now_s: float) -> float:
+        """Return how long a query may block, so that its answer can begin or end the sparing."""
+        if leave_count != self._leave_count:
+            return 0.0
+        if self._back is None:
+            return usual_s
+        _, until_s = self._back
+        return min(usual_s, max(until_s - now_s, 0.0))
+
+    def note_answer(
+        self,
+        index: int,
+        now_s: float,
+        *,
+        asked_leave_count: int,
+        leave_count: int,
+        is_long_back: bool,
+        may_end: bool,
+    ) -> bool:
+        """Begin, prolong or end the sparing, and return whether it has ended with this answer.
+
+        The two counts are from when the query was sent, and from now. `is_long_back` says that
+        the agent has had a server for a good while. Only an answer with `may_end` ends the sparing.
+        """
+        if is_long_back:
+            # A query that has outlasted a short cut may bring news from long after the cut. So
+            # only a cut from before the query counts.
+            is_first_after_cut = asked_leave_count != self._leave_count
+            self._leave_count = leave_count
+        else:
+            is_first_after_cut = leave_count != self._leave_count
+            # A cut during this query counts for the next answer again.
+            self._leave_count = asked_leave_count
+        if is_first_after_cut:
+            self._back = index, now_s + FOLLOW_S
+            return False
+        if self._back is None:
+            self._left_index = index
+            return False
+        _, until_s = self._back
+        if now_s < until_s or not may_end:
+            return False
+        self._back = None
+        self._left_index = index
+        return True
