@@ -48,7 +48,7 @@ from cluster.bench.simulators import (
     when_all_say,
     within,
 )
-from nodestate.agents.agent import BEAT_PART
+from nodestate.agents.heartbeat_schedule import BEAT_PART
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import DOWN, ask_standing, open_session, wait_for_leader
 from nodestate.local.processes import ServerProcess

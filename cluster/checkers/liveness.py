@@ -14,7 +14,7 @@ from cluster.checkers.instances import FIRST_BEAT_S_MAX, instance_of, runs_alone
 from cluster.checkers.raft import Judge, Violation
 from cluster.simulation.machine import SimulatedRun
 from cluster.workload import operations as ops
-from nodestate.agents.host.names.catalog import FOLLOW_S
+from nodestate.agents.host.names.sparing import FOLLOW_S
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation

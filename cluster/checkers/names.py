@@ -14,7 +14,8 @@ import msgspec
 from cluster.checkers.hosts import GRAIN_S, HostJudge
 from cluster.checkers.raft import Violation
 from cluster.simulation.machine import SimulatedMachine
-from nodestate.agents.host.names.catalog import FOLLOW_S, Catalog
+from nodestate.agents.host.names.catalog import Catalog
+from nodestate.agents.host.names.sparing import FOLLOW_S
 from nodestate.client.messages import Reply, Request
 from nodestate.fsm.state import State
 from nodestate.model.service import CRITICAL, PASSING, WARNING, ServiceInstance
