@@ -19,7 +19,7 @@ from cluster.checkers.silent_work import SilentWorkJudge
 from cluster.simulation.machine import SimulatedRun
 from cluster.workload.jobs import LIST_FILE
 from nodestate.agents.host.names import zone
-from nodestate.agents.host.names.catalog import FOLLOW_S
+from nodestate.agents.host.names.sparing import FOLLOW_S
 from nodestate.model.service import ServiceInstance
 from nodestate.wire.services import FoundInstance
 
