@@ -82,6 +82,11 @@ class Template(Record, frozen=True, kw_only=True):
     wait: TemplateWait | None = None
     err_missing_key: bool = False
 
+    @property
+    def restarts_task(self) -> bool:
+        """Say whether a change of what the template reads restarts its task."""
+        return self.change_mode == "restart" and not self.once
+
 
 class Artifact(Record, frozen=True, kw_only=True):
     """A file or directory that the agent downloads for a task."""

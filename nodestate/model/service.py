@@ -1,8 +1,10 @@
 """The service registry's record: where one allocation offers one service."""
 
-from typing import Annotated, Final
+from collections.abc import Callable, Sequence
+from typing import Annotated, Final, TypeVar
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
@@ -61,6 +63,28 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
     @property
     def job_key(self) -> JobKey:
         return JobKey((self.namespace, self.job_id))
+
+
+_Instance = TypeVar("_Instance", bound=ServiceInstance)
+
+
+def as_heard(one: _Instance) -> _Instance:
+    """Return an unreachable instance with the health that it would have if its node were heard."""
+    return replace(one, health=one.check_status)
+
+
+def selected(
+    instances: Sequence[_Instance], is_wanted: Callable[[_Instance], bool]
+) -> list[_Instance]:
+    """Return the wanted instances. If there is none, try the unreachable ones `as_heard`.
+
+    An unreachable instance may well serve, so it is a better answer than none. That has to be
+    decided after the selection: a healthy replica is no use to a caller who asks for the primary.
+    """
+    if wanted := list(filter(is_wanted, instances)):
+        return wanted
+    unreachable = (as_heard(one) for one in instances if one.health == UNREACHABLE)
+    return list(filter(is_wanted, unreachable))
 
 
 def id_prefix(allocation_id: str) -> str:

@@ -2,11 +2,16 @@
 
 from typing import Final
 
+from msgspec import UNSET, UnsetType
+
 from nodestate.model.node import Record
 from nodestate.model.service import ServiceInstance
 
 NAMES_MAX: Final = 2_000
 """Names that one node watches."""
+
+SUSPECTED: Final = "suspected"
+DOUBTED: Final = "doubted"
 
 
 class ServiceStub(Record, frozen=True, kw_only=True):
@@ -65,7 +70,17 @@ class NamesAsked(Record, frozen=True, kw_only=True):
     names: dict[str, int] | None = None
 
 
-class FoundInstance(ServiceInstance, frozen=True, kw_only=True):
+class MarkedInstance(ServiceInstance, frozen=True, kw_only=True):
+    """A service instance that says why it is unreachable, if it is.
+
+    `Unheard` is `suspected` until the node is down or disconnected, and `doubted` while a doubt
+    of the network then waits for the node. Servers up to 0.5.0 do not send it.
+    """
+
+    unheard: str | UnsetType = UNSET
+
+
+class FoundInstance(MarkedInstance, frozen=True, kw_only=True):
     """A service instance, with the name and address of its node."""
 
     node_name: str = ""
