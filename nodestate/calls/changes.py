@@ -18,7 +18,7 @@ from typing_extensions import override
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import IdSource
 from nodestate.event_buffer import EventBuffer
-from nodestate.fsm.keys import instance_keys, service_names_key
+from nodestate.fsm.keys import instance_keys, service_key, service_names_key
 from nodestate.fsm.state import (
     ALLOCATIONS,
     NODES,
@@ -28,6 +28,7 @@ from nodestate.fsm.state import (
     State,
 )
 from nodestate.fsm.tables import Change
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.node import NodeKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import variable_text
@@ -176,7 +177,7 @@ class RecentChanges(Observer):
     query on a busy table would return at once every time, although its answer is the same.
 
     The changes are remembered from the first such query on. This class also wakes the readers of
-    `service_names_key`, which no entry touches by itself.
+    `service_names_key`, which no entry touches by itself, and those of `_note_silence`.
     """
 
     _state: State
@@ -219,6 +220,8 @@ class RecentChanges(Observer):
 
     @override
     def note(self, change: Change) -> None:
+        if change.table == NODES and self._tables:
+            self._note_silence(change)
         table = self._tables.get(change.table)
         if table is None:
             return
@@ -239,6 +242,24 @@ class RecentChanges(Observer):
             for touched in map(service_names_key, (namespace, ALL_NAMESPACES)):
                 table.add(touched, index, None)
                 self._watch.wake([touched])
+
+    def _note_silence(self, change: Change) -> None:
+        """Count a node's unreachable instances as changed when the node is disconnected.
+
+        In a doubt of the network they stay as they are stored. But templates that have kept them
+        during the suspicion are to drop them now.
+        """
+        _, node_key, before, after = change
+        if before is None or after is None or before.is_silent == after.is_silent:
+            return
+        state = self._state
+        for allocation_id in state.allocations_by_node.group(node_key):
+            for id_ in state.services_by_allocation.group(allocation_id):
+                instance = state.services[id_]
+                if instance.health == UNREACHABLE:
+                    key = service_key(instance.namespace, instance.service_name)
+                    self._tables[SERVICES].add(key, state.table_index(NODES), instance)
+                    self._watch.wake([key])
 
 
 def _relisted_namespaces(

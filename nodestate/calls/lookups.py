@@ -5,16 +5,16 @@ A name is `NAMESPACE.SERVICE` for a service's instances, or `NAMESPACE` for a li
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Final
+from typing import Final, NamedTuple
 
-from msgspec import Raw
+from msgspec import Raw, UnsetType
 from msgspec.structs import asdict, replace
 
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.services import as_served, services_in, table_index
+from nodestate.calls.services import as_served, mark_of, services_in, table_index
 from nodestate.calls.waiting import (
     wait_until_fresh,
     wait_until_linearizable,
@@ -23,7 +23,7 @@ from nodestate.calls.waiting import (
 from nodestate.clock import Pace
 from nodestate.fsm.admissions import is_trusted
 from nodestate.fsm.keys import service_key, service_names_key
-from nodestate.fsm.state import SERVICES
+from nodestate.fsm.state import SERVICES, State
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
 from nodestate.model.service import ServiceInstance
@@ -97,6 +97,14 @@ def _interest_in(lookup_name: str) -> Interest:
     return Interest(SERVICES, key)
 
 
+class _Read(NamedTuple):
+    """The records from which a `FoundInstance` is made."""
+
+    instance: ServiceInstance
+    node: Node
+    unheard: str | UnsetType
+
+
 async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw]:
     """Return each name's `FoundName` as JSON.
 
@@ -109,30 +117,38 @@ async def encoded_names(backend: Backend, names: Sequence[str]) -> dict[str, Raw
     state = backend.view.state()
     pace = Pace(backend.clock)
     encoded: dict[str, Raw] = {}
-    instances_by_name: dict[str, list[tuple[ServiceInstance, Node | None]]] = {}
+    instances_by_name: dict[str, list[_Read]] = {}
     for key in names:
         namespace, _, name = key.partition(".")
         if name:
-            ids = sorted(state.services_by_lower_name.group((namespace, name.lower())))
-            service = [state.services[id_] for id_ in ids]
-            instances_by_name[key] = [
-                (one, state.node(state.allocations[one.alloc_id].node_key))
-                for one in as_served(service, service)
-            ]
+            instances_by_name[key] = _read_service(state, namespace, name)
         else:
             listed = services_in(state, namespace, namespace.__eq__)
             found = FoundName(services=listed[0].services if listed else ())
             encoded[key] = Raw(encode_json(found))
-    for key, pairs in instances_by_name.items():
-        instances = tuple(_with_node(one, node) for one, node in pairs if node)
+    for key, read in instances_by_name.items():
+        instances = tuple(map(_found, read))
         encoded[key] = Raw(encode_json(FoundName(instances=instances)))
         await pace.pause_if_due()
     return encoded
 
 
-def _with_node(instance: ServiceInstance, node: Node) -> FoundInstance:
+def _read_service(state: State, namespace: str, name: str) -> list[_Read]:
+    ids = sorted(state.services_by_lower_name.group((namespace, name.lower())))
+    service = [state.services[id_] for id_ in ids]
+    read = []
+    # Agents of 0.4.0 and 0.5.0 go by the health alone, so that has to be the one `as_served`.
+    for stored, served in zip(service, as_served(service, service), strict=True):
+        if node := state.node(state.allocations[stored.alloc_id].node_key):
+            read.append(_Read(served, node, mark_of(state, stored)))
+    return read
+
+
+def _found(read: _Read) -> FoundInstance:
+    instance, node, unheard = read
     return FoundInstance(
         **asdict(instance),
+        unheard=unheard,
         node_name=node.name,
         node_address=(node.attributes or {}).get("unique.network.ip-address", ""),
     )

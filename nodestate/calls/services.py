@@ -8,14 +8,17 @@ import re
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import Enum, auto
 from hashlib import md5
 from heapq import nsmallest
 from itertools import groupby, islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
+from msgspec import UNSET, UnsetType
+from msgspec.structs import asdict
 
+from nodestate.acl.tasks import Claims
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import Caller
@@ -23,14 +26,25 @@ from nodestate.calls.changes import Concern, Interest
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import TEXT_CHARACTERS_MAX, check_sizes
+from nodestate.clock import Clock, in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import service_key
-from nodestate.fsm.state import SERVICES, State
+from nodestate.fsm.state import NODES, SERVICES, State
+from nodestate.jobspec.blocks import blocks_of
 from nodestate.model.command import UpdateServices
 from nodestate.model.conditions import UNREACHABLE
-from nodestate.model.service import FAILING, ServiceInstance, instance_fault
+from nodestate.model.service import FAILING, ServiceInstance, as_heard, instance_fault
 from nodestate.model.versions import SERVICE_HEALTH_VERSION, SERVICES_VERSION
-from nodestate.wire.services import FailingService, NamespaceServices, ServiceStub
+from nodestate.planning.steps import filtered
+from nodestate.query.filters import compile_filter, records_per_step
+from nodestate.wire.services import (
+    DOUBTED,
+    SUSPECTED,
+    FailingService,
+    MarkedInstance,
+    NamespaceServices,
+    ServiceStub,
+)
 
 INSTANCES_PER_CALL_MAX: Final = 1_000
 BAD_CHOICE: Final = (
@@ -38,6 +52,7 @@ BAD_CHOICE: Final = (
 )
 
 _CHOICE: Final = re.compile(r"\+?([0-9]{1,18})\|(.+)", re.DOTALL)
+_READS_SERVICE: Final = re.compile(r"\bnomadService\b")
 
 
 # Reads
@@ -53,6 +68,16 @@ def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
     return bisect_right(rows, start, key=itemgetter(slice(len(start))))
 
 
+class Unheard(Enum):
+    """What a list of healthy instances does with unreachable ones, while it has others."""
+
+    LEFT_OUT = auto()
+    SUSPECTED_STAY = auto()
+    """They count as healthy until their node is down or disconnected; see `unheard_for`."""
+    MARKED = auto()
+    """They are listed as `MarkedInstance`, and the agent decides for each of its templates."""
+
+
 class Shown(NamedTuple):
     """Which service instances a reader is shown.
 
@@ -66,12 +91,23 @@ class Shown(NamedTuple):
     with_withheld: bool = False
     own_id: str = ""
     """The id of the reader's allocation, which may need its own instance to become healthy."""
+    unheard: Unheard = Unheard.LEFT_OUT
+    """Anything else needs `only_healthy`."""
+
+    def index_in(self, state: State) -> int:
+        """Return the index of this reader's answer."""
+        if self.unheard is Unheard.LEFT_OUT:
+            return table_index(state)
+        # The answer changes when a suspected node is disconnected, though no instance does.
+        return max(table_index(state), state.table_index(NODES))
 
     def includes(self, one: ServiceInstance) -> bool:
         if self.is_for_task and one.is_consuls:
             return False
         if one.withheld:
             return self.with_withheld or one.alloc_id == self.own_id
+        if self.unheard is Unheard.MARKED and one.health == UNREACHABLE:
+            return True
         return one.is_healthy or not self.only_healthy
 
 
@@ -81,6 +117,38 @@ _ALL: Final = Shown()
 def has_withheld(state: State, allocation_id: str) -> bool:
     ids = state.services_by_allocation.group(allocation_id)
     return any(state.services[id_].withheld for id_ in ids)
+
+
+def unheard_for(state: State, claims: Claims | None) -> Unheard:
+    """Return how to serve a task whose agent cannot tell a suspicion from a failure.
+
+    Nomad's agents, and ours up to 0.5.0, restart a task whenever the list in its template
+    changes. So the list keeps suspected instances if the task has such a template. But a task
+    that is given its token may ask for itself, as a proxy does, and must learn of a suspicion at
+    once. Its reads cannot be told from those of its templates.
+    """
+    allocation = state.allocations.get(claims.allocation_id) if claims else None
+    job = state.job_of(allocation) if allocation else None
+    group = job.group(claims.group) if job and claims else None
+    if claims is None or job is None or group is None:
+        return Unheard.LEFT_OUT
+    task = next(one for one in group.tasks if one.name == claims.task)
+    if task.identity and (task.identity.env or task.identity.file):
+        return Unheard.LEFT_OUT
+    for template in blocks_of(job).of(group, task).templates:
+        # The servers do not have the text of a template that comes from a file.
+        may_read = template.source_path or _READS_SERVICE.search(template.embedded_tmpl)
+        if may_read and template.restarts_task:
+            return Unheard.SUSPECTED_STAY
+    return Unheard.LEFT_OUT
+
+
+def mark_of(state: State, one: ServiceInstance) -> str | UnsetType:
+    """Return `MarkedInstance.unheard` for an instance as it is stored."""
+    if one.health != UNREACHABLE:
+        return UNSET
+    node = state.node(state.allocations[one.alloc_id].node_key)
+    return DOUBTED if node is None or node.is_silent else SUSPECTED
 
 
 def as_served(
@@ -98,9 +166,20 @@ def as_served(
         if is_unreachable and none_is_healthy is None:
             none_is_healthy = not any(other.is_healthy for other in service)
         if is_unreachable and none_is_healthy:
-            yield replace(one, health=one.check_status)
+            yield as_heard(one)
         else:
             yield one
+
+
+def _stored(
+    state: State, namespace: str, name: str, first_id: str = ""
+) -> Iterator[ServiceInstance]:
+    """Yield the instances of a service from `first_id` on, sorted by id."""
+    rows = state.services_by_name
+    start = bisect_left(rows, (namespace, name, first_id))
+    for at in range(start, _end_of(rows, (namespace, name))):
+        instance_id = rows[at][-1]
+        yield state.services[instance_id]
 
 
 def instances_of(
@@ -114,20 +193,49 @@ def instances_of(
 ) -> list[ServiceInstance]:
     """Return the instances of a service that `shown` includes, sorted by id.
 
-    The list begins at `first_id` and has at most `count` instances; 0 means no limit. Their
-    health is that of `as_served`, and `shown` filters by that health. By default, withheld
-    instances are left out.
+    The list begins at `first_id` and has at most `count` instances; 0 means no limit. Unless
+    they are marked, their health is that of `as_served`, and `shown` filters by that health. By
+    default, withheld instances are left out.
     """
-    rows = state.services_by_name
-    end = _end_of(rows, (namespace, name))
 
     def starting_at(id_: str) -> Iterator[ServiceInstance]:
-        for at in range(bisect_left(rows, (namespace, name, id_)), end):
-            instance_id = rows[at][-1]
-            yield state.services[instance_id]
+        for one in _stored(state, namespace, name, id_):
+            if shown.unheard is Unheard.LEFT_OUT or one.health != UNREACHABLE:
+                yield one
+            elif shown.unheard is Unheard.MARKED:
+                yield MarkedInstance(**asdict(one), unheard=mark_of(state, one))
+            elif mark_of(state, one) == SUSPECTED:
+                yield as_heard(one)
+            else:
+                yield one
 
-    found = as_served(starting_at(first_id), filter(shown.includes, starting_at("")))
+    found = starting_at(first_id)
+    if shown.unheard is not Unheard.MARKED:
+        found = as_served(found, filter(shown.includes, starting_at("")))
     return list(islice(filter(shown.includes, found), count or None))
+
+
+async def instances_matching(
+    state: State,
+    namespace: str,
+    name: str,
+    filter_text: str,
+    shown: Shown,
+    clock: Clock,
+) -> list[ServiceInstance]:
+    """Return those of `instances_of` that match a filter, by the rule of `service.selected`.
+
+    A filter may be slow, so it is applied in slices. The state is read before the first pause.
+    """
+    matches = compile_filter(filter_text, ServiceInstance).matches
+    step_records = records_per_step(filter_text)
+    listed = instances_of(state, namespace, name, shown=shown)
+    stored = _stored(state, namespace, name)
+    unreachable = (as_heard(one) for one in stored if one.health == UNREACHABLE)
+    in_reserve = list(filter(shown.includes, unreachable))
+    if found := await in_slices(filtered(matches, listed, step_records), clock):
+        return found
+    return await in_slices(filtered(matches, in_reserve, step_records), clock)
 
 
 def services_in(
@@ -220,9 +328,24 @@ def parse_choice(text: str) -> Choice | None:
 def chosen(
     instances: list[ServiceInstance], choice: Choice | None
 ) -> list[ServiceInstance]:
+    """Return the instances that `choice` picks, the best first.
+
+    If any instance is marked, the list goes on until it has enough healthy ones. So the agent can
+    take the first `choice.number` of it with the marked instances, or without them.
+    """
     if choice is None:
         return instances
-    return nsmallest(choice.number, instances, key=choice.rank)
+    if not any(isinstance(one, MarkedInstance) for one in instances):
+        return nsmallest(choice.number, instances, key=choice.rank)
+    best: list[ServiceInstance] = []
+    lacking_count = choice.number
+    for one in sorted(instances, key=choice.rank):
+        if lacking_count == 0:
+            break
+        best.append(one)
+        if one.is_healthy:
+            lacking_count -= 1
+    return best
 
 
 def interest_in(

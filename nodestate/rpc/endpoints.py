@@ -690,7 +690,7 @@ async def delete_service(call: RpcCall) -> Message:
 
 
 async def _read_services(
-    call: RpcCall, namespace: str, interest: Interest
+    call: RpcCall, namespace: str, interest: Interest, log_index: Callable[[State], int]
 ) -> tuple[State, Message]:
     def check(asking: RpcCall) -> None:
         if not asking.identity().permissions.allows_services(namespace):
@@ -698,7 +698,7 @@ async def _read_services(
 
     await call.authenticate_reader()
     await authorize_if(call, check)
-    return await _read_for_template(call, interest, services.table_index)
+    return await _read_for_template(call, interest, log_index)
 
 
 async def get_service(call: RpcCall) -> Message:
@@ -712,13 +712,21 @@ async def get_service(call: RpcCall) -> Message:
     healthy = call.services.config.services_healthy_only
     own_id = claims.allocation_id if claims else ""
     shown = services.Shown(healthy, claims is not None, own_id=own_id)
+    if healthy:
+        unheard = services.unheard_for(call.services.view.state(), claims)
+        shown = shown._replace(unheard=unheard)
     interest = services.interest_in(
         namespace, name, choice if paging.is_whole else None, shown
     )
-    state, reply = await _read_services(call, namespace, interest)
-    found = services.instances_of(state, namespace, name, shown=shown)
+    state, reply = await _read_services(call, namespace, interest, shown.index_in)
+    if paging.filter:
+        found = await services.instances_matching(
+            state, namespace, name, paging.filter, shown, call.services.clock
+        )
+    else:
+        found = services.instances_of(state, namespace, name, shown=shown)
     page, token = await page_of(
-        call, paging, found, ServiceInstance, lambda one: one.id
+        call, replace(paging, filter=""), found, ServiceInstance, lambda one: one.id
     )
     return {**reply, "Services": services.chosen(page, choice), "NextToken": token}
 
@@ -731,7 +739,7 @@ async def list_services(call: RpcCall) -> Message:
     is_task = claims_of(call.services.view.state(), call.token()) is not None
     key_of = service_names_key if is_task else namespace_services_key
     interest = Interest(SERVICES, key_of(namespace))
-    state, reply = await _read_services(call, namespace, interest)
+    state, reply = await _read_services(call, namespace, interest, services.table_index)
     is_seen = call.identity().permissions.allows_services
     listed = services.services_in(state, namespace, is_seen, is_for_task=is_task)
     return {**reply, "Services": listed}

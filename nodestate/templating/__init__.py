@@ -19,9 +19,11 @@ Invariants:
 from nodestate.templating.limits import TemplateError
 from nodestate.templating.records import (
     Dependency,
+    Keeping,
     Rendering,
     Service,
     ServiceName,
+    Silence,
     Variable,
     VariableMetadata,
 )
@@ -31,9 +33,11 @@ from nodestate.templating.syntax import Template, parse
 __all__ = [
     "FUNCTIONS",
     "Dependency",
+    "Keeping",
     "Rendering",
     "Service",
     "ServiceName",
+    "Silence",
     "Template",
     "TemplateError",
     "Variable",

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from nodestate.templating.calls import ANY, STRING, Context, Function
 from nodestate.templating.limits import (
     DEPENDENCIES_MAX,
@@ -15,8 +17,10 @@ from nodestate.templating.limits import (
 from nodestate.templating.printing import date_of
 from nodestate.templating.records import (
     Dependency,
+    Keeping,
     Service,
     ServiceName,
+    Silence,
     Variable,
     VariableMetadata,
 )
@@ -164,6 +168,41 @@ def _tags(context: Context, tags: Sequence[str]) -> Slice:
     return Slice(TAGS, sorted(map(encoded, tags)))
 
 
+def _selected(
+    context: Context,
+    instances: Sequence[Service],
+    select: Callable[[Sequence[Service]], list[Service]],
+) -> list[Service]:
+    """Return what a query selects, once `context.keeping` has judged the silent instances.
+
+    `select` is given all instances. Those that are not kept are critical, and keep their `silence`.
+    """
+    if not any(one.silence for one in instances):
+        return select(instances)
+    context.budget.spend(2 * len(instances))
+
+    def keeping(*kept: Silence) -> list[Service]:
+        judged = []
+        for one in instances:
+            if one.silence is None:
+                judged.append(one)
+            elif one.silence in kept:
+                judged.append(replace(one, silence=None))
+            else:
+                judged.append(replace(one, status="critical"))
+        return judged
+
+    if context.keeping is Keeping.WHILE_SUSPECTED:
+        judged = keeping(Silence.SUSPECTED)
+    else:
+        judged = keeping()
+    if any(one.status in ("", "passing") for one in judged):
+        found = select(judged)
+        if found or context.keeping is Keeping.AS_IN_0_5_0:
+            return found
+    return select(keeping(*Silence))
+
+
 def _service(context: Context, *arguments: Any) -> object:
     def record(one: Service) -> Record:
         fields = {
@@ -179,13 +218,18 @@ def _service(context: Context, *arguments: Any) -> object:
         }
         return Record(_SERVICE, fields)
 
+    def select(instances: Sequence[Service]) -> list[Service]:
+        heard = [one for one in instances if one.silence is None]
+        if dependency.choose:
+            # With silent instances among the best, the servers send more than were asked for.
+            heard = heard[: arguments[0]]
+        return [
+            one for one in heard if not dependency.tag or dependency.tag in one.tags
+        ]
+
     def convert(found: Sequence[Service]) -> Slice:
         context.budget.spend(sum(2 + len(one.tags) // 32 for one in found))
-        tag = dependency.tag
-        return Slice(
-            f"[]{_SERVICE}",
-            [record(one) for one in found if not tag or tag in one.tags],
-        )
+        return Slice(f"[]{_SERVICE}", map(record, _selected(context, found, select)))
 
     if [type(one) for one in arguments[:4]] not in ([bytes], [int, bytes, bytes]):
         wanted = "a string, or an int and two strings"
@@ -239,13 +283,17 @@ def _health(context: Context, *queries: bytes) -> Slice:
     context.budget.spend(
         sum(1 + len(x.tags) + sum(map(len, x.tags)) // 256 for x in found)
     )
-    wanted = [
-        one
-        for one in found
-        if statuses & {"any", one.status}
-        and parts["dc"].lower() in ("", one.datacenter.lower())
-        and (not tag or tag in map(str.lower, one.tags))
-    ]
+
+    def select(instances: Sequence[Service]) -> list[Service]:
+        return [
+            one
+            for one in instances
+            if statuses & {"any", one.status}
+            and parts["dc"].lower() in ("", one.datacenter.lower())
+            and (not tag or tag in map(str.lower, one.tags))
+        ]
+
+    wanted = _selected(context, found, select)
     wanted.sort(key=lambda one: (one.node_name != near, one.node_name, one.id))
     return Slice(f"[]{_HEALTH}", (_health_record(context, one) for one in wanted))
 

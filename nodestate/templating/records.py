@@ -1,6 +1,7 @@
 """What a template asks for, what the caller answers, and what comes of a rendering."""
 
 from collections.abc import Mapping
+from enum import Enum, auto
 from typing import Literal
 
 import msgspec
@@ -54,6 +55,29 @@ class Variable(msgspec.Struct, frozen=True):
         return f"Variable({self.metadata!r})"
 
 
+class Silence(Enum):
+    """Why the servers do not hear the node of an instance that would be healthy."""
+
+    SUSPECTED = auto()
+    """The node is not down or disconnected yet."""
+    DOUBTED = auto()
+    """The node is disconnected, and a doubt of the network waits for it."""
+
+
+class Keeping(Enum):
+    """When a rendering takes an instance with a `Silence` for healthy.
+
+    Each way does so if the service has no healthy instance at all.
+    """
+
+    IF_EMPTY = auto()
+    """Also if a query would find nothing otherwise, as for a tag."""
+    WHILE_SUSPECTED = auto()
+    """The same, and always while the node is only suspected."""
+    AS_IN_0_5_0 = auto()
+    """In no other case."""
+
+
 class Service(msgspec.Struct, frozen=True):
     """One registered instance of a service."""
 
@@ -70,7 +94,9 @@ class Service(msgspec.Struct, frozen=True):
     node_address: str = ""
     meta: Mapping[str, str] = {}
     status: str = ""
-    """As in Consul: "passing", "warning" or "critical"."""
+    """As in Consul: "passing", "warning" or "critical"; empty if the template cannot ask."""
+    silence: Silence | None = None
+    """If there is one, `status` is what the instance had when its node was last heard."""
 
 
 class ServiceName(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ from nodestate.templating.limits import (
 )
 from nodestate.templating.objects import METHODS, OBJECT_FUNCTIONS, sorted_pairs
 from nodestate.templating.printing import shown
-from nodestate.templating.records import Dependency, Rendering
+from nodestate.templating.records import Dependency, Keeping, Rendering
 from nodestate.templating.sprig import SPRIG
 from nodestate.templating.syntax import (
     Body,
@@ -52,6 +52,7 @@ def render(
     environment: Mapping[str, str],
     known: Mapping[Dependency, object],
     is_missing_key_an_error: bool = False,
+    keeping: Keeping = Keeping.IF_EMPTY,
 ) -> Rendering:
     """Make one pass, or raise `TemplateError`.
 
@@ -61,7 +62,9 @@ def render(
     check_calls(template, FUNCTIONS)
     missing_key: _MissingKey = "error" if is_missing_key_an_error else "zero"
     renderer = _Renderer(template, environment, known, missing_key, Budget())
-    context, text = renderer.context, renderer.run(None)
+    context = renderer.context
+    context.keeping = keeping
+    text = renderer.run(None)
     missing = frozenset(context.missing)
     return Rendering("" if missing else decoded(text), frozenset(context.used), missing)
 

@@ -423,3 +423,19 @@ def test_bad_requests_change_no_answer_and_are_not_logged(caplog):
         assert not [one for one in caplog.records if one.exc_info]
 
     holds()
+
+
+async def test_an_answer_that_would_be_empty_keeps_unreachable_instances(node):
+    far = instance("far", datacenter="dc2", tags=("primary",), health="unreachable")
+    node.offer(far, instance("near"))
+    wanted = {
+        "passing": ("near", PASSING),
+        "passing&tag=primary": ("far", PASSING),
+        "passing&dc=dc2": ("far", PASSING),
+        "tag=primary&filter=Checks.Status+==+passing": ("far", PASSING),
+        "tag=primary": ("far", CRITICAL),
+    }
+
+    for query, answer in wanted.items():
+        (one,) = await node.json(f"{WEB}?{query}")
+        assert (one["Service"]["ID"], one["Checks"][0]["Status"]) == answer

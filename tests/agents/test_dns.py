@@ -157,6 +157,28 @@ async def test_addresses_are_cut_silently_for_haproxys_default_size(node, kind):
     assert (flags.TC in answer.flags) is (kind == "SRV")
 
 
+@pytest.mark.parametrize(
+    ("asked", "last_bytes"),
+    [
+        ("db.service.consul", [2]),
+        ("primary.db.service.consul", [1]),
+        ("db.service.far.consul", [1]),
+        ("ill.db.service.consul", []),
+    ],
+)
+def test_an_answer_that_would_be_empty_keeps_unreachable_instances(asked, last_bytes):
+    instances = [
+        instance("10.0.0.1", datacenter="far", tags=("primary",), health="unreachable"),
+        instance("10.0.0.2"),
+        instance("10.0.0.3", tags=("ill",), health=CRITICAL),
+    ]
+    question = zone.read_question(message.make_query(asked, "A").to_wire()[2:])
+
+    _, records = zone.look_up(question, instances)
+
+    assert [one.wire[-1] for one in records] == last_bytes
+
+
 def test_an_answer_fits_one_datagram_whatever_the_asker_says():
     query = message.make_query("many.service.consul", "A", payload=65_535)
     question = zone.read_question(query.to_wire()[2:])

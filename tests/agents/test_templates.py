@@ -62,7 +62,7 @@ class Server(FakeClient):
         return TaskTokens(tokens={"web": "task2.web"})
 
     async def read_as_task(self, token, path, parameters, query):
-        assert (token, parameters) == ("task2.web", {"namespace": "default"})
+        assert (token, parameters["namespace"]) == ("task2.web", "default")
         self.reads.append(query)
         if query.index >= self.index and not self.read_error:
             await self.changed.wait()

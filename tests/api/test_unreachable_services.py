@@ -1,16 +1,19 @@
-"""Unreachable instances leave the healthy answers, unless the service has no others."""
+"""Unreachable instances leave the healthy answers, unless the answer would be empty."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from nodestate.acl.tasks import Claims
 from nodestate.calls import services as registry
 from nodestate.fsm.state import State
-from nodestate.model.command import SuspectNodes
+from nodestate.model.command import MissHeartbeats, SuspectNodes
 from tests.api.test_service_health import look_up, offer, watch
-from tests.build import new_state
+from tests.api.working import run_job
+from tests.build import group_body, new_state
 from tests.fsm.work import instance
 
 
@@ -107,3 +110,132 @@ async def test_a_node_that_looks_a_service_up_gets_the_kept_instances_as_healthy
     for answer in answers:
         (one,) = answer.json["Names"]["default.http"]["Instances"]
         assert one["Health"] == "passing"
+
+
+async def with_suspected_primary(api, *templates, **task):
+    """Suspect a node whose instance has port 0. Port 1 stands for an instance that is heard."""
+    (app,) = group_body()["Tasks"]
+    tasks = [app | {"Templates": list(templates)} | task]
+    await run_job(api, TaskGroups=[group_body(Tasks=tasks)])
+    await offer(api, 0, Tags=["primary"])
+    suspect(api)
+    state = api.replica.state()
+    (primary,) = state.services.values()
+    heard = replace(
+        primary, id="~", alloc_id="other", port=1, tags=(), health="passing"
+    )
+    state.put(State.services, heard)
+    return Claims("default", "web", "grp", "app", primary.alloc_id)
+
+
+def doubt(api):
+    keys = tuple(api.replica.state().nodes)
+    api.replica.apply(
+        MissHeartbeats(at_ns=2, keys=keys, seed=b"s" * 16, doubt_ns=10**12)
+    )
+
+
+@pytest.mark.parametrize(
+    ("query", "ports"),
+    [
+        ("healthy&filter=primary+in+Tags", [0]),
+        ("healthy&filter=primary+in+Tags&per_page=1&choose=1|a", [0]),
+        ("filter=primary+in+Tags+and+Health+==+passing", [0]),
+        ("healthy&filter=Port+!=+5", [1]),
+        ("healthy&filter=Port+==+5", []),
+        ("filter=Health+==+unreachable", [0]),
+    ],
+)
+async def test_a_filter_that_would_find_nothing_keeps_unreachable_instances(
+    api, query, ports
+):
+    await with_suspected_primary(api)
+
+    assert (await api.get(f"/v1/service/http?{query}")).each("Port") == ports
+
+
+READER = {"DestPath": "a", "EmbeddedTmpl": '{{ nomadService "http" }}'}
+
+
+@pytest.mark.parametrize(
+    ("template", "task", "query", "ports"),
+    [
+        (READER, {}, "", [0, 1]),
+        ({"DestPath": "a", "SourcePath": "local/b"}, {}, "", [0, 1]),
+        (READER | {"ChangeMode": "noop"}, {}, "", [1]),
+        (READER | {"EmbeddedTmpl": "{{ nomadServices }}"}, {}, "", [1]),
+        (READER, {"Identity": {"Env": True}}, "", [1]),
+        (READER, {"Identity": {"File": True}}, "", [1]),
+        (READER, {}, "healthy=true", [1]),
+    ],
+)
+async def test_an_older_agent_gets_suspected_instances_if_its_task_would_restart(
+    make_api, template, task, query, ports
+):
+    api = await make_api(services_healthy_only=True)
+    claims = await with_suspected_primary(api, template, **task)
+
+    with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
+        found = await api.get(f"/v1/service/http?{query}")
+
+    assert found.each("Port") == ports
+
+
+@pytest.mark.parametrize(
+    ("query", "before", "after"),
+    [
+        ("", [(0, None), (1, None)], [(1, None)]),
+        ("unheard=true", [(0, "suspected"), (1, None)], [(0, "doubted"), (1, None)]),
+    ],
+)
+async def test_a_template_learns_at_once_that_a_suspected_node_is_disconnected(
+    make_api, query, before, after
+):
+    def marks(answer):
+        return [(one["Port"], one.get("Unheard")) for one in answer.json]
+
+    api = await make_api(services_healthy_only=True)
+    claims = await with_suspected_primary(api, READER)
+    path = f"/v1/service/http?{query}"
+
+    with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
+        first = await api.get(path)
+        async with asyncio.timeout(10):
+            second = await api.read_during(
+                f"{path}&index={first.index}", lambda: doubt(api)
+            )
+
+    assert (marks(first), marks(second)) == (before, after)
+
+
+async def test_a_lookup_learns_at_once_that_a_suspected_node_is_disconnected(api):
+    await offer(api, 0)
+    suspect(api)
+    waiting = await watch(api, "default.http")
+
+    doubt(api)
+
+    async with asyncio.timeout(10):
+        (one,) = (await waiting).json["Names"]["default.http"]["Instances"]
+    assert (one["Health"], one["Unheard"]) == ("passing", "doubted")
+
+
+async def test_marked_instances_do_not_count_towards_a_choice(api):
+    await with_suspected_primary(api)
+
+    answers = [
+        (await api.get(f"/v1/service/http?healthy&unheard=true&choose=1|{key}")).each(
+            "Port"
+        )
+        for key in "abcdefghijklmnop"
+    ]
+
+    assert set(map(tuple, answers)) == {(1,), (0, 1)}
+
+
+async def test_a_list_of_all_instances_has_no_marks(api):
+    await with_suspected_primary(api)
+
+    found = await api.get("/v1/service/http?unheard=true")
+
+    assert [one.get("Unheard") for one in found.json] == [None, None]

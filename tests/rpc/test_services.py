@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.calls.cutting import SERVICE_DROPPED
 from nodestate.errors import RpcError
@@ -10,7 +11,7 @@ from nodestate.fsm.state import State
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import OTHER_ID
 from tests.api.guarding import OTHER_SECRET, guard
-from tests.build import instance_body
+from tests.build import group_body, instance_body
 from tests.fsm.work import instance
 from tests.rpc.test_task_tokens import token_of
 
@@ -167,6 +168,33 @@ async def test_the_setting_hides_unhealthy_instances_from_a_template(serve):
     got = await agent.call(GET, AuthToken=token, ServiceName="http")
 
     assert [one["AllocID"] for one in got["Services"]] == ["passing"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "asked", "ids"),
+    [
+        ("restart", {}, ["heard", "own"]),
+        ("noop", {}, ["heard"]),
+        ("noop", {"Filter": "primary in Tags"}, ["own"]),
+    ],
+)
+async def test_a_suspected_instance_stays_for_a_restart_or_an_empty_answer(
+    serve, mode, asked, ids
+):
+    served = await serve(services_healthy_only=True)
+    agent = await served.join()
+    text = '{{ nomadService "http" }}'
+    (task,) = group_body()["Tasks"]
+    task["Templates"] = [{"DestPath": "a", "EmbeddedTmpl": text, "ChangeMode": mode}]
+    id_ = await served.place(TaskGroups=[group_body(Tasks=[task])])
+    token = await token_of(agent, id_)
+    own = replace(instance(id_, health="unreachable"), id="own", tags=("primary",))
+    for one in own, replace(instance("other"), id="heard"):
+        served.api.replica.state().put(State.services, one)
+
+    got = await agent.call(GET, AuthToken=token, ServiceName="http", **asked)
+
+    assert [one["ID"] for one in got["Services"]] == ids
 
 
 async def test_a_template_gets_no_withheld_instance_but_its_own(serve):

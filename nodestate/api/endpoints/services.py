@@ -63,7 +63,6 @@ from nodestate.calls.permissions import (
 )
 from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.waiting import wait_for_news
-from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
     allocation_services_key,
@@ -77,8 +76,6 @@ from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import parse_bool
 from nodestate.model.versions import SERVICES_VERSION
-from nodestate.planning.steps import filtered
-from nodestate.query.filters import records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
     NAMES_MAX,
@@ -152,29 +149,39 @@ async def read_service(call: HttpCall) -> Reply:
     claims = claims_of(backend.view.state(), call.token())
     is_all = parse_bool(query.get("healthy", "")) is False
     shown = registry.Shown(healthy, claims is not None, with_withheld=is_all)
+    wants_marks = call.lenient_flag("unheard")
+    if healthy and wants_marks:
+        shown = shown._replace(unheard=registry.Unheard.MARKED)
+    elif healthy and "healthy" not in query:  # no template names that parameter
+        unheard = registry.unheard_for(backend.view.state(), claims)
+        shown = shown._replace(unheard=unheard)
     if options.index:
         is_whole = wanted is None and not per_page and not first_id
         interest = registry.interest_in(
             namespace, name, choice if is_whole else None, shown
         )
-        await wait_for_news(call, options, interest, registry.table_index)
+        await wait_for_news(call, options, interest, shown.index_in)
     # Only if it matters: all other tasks share one answer.
     if claims and registry.has_withheld(backend.view.state(), claims.allocation_id):
         shown = shown._replace(own_id=claims.allocation_id)
 
     def index() -> int:
-        return call.index_of(registry.table_index(backend.view.state()))
+        return call.index_of(shown.index_in(backend.view.state()))
 
     async def make() -> tuple[bytes, Body]:
         headers = index_line(index())
-        count = per_page + 1 if per_page and wanted is None else 0
         state = backend.view.state()
-        found = registry.instances_of(
-            state, namespace, name, first_id, count, shown=shown
-        )
-        if wanted is not None:
-            work = filtered(wanted.matches, found, records_per_step(query["filter"]))
-            found = await in_slices(work, backend.clock)
+        if wanted is None:
+            count = per_page + 1 if per_page else 0
+            found = registry.instances_of(
+                state, namespace, name, first_id, count, shown=shown
+            )
+        else:
+            # Of the whole service, or a last page that is empty would get unreachable instances.
+            matching = await registry.instances_matching(
+                state, namespace, name, query["filter"], shown, backend.clock
+            )
+            found = [one for one in matching if one.id >= first_id]
         if 0 < per_page < len(found):
             headers += next_page_line(f"{namespace}.{found[per_page].id}")
             del found[per_page:]
@@ -287,6 +294,10 @@ _READ_SERVICE: Final = read_of(
     flag(
         "healthy",
         "Only healthy instances, or all; else as `services_healthy_only` says.",
+    ),
+    flag(
+        "unheard",
+        "For agents: add the unreachable instances to the healthy ones, each with `Unheard`.",
     ),
     *(one for one in LISTING if one.name in {"per_page", "next_token"}),
     Parameter(

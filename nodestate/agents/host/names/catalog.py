@@ -13,6 +13,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 import structlog
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.agents.host.machine import Store
@@ -24,7 +25,14 @@ from nodestate.clock import Backoff, Clock
 from nodestate.errors import NodestateError, UnreachableError
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.job import DEFAULT_NAMESPACE
-from nodestate.model.service import CRITICAL, DISCONNECTED, PENDING, STOPPING, WARNING
+from nodestate.model.service import (
+    CRITICAL,
+    DISCONNECTED,
+    PENDING,
+    STOPPING,
+    WARNING,
+    as_heard,
+)
 from nodestate.wire.services import (
     NAMES_MAX,
     FoundInstance,
@@ -214,8 +222,9 @@ class Catalog:
 
     def _as_seen(self, one: FoundInstance, served_ids: set[str]) -> FoundInstance:
         may_follow = self._sparing.spares(one.modify_index)
-        if one.health == UNREACHABLE and may_follow and one.id in served_ids:
-            one = replace(one, health=one.check_status)
+        is_unheard = one.unheard or one.health == UNREACHABLE
+        if is_unheard and may_follow and one.id in served_ids:
+            one = replace(as_heard(one), unheard=UNSET)
         own = self._own.get(one.alloc_id)
         status = PENDING if own is None else own.get(one.id, STOPPING)
         if status == PENDING:
@@ -223,7 +232,7 @@ class Catalog:
         is_cut_off = one.health == DISCONNECTED and status not in _WITHDRAWN
         if status == PENDING or one.health == STOPPING or is_cut_off or one.withheld:
             return one
-        return replace(one, health=status)
+        return replace(one, health=status, unheard=UNSET)
 
     def _wake_readers(self) -> None:
         self._changed.set()

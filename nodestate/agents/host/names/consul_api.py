@@ -19,7 +19,7 @@ from nodestate.agents.host.names.catalog import RENEW_S, Catalog, Known
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError, RequestError, UnreachableError
 from nodestate.model.node import Record
-from nodestate.model.service import CRITICAL, PASSING, STOPPING, WARNING
+from nodestate.model.service import CRITICAL, PASSING, STOPPING, WARNING, selected
 from nodestate.model.text import parse_bool, parse_duration_ns
 from nodestate.query.filters import compile_filter
 from nodestate.wire.services import NAMES_MAX, FoundInstance
@@ -190,7 +190,7 @@ class _Question:
         self.filter = compile_filter(text, record) if text else None
 
     def body(self, instances: Sequence[FoundInstance]) -> object:
-        wanted = filter(self._wants, instances)
+        wanted = selected(instances, self._wants)
         if self.route != SERVICES:
             return [_record(self.route, one) for one in wanted]
         tags: dict[str, set[str]] = {}

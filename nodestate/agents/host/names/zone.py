@@ -5,7 +5,7 @@ dnspython is slow, so what it has read and written is cached; an answer joins su
 
 import re
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from ipaddress import ip_address
@@ -15,6 +15,7 @@ from dns import flags, message, name, rcode, rdata, rdataclass
 from dns.exception import DNSException
 from dns.rdatatype import AAAA, ANY, AXFR, CNAME, IXFR, OPT, SOA, SRV, A, RdataType
 
+from nodestate.model.service import selected
 from nodestate.wire.services import FoundInstance
 
 CACHED_MAX: Final = 4096
@@ -127,15 +128,20 @@ def _record_of(kind: int, address: str, port: int, datacenter: str) -> Record | 
     return Record(record(SRV, f"1 1 {port} {target}"), record(family, str(ip), target))
 
 
-def look_up(question: Question, instances: Iterable[FoundInstance]) -> Found:
+def look_up(question: Question, instances: Sequence[FoundInstance]) -> Found:
     """Return the code and the records; aliases only if there is no address."""
     kind, tag = question.type, question.tag
+
+    def is_wanted(one: FoundInstance) -> bool:
+        return (
+            one.is_healthy
+            and question.datacenter in ("", one.datacenter.lower())
+            and (not tag or tag in map(str.lower, one.tags))
+        )
+
     found = dict.fromkeys(
         _record_of(kind, one.address or one.node_address, one.port, one.datacenter)
-        for one in instances
-        if one.is_healthy
-        and question.datacenter in ("", one.datacenter.lower())
-        and (not tag or tag in map(str.lower, one.tags))
+        for one in selected(instances, is_wanted)
     )
     records = [*question.records, *filter(None, found)]
     code = rcode.NOERROR if found else question.code

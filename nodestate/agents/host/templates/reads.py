@@ -1,13 +1,14 @@
 """What templates ask the servers for: a task's token, and with it variables and services."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.agents.host.names.catalog import Catalog
+from nodestate.agents.host.names.catalog import RENEW_S, Catalog
+from nodestate.agents.host.names.sparing import FOLLOW_S
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink
 from nodestate.agents.servers import Servers
@@ -15,22 +16,31 @@ from nodestate.client import Query
 from nodestate.client.connections import CONNECTIONS_MAX
 from nodestate.client.messages import Reply, path_of
 from nodestate.client.reads import written_out
+from nodestate.clock import Clock
 from nodestate.errors import NodestateError, ResponseError, is_temporary
+from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import (
     CRITICAL,
     PASSING,
     STOPPING,
     WARNING,
-    ServiceInstance,
+    as_heard,
 )
 from nodestate.templating import (
     Dependency,
     Service,
     ServiceName,
+    Silence,
     Variable,
     VariableMetadata,
 )
-from nodestate.wire.services import FoundInstance, NamespaceServices
+from nodestate.wire.services import (
+    DOUBTED,
+    SUSPECTED,
+    FoundInstance,
+    MarkedInstance,
+    NamespaceServices,
+)
 from nodestate.wire.variables import (
     UNDECRYPTABLE,
     WITHOUT_KEY,
@@ -56,11 +66,54 @@ class UnreadableError(NodestateError):
     """A sound server cannot decrypt one variable: no cause to back off from that server."""
 
 
+class _Followers:
+    """Puts off the end of a suspicion for one reader, for `FOLLOW_S` after the node's own cut.
+
+    After a cut of all nodes, the first node that is back finds the others disconnected. Its
+    tasks would restart without their instances, and restart again when those nodes follow.
+    """
+
+    def __init__(self, servers: Servers[HttpLink], clock: Clock) -> None:
+        self._views = servers.views
+        self._clock = clock
+        self._dropped_ids: set[str] = set()
+        """The instances that the reader was told are doubted. A later cut brings none back."""
+        self.are_awaited = False
+        """Whether the last result of `spared` holds only until the time is over."""
+
+    def spared(self, instances: Sequence[Service]) -> tuple[Service, ...]:
+        """Return the instances. While there is time, newly doubted ones are only suspected."""
+        doubted_ids = {one.id for one in instances if one.silence is Silence.DOUBTED}
+        awaited_ids = doubted_ids - self._dropped_ids if self._left_s() > 0 else set()
+        self._dropped_ids = doubted_ids - awaited_ids
+        self.are_awaited = bool(awaited_ids)
+        return tuple(
+            replace(one, silence=Silence.SUSPECTED) if one.id in awaited_ids else one
+            for one in instances
+        )
+
+    def wait_s(self, usual_s: float) -> float:
+        """Return how long the reader may wait for news, before it has to call `spared` again."""
+        if not self.are_awaited:
+            return usual_s
+        return min(usual_s, max(self._left_s(), PAUSE_S))
+
+    def _left_s(self) -> float:
+        now_s = self._clock.monotonic_s()
+        backs_s = (
+            one.back_s if one.has_home else now_s for one in self._views.values()
+        )
+        return max((back_s + FOLLOW_S - now_s for back_s in backs_s), default=0.0)
+
+
 class TemplateReads:
     """The reads of all tasks of an agent. Their failures cause no back-off for heartbeats."""
 
-    def __init__(self, servers: Servers[HttpLink], node: Identity) -> None:
+    def __init__(
+        self, servers: Servers[HttpLink], node: Identity, clock: Clock
+    ) -> None:
         self._servers = servers.apart()
+        self._clock = clock
         self._node = node
         self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._blocking = asyncio.Semaphore(BLOCKING_MAX)
@@ -89,14 +142,17 @@ class TemplateReads:
         """Yield a value as `render` takes it, or a `NodestateError`, after each read."""
         assert token, "without one, the read would be made with the agent's own token"
         index, pause_s = 0, PAUSE_S
+        followers = _Followers(self._servers, self._clock)
+        value: object
         while True:
             try:
-                reply = await self._read(token, namespace, dependency, index)
+                wait_s = followers.wait_s(WATCH_S)
+                reply = await self._read(token, namespace, dependency, index, wait_s)
                 if reply.index() < index:
                     # Either this server lags or a snapshot was restored. Tasks would be
                     # restarted for it, so the leader has to say which.
-                    reply = await self._read(token, namespace, dependency, 0)
-                value = _value_in(reply, dependency)
+                    reply = await self._read(token, namespace, dependency, 0, wait_s)
+                value = _value_in(reply, dependency, followers)
             except NodestateError as error:
                 value, index, pause_s = error, 0, min(pause_s * 2, REFUSED_S_MAX)
             else:
@@ -113,6 +169,7 @@ class TemplateReads:
             await catalog.until_changed()
         # Not `default` unasked: staging would find production's database while its own is down.
         namespaces, index = sorted({namespace, *catalog.named_namespaces}), 0
+        followers = _Followers(self._servers, self._clock)
         while True:
             try:
                 if dependency.kind == "catalog":
@@ -122,17 +179,23 @@ class TemplateReads:
                     yield tuple(ServiceName(name, tags[name]) for name in tags)
                 else:
                     known = await catalog.instances(dependency.name, namespaces)
-                    if known.index != index:
+                    if known.index != index or followers.are_awaited:
                         index, found = known
                         seen = [x for x in found if x.namespace == namespace] or found
-                        yield [_with_status(x) for x in seen if x.health != STOPPING]
+                        listed = [_with_status(x) for x in seen if x.health != STOPPING]
+                        yield followers.spared(listed)
             except NodestateError as error:
                 yield error
-            await catalog.until_changed()
+            await catalog.until_changed(followers.wait_s(RENEW_S))
             await self._servers.pause(PAUSE_S)
 
     async def _read(
-        self, token: str, namespace: str, dependency: Dependency, index: int
+        self,
+        token: str,
+        namespace: str,
+        dependency: Dependency,
+        index: int,
+        wait_s: float,
     ) -> Reply:
         """Wait for a change after `index`; without one, read what the leader has."""
         path, parameters = _request_for(dependency, namespace)
@@ -151,7 +214,7 @@ class TemplateReads:
             after, index = index, 0
             if after and not self._blocking.locked():
                 async with self._blocking:
-                    return await read(link, Query(index=after, wait_s=WATCH_S))
+                    return await read(link, Query(index=after, wait_s=wait_s))
             if after:
                 await self._servers.pause(POLL_S)
             async with self._reading:
@@ -176,12 +239,13 @@ def _request_for(dependency: Dependency, namespace: str) -> tuple[str, dict[str,
         case "variables":
             return path_of("vars"), parameters | written_out(prefix=dependency.name)
         case "service":
-            return path_of("service", dependency.name), parameters
+            # One read serves all templates of the task, whether they keep such instances or not.
+            return path_of("service", dependency.name), parameters | {"unheard": "true"}
         case _:
             return path_of("services"), parameters
 
 
-def _value_in(reply: Reply, dependency: Dependency) -> object:
+def _value_in(reply: Reply, dependency: Dependency, followers: _Followers) -> object:
     if reply.status == HTTPStatus.NOT_FOUND:
         # A 404 without an index is a proxy's, and says nothing about the variable.
         if dependency.kind == "variable" and reply.index():
@@ -194,12 +258,13 @@ def _value_in(reply: Reply, dependency: Dependency) -> object:
         case "variables":
             return tuple(map(_metadata, reply.decoded(list[VariableStub])))
         case "service":
-            return tuple(map(_service, reply.decoded(list[ServiceInstance])))
+            listed = reply.decoded(list[MarkedInstance])
+            return followers.spared([_service(one) for one in listed])
         case _:
             return tuple(
                 ServiceName(one.service_name, one.tags)
-                for listed in reply.decoded(list[NamespaceServices])
-                for one in listed.services
+                for namespace in reply.decoded(list[NamespaceServices])
+                for one in namespace.services
             )
 
 
@@ -214,7 +279,10 @@ def _metadata(stub: VariableStub) -> VariableMetadata:
     )
 
 
-def _service(one: ServiceInstance) -> Service:
+def _service(one: MarkedInstance) -> Service:
+    silence = None
+    if one.unheard:
+        silence = Silence.DOUBTED if one.unheard == DOUBTED else Silence.SUSPECTED
     return Service(
         id=one.id,
         name=one.service_name,
@@ -225,10 +293,16 @@ def _service(one: ServiceInstance) -> Service:
         tags=one.tags,
         job_id=one.job_id,
         alloc_id=one.alloc_id,
+        # A task is shown its own withheld instance, which must displace no silent one.
+        status=CRITICAL if one.withheld else "",
+        silence=silence,
     )
 
 
 def _with_status(one: FoundInstance) -> Service:
+    if one.health == UNREACHABLE:
+        # Servers of 0.5.0 send no mark. To take a doubt for a suspicion restarts nothing.
+        one = replace(as_heard(one), unheard=one.unheard or SUSPECTED)
     failure = WARNING if one.health == WARNING else CRITICAL
     return replace(
         _service(one),

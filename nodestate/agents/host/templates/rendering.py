@@ -5,6 +5,9 @@ keeps its last rendering: one bad variable must not stop every instance of a job
 A record says what the task has been told, so that the next agent neither repeats a restart
 nor misses one, and can start the task while no server answers. The record is in memory if the
 task's secrets are, so a task that has lost those waits for a new rendering, unless `once`.
+
+A template that restarts its task keeps an instance whose node is only suspected. Otherwise one
+short silence of one node would restart every task that lists the service, and restart it twice.
 """
 
 import asyncio
@@ -55,7 +58,7 @@ from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.jobspec.blocks import Template, templates_of
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.job import Identity as IdentityBlock, Task
-from nodestate.templating import Dependency, Rendering, TemplateError
+from nodestate.templating import Dependency, Keeping, Rendering, Service, TemplateError
 from nodestate.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
 
 RENDERINGS_AT_ONCE_MAX: Final = 2
@@ -90,7 +93,7 @@ class Renderer:
         clock: Clock,
         ids: IdSource,
     ) -> None:
-        self.reads = TemplateReads(servers, node)
+        self.reads = TemplateReads(servers, node, clock)
         self.catalog = catalog
         self.threads = asyncio.Semaphore(RENDERINGS_AT_ONCE_MAX)
         self.clock = clock
@@ -128,6 +131,8 @@ class _File:
     fault: str = ""
     due_s: float | None = 0.0
     latest_s: float | None = None
+    inherited_digest: str = ""
+    """Of what an earlier agent gave the task, for as long as `rendered` has to allow for that."""
 
     def parse(self) -> templating.Template:
         block, text = self.block, self.block.embedded_tmpl
@@ -135,6 +140,34 @@ class _File:
             text = self.source.read(TEMPLATE_BYTES_MAX).decode(errors="surrogateescape")
         left, right = block.left_delim or "{{", block.right_delim or "}}"
         return templating.parse(text, left=left, right=right)
+
+    def rendered(
+        self, environment: Mapping[str, str], known: Mapping[Dependency, object]
+    ) -> Rendering:
+        """Make one pass, with the instances of silent nodes that this template keeps."""
+        assert self.parsed is not None
+        render = partial(
+            templating.render,
+            self.parsed,
+            environment=environment,
+            known=known,
+            is_missing_key_an_error=self.block.err_missing_key,
+        )
+        if not self.block.restarts_task:
+            return render(keeping=Keeping.IF_EMPTY)
+        # An agent of 0.5.0 kept fewer instances. Its upgrade must not restart the task to put
+        # them back, so its way holds for as long as that gives what the task has.
+        if self.inherited_digest:
+            with suppress(TemplateError):
+                earlier = render(keeping=Keeping.AS_IN_0_5_0)
+                if earlier.missing - known.keys():
+                    return earlier  # too soon to tell
+                is_same = sha256(earlier.content).hexdigest() == self.inherited_digest
+                has_silence = any(_has_silence(known[one]) for one in earlier.used)
+                if is_same and has_silence and not earlier.missing:
+                    return earlier
+            self.inherited_digest = ""
+        return render(keeping=Keeping.WHILE_SUSPECTED)
 
     def keep_earlier(self) -> None:
         """Take what an earlier agent has rendered as the rendering, if the file is there."""
@@ -155,6 +188,13 @@ class _File:
     def end_wait(self) -> None:
         """Let the next change begin a new wait, with its own `wait.max`."""
         self.due_s = self.latest_s = None
+
+
+def _has_silence(value: object) -> bool:
+    """Say whether the value of a dependency has an instance whose node is not heard."""
+    if not isinstance(value, tuple):
+        return False
+    return any(isinstance(one, Service) and one.silence for one in value)
 
 
 def needs_rendering(task: Task) -> bool:
@@ -362,6 +402,7 @@ class TaskTemplates:
                 raise TemplateFileError(f'unknown signal "{block.change_signal}"')
             access = _access(block, owner, is_command=destination.name in commands)
             file = _File(block, source, destination, access)
+            file.inherited_digest = self._record.told.get(destination.name, "")
             # Of two for one destination the last counts; `env` of either reads that file.
             if (earlier := files.pop(destination.name, None)) and earlier.block.envvars:
                 file.block = replace(block, envvars=True)
@@ -404,16 +445,10 @@ class TaskTemplates:
 
     async def _render(self, file: _File) -> None:
         known = dict(self._known)
-        render = partial(
-            templating.render,
-            environment=self._variables,
-            known=known,
-            is_missing_key_an_error=file.block.err_missing_key,
-        )
         try:
             if file.parsed is None:
                 file.parsed = await self._in_thread(file.parse)
-            rendering: Rendering = await self._in_thread(render, file.parsed)
+            rendering = await self._in_thread(file.rendered, self._variables, known)
             self._note_used(file, rendering)
             if any(known.get(x) is not self._known.get(x) for x in file.used) or any(
                 one in self._known and one not in known for one in file.used

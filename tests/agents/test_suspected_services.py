@@ -1,0 +1,255 @@
+"""What templates do about instances whose node the servers do not hear, in virtual time."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from nodestate.agents.host.folders import LocalFolders
+from nodestate.agents.host.names.sparing import FOLLOW_S
+from nodestate.client.messages import Reply
+from nodestate.wire.nodes import TaskTokens
+from nodestate.wire.services import NamesFound
+from tests.agents.assigned import ALLOCATION_ID
+from tests.agents.cluster import FakeClient
+from tests.agents.virtual import task, virtual
+from tests.waiting import soon
+
+HEALTHS = {
+    "heard": {"Health": "passing"},
+    "failing": {"Health": "critical"},
+    "suspected": {"Health": "unreachable", "Unheard": "suspected"},
+    "doubted": {"Health": "unreachable", "Unheard": "doubted"},
+    "suspected by 0.5.0": {"Health": "unreachable"},
+}
+PORTS = "{{ range %s }}{{ .Port }}{{ end }}"
+CONSULS = PORTS % 'service "db"'
+NOMADS = PORTS % 'nomadService "db"'
+PRIMARIES = [PORTS % f'{one} "primary.db"' for one in ("service", "nomadService")]
+both_functions = pytest.mark.parametrize("text", [CONSULS, NOMADS])
+
+
+class Registry(FakeClient):
+    """Offers the service `db`. Ports count from 1, and the first instance is the primary."""
+
+    def __init__(self, node, path, *states):
+        super().__init__(node.cluster)
+        self.node = node
+        self.path = path
+        self.offer(*states)
+        node.client = self
+        self.restart_agent()
+
+    def restart_agent(self):
+        self.node.start(folders=LocalFolders(self.path))
+
+    def offer(self, *states):
+        self.instances = [
+            {
+                "ID": str(port),
+                "Port": port,
+                "Datacenter": f"dc{port}",
+                "Tags": ["primary"] if port == 1 else [],
+                "CheckStatus": "passing",
+                **HEALTHS[state],
+            }
+            for port, state in enumerate(states, start=1)
+            if state != "gone"
+        ]
+        self.cluster.change()
+
+    async def task_tokens(self, node_id, secret_id, allocation_id):
+        return TaskTokens(tokens={"web": "task2.web"})
+
+    async def _wait(self, index, wait_s):
+        self._ask()
+        if index:
+            await self.cluster.wait_past(index, wait_s)
+        self._ask()
+
+    async def look_up_services(self, node_id, secret_id, names, wait_s):
+        await self._wait(min(names.values()), wait_s)
+        found = {name: {"Instances": self.instances} for name in names}
+        return msgspec.convert(
+            {"Index": self.cluster.index, "Names": found}, NamesFound
+        )
+
+    async def read_as_task(self, token, path, parameters, query):
+        await self._wait(query.index, query.wait_s)
+        listed = [
+            one
+            for one in self.instances
+            if one["Health"] == "passing"
+            or ("Unheard" in one and parameters.get("unheard") == "true")
+        ]
+        headers = {"X-Nomad-Index": str(self.cluster.index)}
+        return Reply(200, headers, msgspec.json.encode(listed))
+
+    async def run(self, *blocks, kind="service"):
+        self.node.add(kind, task(Templates=list(blocks)))
+        await soon(lambda: self.node.machine.runs)
+
+    async def starts(self):
+        """Let changes take effect, and return the variable `WORD` at each start of the task."""
+        await asyncio.sleep(3)
+        return [one.launch["environment"].get("WORD") for one in self.node.machine.runs]
+
+    async def holds(self, text):
+        file = self.path / ALLOCATION_ID / "web/local/file"
+        async with asyncio.timeout(3):
+            await soon(lambda: file.read_text() == text)
+
+
+def restarting(text):
+    fields = {"DestPath": "local/env", "Envvars": True, "Splay": 0}
+    return {"EmbeddedTmpl": f"WORD={text}", **fields}
+
+
+def quiet(text, **fields):
+    plain = {"DestPath": "local/file", "ChangeMode": "noop", "Splay": 0}
+    return {"EmbeddedTmpl": text, **plain, **fields}
+
+
+@pytest.mark.parametrize(
+    ("text", "word"),
+    [
+        (CONSULS, "12"),
+        (NOMADS, "12"),
+        (PORTS % 'nomadService 1 "key" "db"', "1"),
+        ('{{ range service "db|any" }}{{ .Status }}{{ end }}', "passingpassing"),
+        (PORTS % 'service "db" "critical"', ""),
+    ],
+)
+@virtual
+async def test_a_suspicion_restarts_no_task(node, tmp_path, text, word):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(text), kind="batch")
+
+    for state in "suspected", "heard":
+        registry.offer(state, "heard")
+        assert await registry.starts() == [word]
+
+
+@virtual
+async def test_a_suspicion_of_older_servers_restarts_no_reader_of_the_catalog(
+    node, tmp_path
+):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(CONSULS))
+
+    registry.offer("suspected by 0.5.0", "heard")
+
+    assert await registry.starts() == ["12"]
+
+
+@both_functions
+@pytest.mark.parametrize("end", ["gone", "doubted"])
+@virtual
+async def test_a_task_restarts_once_the_node_is_down_or_disconnected(
+    node, tmp_path, text, end
+):
+    registry = Registry(node, tmp_path, "suspected", "heard")
+    await registry.run(restarting(text))
+
+    registry.offer(end, "heard")
+
+    await soon(lambda: len(node.machine.runs) > 1)
+    assert await registry.starts() == ["12", "2"]
+
+
+@pytest.mark.parametrize(
+    ("text", "fields", "before", "after"),
+    [
+        (CONSULS, {}, "12", "2"),
+        (NOMADS, {"ChangeMode": "signal", "ChangeSignal": "SIGCONT"}, "12", "2"),
+        (PORTS % 'nomadService 1 "key" "db"', {}, "1", "2"),
+    ],
+)
+@virtual
+async def test_another_template_of_the_task_drops_the_instance_at_once(
+    node, tmp_path, text, fields, before, after
+):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(text), quiet(text, **fields))
+
+    registry.offer("suspected", "heard")
+
+    await registry.holds(after)
+    assert await registry.starts() == [before]
+
+
+@both_functions
+@virtual
+async def test_a_task_and_an_agent_that_start_during_a_suspicion_keep_the_instance(
+    node, tmp_path, text
+):
+    registry = Registry(node, tmp_path, "suspected", "heard")
+    await registry.run(restarting(text), quiet(text))
+
+    registry.restart_agent()
+    await asyncio.sleep(5)
+    registry.offer("heard", "heard")
+
+    await registry.holds("12")
+    assert await registry.starts() == ["12"]
+
+
+@pytest.mark.parametrize("text", [*PRIMARIES, PORTS % 'service "db@dc1"'])
+@pytest.mark.parametrize("state", ["suspected", "doubted"])
+@virtual
+async def test_a_selection_that_would_be_empty_keeps_its_instance(
+    node, tmp_path, text, state
+):
+    registry = Registry(node, tmp_path, state, "heard")
+
+    await registry.run(restarting(text), quiet(text))
+
+    await registry.holds("1")
+    assert await registry.starts() == ["1"]
+
+
+@pytest.mark.parametrize(
+    ("text", "state", "word"),
+    [
+        (CONSULS, "suspected", "2"),
+        (NOMADS, "suspected", "2"),
+        *((one, "doubted", "") for one in PRIMARIES),
+    ],
+)
+@virtual
+async def test_a_new_agent_restarts_no_task_for_an_instance_that_0_5_0_had_dropped(
+    node, tmp_path, text, state, word
+):
+    # An instance that fails gives the task the rendering that 0.5.0 made of a silent one.
+    registry = Registry(node, tmp_path, "failing", "heard")
+    await registry.run(restarting(text), quiet(CONSULS + NOMADS))
+
+    registry.restart_agent()
+    registry.offer(state, "heard", "heard" if word == "" else "gone")
+    await registry.holds("2323" if word == "" else "22")
+    assert await registry.starts() == [word]
+
+    registry.offer("heard", "heard")
+    await soon(lambda: len(node.machine.runs) > 1)
+
+
+@both_functions
+@virtual
+async def test_after_a_cut_of_all_nodes_the_others_get_time_to_follow(
+    node, tmp_path, text
+):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(text))
+    registry.offer("suspected", "heard")
+    await asyncio.sleep(3)
+    node.cut_off()
+    await asyncio.sleep(60)
+
+    registry.offer("doubted", "heard")
+    node.reconnect()
+    await asyncio.sleep(FOLLOW_S - 5)
+    assert await registry.starts() == ["12"]
+
+    await asyncio.sleep(15)
+    await soon(lambda: len(node.machine.runs) > 1)
+    assert await registry.starts() == ["12", "2"]
