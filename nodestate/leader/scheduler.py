@@ -29,7 +29,7 @@ from nodestate.leader.broker import (
     DeliveryError,
     EvaluationBroker,
 )
-from nodestate.leader.suspects import SuspectNodes
+from nodestate.leader.suspects import SearchGuard
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
@@ -147,7 +147,7 @@ class Scheduler(LeaderService):
         self._rosters = Rosters(self._guard)
         self._endings = Endings(self._guard)
         self._ended_waits = EndedWaits(self._guard)
-        self._suspects = SuspectNodes(self._guard)
+        self._suspects = SearchGuard(self._guard)
         self._fleet = Fleet(self._suspects, term.node_order)
 
     def evaluation_count(self) -> int:

@@ -24,7 +24,7 @@ _ERRORS: Final = ContextVar[dict[NodeKey, Exception]]("errors")
 """Those of the plan that the running worker computes: workers take turns, and share a fleet."""
 
 
-class SuspectNodes(Guard):
+class SearchGuard(Guard):
     """The guard of the scheduler's `Fleet`; it hands the guilty to the scheduler's own."""
 
     def __init__(self, guard: ServiceGuard) -> None:
