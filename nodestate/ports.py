@@ -219,6 +219,10 @@ class SnapshotUpload(Protocol):
         """Let go of it."""
 
 
+OUTAGE_S_MIN: Final = 10.0
+"""A shorter time without a leader is an election, and no outage of the servers."""
+
+
 class Leadership(Protocol):
     """Who leads, and being told when that changes."""
 
@@ -230,6 +234,12 @@ class Leadership(Protocol):
 
     def is_ready_to_lead(self) -> bool:
         """Say whether this server leads and has applied an entry of its own term."""
+
+    def longest_term_since_outage_s(self) -> float:
+        """Return the length of the longest finished term since the last outage of the servers.
+
+        That is 0 in the first term after an outage, and infinity if no outage is known.
+        """
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call back on the loop whenever role, term, leader or readiness changed."""

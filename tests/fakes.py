@@ -8,6 +8,7 @@ time. `FakeReplica` holds a state and applies through the real state machine;
 import asyncio
 import heapq
 import io
+import math
 
 import structlog
 
@@ -166,6 +167,7 @@ class FakeLeadership:
         self.last_contact_s = 0.0 if is_leader else None
         self.addresses = (ServerAddress("server1", "127.0.0.1:4647", "127.0.0.1:4646"),)
         self.applied_index = lambda: 0
+        self.longest_term_s = math.inf
         self._callbacks = []
 
     def status(self):
@@ -186,6 +188,9 @@ class FakeLeadership:
 
     def is_ready_to_lead(self):
         return self.is_ready and self.leader_id == self.server_id
+
+    def longest_term_since_outage_s(self):
+        return self.longest_term_s
 
     def on_change(self, callback):
         self._callbacks.append(callback)

@@ -15,7 +15,7 @@ import structlog
 
 from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import JournalError, NoLeaderError, RequestError, TooBusyError
-from nodestate.ports import Role
+from nodestate.ports import OUTAGE_S_MIN, Role
 from nodestate.raft import entries, rules
 from nodestate.raft.followers import Contact, Followers, LeaderState, Progress
 from nodestate.raft.members import Configuration, ConfigurationLog, check_change
@@ -72,6 +72,10 @@ _ROLES: Final = {
     CANDIDATE: Role.CANDIDATE,
     LEADER: Role.LEADER,
 }
+
+
+OUTAGE_ELECTIONS: Final = 5
+"""So many election timeouts may pass without a leader before that counts as an outage."""
 
 
 class Timeouts(NamedTuple):
@@ -191,6 +195,7 @@ class Engine(SyncObjBase):
         self._was_asked_for_vote = False
         self._pre_votes: set[str] | None = None
         self._votes: set[str] = set()
+        self._do_all_votes_report_outage = False
         self._own_vote_position = 0
         self._disk_awaited_since_s: float | None = None
         self._first_election = FirstElection(
@@ -415,6 +420,7 @@ class Engine(SyncObjBase):
         self._set_term(self._term + 1, self._server_id)
         # Our own vote counts once it is durable.
         self._votes = set()
+        self._do_all_votes_report_outage = self._sees_outage()
         self._own_vote_position = self._journal.position()
         self._ask_for_votes(self._term, is_pre_vote=False, is_transfer=is_transfer)
         self._wake()
@@ -464,9 +470,22 @@ class Engine(SyncObjBase):
             self._put_off_election()
             self._first_election.end()
         reply = VoteReply(
-            voter.term, is_granted, is_pre_vote=False, incarnation=message.incarnation
+            voter.term,
+            is_granted,
+            is_pre_vote=False,
+            incarnation=message.incarnation,
+            reports_outage=is_granted and self._sees_outage(),
         )
         self.post(peer_id, reply)
+
+    def _sees_outage(self) -> bool:
+        """Say whether this server has known no leader since its start, or for many elections.
+
+        One server alone may only have been restarted or cut off. But a working leader is in
+        contact with a majority, so there was none if a whole majority says this.
+        """
+        outage_s = max(OUTAGE_S_MIN, OUTAGE_ELECTIONS * self._timeouts.election_s_max)
+        return self._clock.monotonic_s() - self._contact.at_s > outage_s
 
     def _as_voter(self) -> Voter:
         return Voter(
@@ -498,6 +517,8 @@ class Engine(SyncObjBase):
         is_candidate = self._state == CANDIDATE
         if message.is_granted and message.term == self._term and is_candidate:
             self._votes.add(peer_id)
+            if not message.reports_outage:
+                self._do_all_votes_report_outage = False
             self._count_votes()
 
     def _count_pre_votes(self) -> None:
@@ -559,7 +580,11 @@ class Engine(SyncObjBase):
         self._update_followers(are_leaving_kept=is_change_open)
         self._transfer = None
         self._uncommitted_bytes = 0
-        election = entries.encode_election(self._server_id, self._clock.now_ns())
+        election = entries.encode_election(
+            self._server_id,
+            self._clock.now_ns(),
+            ends_outage=self._do_all_votes_report_outage,
+        )
         self._noop_index, _ = self._append(election)
         self._uncommitted_mark = self._noop_index
         if self._catch_up_index is None:

@@ -102,13 +102,23 @@ def encode_barrier(origin: Origin) -> bytes:
     return NOOP_BODY + MSGPACK.encode(origin)
 
 
-def encode_election(leader_id: str, at_ns: int) -> bytes:
+def encode_election(leader_id: str, at_ns: int, *, ends_outage: bool = False) -> bytes:
     """Return the body of a term's first entry: a no-op that names the leader and the time.
 
     The body is a barrier's, with the time as an extra item after the origin's three fields.
-    `decode_body` skips that item in every release, and `time_of` reads it.
+    If the election ends an outage of the servers, `true` follows as a fifth item. `decode_body`
+    skips extra items in every release; `time_of` and `has_ended_outage` read them.
     """
-    return NOOP_BODY + MSGPACK.encode((leader_id, ELECTION_BOOT_ID, 0, at_ns))
+    items: list[object] = [leader_id, ELECTION_BOOT_ID, 0, at_ns]
+    if ends_outage:
+        items.append(True)
+    return NOOP_BODY + MSGPACK.encode(items)
+
+
+def has_ended_outage(election: bytes) -> bool:
+    """Say whether the body of a term's first entry tells of an outage before that term."""
+    items = _items_decoder.decode(election[1:])
+    return [bytes(item) for item in items[4:5]] == [MSGPACK.encode(True)]
 
 
 def time_of(body: bytes) -> int:

@@ -102,12 +102,16 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """Grant or refuse a vote or a pre-vote; `incarnation` is copied from the request."""
+    """Grant or refuse a vote or a pre-vote; `incarnation` is copied from the request.
+
+    With a granted vote, `reports_outage` says that the voter has known no leader for long.
+    """
 
     term: Natural
     is_granted: bool
     is_pre_vote: bool = False
     incarnation: Id = ""
+    reports_outage: bool = False
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):

@@ -74,6 +74,7 @@ from nodestate.replication.formation import (
     record_cluster,
 )
 from nodestate.replication.leader_calls import HISTORY, KEYRING, PeerRequests, Reads
+from nodestate.replication.outages import LastOutage
 from nodestate.replication.peers import Peers
 from nodestate.replication.preparation import Preparation
 from nodestate.replication.recovery import RecoveryTracker
@@ -318,6 +319,7 @@ class Replica:
         self._leadership: object = None
         self._leader_id: str | None = ""  # as last logged
         self._is_caught_up = False
+        self._last_outage = LastOutage()
         self._recovery: RecoveryTracker | None = None
         self._preparation = Preparation(self.state)
         self._applied_bytes = 0  # since the last tick
@@ -556,9 +558,12 @@ class Replica:
             self.proposals.resolve(envelope.origin, Resolved(index, applied.outcome))
 
     def _record_election(self, index: int, leader_id: str, encoded: bytes) -> None:
+        at_ns = entries.time_of(encoded)
+        # No leader came before a new cluster's first one either, but no node has missed it.
+        ends_outage = entries.has_ended_outage(encoded) and bool(self._state.nodes)
+        self._last_outage.note_election(at_ns, ends_outage=ends_outage)
         if self._history is not None and self._journal is not None:
             changes = leader_change(leader_id, self._journal.term_at(index))
-            at_ns = entries.time_of(encoded)
             self._history.record_of_cluster(index, at_ns, "leader.elect", changes)
 
     def _record_members(self, index: int, after: Configuration, encoded: bytes) -> None:
@@ -704,6 +709,9 @@ class Replica:
     def is_ready_to_lead(self) -> bool:
         """Say whether this server leads and has applied an entry of its own term."""
         return self.engine is not None and self.engine.is_ready_to_lead()
+
+    def longest_term_since_outage_s(self) -> float:
+        return self._last_outage.longest_term_since_s
 
     def is_in_dispute(self) -> bool:
         """Say whether the last digest check found no majority of voters with the same state."""

@@ -37,6 +37,15 @@ def test_an_election_and_a_configuration_say_when_they_were_appended():
     assert (entries.time_of(election), entries.time_of(configuration)) == (5, 6)
 
 
+@pytest.mark.parametrize("ends_outage", [False, True])
+def test_an_election_says_whether_it_ends_an_outage(ends_outage):
+    election = entries.encode_election("A", 5, ends_outage=ends_outage)
+
+    assert entries.has_ended_outage(election) is ends_outage
+    assert entries.decode_body(election) == Noop(Origin("A", "", 0))
+    assert entries.time_of(election) == 5
+
+
 @pytest.mark.parametrize("last", [b"\xa1\xff", b"\xff", b"\xcf" + b"\xff" * 8, b""])
 def test_whatever_stands_in_the_place_of_the_time_stops_no_server(last):
     body = b"\x01" + (b"\x94" if last else b"\x93") + b"\xa1A\xa0\x00" + last

@@ -12,7 +12,10 @@ from tests.replication.fakes import TIMEOUTS, HandCluster
 
 
 def granted(request):
-    return VoteReply(request.term, True, incarnation=request.incarnation)
+    """Return the vote of a server that has never known a leader."""
+    return VoteReply(
+        request.term, True, incarnation=request.incarnation, reports_outage=True
+    )
 
 
 def test_one_vote_delivered_twice_elects_nobody():

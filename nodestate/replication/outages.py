@@ -1,0 +1,29 @@
+"""Remembers the last outage of the servers: a long time in which none of them could lead.
+
+A candidate learns of an outage from its votes, and says so in its term's first entry. So a
+later leader knows of it too, even one that was still switched off during that election. A
+server misses the outage only if it gets that entry inside a snapshot.
+"""
+
+import math
+
+from nodestate.model.text import NANOSECONDS
+
+
+class LastOutage:
+    """Is told of each election in the log, in order."""
+
+    def __init__(self) -> None:
+        self.longest_term_since_s = math.inf
+        """The longest time from one election to the next; infinity if no outage is known."""
+        self._elected_at_ns = 0
+
+    def note_election(self, at_ns: int, *, ends_outage: bool) -> None:
+        if ends_outage:
+            self.longest_term_since_s = 0.0
+        else:
+            # A wrong clock may make the difference negative. The term's length is unknown
+            # then, and must not pass for a short one.
+            term_s = abs(at_ns - self._elected_at_ns) / NANOSECONDS
+            self.longest_term_since_s = max(self.longest_term_since_s, term_s)
+        self._elected_at_ns = at_ns
