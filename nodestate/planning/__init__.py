@@ -8,7 +8,8 @@ A plan reads the state through one of `views`, and the job's allocations from it
 `vacancies` tells when blocked evaluations may find room. `drains`, `deployments` and
 `garbage` serve the leader's other services; `job_diff` and `forecast` serve dry runs.
 `preview` plays all of them on a private copy of the state, to tell what a drain would do;
-`moves` tells whether what a drain has moved serves again. `symptoms` judges nodes' health.
+`moves` tells whether what a drain has moved serves again. `symptoms` judges nodes' health, and
+`doubts` their silence.
 
 This package uses no clock, log or network, and never writes to a replica. So a new leader
 plans as the old one did. Long computations are generators (`Steps`) that yield wherever the
