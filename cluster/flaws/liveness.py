@@ -13,8 +13,10 @@ from cluster.checkers.liveness import (
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import SILENCE
 from nodestate.agents.servers import View
-from nodestate.leader import doubts, heartbeats
+from nodestate.leader import doubts
+from nodestate.leader.contacts import Contacts, EarlierSuspicions
 from nodestate.leader.doubts import Doubts
+from nodestate.leader.periods import Periods
 from nodestate.leader.suspicion import Suspicion
 from nodestate.model.command import SERVER, MarkAllocations
 
@@ -43,13 +45,13 @@ async def moves_the_work_of_suspected_nodes(
 @instead_of(Suspicion, "_write")
 async def keeps_a_suspicion(real: Any, suspicion: Any, keys: Any) -> Any:
     """A sign of life does not undo a suspicion."""
-    return await real(suspicion, [key for key in keys if key in suspicion.silent_s])
+    return await real(suspicion, [key for key in keys if suspicion._is_suspected(key)])
 
 
 @flaw(NOTICED, SILENCE, 0)
 def suspects_nobody(patch: Patches) -> None:
     """A dead machine is in the healthy answers until it is down."""
-    patch.put(Suspicion, "tick", lambda *_: False)
+    patch.put(Contacts, "_on_suspicion_timer", lambda *_: None)
 
 
 @flaw(REACHED, SILENCE, 0)
@@ -61,7 +63,7 @@ def stays_with_silent_servers(patch: Patches) -> None:
 @flaw(TOLD, SILENCE, 0)
 def leaves_out_the_grace(patch: Patches) -> None:
     """A node is down as soon as its TTL is over."""
-    patch.put(heartbeats, "silence_s_max", lambda ttl, _: ttl)
+    patch.put(Periods, "down_after_s", lambda _, ttl_s: ttl_s)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)
@@ -74,18 +76,17 @@ def never_doubts_the_network(patch: Patches) -> None:
 def gives_the_first_node_all_work(patch: Patches) -> None:
     """The doubt about a node ends as it returns, so it has room for everybody's services."""
     patch.put(doubts, "SETTLE_S", 0.0)
-    patch.put(doubts, "_away_count", lambda _: 0)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)
-@instead_of(Doubts, "judge")
-def gives_a_straggler_up(real: Any, judging: Any, *more: Any) -> Any:
+@instead_of(Contacts, "pass_judgement")
+def gives_a_straggler_up(real: Any, contacts: Any, *more: Any) -> Any:
     """Only the nodes that are still silent count as having fallen silent together."""
-    judging._together_s.clear()
-    return real(judging, *more)
+    contacts._counts._cuts_s.clear()
+    return real(contacts, *more)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)
 def forgets_a_cut_at_an_election(patch: Patches) -> None:
     """A new leader takes the last node that is still away for one that has died alone."""
-    patch.put(doubts, "_suspected_with_most", lambda _: [])
+    patch.put(EarlierSuspicions, "are_of_most_nodes", lambda _: False)

@@ -3,8 +3,9 @@
 `services` starts them as tasks when this server is ready to lead, and cancels them when the
 term ends. `term` has the loop that each service runs; one turn of that loop is called a pass.
 
-- `suspicion` marks silent nodes unreachable. `heartbeats` marks them down, unless `doubts`
-  finds that most nodes are silent.
+- `contacts` remembers when each node was heard, and runs the `timers` for the `periods` that a
+  node may be silent. `suspicion` then marks the node unreachable, and `heartbeats` marks it down
+  or doubted. `doubts` ends the wait for doubted nodes.
 - `drainer` migrates allocations and completes drains.
 - `deployments` advances or fails deployments.
 - `launcher` creates the children of periodic jobs.

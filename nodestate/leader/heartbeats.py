@@ -1,34 +1,28 @@
-"""Marks nodes down whose heartbeat is overdue.
+"""Answers heartbeats and signs of life, and marks nodes down whose heartbeat is overdue.
 
-The timers exist only in the leader's memory. After an election, or a pause of this process,
-every node that is up gets a full grace period: neither says anything about nodes.
-Signs of life count as heartbeats. `suspicion` and `doubts` learn from here who was heard.
+`contacts` remembers who was heard, and runs the timers. This module deals with the log: which
+heartbeat needs a write, and what happens when a heartbeat meets an entry that is under way.
 """
 
 import hmac
-from collections.abc import Collection, Iterable, Sequence
-from itertools import islice
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 from typing_extensions import override
 
+from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.buckets import Host, host_of
 from nodestate.fsm.nodes import IN_DOUBT
-from nodestate.fsm.state import NODES, State
-from nodestate.jobspec.agent_support import runs_real_tasks
+from nodestate.fsm.state import State
+from nodestate.leader.contacts import TIMERS, Contacts
 from nodestate.leader.doubts import Doubts
-from nodestate.leader.suspicion import MOVE_S, Suspicion
+from nodestate.leader.periods import Periods
+from nodestate.leader.suspicion import Suspicion
 from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
-from nodestate.leader.timers import TICK_S, NodeTimers
-from nodestate.leader.twins import Receipts
-from nodestate.model.command import (
-    SERVER,
-    MissHeartbeats,
-    UpdateNodeStatus,
-)
-from nodestate.model.liveness import WITHOUT_SOCKET_S, ping_interval_s
+from nodestate.leader.timers import TICK_S, TimerClock
+from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import hyphenated
 from nodestate.model.outcome import (
@@ -45,57 +39,16 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
+from nodestate.model.text import NANOSECONDS
+from nodestate.planning.doubts import Judgement
 from nodestate.planning.guard import of_node
 from nodestate.ports import Metrics
 
-# TTLs, as Nomad computes them
-
-_RATE_MIN: Final = 1 / 86_400
-
-
-class HeartbeatRules(NamedTuple):
-    """The settings that the arithmetic needs, in seconds and per second."""
-
-    ttl_s_min: float
-    per_second_max: float
-    grace_s: float
-    failover_ttl_s: float
-
-
-def base_ttl_s(timer_count: int, rules: HeartbeatRules) -> float:
-    """Return the shortest TTL at which all nodes together keep within the rate."""
-    if rules.per_second_max <= _RATE_MIN:
-        return rules.ttl_s_min
-    return max(rules.ttl_s_min, timer_count / rules.per_second_max)
-
-
-def ttl_s(timer_count: int, rules: HeartbeatRules, *, jitter: float) -> float:
-    """Return a TTL for one node; `jitter`, from 0 up to 1, spreads them to twice the base."""
-    return base_ttl_s(timer_count, rules) * (1 + jitter)
-
-
-def silence_s_max(ttl: float, rules: HeartbeatRules) -> float:
-    """Return after how long a silent node counts as down."""
-    return ttl + rules.grace_s
-
-
-DOUBT_S_MAX: Final = 60.0
+AWAITED_S_MAX: Final = 60.0
 """If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
-TIMERS: Final = "timers"
-"""The name of `watch_timers` among the leader's services."""
-STANDSTILL_S_MAX: Final = 1.0
-"""A longer gap between two ticks means that the process was paused."""
-FOLLOW_S: Final = 1.0
-"""The minimum interval between two comparisons of the timers with the node table."""
 MISSED_BATCH_MAX: Final = 512
 """Nodes marked down by one entry of the log."""
 LOGGED_KEYS_MAX: Final = 10
-LATE_S: Final = 2.5
-"""How late a heartbeat or sign may be: Nomad's agent sends one only when its TTL is over."""
-SHORT_FRESH_S: Final = 25.0
-"""The least that a new leader gives a node with a short TTL, which may have to find it."""
-PLAYED_S: Final = 600.0
-"""A node that may be silent for this long, and was never heard, may be a script's."""
 
 
 class HeartbeatMetrics:
@@ -116,93 +69,66 @@ class HeartbeatMetrics:
 
 
 class Heartbeats(LeaderService):
-    """The timers of one term; building it starts one for every node that is not down."""
+    """The heartbeats of one term. `watch_timers` must run beside the service's own loop."""
 
     name = "heartbeats"
 
     def __init__(self, term: LeaderTerm, metrics: HeartbeatMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
-        self._rules = HeartbeatRules(
-            ttl_s_min=term.config.heartbeat_ttl_s_min,
-            per_second_max=term.config.heartbeats_per_second_max,
-            grace_s=term.config.heartbeat_grace_s,
-            failover_ttl_s=term.config.failover_heartbeat_ttl_s,
-        )
-        self._seen_s = term.clock.monotonic_s()
-        self._seen_at_ns = term.clock.now_ns()
-        self._timers = NodeTimers(self._seen_s)
-        # Nodes whose timer has fired, and those in a proposal whose outcome is not known
-        # yet. An overdue node that has a timer again is not proposed.
-        self._overdue: dict[NodeKey, None] = {}
+        self._periods = Periods(term)
+        self._clock = TimerClock(term, metrics.standstills)
+        self._contacts = Contacts(term, self._periods, self._clock, self._on_suspicion)
+        self.suspicion = Suspicion(term, self._contacts.is_suspected)
+        self.doubts = Doubts(term)
         self._proposed: dict[NodeKey, None] = {}
-        # By node, the index of the last registration that a follower has applied first.
+        """The nodes in a `MissHeartbeats` whose outcome is not known yet."""
         self._announced: dict[NodeKey, int] = {}
-        self._renewed_at_ns: dict[NodeKey, int] = {}
-        self._receipts = Receipts(str(self._seen_at_ns))
-        self._silenced: set[NodeKey] = set()  # on purpose, by a test
-        self.suspicion = Suspicion(term)
-        self.doubts = Doubts(term, self.suspicion)
-        self._followed_index = -1
-        self._followed_keys: list[NodeKey] = []
-        self._followed_s = self._seen_s - FOLLOW_S
-        self._sync_timers()
+        """By node, the index of a registration that a follower has applied before this server."""
+
+    def _on_suspicion(self, key: NodeKey) -> None:
+        self.suspicion.note_change(key)
 
     def timer_count(self) -> int:
         """Return the number of nodes with a timer."""
-        return len(self._timers)
+        return self._contacts.timer_count()
 
-    def is_in_doubt(self, key: NodeKey, since_ns: int) -> bool:
-        """Say whether the node may have been dead since then, and that will soon be known.
+    def awaits_heartbeat(self, key: NodeKey, since_ns: int) -> bool:
+        """Say whether the node has sent no heartbeat since then, and soon must, or go down.
 
-        A script that plays a node may never send a heartbeat.
+        A node that was never heard is awaited only if it has an agent: a script that plays a
+        node may never send a heartbeat.
         """
-        silence_s = silence_s_max(ttl_s(0, self._rules, jitter=1.0), self._rules)
-        if silence_s > DOUBT_S_MAX:
+        small_fleet_ttl_s = 2 * self._term.config.heartbeat_ttl_s_min
+        if self._periods.down_after_s(small_fleet_ttl_s) > AWAITED_S_MAX:
             return False
-        if key in self._renewed_at_ns:
-            return self._renewed_at_ns[key] < since_ns
+        renewed_at_ns = self._contacts.renewed_at_ns(key)
+        if renewed_at_ns is not None:
+            return renewed_at_ns < since_ns
         return host_of(self._term.view.state().node(key)) is Host.KNOWN_AGENT
 
     async def watch_timers(self) -> None:
-        """Collect the expired timers on every tick, until cancelled."""
-        while True:
-            await self._term.clock.sleep(TICK_S)
-            self._detect_pause()
-            self._sync_timers()
-            self._announced = {
-                key: index for key, index in self._announced.items() if self._lags(key)
-            }
-            if self.suspicion.tick(self._seen_s):
-                self.doubts.take_census(self._seen_s, self._longest_ttl_s())
-            for key in self._timers.take_due(self._seen_s):
-                self._overdue[key] = None
-            if self._overdue:
-                self.wake()
-            self._term.guard(TIMERS).note_pass()
+        """Advance the timers on every tick, and without a rest while more wait."""
+        try:
+            while True:
+                self._clock.check()
+                has_more = self._contacts.advance()
+                self._term.guard(TIMERS).note_pass()
+                if self._contacts.has_overdue():
+                    self.wake()
+                if has_more:
+                    await give_way(self._term.clock)
+                    continue
+                self._announced = {
+                    key: index
+                    for key, index in self._announced.items()
+                    if self._lags(key)
+                }
+                await self._term.clock.sleep(TICK_S)
+        finally:
+            self._contacts.close()
 
-    @override
-    async def look(self) -> float | None:
-        """Mark a batch of overdue nodes down."""
-        # The process may have been paused since their timers fired.
-        self._detect_pause()
-        self._overdue.update((key, None) for _, key in self._retried)
-        batch = self._take_batch()
-        if batch:
-            try:
-                await self._guard.each(batch, of_node, self._propose_verdicts)
-            except Exception as error:  # whatever it is, these nodes are still overdue
-                self._overdue.update(dict.fromkeys(batch))
-                if not isinstance(error, NoLeaderError | OutcomeUnknownError):
-                    raise
-                if self._failure_count == 0:
-                    self._logger.warning(
-                        "missed heartbeats not written", error=str(error)
-                    )
-                return None
-        if not self._overdue:
-            self._guard.end_retries()
-        return 0.0 if batch else IDLE_S_MAX
+    # Answering agents
 
     def renew(self, question: Heartbeat) -> HeartbeatAnswer | None:
         """Restart a node's timer; `None`, with nothing done, if `heartbeat` must handle it."""
@@ -218,47 +144,44 @@ class Heartbeats(LeaderService):
             return None
         if self._lags(question.key):
             return None
-        self._detect_pause()
         self._metrics.received.add()
         accepted = Accepted(node_count=len(state.nodes))
         answer = self._answer(question, accepted)
-        self._renewed_at_ns[question.key] = self._seen_at_ns
+        self._contacts.note_renewal(question.key)
         if question.receipt is None:
             return answer
-        receipt, has_twin = self._receipts.renew(question.key, question.receipt)
+        receipt, has_twin = self._contacts.renew_receipt(question.key, question.receipt)
         return replace(answer, receipt=receipt, has_twin=has_twin)
 
     def count_signs(self, question: SignsOfLife) -> SignsAnswer:
         """Hear the nodes that are up, and begin a new TTL for those that have a short one."""
-        self._detect_pause()
-        now_s, nodes = self._seen_s, self._term.view.state().nodes
-        self.suspicion.note_report(question.server_id, now_s)
-        within_s, counted = self._signs_within_s(), []
-        due_s = now_s + silence_s_max(self._short_ttl_s(), self._rules)
+        self._clock.check()
+        self._contacts.note_report(question.server_id)
+        nodes = self._term.view.state().nodes
+        counted = []
         for key in question.keys:
             node = nodes.get(key)
-            is_going = key in self._proposed or key in self._silenced
-            if node is None or node.is_silent or is_going:
+            is_going_down = key in self._proposed or self._contacts.is_silenced(key)
+            if node is None or node.is_silent or is_going_down:
                 continue
-            self.suspicion.hear_sign(key, node, now_s, within_s, question.server_id)
-            if self._has_short_ttl(node):
-                self._timers.start(key, due_s)
-                self._renewed_at_ns[key] = self._seen_at_ns
+            if self._contacts.hear_sign(key, node, question.server_id):
                 counted.append(key)
         return SignsAnswer(tuple(counted))
 
     async def heartbeat(self, question: Heartbeat) -> HeartbeatAnswer | NotAnswered:
         """Restart a node's timer; write only what changes its status."""
         is_known = _has_secret(self._term.view.state(), question)
-        is_in_doubt = not is_known or self._lags(question.key)
-        if is_known and is_in_doubt:
-            self._restart_all([question.key])  # it was heard, however long it waits
-        if is_in_doubt and (behind := await self._term.catch_up()):
-            return behind
+        if not is_known or self._lags(question.key):
+            # The node's latest registration may not have been applied here yet.
+            if is_known:
+                self._restart_if_up(question.key)  # it was heard, however long it waits
+            failure = await self._term.catch_up()
+            if failure is not None:
+                return failure
         renewed = self.renew(question)
         if renewed is not None:
             return renewed
-        self._detect_pause()
+        self._clock.check()
         self._metrics.received.add()
         state = self._term.view.state()
         node = state.node(question.key)
@@ -268,9 +191,7 @@ class Heartbeats(LeaderService):
             return _refused(RefusalCode.FORBIDDEN, NODE_SECRET_MISMATCH)
         if question.status is NodeStatus.DISCONNECTED:
             # A simulated agent falls silent, and nobody is to wait for its TTL.
-            self._timers.start(question.key, self._term.clock.monotonic_s())
-            self.suspicion.timers.stop(question.key)
-            self._silenced.add(question.key)
+            self._contacts.silence(question.key)
             return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
         if question.unless_down and (node.is_silent or question.key in self._proposed):
             # Its agent must first report what has ended, or that work would run again.
@@ -285,7 +206,8 @@ class Heartbeats(LeaderService):
 
     async def start_timers_later(self, question: StartTimers) -> TimersAnswer:
         """Wait until the registration is applied here, and start the timers."""
-        keys, index = question.keys, question.index
+        keys = question.keys
+        index = question.index
         self._restart_all(keys)  # a known node's old timer must not fire meanwhile
         for key in keys:
             # Two followers may announce their registrations out of order.
@@ -301,7 +223,6 @@ class Heartbeats(LeaderService):
         return index is not None and index > self._term.view.applied_index()
 
     def _restart_all(self, keys: Iterable[NodeKey]) -> TimersAnswer:
-        self._detect_pause()
         return TimersAnswer(tuple(self._restart_if_up(key)[0] for key in keys))
 
     async def _write_status(
@@ -339,27 +260,82 @@ class Heartbeats(LeaderService):
         ttl_ns, check_in_ns = self._restart_if_up(question.key, question)
         return HeartbeatAnswer(accepted, ttl_ns, check_in_ns=check_in_ns)
 
+    def _restart_if_up(
+        self, key: NodeKey, beat: Heartbeat | None = None
+    ) -> tuple[int, int]:
+        """Return a node's TTL and check-in time in ns: 0, and no timer, if it is down or gone."""
+        self._clock.check()
+        node = self._term.view.state().node(key)
+        if node is None or node.is_silent:
+            self._contacts.stop_timers(key)
+            return 0, 0
+        long_ttl_s = self._periods.draw_long_ttl_s()
+        is_short = self._periods.has_short_ttl(node)
+        ttl_s = self._periods.short_ttl_s if is_short else long_ttl_s
+        self._contacts.hear(key, node, ttl_s, beat)
+        check_in_s = long_ttl_s if node.shows_life else 0.0
+        return round(ttl_s * NANOSECONDS), round(check_in_s * NANOSECONDS)
+
+    # Marking nodes down
+
+    @override
+    async def look(self) -> float | None:
+        """Mark a batch of overdue nodes down."""
+        # The process may have been paused since their timers fired.
+        self._clock.check()
+        self._contacts.retry(key for _, key in self._retried)
+        batch = self._take_batch()
+        if batch:
+            try:
+                await self._guard.each(batch, of_node, self._propose_verdicts)
+            except Exception as error:  # whatever it is, these nodes are still overdue
+                self._contacts.retry(batch)
+                if not isinstance(error, NoLeaderError | OutcomeUnknownError):
+                    raise
+                if self._failure_count == 0:
+                    self._logger.warning(
+                        "missed heartbeats not written", error=str(error)
+                    )
+                return None
+        if not self._contacts.has_overdue():
+            self._guard.end_retries()
+            return 0.0 if batch else IDLE_S_MAX
+        # A batch that needed no proposal has not let other tasks run.
+        await give_way(self._term.clock)
+        return 0.0
+
+    def _take_batch(self) -> list[NodeKey]:
+        """Take overdue nodes; one that is set aside stays overdue until it is retried."""
+        taken = self._contacts.take_overdue(MISSED_BATCH_MAX)
+        return [key for key in taken if not self._guard.skips(of_node(key))]
+
     async def _propose_verdicts(self, keys: Sequence[NodeKey]) -> bool:
-        nodes, now_s = self._term.view.state().nodes, self._term.clock.monotonic_s()
-        covered = [
+        """Judge the nodes, and propose one entry for each kind of verdict."""
+        nodes = self._term.view.state().nodes
+        keys = [key for key in keys if key in nodes and self._contacts.is_overdue(key)]
+        covered = {
             key
             for key in keys
-            if key in nodes
-            and not (key in self._timers or key in self._silenced)
-            and self.doubts.covers(nodes[key])
-        ]
-        window_s, doubt_s = self._longest_ttl_s(), self._term.config.network_doubt_s
-        doubted, undecided = self.doubts.judge(covered, now_s, window_s)
-        self._timers.put_off(undecided, now_s + TICK_S)
-        await self._propose_batch([key for key in keys if key not in doubted], 0)
-        await self._propose_batch(doubted, round(doubt_s * 1e9))
+            if self.doubts.covers(nodes[key]) and not self._contacts.is_silenced(key)
+        }
+        judgements = self._contacts.pass_judgement(keys, covered)
+        down = [key for key in keys if judgements[key] is Judgement.DOWN]
+        doubted = [key for key in keys if judgements[key] is Judgement.DOUBTED]
+        await self._propose_batch([key for key in down if key not in covered])
+        await self._propose_batch(
+            [key for key in down if key in covered], keeps_work=True
+        )
+        doubt_ns = round(self._term.config.network_doubt_s * NANOSECONDS)
+        await self._propose_batch(doubted, keeps_work=True, doubt_ns=doubt_ns)
         if doubted:
             self.doubts.wake()
         return True
 
-    async def _propose_batch(self, keys: Sequence[NodeKey], doubt_ns: int) -> None:
-        # One may have been heard while another part of its batch was written.
-        batch = [key for key in keys if key not in self._timers]
+    async def _propose_batch(
+        self, keys: Sequence[NodeKey], *, keeps_work: bool = False, doubt_ns: int = 0
+    ) -> None:
+        # A node may have been heard while another part of its batch was written.
+        batch = [key for key in keys if self._contacts.is_overdue(key)]
         if not batch:
             return
         command = MissHeartbeats(
@@ -368,6 +344,7 @@ class Heartbeats(LeaderService):
             keys=tuple(batch),
             seed=self._term.ids.new_seed(),
             doubt_ns=doubt_ns,
+            keeps_work=keeps_work,
             note=IN_DOUBT if doubt_ns else "",
         )
         self._proposed.update(dict.fromkeys(batch))
@@ -379,6 +356,7 @@ class Heartbeats(LeaderService):
             self._forget_proposed(batch)
             raise
         self._forget_proposed(batch)
+        self._contacts.end_overdue(batch)
         if isinstance(outcome, Refused):
             self._logger.error("missed heartbeats refused", reason=outcome.reason)
             return
@@ -394,141 +372,6 @@ class Heartbeats(LeaderService):
     def _forget_proposed(self, batch: list[NodeKey]) -> None:
         for key in batch:
             self._proposed.pop(key, None)
-
-    def _take_batch(self) -> list[NodeKey]:
-        """Remove a batch of overdue nodes; return those still up and without a timer.
-
-        One that is set aside has no timer either, and is overdue again when it is retried.
-        """
-        taken = list(islice(self._overdue, MISSED_BATCH_MAX))
-        for key in taken:
-            del self._overdue[key]
-        return [
-            key
-            for key in taken
-            if key not in self._timers
-            and self._is_up(key)
-            and not self._guard.skips(of_node(key))
-        ]
-
-    def _is_up(self, key: NodeKey) -> bool:
-        node = self._term.view.state().node(key)
-        return node is not None and not node.is_silent
-
-    def _restart_if_up(
-        self, key: NodeKey, beat: Heartbeat | None = None
-    ) -> tuple[int, int]:
-        """Return a node's TTL and check-in time in ns: 0, and no timer, if it is down or gone."""
-        node, now_s = self._term.view.state().node(key), self._term.clock.monotonic_s()
-        if node is None or node.is_silent:
-            self._timers.stop(key)
-            return 0, 0
-        long_s = ttl_s(len(self._timers), self._rules, jitter=self._term.ids.jitter())
-        ttl = self._short_ttl_s() if self._has_short_ttl(node) else long_s
-        self._timers.start(key, now_s + silence_s_max(ttl, self._rules))
-        self._silenced.discard(key)
-        if beat:  # after a registration, Nomad's agent keeps to its earlier TTL
-            self.suspicion.timers.stop(key)
-        if beat and beat.restarts:
-            self.suspicion.note_restart(key, node, now_s)
-        elif node.shows_life:
-            has_socket = beat and beat.has_socket
-            within_s = (
-                self._signs_within_s() if has_socket else WITHOUT_SOCKET_S + LATE_S
-            )
-            self.suspicion.hear(key, node, now_s, within_s)
-        else:
-            is_played = beat is None and self._rules.grace_s >= PLAYED_S
-            self.suspicion.hear(
-                key, node, now_s, None if is_played else self._overdue_s(ttl)
-            )
-        return round(ttl * 1e9), round(long_s * 1e9) if node.shows_life else 0
-
-    def _has_short_ttl(self, node: Node) -> bool:
-        return node.shows_life is True and self._term.config.short_heartbeat_ttls
-
-    def _short_ttl_s(self) -> float:
-        return ttl_s(0, self._rules, jitter=0.5)
-
-    def _longest_ttl_s(self) -> float:
-        return ttl_s(len(self._term.view.state().nodes), self._rules, jitter=1.0)
-
-    def _signs_within_s(self) -> float:
-        return 2 * ping_interval_s(len(self._term.view.state().nodes)) + LATE_S
-
-    def _overdue_s(self, ttl: float) -> float:
-        return ttl + min(LATE_S, self._rules.grace_s / 2)
-
-    def _fresh_period_s(self) -> float:
-        """Return the grace period: at least the longest TTL that a leader may have given."""
-        ttl = max(self._rules.failover_ttl_s, self._longest_ttl_s())
-        return silence_s_max(ttl, self._rules)
-
-    def _give_fresh_period(self, keys: Collection[NodeKey]) -> None:
-        nodes, now_s = self._term.view.state().nodes, self._seen_s
-        fresh_s, short_s = self._fresh_period_s(), self._short_ttl_s()
-        short_s = max(silence_s_max(short_s, self._rules), min(fresh_s, SHORT_FRESH_S))
-        short = {x: None for x in keys if x in nodes and self._has_short_ttl(nodes[x])}
-        self._timers.put_off(short, now_s + short_s)
-        self._timers.put_off([x for x in keys if x not in short], now_s + fresh_s)
-
-    def _detect_pause(self) -> None:
-        """Give every node a grace period if this process was paused; call before using timers.
-
-        Heartbeats may then be waiting in the sockets. Both clocks are compared, because on
-        some systems the monotonic one stops while the machine sleeps.
-        """
-        now_s, now_ns = self._term.clock.monotonic_s(), self._term.clock.now_ns()
-        gap_s = max(now_s - self._seen_s, (now_ns - self._seen_at_ns) / 1e9)
-        self._seen_s, self._seen_at_ns = now_s, now_ns
-        if gap_s <= STANDSTILL_S_MAX:
-            return
-        waiting = {**self._overdue, **{key: None for _, key in self._guard.subjects}}
-        self._give_fresh_period([*self._timers.keys(), *waiting])
-        self._overdue.clear()
-        self.suspicion.timers.put_off(self.suspicion.timers.keys(), now_s + MOVE_S)
-        self._metrics.standstills.add()
-        self._logger.warning(
-            "process stood still, every node has a fresh period",
-            gap_s=round(gap_s, 3),
-            timer_count=len(self._timers),
-        )
-
-    def _sync_timers(self) -> None:
-        """Start and stop timers for registrations and purges that nobody announced."""
-        state = self._term.view.state()
-        index = state.table_index(NODES)
-        if index == self._followed_index or self._seen_s < self._followed_s + FOLLOW_S:
-            return
-        self._followed_index, self._followed_s = index, self._seen_s
-        # This visits every node: so plain dict lookups, and no clean-up while the same stay.
-        nodes, timed = state.nodes, self._timers.keys()
-        if len(timed) > len(nodes) or state.node_keys != self._followed_keys:
-            self._followed_keys = state.node_keys.copy()
-            for key in [key for key in timed if key not in nodes]:
-                self._timers.stop(key)
-            for key in self._renewed_at_ns.keys() - nodes.keys():
-                del self._renewed_at_ns[key]
-            self._receipts.keep_only(nodes)
-            self.suspicion.keep_only(nodes)
-            self._silenced = {key for key in self._silenced if key in nodes}
-        untimed = [key for key in nodes if key not in timed]
-        fresh = [
-            key
-            for key in untimed
-            if not nodes[key].is_silent
-            and key not in self._overdue
-            and key not in self._proposed
-            and of_node(key) not in self._guard.subjects
-        ]
-        self._give_fresh_period(fresh)
-        overdue_s = self._overdue_s(self._longest_ttl_s())
-        may_be_played = self._fresh_period_s() >= overdue_s + PLAYED_S
-        for key in fresh:
-            if nodes[key].shows_life:
-                self.suspicion.timers.start(key, self._seen_s + MOVE_S)
-            elif not may_be_played or runs_real_tasks(nodes[key]):
-                self.suspicion.timers.start(key, self._seen_s + overdue_s)
 
 
 def _has_secret(state: State, question: Heartbeat) -> bool:

@@ -11,9 +11,10 @@ from nodestate.calls.keyring import Keyring
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.leader.conditions import ConditionExpiry
+from nodestate.leader.contacts import TIMERS
 from nodestate.leader.deployments import DeploymentWatcher
 from nodestate.leader.drainer import Drainer, DrainMetrics
-from nodestate.leader.heartbeats import TIMERS, HeartbeatMetrics, Heartbeats
+from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
 from nodestate.leader.holds import HoldExpiry
 from nodestate.leader.housekeeping import (
     GarbageCollector,
@@ -220,6 +221,7 @@ class LeaderServices:
             logger=self._logger.bind(term=number),
             failures=self._failures,
             node_order=self._node_order,
+            longest_term_since_outage_s=self._leadership.longest_term_since_outage_s(),
         )
         heartbeats = self._heartbeats = Heartbeats(term, self._heartbeat_metrics)
         scheduler = self._scheduler = Scheduler(term, self._scheduler_metrics)
@@ -253,7 +255,8 @@ class LeaderServices:
             *((one.name, one.run) for one in services),
             *[(WORKER, scheduler.work)] * WORKERS,
         ]
-        term.logger.info("leader services started", timers=heartbeats.timer_count())
+        up_count = len(self._view.state().budget_counts.alive)
+        term.logger.info("leader services started", timers=up_count)
         try:
             async with asyncio.TaskGroup() as group:
                 tasks = [

@@ -1,5 +1,6 @@
 """One term of leadership, and the loop that each of its services runs."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
@@ -47,6 +48,8 @@ class LeaderTerm:
     logger: FilteringBoundLogger
     failures: Counter
     node_order: NodeOrder = shuffled
+    longest_term_since_outage_s: float = math.inf
+    """As `Leadership` had it when this term began."""
     guards: dict[str, ServiceGuard] = field(default_factory=dict)
 
     def guard(self, name: str) -> ServiceGuard:

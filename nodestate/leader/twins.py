@@ -7,12 +7,28 @@ agent and of its successor never overlap, however late a heartbeat arrives.
 """
 
 import re
-from collections.abc import Container
-from typing import Final
-
-from nodestate.model.node import NodeKey
+from typing import Final, NamedTuple
 
 _RECEIPT: Final = re.compile(r"(.*):([0-9]{1,18}):([0-9]{1,18})")
+
+
+class ReceiptSpan(NamedTuple):
+    """The numbers of two heartbeats between which one agent has lived."""
+
+    first: int
+    last: int
+
+    def has_inside(self, number: int) -> bool:
+        return self.first < number < self.last
+
+
+class Renewal(NamedTuple):
+    """An agent's next receipt, and what its last receipt has shown."""
+
+    receipt: str
+    has_twin: bool
+    span: ReceiptSpan | None
+    """To be passed to the node's next renewal."""
 
 
 class Receipts:
@@ -21,18 +37,18 @@ class Receipts:
     def __init__(self, issuer: str) -> None:
         self._issuer = issuer
         self._count = 0
-        self._spans: dict[NodeKey, tuple[int, int]] = {}
 
-    def renew(self, key: NodeKey, receipt: str) -> tuple[str, bool]:
-        """Return the next receipt, and whether another agent has lived beside this agent."""
+    def renew(self, shown: str, known: ReceiptSpan | None) -> Renewal:
+        """Compare the receipt that an agent shows with the span last shown for its node."""
         self._count += 1
-        first, has_twin = self._count, False
-        if (shown := _RECEIPT.fullmatch(receipt)) and shown[1] == self._issuer:
-            first, last = int(shown[2]), int(shown[3])
-            other_first, other_last = self._spans.get(key, (first, last))
-            has_twin = first < other_first < last or other_first < first < other_last
-            self._spans[key] = first, last
-        return f"{self._issuer}:{first}:{self._count}", has_twin
+        match = _RECEIPT.fullmatch(shown)
+        if match is None or match[1] != self._issuer:
+            return Renewal(self._receipt(first=self._count), has_twin=False, span=known)
+        span = ReceiptSpan(int(match[2]), int(match[3]))
+        has_twin = known is not None and (
+            span.has_inside(known.first) or known.has_inside(span.first)
+        )
+        return Renewal(self._receipt(first=span.first), has_twin, span)
 
-    def keep_only(self, keys: Container[NodeKey]) -> None:
-        self._spans = {key: span for key, span in self._spans.items() if key in keys}
+    def _receipt(self, *, first: int) -> str:
+        return f"{self._issuer}:{first}:{self._count}"

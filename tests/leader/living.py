@@ -1,6 +1,7 @@
 """Nodes of each kind of agent, and the servers that hear them."""
 
 import asyncio
+import math
 from contextlib import asynccontextmanager
 
 from msgspec import UNSET
@@ -8,8 +9,8 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.leader.timers import TICK_S
-from nodestate.model.command import RegisterNodes, Registration
-from nodestate.model.node import Node, NodeStatus
+from nodestate.model.command import RegisterNodes, Registration, SetEligibility
+from nodestate.model.node import INELIGIBLE, Node, NodeStatus
 from nodestate.model.outcome import SignsOfLife
 from tests.build import key
 from tests.fakes import settle
@@ -78,7 +79,17 @@ class Living:
             await self.beat(number)
             self.through[number] = "a"
 
-    async def elect(self):
+    def close(self, *numbers):
+        for number in numbers:
+            at_ns = self.world.clock.now_ns()
+            self.world.replica.apply(
+                SetEligibility(
+                    at_ns=at_ns, key=key(number), eligibility=INELIGIBLE, seed=bytes(16)
+                )
+            )
+
+    async def elect(self, *, longest_term_since_outage_s=math.inf):
+        self.world.leadership.longest_term_s = longest_term_since_outage_s
         self.world.leadership.lose()
         await settle()
         self.world.leadership.gain()

@@ -12,7 +12,8 @@ from nodestate.leader.doubts import SETTLE_S
 from nodestate.model.command import EndDoubt, MissHeartbeats
 from nodestate.model.holds import SHUTDOWN
 from nodestate.model.node import Hold, NodeStatus
-from tests.build import key
+from tests.build import allocation, key
+from tests.fakes import FakeReplica
 from tests.fsm.saving import restoring
 from tests.leader.living import Living, living
 from tests.leader.worlds import World, started
@@ -36,6 +37,7 @@ async def test_more_than_half_of_the_nodes_and_at_least_two_raise_a_doubt(
 
         assert fleet.down == silent
         (command,) = fleet.world.proposed(MissHeartbeats)
+        assert command.keeps_work
         assert command.doubt_ns == (600 * 10**9 if is_doubted else 0)
 
 
@@ -238,7 +240,7 @@ async def test_the_wait_for_other_nodes_has_a_limit():
         for _ in range(4):
             await fleet.beat(2, restarts=True)
             await fleet.run(1)
-        fleet.services._heartbeats._timers.start(key(2), 1000)
+        fleet.services._heartbeats._contacts._down_timers.start(key(2), 1000)
 
         await fleet.run(35)
         assert fleet.down == set()
@@ -286,26 +288,30 @@ async def test_a_new_leader_gives_nodes_time_to_return_before_it_ends_a_doubt():
         assert fleet.doubted == {1, 2}
 
 
-async def test_nodes_that_have_returned_keep_their_mark_until_most_have_settled():
-    async with living() as fleet:
+def at_state_8():
+    """In this version a node keeps its mark when it returns."""
+    return World(replica=FakeReplica(version=8))
+
+
+@pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.INITIALIZING])
+async def test_a_returned_node_loses_its_mark_though_most_are_still_away(status):
+    async with living(at_state_8()) as fleet:
         await fleet.join(1, 2, 3, 4)
         fleet.freeze(1, 2, 3, 4)
         await fleet.run(DOWN_S)
-        await fleet.revive(1, 2)
-        await fleet.run(SETTLE_S + 1)
-        assert fleet.doubted == {1, 2, 3, 4}
+        await fleet.revive(1)
+        await fleet.beat(1, status=status)
 
-        await fleet.revive(3)
         await fleet.run(SETTLE_S - 2)
-        assert fleet.doubted == {3, 4}
+        assert fleet.doubted == {1, 2, 3, 4}
         await fleet.run(3)
 
-        assert fleet.doubted == {4}
+        assert fleet.doubted == {2, 3, 4}
         assert fleet.world.proposed(EndDoubt)[-1].note == "the node is back"
 
 
 async def test_a_straggler_gets_time_to_follow_nodes_that_were_heard_before_the_doubt():
-    async with living() as fleet:
+    async with living(at_state_8()) as fleet:
         await fleet.join(1, 2, 3, 4)
         fleet.freeze(1, 2, 3, 4)
         await fleet.run(DOWN_S - 1)
@@ -318,18 +324,154 @@ async def test_a_straggler_gets_time_to_follow_nodes_that_were_heard_before_the_
         assert fleet.doubted == {4}
 
 
-async def test_a_node_that_is_not_ready_again_keeps_its_mark_until_the_end():
-    async with living(network_doubt_s=40.0) as fleet:
-        await fleet.join(1, 2)
-        fleet.freeze(1, 2)
+async def test_retired_nodes_raise_no_doubt_and_hold_up_no_recovery():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, 4, 5)
+        fleet.close(1, 2, 3)
+        fleet.freeze(1, 2, 3, 4)
+
         await fleet.run(DOWN_S)
-        await fleet.revive(1, 2)
-        await fleet.beat(1, status=NodeStatus.INITIALIZING)
 
-        await fleet.run(SETTLE_S + 2)
-        assert fleet.doubted == {1}
-        await fleet.run(10)
+        assert (fleet.down, fleet.doubted) == ({1, 2, 3, 4}, set())
 
+
+async def test_retired_nodes_do_not_outvote_a_cut_and_get_no_mark():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, 4, 5, 6)
+        fleet.close(1, 2, 3, 4)
+        fleet.freeze(4, 5, 6)
+
+        await fleet.run(DOWN_S)
+
+        assert (fleet.down, fleet.doubted) == ({4, 5, 6}, {5, 6})
+
+
+async def test_doubted_nodes_that_are_retired_later_count_no_longer():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3, 4, 5)
+        fleet.freeze(1, 2, 3)
+        await fleet.run(DOWN_S)
+        fleet.close(1, 2, 3)
+        fleet.freeze(4)
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.down - fleet.doubted == {4}
+
+
+@pytest.mark.parametrize(
+    ("client_status", "doubted"), [("running", {1, 2}), ("complete", set())]
+)
+async def test_a_closed_node_counts_until_its_work_has_ended(client_status, doubted):
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        state = fleet.world.replica.state()
+        state.put(State.allocations, allocation(client_status="running"))
+        fleet.close(1)
+        await fleet.run(1)
+        state.put(State.allocations, allocation(client_status=client_status))
+        fleet.freeze(1, 2)
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.doubted == doubted
+
+
+@pytest.mark.parametrize("count", [1, 5])
+async def test_after_an_outage_one_unheard_node_is_doubted(count):
+    async with living() as fleet:
+        await fleet.join(*range(1, count + 1))
+        fleet.freeze(1)
+        await fleet.elect(longest_term_since_outage_s=0.0)
+
+        await fleet.run(DOWN_S + SETTLE_S + 5)
+
+        assert fleet.doubted & fleet.down == {1}
+
+
+async def test_a_node_that_was_heard_after_an_outage_dies_alone():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        await fleet.elect(longest_term_since_outage_s=0.0)
+        await fleet.run(1)
+        fleet.freeze(1)
+
+        await fleet.run(DOWN_S)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "term_s", "is_doubted"),
+    [(0, 12.0, True), (0, 24.0, False), (12, 27.0, True), (12, 40.0, False)],
+)
+async def test_a_later_leader_doubts_a_node_that_no_leader_had_the_time_to_miss(
+    silent_s, term_s, is_doubted
+):
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        await fleet.run(silent_s)
+        await fleet.elect(longest_term_since_outage_s=term_s)
+
+        await fleet.run(DOWN_S)
+
+        assert fleet.down == {1}
+        assert (1 in fleet.doubted) is is_doubted
+
+
+@pytest.mark.parametrize(("pause_s", "is_doubted"), [(5.0, False), (60.0, True)])
+async def test_a_long_pause_that_cost_no_leadership_is_an_outage(pause_s, is_doubted):
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        fleet.world.clock.pause(pause_s)
+
+        await fleet.run(DOWN_S + 1)
+
+        assert fleet.down == {1}
+        assert (1 in fleet.doubted) is is_doubted
+
+
+async def test_a_long_grace_hides_no_cut_of_agents_without_signs_of_life():
+    async with living(heartbeat_grace_s=60.0) as fleet:
+        await fleet.join(1)
+        await fleet.join(2, 3, kind="own")
+        fleet.freeze(1)
+        await fleet.run(30)
+        fleet.beating = {2, 3}
+
+        await fleet.run(46)
+
+        assert fleet.doubted & fleet.down == {1}
+
+
+async def test_scripts_that_send_no_heartbeats_within_their_grace_are_no_cut():
+    async with living(heartbeat_grace_s=60.0) as fleet:
+        await fleet.join(1, 2)
+        fleet.freeze(1)
+        await fleet.join(3, 4, 5, kind="script")
+        await fleet.run(30)
+        fleet.beating = {3, 4, 5}
+
+        await fleet.run(46)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
+async def test_only_the_nodes_that_a_doubt_can_cover_keep_their_work():
+    async with living() as fleet:
+        await fleet.join(*range(1, 10))
+        await fleet.join(10, kind="nomad")
+        fleet.close(3)
+        fleet.freeze(1, 2, 3)
+        await fleet.beat(2, status=NodeStatus.DISCONNECTED)
+
+        await fleet.run(DOWN_S)
+
+        commands = fleet.world.proposed(MissHeartbeats)
+        keeps = {int(x, 16): one.keeps_work for one in commands for x in one.keys}
+        assert keeps == {1: True, 2: False, 3: True, 10: False}
         assert fleet.doubted == set()
 
 

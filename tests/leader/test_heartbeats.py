@@ -9,14 +9,10 @@ from structlog.testing import capture_logs
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import State
-from nodestate.leader.heartbeats import (
-    MISSED_BATCH_MAX,
-    STANDSTILL_S_MAX,
-    TICK_S,
-    HeartbeatRules,
-    base_ttl_s,
-)
+from nodestate.leader.heartbeats import MISSED_BATCH_MAX
+from nodestate.leader.periods import HeartbeatRules, base_ttl_s
 from nodestate.leader.suspicion import Suspicion
+from nodestate.leader.timers import STANDSTILL_S_MAX, TICK_S
 from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import NodeStatus
@@ -29,6 +25,7 @@ from nodestate.model.outcome import (
 )
 from tests.build import id_of, key
 from tests.fakes import settle
+from tests.fsm.saving import restoring
 from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers, started
 
 FAILOVER_S = 310.0  # of ServerConfig: TTL 300, grace 10
@@ -153,18 +150,21 @@ async def test_a_large_fleet_has_longer_than_the_failover_ttl():
 
 
 async def test_silent_nodes_are_marked_down_in_bounded_batches(world):
-    count = MISSED_BATCH_MAX + 1
+    count = 2 * MISSED_BATCH_MAX
     world.register(*range(1, count + 1))
     services, task = await started(world)
     world.ids.jitter_value = 0
     await start_timers(services, *range(1, count + 1))
 
-    await world.clock.step(20.5)
+    world.proposer.gate.clear()
+    await world.clock.step(31)
+    world.proposer.gate.set()
+    await settle()
     task.cancel()
 
-    assert len(world.down()) == count
+    assert len(world.down()) == count, "no batch waits for a tick"
     sizes = [len(one.keys) for one in world.proposed(MissHeartbeats)]
-    assert sizes == [MISSED_BATCH_MAX, 1], "the second batch waits for no tick"
+    assert max(sizes) == MISSED_BATCH_MAX
 
 
 class TestStandingStill:
@@ -225,6 +225,24 @@ class TestStandingStill:
 
         assert world.down() == {1}
         assert world.metrics.count(STANDSTILLS) == 0
+
+    async def test_a_stall_adds_only_its_own_length(self, world, services, timer):
+        world.clock.pause(2.75)
+        await world.clock.step(OWN_S - 2 * TICK_S)
+        assert world.down() == set()
+        await world.clock.step(2 * TICK_S)
+
+        assert world.down() == {1}
+        assert world.metrics.count(STANDSTILLS) == 1
+
+    async def test_a_leader_that_stalls_in_every_turn_notices_a_death(
+        self, world, services, timer
+    ):
+        for _ in range(round(OWN_S / TICK_S)):
+            world.clock.pause(1.5)
+            await world.clock.step(0)
+
+        assert world.down() == {1}
 
     async def test_a_clock_set_back_changes_nothing(self, world, services, timer):
         world.clock.set_back(3_600)
@@ -408,16 +426,33 @@ class TestTimersFollowTheNodes:
 
         assert world.down() == {1}
 
-    async def test_all_nodes_are_visited_at_most_once_a_second(self, world, services):
-        await world.clock.step(2)
+    async def test_a_restore_that_takes_one_node_and_brings_another(
+        self, world, services
+    ):
+        world.register(1)
+        steps = list(restoring(world.replica.state()))
+        world.purge(1)
+        world.register(2, 3)
+        await world.clock.step(1)
+
+        for step in steps:
+            world.replica.apply(step)
+        await world.clock.step(TICK_S)
+
+        assert world.metrics.gauges[EXPECTED]() == 1
+        await world.clock.step(FAILOVER_S)
+        assert world.down() == {1}
+
+    async def test_a_node_that_registers_right_behind_its_verdict(
+        self, world, services, timer
+    ):
+        await world.clock.step(OWN_S)
+        assert world.down() == {1}
+
         world.register(1)
         await world.clock.step(TICK_S)
-        world.register(2)
 
-        await world.clock.step(1 - TICK_S)
         assert world.metrics.gauges[EXPECTED]() == 1
-        await world.clock.step(TICK_S)
-        assert world.metrics.gauges[EXPECTED]() == 2
 
     async def test_a_purge_of_which_nobody_told(self, world, services):
         world.register(1, 2)

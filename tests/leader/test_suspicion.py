@@ -1,9 +1,12 @@
 """When a node is suspected, and when signs of life stand in for heartbeats."""
 
+from itertools import pairwise
+
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.leader.suspicion import MOVE_S, NODES_PER_COMMAND_MAX
+from nodestate.leader.periods import MOVE_S
+from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX
 from nodestate.leader.timers import TICK_S
 from nodestate.model.command import ConditionReport, SetConditions, SuspectNodes
 from nodestate.model.node import NodeStatus
@@ -255,18 +258,50 @@ async def test_only_a_heartbeat_brings_the_next_one_forward(is_beat, overdue_s):
         assert await after(fleet, overdue_s) == {1}
 
 
-async def test_with_a_very_long_grace_a_script_need_not_send_heartbeats():
-    async with living(heartbeat_grace_s=3600.0) as fleet:
-        await fleet.join(1, 2, kind="script")
-        await fleet.join(3, kind="nomad")
-        await fleet.beat(2)
-        await fleet.run(18)
+@pytest.mark.parametrize("kind", ["script", "nomad"])
+async def test_a_long_grace_delays_the_suspicion_of_agents_without_signs(kind):
+    async with living(heartbeat_grace_s=40.0) as fleet:
+        await fleet.join(1, kind=kind)
+        await fleet.join(2)
+        fleet.freeze(2)
+        await fleet.run(20)
+        assert fleet.suspected == {2}
+        await fleet.beat(1)
+
+        assert await after(fleet, 15 + 40 - 7.5) == {1}
+        assert await after(fleet, 7.5, "down") == {1}
+
+
+async def test_a_long_grace_delays_that_suspicion_under_a_new_leader_too():
+    async with living(heartbeat_grace_s=40.0) as fleet:
+        await fleet.join(1, kind="nomad")
+        await fleet.elect()
+
+        assert await after(fleet, 20 + 40 - 7.5) == {1}
+
+
+async def test_a_raised_failover_ttl_delays_the_suspicion_of_scripts():
+    async with living(failover_heartbeat_ttl_s=3600.0) as fleet:
+        await fleet.join(1, kind="script")
+        await fleet.join(2, kind="nomad")
+        await fleet.elect()
+
+        await fleet.run(30)
+
         assert fleet.suspected == {2}
 
-        await fleet.elect()
-        await fleet.run(23)
 
-        assert fleet.suspected == {2, 3}
+async def test_a_leader_that_stalls_again_and_again_still_notices_a_death(fleet):
+    fleet.freeze(1)
+
+    for _ in range(3):
+        fleet.world.clock.pause(1.5)
+        await fleet.run(6.5)
+        assert (fleet.suspected, fleet.down) == ({1}, set())
+    fleet.world.clock.pause(1.5)
+    await fleet.run(6.5)
+
+    assert (fleet.suspected, fleet.down) == ({1}, {1})
 
 
 async def test_a_node_that_is_silenced_on_purpose_goes_down_unsuspected(fleet):
@@ -282,14 +317,16 @@ async def test_a_node_that_is_silenced_on_purpose_goes_down_unsuspected(fleet):
 
 async def test_suspicions_reach_the_log_in_batches_at_a_bounded_rate():
     async with living(heartbeats_per_second_max=1000.0) as fleet:
-        await fleet.join(*range(1, NODES_PER_COMMAND_MAX + 11), kind="script")
+        await fleet.join(*range(1, 2 * NODES_PER_COMMAND_MAX + 1), kind="script")
         fleet.servers = []
 
         await fleet.run(20)
 
-        first, second = fleet.world.proposed(SuspectNodes)
-        assert (len(first.keys), len(second.keys)) == (NODES_PER_COMMAND_MAX, 10)
-        assert second.at_ns - first.at_ns == TICK_S * SECOND_NS
+        written = fleet.world.proposed(SuspectNodes)
+        assert max(len(one.keys) for one in written) == NODES_PER_COMMAND_MAX
+        gaps_ns = {later.at_ns - one.at_ns for one, later in pairwise(written)}
+        assert gaps_ns == {TICK_S * SECOND_NS}
+        assert len(fleet.suspected) == 2 * NODES_PER_COMMAND_MAX
 
 
 @around(OWN_VERDICTS_VERSION)

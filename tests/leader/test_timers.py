@@ -7,6 +7,7 @@ from nodestate.leader.timers import TICK_S, NodeTimers
 from tests.leader.worlds import key_of
 
 A, B, C = key_of(1), key_of(2), key_of(3)
+ALL = 100
 
 
 @pytest.fixture
@@ -17,10 +18,10 @@ def timers():
 def test_a_timer_fires_once_and_never_early(timers):
     timers.start(A, 103.1)
 
-    assert timers.take_due(103.09) == []
-    assert timers.take_due(103.1) == []  # its tick ends at 103.25
-    assert timers.take_due(103.25) == [A]
-    assert timers.take_due(200.0) == []
+    assert timers.take_due(103.09, ALL) == []
+    assert timers.take_due(103.1, ALL) == []  # its tick ends at 103.25
+    assert timers.take_due(103.25, ALL) == [A]
+    assert timers.take_due(200.0, ALL) == []
     assert len(timers) == 0
 
 
@@ -30,19 +31,19 @@ def test_timers_of_neighbouring_ticks_fire_each_at_its_own():
         timers.start(key_of(tick), tick * TICK_S)
 
     for tick in range(1, 9):
-        assert timers.take_due(tick * TICK_S) == [key_of(tick)]
+        assert timers.take_due(tick * TICK_S, ALL) == [key_of(tick)]
 
 
 def test_a_timer_for_the_past_fires_with_the_next_tick(timers):
     timers.start(B, 200.0)
     timers.start(A, 70.0)
-    assert timers.take_due(100.0) == []
-    assert timers.take_due(100.0 + TICK_S) == [A]
+    assert timers.take_due(100.0, ALL) == []
+    assert timers.take_due(100.0 + TICK_S, ALL) == [A]
 
-    timers.take_due(150.0)
+    timers.take_due(150.0, ALL)
     timers.start(A, 120.0)
-    assert timers.take_due(150.0) == []
-    assert timers.take_due(150.0 + TICK_S) == [A]
+    assert timers.take_due(150.0, ALL) == []
+    assert timers.take_due(150.0 + TICK_S, ALL) == [A]
 
 
 def test_due_timers_come_in_the_order_of_their_time(timers):
@@ -50,7 +51,7 @@ def test_due_timers_come_in_the_order_of_their_time(timers):
     timers.start(B, 120.0)
     timers.start(C, 125.0)
 
-    assert timers.take_due(10_000.0) == [B, C, A]
+    assert timers.take_due(10_000.0, ALL) == [B, C, A]
 
 
 def test_putting_off_moves_only_what_would_fire_before(timers):
@@ -58,39 +59,38 @@ def test_putting_off_moves_only_what_would_fire_before(timers):
     timers.start(B, 105.0)
     timers.start(C, 120.0)
 
-    timers.put_off(timers.keys(), 110.0)
+    for key in A, B, C:
+        timers.put_off(key, 110.0)
 
-    assert timers.take_due(109.9) == []
-    assert timers.take_due(110.0) == [A, B]
-    assert timers.take_due(120.0) == [C]
-
-
-def test_putting_off_nothing_leaves_nothing_behind(timers):
-    timers.put_off(timers.keys(), 110.0)
-    timers.start(A, 120.0)
-    timers.put_off(timers.keys(), 110.0)
-
-    assert timers.take_due(120.0) == [A]
-    assert timers._buckets == {}
+    assert timers.take_due(109.9, ALL) == []
+    assert timers.take_due(110.0, ALL) == [A, B]
+    assert timers.take_due(120.0, ALL) == [C]
 
 
-def test_many_timers_start_at_once(timers):
-    timers.put_off([], 105.0)
-    timers.put_off([A, B], 110.0)
-    timers.start(B, 120.0)
+def test_putting_off_starts_a_timer_that_is_missing(timers):
+    timers.put_off(A, 110.0)
 
-    assert timers.take_due(110.0) == [A]
-    assert timers.take_due(120.0) == [B]
+    assert timers.take_due(110.0, ALL) == [A]
+
+
+def test_timers_of_one_tick_are_taken_in_parts(timers):
+    for key in A, B, C:
+        timers.start(key, 110.0)
+
+    assert timers.take_due(120.0, 2) == [A, B]
+    timers.start(A, 105.0)
+    assert timers.take_due(120.0, 1) == [C]
+    assert timers.take_due(120.0, 2) == [A]
     assert timers._buckets == {}
 
 
 def test_time_that_goes_back_takes_nothing_twice(timers):
     timers.start(A, 110.0)
-    timers.take_due(115.0)
+    timers.take_due(115.0, ALL)
     timers.start(B, 116.0)
 
-    assert timers.take_due(105.0) == []
-    assert timers.take_due(116.0) == [B]
+    assert timers.take_due(105.0, ALL) == []
+    assert timers.take_due(116.0, ALL) == [B]
 
 
 @given(
@@ -114,11 +114,11 @@ def test_the_wheel_does_what_a_plain_dictionary_does(steps):
             timers.stop(key)
             plain.pop(key, None)
         elif what == "put_off":
-            timers.put_off(timers.keys(), due_s)
-            plain = {known: max(due, due_s) for known, due in plain.items()}
+            timers.put_off(key, due_s)
+            plain[key] = max(plain.get(key, due_s), due_s)
         else:
             now_s = due_s
-            taken = set(timers.take_due(now_s))
+            taken = set(timers.take_due(now_s, ALL))
             early = {known for known in taken if plain[known] > now_s}
             late = {
                 known
@@ -127,4 +127,5 @@ def test_the_wheel_does_what_a_plain_dictionary_does(steps):
             }
             assert (early, late) == (set(), set())
             plain = {known: due for known, due in plain.items() if known not in taken}
-        assert set(timers.keys()) == set(plain)
+        assert len(timers) == len(plain)
+        assert all(known in timers for known in plain)

@@ -1,0 +1,604 @@
+"""What the leader remembers about hearing each node, and the timers that notice silence.
+
+A node that is not heard passes through these steps:
+
+1. *late*: its next sign of life or heartbeat has not come. It now counts as silent in a cut.
+2. *suspected*: at once, unless a long grace delays that. `suspicion` writes it into the state.
+3. *overdue*: its TTL and the grace are over. `heartbeats` has it judged, and marks it down.
+
+Being heard undoes all three. Nothing here is replicated, so a new leader gives each node a
+fresh period. No method visits all nodes: `advance` works in passes of a bounded size.
+"""
+
+import math
+from bisect import bisect_left, bisect_right, insort
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+from sortedcontainers import SortedList
+from typing_extensions import override
+
+from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.tables import Change
+from nodestate.jobspec.agent_support import runs_real_tasks
+from nodestate.leader.periods import MOVE_S, Periods
+from nodestate.leader.term import LeaderTerm
+from nodestate.leader.timers import TICK_S, NodeTimers, TimerClock, take_first
+from nodestate.leader.twins import Receipts, ReceiptSpan
+from nodestate.model.liveness import PING_S_MIN
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.outcome import Heartbeat
+from nodestate.planning.doubts import (
+    FleetSilence,
+    Judgement,
+    SilentNode,
+    is_closed,
+    is_cut,
+    is_most,
+    is_retired,
+    judge,
+)
+from nodestate.planning.observers import StateObserver
+from nodestate.ports import OUTAGE_S_MIN
+
+TIMERS: Final = "timers"
+"""The name, among the leader's services, of the loop that calls `advance`."""
+NODES_PER_PASS_MAX: Final = 256
+REPORT_GAP_S_MAX: Final = 1.0
+"""A server whose reports are further apart is stalled or overloaded."""
+IN_FLIGHT_S_MAX: Final = 2.0
+"""For so long after an announced restart, a sign of life may be from before it."""
+NEVER: Final = -math.inf
+
+
+class CountedAs(Enum):
+    """How a node counts when the leader asks whether most nodes are silent."""
+
+    UP = auto()
+    DOUBTED = auto()
+    NOTHING = auto()
+    """It is retired, or it is down and not waited for."""
+
+
+class NodeContact(msgspec.Struct, gc=False):
+    """What this leader knows about hearing one node. Times in seconds are the `TimerClock`'s."""
+
+    heard_s: float = NEVER
+    """Its last heartbeat, registration or sign of life."""
+    through_server: str | None = None
+    """The server that reported its last sign of life."""
+    ttl_began_s: float = NEVER
+    """When its present TTL or fresh period began."""
+    renewed_at_ns: int | None = None
+    """The wall time of its last heartbeat, or of a sign of life that counted as one."""
+    restart_announced_s: float = NEVER
+    receipt_span: ReceiptSpan | None = None
+
+    late_since_s: float | None = None
+    is_suspicion_delayed: bool = False
+    """Its suspicion timer has fired once, and now runs for the delay of a long grace."""
+    is_suspected: bool = False
+    is_overdue: bool = False
+    """Its TTL and the grace are over, and no verdict has been written yet."""
+    is_silenced: bool = False
+    """A test has asked for it to go down."""
+    counted_as: CountedAs = CountedAs.NOTHING
+
+    # These two are set at the start of the term, and cleared when the node is heard.
+    was_suspected_earlier: bool = False
+    was_unheard_since_outage: bool = False
+
+    @property
+    def expected_since_s(self) -> float:
+        """Return when the node was last heard, or else given a fresh period."""
+        return max(self.heard_s, self.ttl_began_s)
+
+
+class Contacts:
+    """Owns each node's `NodeContact`, and both of its timers.
+
+    `on_suspicion` is called with each node whose suspicion may differ from the state's. Check
+    the `clock` before each use, so that a pause of this process is not taken for silence.
+    """
+
+    def __init__(
+        self,
+        term: LeaderTerm,
+        periods: Periods,
+        clock: TimerClock,
+        on_suspicion: Callable[[NodeKey], None],
+    ) -> None:
+        self._term = term
+        self._periods = periods
+        self._clock = clock
+        self._changed = NodesToReview(term.guard(TIMERS))
+        self._on_suspicion = on_suspicion
+        self._contacts: dict[NodeKey, NodeContact] = {}
+        self._suspicion_timers = NodeTimers(clock.now_s)
+        self._down_timers = NodeTimers(clock.now_s)
+        self._overdue: dict[NodeKey, None] = {}
+        """The overdue nodes that `take_overdue` has yet to hand out."""
+        self._counts = SilenceCounts()
+        self._has_new_silence = False
+        self._earlier_suspicions = EarlierSuspicions()
+        self._is_term_new = True
+        """True until each node has been reviewed once."""
+        self._receipts = Receipts(str(clock.wall_ns))
+        self._steady_reports_s: dict[str, tuple[float, float]] = {}
+        """By server, the first and the last of its latest reports that had no gap."""
+
+    def close(self) -> None:
+        """Stop observing the state. A later `advance` reviews all nodes again."""
+        self._changed.close()
+
+    # Questions
+
+    def timer_count(self) -> int:
+        return len(self._down_timers)
+
+    def has_overdue(self) -> bool:
+        """Say whether `take_overdue` has more nodes to look at."""
+        return bool(self._overdue)
+
+    def is_overdue(self, key: NodeKey) -> bool:
+        return key in self._contacts and self._contacts[key].is_overdue
+
+    def is_suspected(self, key: NodeKey) -> bool:
+        return key in self._contacts and self._contacts[key].is_suspected
+
+    def is_silenced(self, key: NodeKey) -> bool:
+        return key in self._contacts and self._contacts[key].is_silenced
+
+    def renewed_at_ns(self, key: NodeKey) -> int | None:
+        return self._contacts[key].renewed_at_ns if key in self._contacts else None
+
+    # Hearing nodes
+
+    def hear(
+        self, key: NodeKey, node: Node, ttl_s: float, beat: Heartbeat | None
+    ) -> None:
+        """Begin a new TTL for a node that is up; `beat` is `None` for a registration."""
+        contact = self._contact(key)
+        contact.is_silenced = False
+        if contact.is_suspicion_delayed:
+            self._suspicion_timers.stop(key)  # it no longer runs for the agent's TTL
+        self._note_heard(key, contact, node)
+        self._start_down_timer(key, contact, self._periods.down_after_s(ttl_s))
+        if beat is not None and beat.restarts:
+            contact.restart_announced_s = self._clock.now_s
+            self._suspicion_timers.stop(key)
+            return
+        has_socket = beat is not None and beat.has_socket
+        late_after_s = self._periods.late_after_s(node, ttl_s, has_socket=has_socket)
+        late_s = self._clock.now_s + late_after_s
+        if beat is None:
+            # After a registration, Nomad's agent keeps to its earlier TTL, which may be longer.
+            self._suspicion_timers.put_off(key, late_s)
+        else:
+            self._suspicion_timers.start(key, late_s)
+
+    def note_renewal(self, key: NodeKey) -> None:
+        """Note that a heartbeat of the node was answered without a write."""
+        self._contact(key).renewed_at_ns = self._clock.wall_ns
+
+    def renew_receipt(self, key: NodeKey, shown: str) -> tuple[str, bool]:
+        """Return the agent's next receipt, and whether the node has a second live agent."""
+        contact = self._contact(key)
+        renewal = self._receipts.renew(shown, contact.receipt_span)
+        contact.receipt_span = renewal.span
+        return renewal.receipt, renewal.has_twin
+
+    def note_report(self, server_id: str) -> None:
+        """Note that a server has reported signs of life, even if it had none to report."""
+        now_s = self._clock.now_s
+        first_s, last_s = self._steady_reports_s.get(server_id, (now_s, now_s))
+        if now_s - last_s > REPORT_GAP_S_MAX:
+            first_s = now_s
+        self._steady_reports_s[server_id] = first_s, now_s
+
+    def hear_sign(self, key: NodeKey, node: Node, server_id: str) -> bool:
+        """Take a sign of life of a node that is up; return whether it began a new TTL."""
+        contact = self._contact(key)
+        now_s = self._clock.now_s
+        if now_s > contact.restart_announced_s + IN_FLIGHT_S_MAX:
+            contact.through_server = server_id
+            self._note_heard(key, contact, node)
+            self._suspicion_timers.start(key, now_s + self._periods.late_after_sign_s())
+        if not self._periods.has_short_ttl(node):
+            return False
+        down_after_s = self._periods.down_after_s(self._periods.short_ttl_s)
+        self._start_down_timer(key, contact, down_after_s)
+        contact.renewed_at_ns = self._clock.wall_ns
+        return True
+
+    def silence(self, key: NodeKey) -> None:
+        """Make a node overdue at the next tick, without a suspicion, as a test has asked."""
+        contact = self._contact(key)
+        contact.is_silenced = True
+        self._start_down_timer(key, contact, 0.0)
+        self._suspicion_timers.stop(key)
+
+    def stop_timers(self, key: NodeKey) -> None:
+        """Stop expecting a node that is down or purged."""
+        self._suspicion_timers.stop(key)
+        self._down_timers.stop(key)
+        self._overdue.pop(key, None)
+        contact = self._contacts.get(key)
+        if contact is not None:
+            contact.is_overdue = False
+            self._end_silence(contact)
+
+    def _contact(self, key: NodeKey) -> NodeContact:
+        """Return the node's record; a node may be heard before it was reviewed."""
+        if key not in self._contacts:
+            self._contacts[key] = NodeContact()
+        return self._contacts[key]
+
+    def _note_heard(self, key: NodeKey, contact: NodeContact, node: Node) -> None:
+        if contact.is_suspected or node.is_unreachable:
+            self._on_suspicion(key)
+        self._end_silence(contact)
+        self._counts.remove(contact)
+        contact.heard_s = self._clock.now_s
+        self._counts.add(contact)
+
+    def _end_silence(self, contact: NodeContact) -> None:
+        contact.is_suspicion_delayed = False
+        contact.is_suspected = False
+        contact.was_suspected_earlier = False
+        contact.was_unheard_since_outage = False
+        if contact.late_since_s is not None:
+            self._counts.remove(contact)
+            contact.late_since_s = None
+            self._counts.add(contact)
+
+    def _start_down_timer(
+        self, key: NodeKey, contact: NodeContact, after_s: float
+    ) -> None:
+        contact.ttl_began_s = self._clock.now_s
+        contact.is_overdue = False
+        self._down_timers.start(key, self._clock.now_s + after_s)
+
+    # Following the state and the time
+
+    def advance(self) -> bool:
+        """Review changed nodes and fire due timers, a bounded number; say whether more wait."""
+        state = self._term.view.state()
+        if self._changed.follow(state):
+            # After a restore, the nodes that are gone must be forgotten too.
+            self._changed.begin_full_review([*state.nodes, *self._contacts])
+        for key in self._changed.take(NODES_PER_PASS_MAX):
+            self._review(state, key)
+
+        # Each step waits for the one before it. Otherwise a node would be judged while most of
+        # the nodes that fell silent with it are not counted yet.
+        if self._changed.is_in_full_review():
+            return True
+        self._is_term_new = False
+
+        due = self._suspicion_timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
+        for key in due:
+            self._on_suspicion_timer(state, key)
+        if len(due) == NODES_PER_PASS_MAX:
+            return True
+        if self._has_new_silence:
+            self._look_for_cut()
+
+        due = self._down_timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
+        for key in due:
+            self._contacts[key].is_overdue = True
+            self._overdue[key] = None
+        return len(due) == NODES_PER_PASS_MAX or self._changed.has_more()
+
+    def _review(self, state: State, key: NodeKey) -> None:
+        """Bring a node's record and timers in line with the state."""
+        node = state.node(key)
+        if node is None:
+            self.stop_timers(key)
+            if key in self._contacts:
+                self._counts.remove(self._contacts.pop(key))
+            return
+        contact = self._contact(key)
+        counted_as = _counted_as(state, key)
+        if counted_as is not contact.counted_as:
+            self._counts.remove(contact)
+            contact.counted_as = counted_as
+            self._counts.add(contact)
+        if node.is_silent:
+            self.stop_timers(key)
+            return
+        if self._is_term_new:
+            self._take_over(contact, node)
+        if key not in self._down_timers and not contact.is_overdue:
+            self._start_down_timer(key, contact, self._periods.fresh_down_after_s(node))
+            if key not in self._suspicion_timers:
+                late_s = self._clock.now_s + self._periods.fresh_late_after_s(node)
+                self._suspicion_timers.start(key, late_s)
+
+    def _take_over(self, contact: NodeContact, node: Node) -> None:
+        """Note what earlier leaders have left behind about a node that is up."""
+        if contact.counted_as is CountedAs.UP:
+            self._earlier_suspicions.add(node)
+        if contact.heard_s != NEVER:
+            return
+        contact.was_suspected_earlier = node.is_unreachable
+
+        # Has any leader since the last outage heard the node? One that did not would have
+        # suspected the node after a while, and later marked it down. So the node may be
+        # unheard only if no term was long enough for the next of these steps.
+        if node.is_unreachable:
+            next_step_s = self._periods.fresh_down_after_s(node)
+        else:
+            late_after_s = self._periods.fresh_late_after_s(node)
+            next_step_s = late_after_s + self._periods.suspicion_delay_s(node)
+        # A term's length includes the election that ended it, and nobody led during that.
+        led_s = self._term.longest_term_since_outage_s - OUTAGE_S_MIN
+        contact.was_unheard_since_outage = led_s < next_step_s
+
+    def _on_suspicion_timer(self, state: State, key: NodeKey) -> None:
+        """Take a node for late and then suspect it, or restart its timer if it is too soon."""
+        node = state.node(key)
+        if node is None:
+            return
+        contact = self._contacts[key]
+        now_s = self._clock.now_s
+        excused_until_s = self._excused_until_s(contact)
+        if now_s < excused_until_s:
+            self._suspicion_timers.start(key, excused_until_s)
+            return
+        delay_s = self._periods.suspicion_delay_s(node)
+        if delay_s and not contact.is_suspicion_delayed:
+            contact.is_suspicion_delayed = True
+            self._suspicion_timers.start(key, now_s + delay_s)
+            # A late agent is evidence of a cut now, together with the agents that give signs
+            # of life. A script is not: within its grace it need not send any heartbeat.
+            if runs_real_tasks(node):
+                self._note_late(contact)
+            return
+        self._note_late(contact)
+        contact.is_suspected = True
+        self._on_suspicion(key)
+
+    def _excused_until_s(self, contact: NodeContact) -> float:
+        """Return until when a server, and not the node, may be to blame for its silence."""
+        if contact.expected_since_s < self._clock.resumed_s:
+            return self._clock.resumed_s + MOVE_S
+        if contact.through_server is None:
+            return NEVER
+        first_s, last_s = self._steady_reports_s[contact.through_server]
+        is_reporting = self._clock.now_s - last_s <= REPORT_GAP_S_MAX
+        if is_reporting and first_s <= contact.heard_s:
+            return NEVER
+        return contact.heard_s + MOVE_S
+
+    def _note_late(self, contact: NodeContact) -> None:
+        if contact.late_since_s is not None:
+            return
+        self._counts.remove(contact)
+        contact.late_since_s = self._clock.now_s
+        self._counts.add(contact)
+        self._has_new_silence = True
+
+    # Verdicts
+
+    def take_overdue(self, count_max: int) -> list[NodeKey]:
+        """Hand out overdue nodes that are up; pass each to `retry` or `end_overdue` later.
+
+        A node whose TTL began before a long pause gets the rest of its fresh period instead.
+        That is done here, so that the pause itself need not move any timer.
+        """
+        state = self._term.view.state()
+        taken = []
+        for key in take_first(self._overdue, count_max):
+            node = state.node(key)
+            if node is None or node.is_silent:
+                self.stop_timers(key)
+                continue
+            contact = self._contacts[key]
+            if not contact.is_overdue:
+                continue
+            resumed_s = self._clock.resumed_s
+            fresh_until_s = resumed_s + self._periods.fresh_down_after_s(node)
+            if contact.ttl_began_s < resumed_s and self._clock.now_s < fresh_until_s:
+                contact.is_overdue = False
+                self._down_timers.start(key, fresh_until_s)
+            else:
+                taken.append(key)
+        return taken
+
+    def retry(self, keys: Iterable[NodeKey]) -> None:
+        """Have `take_overdue` hand out these nodes again, unless they were heard meanwhile."""
+        self._overdue.update(dict.fromkeys(filter(self.is_overdue, keys)))
+
+    def end_overdue(self, keys: Iterable[NodeKey]) -> None:
+        """Note that the verdict on these nodes was written or refused.
+
+        A node that is up all the same, because it has registered again, gets a new timer.
+        """
+        for key in filter(self.is_overdue, keys):
+            self._contacts[key].is_overdue = False
+            self._changed.add(key)
+
+    def pass_judgement(
+        self, keys: Sequence[NodeKey], covered: set[NodeKey]
+    ) -> dict[NodeKey, Judgement]:
+        """Judge overdue nodes that are in the state; an undecided one is due again in a tick.
+
+        `covered` are those among them that a doubt can cover.
+        """
+        state = self._term.view.state()
+        now_s = self._clock.now_s
+        # Without short TTLs, a node can be overdue while it gives signs. It is not silent.
+        lately_s = now_s - min(self._term.config.heartbeat_grace_s, PING_S_MIN)
+        silent = {key for key in covered if self._contacts[key].heard_s <= lately_s}
+        # A node need not have been late: its agent may have announced a restart.
+        for key in silent:
+            self._note_late(self._contacts[key])
+        if silent:
+            self._look_for_cut()
+
+        fleet = self._fleet_silence()
+        was_cut_earlier = self._earlier_suspicions.are_of_most_nodes()
+        judgements = {}
+        for key in keys:
+            contact = self._contacts[key]
+            is_unheard_since_pause = (
+                contact.expected_since_s < self._clock.outage_ended_s
+            )
+            node = SilentNode(
+                silent_since_s=contact.late_since_s if key in silent else None,
+                is_covered=key in covered,
+                is_retired=is_retired(state, key),
+                is_unheard_since_outage=(
+                    contact.was_unheard_since_outage or is_unheard_since_pause
+                ),
+                is_unheard_since_earlier_cut=(
+                    contact.was_suspected_earlier and was_cut_earlier
+                ),
+            )
+            judgements[key] = judge(node, fleet, now_s)
+            if judgements[key] is Judgement.UNDECIDED:
+                contact.is_overdue = False
+                self._down_timers.start(key, now_s + TICK_S)
+        return judgements
+
+    def _look_for_cut(self) -> None:
+        self._has_new_silence = False
+        if is_cut(self._fleet_silence(), self._clock.now_s):
+            self._counts.note_cut(self._clock.now_s)
+
+    def _fleet_silence(self) -> FleetSilence:
+        return self._counts.as_fleet_silence(
+            window_s=self._periods.longest_ttl_s(),
+            grace_s=self._term.config.heartbeat_grace_s,
+        )
+
+
+def _counted_as(state: State, key: NodeKey) -> CountedAs:
+    node = state.nodes[key]
+    if node.is_silent and not node.doubted_until:
+        return CountedAs.NOTHING
+    if is_retired(state, key):
+        return CountedAs.NOTHING
+    return CountedAs.DOUBTED if node.is_silent else CountedAs.UP
+
+
+class SilenceCounts:
+    """The sorted times from which a cut is told; `FleetSilence` says what each is.
+
+    `remove` a record before its `counted_as`, `heard_s` or `late_since_s` changes, and `add`
+    it afterwards.
+    """
+
+    def __init__(self) -> None:
+        self._heard_s: list[float] = []
+        self._late_since_s: list[float] = []
+        self._doubted_count = 0
+        self._cuts_s: list[float] = []
+
+    def add(self, contact: NodeContact) -> None:
+        if contact.counted_as is CountedAs.DOUBTED:
+            self._doubted_count += 1
+        elif contact.counted_as is CountedAs.UP:
+            insort(self._heard_s, contact.heard_s)
+            if contact.late_since_s is not None:
+                insort(self._late_since_s, contact.late_since_s)
+
+    def remove(self, contact: NodeContact) -> None:
+        if contact.counted_as is CountedAs.DOUBTED:
+            self._doubted_count -= 1
+        elif contact.counted_as is CountedAs.UP:
+            _remove_sorted(self._heard_s, contact.heard_s)
+            if contact.late_since_s is not None:
+                _remove_sorted(self._late_since_s, contact.late_since_s)
+
+    def note_cut(self, now_s: float) -> None:
+        """Remember a cut, and forget those from before any present silence."""
+        oldest_silence_s = self._late_since_s[0] if self._late_since_s else now_s
+        del self._cuts_s[: bisect_left(self._cuts_s, oldest_silence_s)]
+        self._cuts_s.append(now_s)
+
+    def as_fleet_silence(self, *, window_s: float, grace_s: float) -> FleetSilence:
+        """Return a view that shares the lists, and so is valid only until the next change."""
+        return FleetSilence(
+            heard_s=self._heard_s,
+            silent_since_s=self._late_since_s,
+            doubted_count=self._doubted_count,
+            cuts_s=self._cuts_s,
+            window_s=window_s,
+            grace_s=grace_s,
+        )
+
+
+def _remove_sorted(times_s: list[float], time_s: float) -> None:
+    # Of equal times the last one goes, so that the fewest items have to move.
+    del times_s[bisect_right(times_s, time_s) - 1]
+
+
+class EarlierSuspicions:
+    """Tells from the nodes' records whether an earlier leader saw a cut.
+
+    The nodes that were heard again since count too. Otherwise the last node to return would
+    seem to have died alone.
+    """
+
+    def __init__(self) -> None:
+        self._node_count = 0
+        self._verdicts_ns = SortedList()
+        """When each node was last suspected, or heard again after a suspicion."""
+        self._first_open_ns: float = math.inf
+        """The earliest suspicion that has not ended."""
+
+    def add(self, node: Node) -> None:
+        self._node_count += 1
+        if node.verdict_ns:
+            self._verdicts_ns.add(node.verdict_ns)
+        if node.is_unreachable:
+            self._first_open_ns = min(self._first_open_ns, node.verdict_ns)
+
+    def are_of_most_nodes(self) -> bool:
+        earlier_count = self._verdicts_ns.bisect_left(self._first_open_ns)
+        count = len(self._verdicts_ns) - earlier_count
+        return is_most(count, self._node_count - count)
+
+
+class NodesToReview(StateObserver):
+    """The nodes whose records or timers may be outdated, because the state was written."""
+
+    @override
+    def _forget(self) -> None:
+        self._written: dict[NodeKey, None] = {}
+        self._full_review: deque[NodeKey] = deque()
+
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        if change.table == NODES:
+            self.add(change.key)
+        elif change.table == ALLOCATIONS:
+            # A closed node is retired once its last allocation has ended.
+            key = (change.after or change.before).node_key
+            node = state.node(key)
+            if node is not None and is_closed(node):
+                self.add(key)
+
+    def add(self, key: NodeKey) -> None:
+        self._written[key] = None
+
+    def begin_full_review(self, keys: Iterable[NodeKey]) -> None:
+        self._full_review = deque(keys)
+
+    def is_in_full_review(self) -> bool:
+        return bool(self._full_review)
+
+    def has_more(self) -> bool:
+        return bool(self._full_review or self._written)
+
+    def take(self, count_max: int) -> list[NodeKey]:
+        """Remove and return up to `count_max` nodes; a full review comes first."""
+        if self._full_review:
+            count = min(count_max, len(self._full_review))
+            return [self._full_review.popleft() for _ in range(count)]
+        return take_first(self._written, count_max)
