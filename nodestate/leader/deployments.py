@@ -38,7 +38,7 @@ class DeploymentWatcher(LeaderService):
 
     def __init__(self, term: LeaderTerm, heartbeats: Heartbeats) -> None:
         super().__init__(term)
-        self._is_in_doubt = heartbeats.is_in_doubt
+        self._awaits_heartbeat = heartbeats.awaits_heartbeat
         self._is_idle = True
 
     @override
@@ -58,7 +58,7 @@ class DeploymentWatcher(LeaderService):
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
         now_ns = self.trusted_now_ns()
-        work = plan_deployments(state, now_ns, self._guard, self._is_in_doubt)
+        work = plan_deployments(state, now_ns, self._guard, self._awaits_heartbeat)
         due = await in_slices(work, clock)
         took_s = clock.monotonic_s() - began_s
         subject_of = partial(of_owner, state, DEPLOYMENTS)

@@ -37,7 +37,7 @@ def plan_deployments(
     state: State,
     now_ns: int,
     guard: Guard = UNGUARDED,
-    is_in_doubt: Callable[[NodeKey, int], bool] = lambda _key, _since_ns: False,
+    awaits_heartbeat: Callable[[NodeKey, int], bool] = lambda _key, _since_ns: False,
 ) -> Steps[DueDeployments]:
     """Return which deployments an `AdvanceDeployments` entry would change now.
 
@@ -57,7 +57,7 @@ def plan_deployments(
             progress = ProgressCounts(state, deployment)
             presumed = presumed_healthy(state, progress)
             if any(
-                due_ns <= now_ns and is_in_doubt(one.node_key, due_ns)
+                due_ns <= now_ns and awaits_heartbeat(one.node_key, due_ns)
                 for due_ns, one in presumed
                 if one.job_type.is_daemon and one.was_healthy is not True
             ):
