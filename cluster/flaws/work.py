@@ -36,6 +36,7 @@ from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.leader.broker import EvaluationBroker
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
+from nodestate.leader.periods import Periods
 from nodestate.leader.term import LeaderTerm
 from nodestate.model import deployment as deployment_records, start_first
 from nodestate.model.command import ApplyPlan, MissHeartbeats, SetDrain, SetEligibility
@@ -219,7 +220,7 @@ def never_misses_a_heartbeat(patch: Patches) -> None:
 @flaw(BEATS, WORK, 50)
 def expects_everybody_at_once_after_an_election(patch: Patches) -> None:
     """A new leader gives nodes no grace period for their first heartbeat."""
-    patch.put(Heartbeats, "_fresh_period_s", lambda _: 0.0)
+    patch.put(Periods, "fresh_down_after_s", lambda *_: 0.0)
 
 
 @flaw(REST, WORK, 0)

@@ -15,7 +15,7 @@ from cluster.scenario import Scenario, Step
 from cluster.simulation.jobs import BEATS
 from cluster.workload.operations import Write
 from nodestate.errors import NodestateError
-from nodestate.leader import heartbeats
+from nodestate.leader import timers
 from tests.fsm import test_plans
 from tests.fsm.work import WorkLog, register_job
 from tests.replication import test_root_keys as keys, test_schedules_log as by_hand
@@ -191,7 +191,7 @@ def test_a_clock_that_goes_forward_looks_like_a_standstill(monkeypatch):
 
     with broken(name):
         assert play_one(scenario).violations == ()
-    monkeypatch.setattr(heartbeats, "STANDSTILL_S_MAX", float("inf"))
+    monkeypatch.setattr(timers, "STANDSTILL_S_MAX", float("inf"))
     assert play_one(scenario).violations == ()
     with broken(name):
         promises = {violation.promise for violation in play_one(scenario).violations}
