@@ -589,7 +589,7 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def is_server_terminal(self) -> bool:
-        """Say whether the servers have told it to stop; that is final."""
+        """Say whether the servers have told it to stop; only `fsm.returns` undoes that."""
         return self.desired_status in SERVER_TERMINAL
 
     @property

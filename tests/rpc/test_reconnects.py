@@ -9,7 +9,7 @@ from nodestate.errors import RpcError
 from nodestate.fsm.foreign_agents import HELD_OFF, RELEASED
 from nodestate.model.command import MissHeartbeats
 from nodestate.model.settings import VERSION
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import KEY, OTHER_SECRET
 from tests.api.working import schedule, submit
 from tests.build import group_body
@@ -67,6 +67,28 @@ async def test_an_agent_fetches_an_allocation_again_after_a_reconnect(
     now, after = await fetched(agent)
     assert (was, now) == ("unknown", status)
     assert (after > before) is (version == 5)
+
+
+async def test_an_agent_is_not_told_of_a_loss_that_its_return_undoes(served):
+    agent, id_ = await running(served)
+    missed = MissHeartbeats(at_ns=1, keys=(KEY,), seed=b"s", keeps_work=True)
+    served.api.replica.apply(missed)
+    schedule(served.api)
+
+    async def read_over_http(headers):
+        (one,) = (await served.api.get(f"{NODE_PATH}/allocations", headers)).json
+        return one["DesiredStatus"], one["ClientStatus"]
+
+    assert await read_over_http({"X-Nomad-Token": SECRET}) == ("run", "unknown")
+    assert await read_over_http({}) == ("stop", "lost")
+    status, while_down = await fetched(agent)
+    assert status == "unknown"
+
+    await say(agent, id_, "running")  # ignored, so the agent has to be asked again
+    await agent.call("Node.UpdateStatus", Status="ready")
+
+    status, when_back = await fetched(agent)
+    assert (status, when_back > while_down) == ("unknown", True)
 
 
 @pytest.mark.parametrize("status", ["running", "complete"])
