@@ -32,7 +32,6 @@ SIZES = (STEP_RECORDS_MAX + 8, 2 * STEP_RECORDS_MAX + 16)
 """Both fleets are larger than any step."""
 EXTRA_LINES_MAX = 200
 """A loop over all nodes adds at least one line for each further node, which is more."""
-OF_LIVENESS = {"timers", "heartbeats", "suspicion", "doubts"}
 IN_AN_HOUR = Timestamp(START_NS + 3600 * SECOND_NS)
 ILL = {"disk": Condition(name="disk", status=ConditionStatus.UNHEALTHY)}
 
@@ -98,8 +97,7 @@ async def longest_turns(story, count, monkeypatch):
     turns = defaultdict(Turns)
 
     async def counted(term, name, run):
-        if name not in OF_LIVENESS:
-            await turns[name].counted(run())
+        await turns[name].counted(run())
 
     monkeypatch.setattr(services, "_supervise", counted)
     task = None
