@@ -338,10 +338,11 @@ async def test_a_key_that_is_offered_while_its_removal_is_checked_stays(api):
     assert old in on_disk(api)
 
 
-async def test_a_replica_that_may_lag_erases_nothing(api):
+@pytest.mark.parametrize("error", [NoLeaderError, OutcomeUnknownError])
+async def test_a_replica_that_may_lag_erases_nothing(api, error):
     old, _, _ = await retire(api)
     await remove(api, old)
-    api.replica.read_errors.append(NoLeaderError("cut off"))
+    api.replica.read_errors.append(error("cut off"))
 
     await api.services.keyring.erase_removed()
 

@@ -1,6 +1,7 @@
 """The holder's side of a lock: its count of the lease, and both contexts on a real API."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,7 +10,7 @@ from nodestate.client.locks import Lock, LockCalls
 from nodestate.client.sync import LoopThread
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
-from nodestate.wire.variables import LockShown, VariableShown
+from nodestate.wire.variables import LockShown, VariableShown, VariableStub
 from tests.api.conftest import running_api
 from tests.fakes import FakeClock
 from tests.scripted_server import Answer
@@ -154,6 +155,32 @@ async def test_a_contender_that_may_not_watch_polls_and_resolves_an_unknown_outc
 
     assert [key for _, key in servers.asked] == ["", "k", ""]
     await servers.lock.release()
+
+
+async def test_a_contender_that_watches_gives_up_when_its_wait_is_over():
+    clock = FakeClock()
+
+    async def refuse(_):
+        raise ResponseError(409, LOCKED)
+
+    def list_locked(query):
+        async def answer():
+            await clock.sleep(query.wait_s if query.index else 0)
+            locked = VariableStub(path="a", lock=LockShown(index=7))
+            return SimpleNamespace(value=[locked], index=7)
+
+        return SimpleNamespace(answer=answer)
+
+    calls = LockCalls(refuse, refuse, refuse, list_locked)
+    lock = Lock("a", calls, clock, ttl_s=30, delay_s=15, wait_s=5)
+    acquiring = asyncio.create_task(lock.acquire())
+
+    await clock.step(4.9)
+    assert not acquiring.done()
+    await clock.step(0.2)
+
+    assert acquiring.done()
+    assert isinstance(acquiring.exception(), LockBusyError)
 
 
 def test_a_blocking_holder_is_woken_and_told_of_the_loss():

@@ -103,6 +103,23 @@ async def test_namespaces_and_pools_are_listed(api, client):
     assert await client.namespaces.list(prefix="x") == []
 
 
+@pytest.mark.parametrize(
+    ("capability", "names"),
+    [
+        ("enabled_task_drivers", ("exec",)),
+        ("disabled_task_drivers", ("exec",)),
+        ("enabled_network_modes", ("bridge",)),
+        ("disabled_network_modes", ("bridge",)),
+    ],
+)
+async def test_a_namespace_is_written_with_its_capabilities(client, capability, names):
+    await client.namespaces.put("team", **{capability: names})
+
+    read = await client.namespaces.read("team")
+
+    assert getattr(read.capabilities, capability) == names
+
+
 async def test_a_pool_is_written_read_and_deleted(api, client):
     await client.node_pools.put("gpu", description="machines", meta={"env": "prod"})
     read = await client.node_pools.read("gpu")

@@ -742,6 +742,18 @@ def test_one_that_is_to_stop_goes_with_its_agent(command):
     assert removed(log, "a-1") == {"a-1"}
 
 
+@pytest.mark.parametrize("command", [status(NodeStatus.DOWN), purge(N1)])
+def test_an_allocation_of_a_purged_job_outlasts_its_agent_until_it_is_stopped(command):
+    log = worked()
+    log.accept(stop_job(is_purge=True))
+    log.accept(command)
+    assert removed(log, "a-1") == set()
+
+    log.carry_out(stop("a-1"))
+
+    assert removed(log, "a-1") == {"a-1"}
+
+
 def test_one_that_never_ended_is_not_counted_any_more():
     log = worked()
     log.accept(evaluate_job())

@@ -97,6 +97,14 @@ def test_a_dispatched_child_is_its_parent_with_what_was_sent():
     assert (made.triggered_by, made.job_modify_index) == ("job-register", index)
 
 
+def test_a_child_that_is_dispatched_without_a_payload_has_none():
+    family = Family().register(PRINT)
+
+    family.accept(dispatch(PRINT))
+
+    assert family.state.jobs["default", "job/dispatch-1"].payload is None
+
+
 def test_a_launch_that_is_passed_over_holds_up_no_other_of_its_entry():
     family = Family().register(CLOCK)
     due = launch(family.cursor, NOW_S + 60)

@@ -187,6 +187,15 @@ def test_work_is_counted_by_job():
     assert state.blocked_evaluations() == []
 
 
+def test_the_count_of_live_allocations_follows_an_allocation_to_another_job():
+    state = new_state()
+    state.put(State.allocations, Allocation(id="a", job_id="other"))
+
+    state.put(State.allocations, Allocation(id="a", job_id="web"))
+
+    assert state.live_allocation_counts == {WEB: 1}
+
+
 def test_an_allocation_moves_between_versions():
     state = new_state()
     known = Allocation(id="a", job_id="web", job_create_index=5, eval_id="e")

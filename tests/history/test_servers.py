@@ -16,7 +16,7 @@ from nodestate.history import recorder
 from nodestate.history.file import FILE_NAME
 from nodestate.history.reading import Wanted, reading
 from nodestate.model.acl import secret_digest
-from nodestate.model.command import RaiseVersion
+from nodestate.model.command import AskOfMember, RaiseVersion
 from nodestate.model.outcome import Accepted, IdempotencyKey
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
@@ -105,6 +105,20 @@ async def test_a_server_that_is_added_gets_what_the_others_have():
         assert told[:27] == ["leader.elect", "version.raise", *["node.register"] * 25]
         assert "member.change" in told[27:]
         assert all(one.time.ns for one in (await page_of(cluster.leader())).entries)
+
+
+@with_cluster(1, **ON)
+async def test_a_request_to_change_a_member_is_recorded_once(leader):
+    command = AskOfMember(
+        at_ns=leader.clock.now_ns(), note="tired", server_id="server1", asked="lead"
+    )
+    once = IdempotencyKey("k", bytes(32))
+
+    for _ in range(2):
+        await leader.proposer.propose(command, deadline_s=3.0, idempotency=once)
+
+    entries = (await page_of(leader)).entries
+    assert [one.reason for one in entries if one.operation == "member.ask"] == ["tired"]
 
 
 @with_cluster(**ON)

@@ -44,6 +44,16 @@ async def test_each_condition_ends_on_time_and_once(world, services):
     assert world.replica.state().condition_ends == []
 
 
+async def test_a_write_just_before_a_condition_ends_does_not_delay_it(world, services):
+    report(world, 2)
+    await world.clock.step(2.9)
+
+    world.register(2)
+    await world.clock.step(0.1 + REST_S)
+
+    assert statuses(world) == ["unknown"]
+
+
 async def test_nothing_is_proposed_for_what_is_renewed_or_purged(world, services):
     report(world, 2, number=2)
     Clients(world).do(PurgeNodes, keys=(key_of(2),))

@@ -9,6 +9,7 @@ from nodestate.errors import NoLeaderError, TextError
 from nodestate.fsm import rules
 from nodestate.leader import housekeeping, launcher, statuses
 from nodestate.leader.guard import (
+    ERRORS_MAX,
     NO_PROGRESS,
     RETRY_S_MAX,
     SERVICE_FAILED,
@@ -707,6 +708,16 @@ def test_stalls_count_only_in_a_row(guard):
         guard.note_pass()
 
     assert guard.trouble() is None
+
+
+def test_a_service_is_failing_only_after_enough_errors_in_a_row(guard):
+    for count in range(1, ERRORS_MAX):
+        assert guard.note_error(KeyError()) == count
+        assert guard.trouble() is None
+
+    guard.note_error(KeyError())
+
+    assert guard.trouble() == Trouble("any", "KeyError", 0)
 
 
 async def test_a_halved_batch_is_not_written_unless_each_half_is(world, guard):

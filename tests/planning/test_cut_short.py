@@ -11,7 +11,9 @@ from nodestate.model.allocation import (
     TaskState,
 )
 from nodestate.model.job import JobType, ReschedulePolicy
+from nodestate.model.versions import CUT_SHORT_VERSION
 from tests.build import new_state
+from tests.fsm.versions import around
 from tests.planning.clusters import JOB, roomy
 from tests.planning.instances import Site
 from tests.planning.rolling import plan_then_apply
@@ -83,6 +85,15 @@ def test_killed_tasks_do_not_end_the_job_before_their_allocation_ends():
     assert site.add(roomy(2)).lead().live() == [site.new]
 
 
+def test_work_that_is_being_killed_has_not_failed_while_it_is_reported_running():
+    site = drained()
+
+    site.report(site.old, **ending("Started Killing") | {"client_status": "running"})
+
+    assert site.old.client_status == "running"
+    assert not site.old.task_states["app"].failed
+
+
 def test_lost_work_that_its_agent_kills_on_its_return_runs_again():
     site = Site().run(spare=False, kind=JobType.BATCH).miss(1).lead()
 
@@ -150,6 +161,16 @@ def test_the_upgrade_starts_no_work_again_that_older_servers_took_for_complete()
     site.report(site.old, **ending(KILLED)).add(roomy(2)).register(site.wanted).lead()
 
     assert (site.job.status, counts(site)) == ("dead", {"complete": 1})
+
+
+@around(CUT_SHORT_VERSION)
+def test_a_report_of_work_cut_short_makes_an_evaluation(version, is_new):
+    site = drained(version)
+
+    site.report(site.old, client_status="failed", client_description=CUT_SHORT)
+
+    triggers = [one.triggered_by for one in site.pending()]
+    assert ("alloc-failure" in triggers) is is_new
 
 
 def test_work_that_finishes_as_it_is_moved_does_not_run_again():

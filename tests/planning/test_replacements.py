@@ -46,6 +46,16 @@ def test_a_wanted_allocation_that_completes_is_replaced(kind):
     assert successor.previous_allocation == cluster.original.id
 
 
+def test_a_second_report_of_a_complete_allocation_makes_no_second_evaluation():
+    cluster = running(job()).purge(2).rest()
+    (evaluation,) = complete_on(cluster, 1).pending()
+
+    cluster.report(cluster.original, client_status="complete", task_states=KILLED)
+
+    assert cluster.original.task_states == KILLED
+    assert cluster.pending() == [evaluation]
+
+
 @pytest.mark.parametrize("kind", ["service", "system"])
 def test_a_replacement_that_completes_too_is_replaced_after_a_delay(kind):
     cluster = running(job(kind)).purge(2).rest()

@@ -21,6 +21,7 @@ from nodestate.model.deployment import (
 from nodestate.model.job import Constraint, JobType, UpdateStrategy
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 from nodestate.planning import plan
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.forecast import dry_run
@@ -246,6 +247,17 @@ def test_an_allocation_that_reports_complete_is_replaced_at_once(which, canary):
     cluster.report(which(cluster)[-1], client_status="complete").lead()
 
     assert len(cluster.live()) == 4 + canary
+
+
+def test_the_watcher_has_a_complete_allocation_replaced_if_the_report_does_not():
+    cluster = Rolling(new_state(version=DEFAULT_DEPLOYMENTS_VERSION - 1))
+    cluster.add(*map(roomy, range(6))).register(service("old")).rest()
+    cluster.register(service("new")).lead()
+
+    cluster.report(*cluster.unjudged(), client_status="complete")
+    assert cluster.pending() == []
+
+    assert len(cluster.lead().live()) == 4
 
 
 @pytest.mark.parametrize("priorities", [[60], [60, 70]])

@@ -1,6 +1,7 @@
 """What operators ask of the cluster, on any server; and what the leader does by itself."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -394,6 +395,31 @@ async def test_a_learner_votes_once_it_has_been_well_for_as_long_as_is_set(clust
     for server in cluster.servers.values():
         server.own_clock.offset_ns -= 3600 * NANOSECONDS
     await until(votes)
+
+
+@with_cluster(5, founders=3)
+async def test_learners_that_are_due_together_are_promoted_one_per_pass(
+    monkeypatch, cluster, leader
+):
+    """A second change of one pass would be built on the members from before the first."""
+
+    def all_have_entries():
+        members = leader.administration.membership().members
+        return all(one.is_leader or one.match_index for one in members)
+
+    await set_autopilot(cluster, server_stabilization_time=3600 * NANOSECONDS)
+    for name in "server4", "server5":
+        await cluster.start(name)
+        await add(cluster, cluster.configs[name])
+        await until(all_have_entries)
+    engine = leader.replica.engine
+    propose = Mock(wraps=engine.propose_members)
+    monkeypatch.setattr(engine, "propose_members", propose)
+
+    await set_autopilot(cluster, server_stabilization_time=0)
+    await until(lambda: all_vote(cluster))
+
+    assert [len(call.args[0].voters()) for call in propose.call_args_list] == [4, 5]
 
 
 @with_cluster()

@@ -12,6 +12,7 @@ from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError
 from nodestate.model.text import NANOSECONDS
 from nodestate.replication.cluster_time import (
+    APART_NS_MAX,
     POLL_S,
     READING_S_MAX,
     TIME_CORRECTED,
@@ -85,6 +86,19 @@ async def test_one_clock_that_jumps_moves_no_time(
 
     assert errors_s(cluster) == {0}
     assert [one for one in servers(cluster) if one.timekeeper.warning()] == [wrong]
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+@with_cluster()
+async def test_a_clock_is_warned_of_only_beyond_the_limit(cluster, follower, sign):
+    await until(follower.clock.is_set)
+    ahead_ns = follower.own_clock.now_ns() - follower.clock.now_ns()
+
+    cluster.move_clock(follower.server_id, sign * APART_NS_MAX - ahead_ns)
+    assert follower.timekeeper.warning() == ""
+
+    cluster.move_clock(follower.server_id, sign)
+    assert follower.timekeeper.warning()
 
 
 @either_way

@@ -389,3 +389,14 @@ def test_a_farewell_comes_after_what_was_sent():
     assert accepted.seal(b"too late") == b""
     with pytest.raises(PeerRefusedError, match="bytes after the end"):
         accepted.feed(b"more")
+
+
+def test_the_answer_to_a_farewell_ends_the_stream():
+    accepted, dialled = pair()
+    for end in accepted, dialled:
+        with pytest.raises(ssl.SSLWantReadError):
+            end._session.unwrap()
+
+    assert accepted.feed(dialled.take_outgoing()) == b""
+
+    assert accepted.has_ended

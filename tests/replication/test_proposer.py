@@ -39,7 +39,7 @@ from nodestate.raft import core, entries
 from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import NotAppended, PendingProposals, Resolved
-from nodestate.replication.cluster_time import ClusterClock
+from nodestate.replication.cluster_time import STAMP_ERROR_NS_MAX, ClusterClock
 from nodestate.replication.proposer import LogProposer
 from tests.build import new_state
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
@@ -453,13 +453,18 @@ def replica():
 
 
 @pytest.fixture
-def proposer(replica, clock):
+def cluster_clock(clock):
     clock = ClusterClock(clock)
     clock.set(None)
+    return clock
+
+
+@pytest.fixture
+def proposer(replica, cluster_clock):
     return LogProposer(
         replica,
         config=ServerConfig(name="A"),
-        clock=clock,
+        clock=cluster_clock,
         ids=SequentialIds(),
         metrics=FakeMetrics(),
     )
@@ -497,6 +502,31 @@ async def test_what_may_be_in_a_log_is_submitted_again_as_it_was(replica, propos
     assert first is not second
     assert again == body
     replica.apply(OUTCOME)
+    assert await task == OUTCOME
+
+
+async def test_what_may_be_in_a_log_is_not_refused_for_a_corrected_time(
+    replica, cluster_clock, propose
+):
+    task = await propose()
+    cluster_clock.set(START_NS + 2 * STAMP_ERROR_NS_MAX, request_s_max=5.0)
+
+    replica.proposals.on_disconnected("B")
+    await settle()
+    replica.apply(OUTCOME)
+
+    assert await task == OUTCOME
+
+
+async def test_a_barrier_is_submitted_just_after_the_time_was_corrected(
+    replica, cluster_clock, proposer, propose
+):
+    cluster_clock.set(START_NS + 2 * STAMP_ERROR_NS_MAX, request_s_max=5.0)
+
+    task = await propose(proposer.propose(None, deadline_s=1.0))
+
+    ((_, body),) = replica.submitted
+    replica.proposals.resolve(entries.decode_body(body).origin, Resolved(9, OUTCOME))
     assert await task == OUTCOME
 
 

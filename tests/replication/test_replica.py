@@ -1,6 +1,7 @@
 """Replicas on simulated disks and links: forming, applying, asking, and what stops them."""
 
 import asyncio
+import random
 from contextlib import suppress
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -9,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.simulation.sender import registration
-from cluster.simulation.servers import SimulatedCluster
+from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import (
     ConfigError,
@@ -30,14 +31,14 @@ from nodestate.raft.messages import (
     StateDigest,
     VoteReply,
 )
-from nodestate.replication.formation import IDENTITY_FILE
+from nodestate.replication.formation import IDENTITY_FILE, read_first_entry
 from nodestate.replication.replica import (
     STATUS_S_MAX,
     AppliedWaiters,
     ChangeWaiters,
     StatusCache,
 )
-from tests.fakes import FakeClock, settle
+from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.fsm.saving import restoring
 from tests.replication.clusters import (
     KEY,
@@ -57,6 +58,25 @@ async def test_three_empty_servers_form_one_cluster(cluster):
     first = {s.replica._journal.entry(1) for s in servers(cluster)}
     assert len(first) == 1
     assert not cluster.judge.violations
+
+
+@with_cluster()
+async def test_every_server_knows_the_cluster_id_of_the_first_entry(cluster, leader):
+    formation = read_first_entry(leader.replica._journal.entry(1))
+
+    assert {one.replica.cluster_id for one in servers(cluster)} == {
+        formation.cluster_id
+    }
+
+
+@in_virtual_time
+async def test_a_replica_that_has_not_started_counts_no_log_entries(monkeypatch):
+    metrics = FakeMetrics()
+    monkeypatch.setattr("cluster.simulation.servers.UnreadMetrics", lambda: metrics)
+
+    SimulatedServer(SimulatedCluster(1, 1, SETTINGS), "server1", random.Random(1))
+
+    assert metrics.gauges["nodestate_replication_log_entries"]() == 0
 
 
 @in_virtual_time
