@@ -222,20 +222,22 @@ class Lock:
         `poll_s`.
         """
         clock = self._clock
-        query = NOW
+        index = 0
         with suppress(NodestateError):  # if the error lasts, the next attempt raises it
             while (left_s := give_up_at_s - clock.monotonic_s()) > 0:
+                wait_s = min(left_s, WATCH_WAIT_S)
+                query = Query(index=index, wait_s=wait_s) if index else NOW
                 read = await self._calls.list_variable(query).answer()
                 is_locked = any(
                     one.path == self.path and one.lock for one in read.value
                 )
                 if not is_locked:
-                    if query.index:  # an earlier answer showed the lock
+                    if index:  # an earlier answer showed the lock
                         return
                     # Even the first answer shows no lock. The token may lack the right to list
                     # the variable, or the server may lag, so poll instead.
                     break
-                query = Query(index=read.index, wait_s=min(left_s, WATCH_WAIT_S))
+                index = read.index
         left_s = max(give_up_at_s - clock.monotonic_s(), 0)
         await clock.sleep(min(self._poll_s, left_s))
 

@@ -157,7 +157,8 @@ async def test_a_contender_that_may_not_watch_polls_and_resolves_an_unknown_outc
     await servers.lock.release()
 
 
-async def test_a_contender_that_watches_gives_up_when_its_wait_is_over():
+@pytest.mark.parametrize("write_every_s", [4, 99])
+async def test_a_contender_that_watches_gives_up_when_its_wait_is_over(write_every_s):
     clock = FakeClock()
 
     async def refuse(_):
@@ -165,7 +166,7 @@ async def test_a_contender_that_watches_gives_up_when_its_wait_is_over():
 
     def list_locked(query):
         async def answer():
-            await clock.sleep(query.wait_s if query.index else 0)
+            await clock.sleep(min(query.wait_s, write_every_s) if query.index else 0)
             locked = VariableStub(path="a", lock=LockShown(index=7))
             return SimpleNamespace(value=[locked], index=7)
 
