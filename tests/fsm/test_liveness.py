@@ -230,6 +230,16 @@ def test_the_servers_verdict_takes_no_room_from_other_conditions(
     assert isinstance(outcome, Refused) != (is_new and source == SERVERS_SOURCE)
 
 
+def test_the_event_of_a_missed_heartbeat_replaces_that_of_the_suspicion():
+    log = two_nodes()
+    log.accept(suspect(N1))
+
+    log.accept(miss(N1))
+
+    messages = [one.message for one in log.node().events]
+    assert messages == ["Node registered", "Node heartbeat missed"]
+
+
 # Doubt
 
 
