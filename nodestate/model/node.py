@@ -407,7 +407,7 @@ class Node(Record, frozen=True, kw_only=True):
     )
     """Only if its agent gives signs of life, and has been told a TTL that rests on them."""
     doubted_until: Annotated[Timestamp | msgspec.UnsetType, Since(8)] = msgspec.UNSET
-    """Only if it fell silent with most other nodes: until when its work is waited for."""
+    """Only if the network is in doubt, and not the node: until when its work is waited for."""
 
     def condition(self, name: str) -> Condition | None:
         return self.conditions.get(name) if self.conditions else None
