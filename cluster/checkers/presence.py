@@ -222,6 +222,9 @@ class Fleet:
             node.is_suspected = record is not None and record.is_unreachable
             if node.is_suspected and not was_suspected:
                 node.suspected_s = now_s
+            if record is None:  # it will join as a new node, which is used at once
+                node.has_missed_heartbeats = False
+                node.returned_s = node.heard_again_s = -math.inf
             if node.is_silent and not was_silent:
                 self._on_silent(node, is_missed=are_heartbeats_missed)
                 fallen_silent.append(node)

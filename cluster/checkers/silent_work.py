@@ -261,6 +261,10 @@ class SilentWorkJudge:
         """Return the promise that forbids to replace `old` on `target` now, and why."""
         if not self._is_protected(old):
             return None
+        # As in Nomad, a new count is a new version, which runs finished batch work again.
+        is_scaled = len(self._orders[old.record.job_id].counts) > 1
+        if is_scaled and old.node.host.has_finished(old.record.id):
+            return None
         name = old.record.name
         if not old.node.is_silent:
             if not old.node.struck_by:
@@ -301,9 +305,9 @@ class SilentWorkJudge:
         # The agent stops the companions of work that is done.
         if host.has_finished(work.record.id):
             return
-        # A template restarts its task in place; `suspects` judges that.
-        has_templates = any(task.templates for task in work.group.tasks)
-        if has_templates and not work.record.is_terminal:
+        # A template restarts its task in place, also for the instances that a node lost while
+        # it was down; `suspects` judges that. A real stop shows when a replacement starts.
+        if any(task.templates for task in work.group.tasks):
             return
         host.blame(work.promise, f"{work.record.name} is stopped")
 
