@@ -14,6 +14,7 @@ from cluster.flaws import (  # noqa: F401  they fill FLAWS
     liveness,
     locks,
     raft,
+    silence,
     storage,
     work,
 )

@@ -1,0 +1,101 @@
+"""Flaws in what becomes of the work and the services of silent nodes."""
+
+from typing import Any
+
+from cluster.checkers.liveness import (
+    CALLED_OFF,
+    FOLLOWED,
+    HARMLESS,
+    MENDED,
+    MOVES,
+    NAMED,
+    ONE_STAYS,
+    RETIRED,
+    TAKEN_BACK,
+    USED,
+    WAITED_FOR,
+)
+from cluster.flaws.catalogue import Patches, flaw, instead_of
+from cluster.scenarios.generator import SILENCE
+from nodestate.agents.host.names import zone
+from nodestate.fsm import liveness, returns
+from nodestate.jobspec.blocks import Template
+from nodestate.leader import contacts
+from nodestate.planning import reconcile, returns as withholding
+from nodestate.planning.doubts import Judgement
+from nodestate.planning.returns import ReturnedNodes
+
+
+@flaw(TAKEN_BACK, SILENCE, 0)
+def takes_nothing_back(patch: Patches) -> None:
+    """Lost work is stopped when its node returns, though nothing has replaced it."""
+    patch.put(returns, "is_kept_for_node", lambda *_: False)
+
+
+@flaw(CALLED_OFF, SILENCE, 0)
+def takes_back_what_was_given_up(patch: Patches) -> None:
+    """`node give-up` ends the doubt, and the nodes still take their work back."""
+    patch.put(liveness, "decide_give_up_work", lambda *_: [])
+
+
+@flaw(CALLED_OFF, SILENCE, 0)
+def takes_back_the_work_of_a_changed_job(patch: Patches) -> None:
+    """Every new version of a job is taken for a change of its count."""
+    patch.put(returns, "_wants_same_tasks", lambda *_: True)
+
+
+@flaw(MENDED, SILENCE, 0)
+def doubts_a_single_death(patch: Patches) -> None:
+    """Work with state waits for every silent node, though all others are heard."""
+    patch.put(contacts, "judge", lambda *_: Judgement.DOUBTED)
+
+
+@flaw(RETIRED, SILENCE, 0)
+def waits_for_retired_nodes(patch: Patches) -> None:
+    """Machines that were drained and switched off raise a doubt."""
+    patch.put(contacts, "is_retired", lambda *_: False)
+
+
+@flaw(WAITED_FOR, SILENCE, 0)
+@instead_of(contacts, "judge")
+def overlooks_an_outage_of_all_servers(real: Any, node: Any, *more: Any) -> Any:
+    """A machine that boots late after a power cut is taken for one that has died alone."""
+    return real(node._replace(is_unheard_since_outage=False), *more)
+
+
+@flaw(ONE_STAYS, SILENCE, 0)
+def keeps_both_copies_after_a_doubt(patch: Patches) -> None:
+    """A service that returns from a doubt runs on beside its replacement."""
+    patch.put(reconcile, "_stop_reconnect_losers", lambda *_: ())
+
+
+@flaw(FOLLOWED, SILENCE, 0)
+def gives_a_returned_node_the_work_of_others(patch: Patches) -> None:
+    """The first node that is back gets the services of those that are a moment behind."""
+    patch.put(ReturnedNodes, "withheld_from", lambda *_: None)
+
+
+@flaw(MOVES, SILENCE, 0)
+def spares_a_returned_node_for_too_long(patch: Patches) -> None:
+    """A node that is back gets no work of the others for as long as a doubt lasts."""
+    patch.put(withholding, "FOLLOW_NS", 20 * withholding.FOLLOW_NS)
+
+
+@flaw(USED, SILENCE, 0)
+def places_nothing_on_a_returned_node(patch: Patches) -> None:
+    """A node that is back is passed over for new jobs too."""
+    patch.put(ReturnedNodes, "withheld_from", lambda nodes, _: nodes._is_withheld)
+
+
+@flaw(HARMLESS, SILENCE, 0)
+def restarts_the_readers_of_a_suspect(patch: Patches) -> None:
+    """A template that restarts its task drops a suspected instance at once, as DNS does."""
+    patch.put(Template, "restarts_task", False)
+
+
+@flaw(NAMED, SILENCE, 0)
+def spares_suspects_only_by_service(patch: Patches) -> None:
+    """A healthy replica leaves the name of a suspected primary without an answer."""
+    patch.put(
+        zone, "selected", lambda instances, is_wanted: filter(is_wanted, instances)
+    )
