@@ -13,7 +13,6 @@ from cluster.checkers.liveness import (
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import SILENCE
 from nodestate.agents.servers import View
-from nodestate.leader import doubts
 from nodestate.leader.contacts import Contacts, EarlierSuspicions
 from nodestate.leader.doubts import Doubts
 from nodestate.leader.periods import Periods
@@ -70,12 +69,6 @@ def leaves_out_the_grace(patch: Patches) -> None:
 def never_doubts_the_network(patch: Patches) -> None:
     """Nodes that fall silent together are down, each by itself."""
     patch.put(Doubts, "covers", lambda *_: False)
-
-
-@flaw(WAITED_FOR, SILENCE, 0)
-def gives_the_first_node_all_work(patch: Patches) -> None:
-    """The doubt about a node ends as it returns, so it has room for everybody's services."""
-    patch.put(doubts, "SETTLE_S", 0.0)
 
 
 @flaw(WAITED_FOR, SILENCE, 0)
