@@ -485,8 +485,9 @@ async def _load_node_allocations(call: HttpCall, past: PastState) -> None:
     if call.services.config.real_agents_refused:
         # `refuse_former_agent` looks for the node. Agents read no past, so it finds none.
         await past.load(State.nodes, ())
-    # The same for the last restore, of which only the node's agent is told.
+    # The same for the last restore and the node's silence, which matter only to its agent.
     await past.load(State.settings, ())
+    await past.load(State.silences, ())
     placed = await past.load(State.allocations, only=lambda one: one.node_key == key)
     await past.load(State.job_versions, {one.version_key for one in placed})
 
