@@ -169,6 +169,8 @@ class PastState:
                 for one in indexes:
                     one.load(getattr(self._state, one.name), items)
             await self._pace.pause_if_due()
+        for _ in table.sort_indexes(self._state):
+            await self._pace.pause_if_due()
         return records.values()
 
 
