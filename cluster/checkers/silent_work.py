@@ -197,9 +197,8 @@ class SilentWorkJudge:
             work.promise = HARMLESS
             self._count("suspected work judged", work)
         if node.is_silent:
-            reason = (
-                "collected" if record is None else self._order_against(work, command)
-            )
+            is_collected = record is None or node.host.node() is None
+            reason = "collected" if is_collected else self._order_against(work, command)
             work.called_off_by = work.called_off_by or reason
             work.was_lost |= work.record.client_status == LOST
             return
