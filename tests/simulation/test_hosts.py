@@ -72,11 +72,18 @@ SILENCE_EFFECTS = {
     "answers judged after a death",
     "deaths judged",
     "instances withheld as unreachable",
+    "lost work judged at a return",
+    "lost work judged that was replaced",
     "messages held up by one server's link",
     "missed heartbeats judged",
+    "names of suspects judged",
     "observed pause",
+    "retired nodes judged",
     "sockets opened",
     "suspected work judged",
+    "templates judged beside a suspect",
+    "waits for returned nodes judged",
+    "work judged after an outage",
     "work judged in a cut",
 }
 
