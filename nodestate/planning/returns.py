@@ -49,7 +49,11 @@ class ReturnedNodes:
     def _is_withheld(
         self, key: NodeKey, node: Node, doubted: Node | None = None
     ) -> bool:
-        """Say whether `node` has just returned; `doubted` is the node in doubt that has the work."""
+        """Say whether `node` returned less than `FOLLOW_NS` ago, and note when it is free.
+
+        `doubted` is the node of the work to replace, if that node is in doubt. Then it also
+        counts as a return if `node` was suspected, and was heard after `doubted` was suspected.
+        """
         silence = self._state.silences.get(key)
         returned_ns = silence.returned_ns if silence else 0
         # `verdict_ns` is when a node was suspected, or was heard again.
