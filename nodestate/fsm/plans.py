@@ -30,7 +30,7 @@ from nodestate.fsm.deployments import (
 )
 from nodestate.fsm.disconnects import decide_no_longer_unknown, restore_index
 from nodestate.fsm.evaluations import created_evaluation, decide_evaluation_changed
-from nodestate.fsm.returns import has_come_back, is_kept_for_node
+from nodestate.fsm.returns import is_kept_for_node, is_on_returned_node
 from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import (
@@ -153,10 +153,15 @@ def _overtaken_by_returns(state: State, plan: Plan) -> list[str]:
 
     def is_given_up_in_vain(id_: str) -> bool:
         one = state.allocations.get(id_)
-        if one is None or not has_come_back(state, one):
+        if one is None or one.is_server_terminal or not is_on_returned_node(state, one):
             return False
-        # Without a stop, the plan has seen the allocation as lost or unknown already.
-        return stops[id_].is_lost if id_ in stops else bool(one.alloc_states)
+        runs_on = not (one.is_client_terminal or one.is_migrating)
+        if id_ in stops:
+            return runs_on and stops[id_].is_lost
+        # Without a stop, the plan has seen the allocation as lost or unknown. If it has ended
+        # or was marked since, the replacement would repeat finished work, or start beside it.
+        was_unknown = bool(one.alloc_states)
+        return was_unknown and (runs_on or one.modify_index > plan.snapshot_index)
 
     stop_ids = [id_ for id_ in stops if is_given_up_in_vain(id_)]
     placement_ids = [

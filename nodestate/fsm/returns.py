@@ -133,32 +133,39 @@ def is_left_as_it_was(state: State, one: Allocation) -> bool:
     version_then = silence.job_versions[one.id]
     if job.version == version_then:
         return True
-    own_job = state.job_of(one)
-    later_jobs = [
-        later
-        for later in state.versions_of(job.key)
-        if later.create_index == job.create_index and later.version > version_then
+    versions = [
+        kept
+        for kept in state.versions_of(job.key)
+        if kept.create_index == job.create_index
     ]
+    later_jobs = [kept for kept in versions if kept.version > version_then]
     # Only the newest versions are kept, and one that is gone may have been a stop.
-    if own_job is None or len(later_jobs) != job.version - version_then:
+    if len(later_jobs) != job.version - version_then:
         return False
-    return all(_wants_same_tasks(later, own_job, one) for later in later_jobs)
+    # In a deployment the two may differ. Scaling repeats the job's version, a revert the other.
+    known_jobs = [
+        kept for kept in versions if kept.version in (version_then, one.job_version)
+    ]
+    return all(
+        any(_wants_same_tasks(later, known, one) for known in known_jobs)
+        for later in later_jobs
+    )
 
 
-def _wants_same_tasks(later: Job, own_job: Job, one: Allocation) -> bool:
-    """Say whether a later version of the allocation's job differs for it at most in the count."""
+def _wants_same_tasks(later: Job, earlier: Job, one: Allocation) -> bool:
+    """Say whether two versions of the allocation's job differ for it at most in the count."""
     group = later.group(one.task_group)
-    own_group = own_job.group(one.task_group)
-    if later.stop or group is None or own_group is None or one.index >= group.count:
+    earlier_group = earlier.group(one.task_group)
+    if later.stop or group is None or earlier_group is None or one.index >= group.count:
         return False
-    return replace(group, count=own_group.count) == own_group and all(
-        getattr(later, name) == getattr(own_job, name) for name in _JOB_FIELDS_OF_TASKS
+    return replace(group, count=earlier_group.count) == earlier_group and all(
+        getattr(later, name) == getattr(earlier, name) for name in _JOB_FIELDS_OF_TASKS
     )
 
 
 def _is_replaced(state: State, lost: Allocation) -> bool:
     """Say whether other work has taken the place of a lost allocation."""
-    if lost.next_allocation:
+    if lost.next_allocation or _has_promoted_successor(state, lost):
         return True
     if is_canary(lost):
         # A new canary does not name the canary before it.
@@ -167,7 +174,29 @@ def _is_replaced(state: State, lost: Allocation) -> bool:
             other.name == lost.name and other.id != lost.id and not other.is_terminal
             for other in canaries
         )
-    # A sysbatch job is not placed again, so its loss lets its parent make the next launch.
+    return lost.job_type.runs_on_every_node and _has_other_launch(state, lost)
+
+
+def _has_promoted_successor(state: State, lost: Allocation) -> bool:
+    """Say whether a canary was promoted for the allocation, which does not link the two."""
+    for deployment in state.deployments_of(lost.job_key):
+        group = deployment.task_groups.get(lost.task_group)
+        if group is None or not group.promoted:
+            continue
+        for id_ in group.placed_canaries or ():
+            other = state.allocations.get(id_)
+            if other is None or is_canary(other) or other.name != lost.name:
+                continue
+            if other.create_index > lost.create_index:
+                return True
+    return False
+
+
+def _has_other_launch(state: State, lost: Allocation) -> bool:
+    """Say whether the allocation's periodic job forbids overlaps, and another launch is live.
+
+    Lost sysbatch work is not placed again. So its job is dead, and the next launch may begin.
+    """
     parent_key = state.jobs[lost.job_key].parent_key
     parent = state.job(parent_key) if parent_key else None
     if parent is None or not (parent.periodic and parent.periodic.prohibit_overlap):
@@ -175,17 +204,13 @@ def _is_replaced(state: State, lost: Allocation) -> bool:
     return any(key != lost.job_key for key in state.live_children.group(parent.key))
 
 
-def has_come_back(state: State, one: Allocation) -> bool:
-    """Say whether the allocation is live, and its node has returned from a missed heartbeat.
-
-    No plan that is made now would lose such an allocation, or replace it without a stop.
-    """
+def is_on_returned_node(state: State, one: Allocation) -> bool:
+    """Say whether the allocation's node is back from a missed heartbeat, and keeps such work."""
     silence = state.silences.get(one.node_key)
     return (
         silence is not None
         and silence.returned_ns > 0
         and not state.nodes[one.node_key].is_silent
-        and not (one.is_terminal or one.is_migrating)
         and is_left_to_doubt(one, state.job_of(one))
     )
 

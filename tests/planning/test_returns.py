@@ -5,13 +5,15 @@ from msgspec.structs import replace
 
 from nodestate.fsm.returns import as_told_to_agent
 from nodestate.model.allocation import DesiredTransition
-from nodestate.model.command import MarkAllocations
+from nodestate.model.batch import Periodic
+from nodestate.model.command import MarkAllocations, PromoteDeployment
 from nodestate.model.node import NodeStatus
 from nodestate.model.versions import RETURNS_VERSION
 from nodestate.planning.returns import JUST_RETURNED
 from nodestate.planning.scheduling import Scheduling
 from tests.build import set_version
 from tests.fsm.images import encode_state
+from tests.fsm.pooling import force_launch
 from tests.fsm.saving import load, pieces_of
 from tests.fsm.versions import around
 from tests.planning.clusters import roomy
@@ -21,6 +23,7 @@ from tests.planning.doubting import (
     STATELESS,
     STICKY,
     SYSTEM,
+    Doubting,
     job,
     running,
 )
@@ -264,6 +267,54 @@ def test_a_canary_is_taken_back_unless_another_has_taken_its_place(has_room):
     assert (cluster.deployment.status, cluster.versions()) == ("running", [0])
 
 
+def with_canary():
+    """Version 0 runs on node 1, and the canary of version 1 on node 2."""
+    update = {"Canary": 1, "MaxParallel": 1}
+    cluster = running(job(Update=update), 1).set_eligibility(1, "ineligible")
+    return cluster.add(roomy(2)).register(job(user="new", Update=update)).rest()
+
+
+def test_a_canary_is_not_taken_back_once_its_successor_is_promoted():
+    cluster = with_canary()
+    (first,) = cluster.canaries()
+    cluster.lose(2).add(roomy(3)).rest().ask(PromoteDeployment, is_all=True)
+    assert cluster.deployment.task_groups["g"].promoted
+
+    cluster.rest().set_status(2, NodeStatus.INITIALIZING)
+
+    assert cluster.state.allocations[first.id].client_status == "lost"
+
+
+def test_work_is_not_taken_back_once_a_canary_is_promoted_in_its_place():
+    cluster = with_canary().set_eligibility(2, "ineligible").lose(1).rest()
+
+    cluster.ask(PromoteDeployment, is_all=True)
+
+    assert not is_taken_back(cluster.rest())
+
+
+def test_work_is_taken_back_beside_a_canary_that_is_not_promoted():
+    cluster = with_canary().set_eligibility(2, "ineligible").lose(1).rest()
+
+    assert is_taken_back(cluster)
+
+
+def test_work_that_awaits_its_update_is_taken_back_if_its_job_was_only_scaled():
+    cluster = with_canary().set_eligibility(2, "ineligible").lose(1).rest()
+
+    assert is_taken_back(scaled(cluster, 2))
+
+
+@pytest.mark.parametrize(("kind", "is_back"), [("batch", True), ("sysbatch", False)])
+def test_a_later_launch_takes_the_place_only_of_sysbatch_work(kind, is_back):
+    periodic = Periodic(specs=("* * * * *",), prohibit_overlap=True)
+    cluster = Doubting().add(roomy(1)).register(replace(job(kind), periodic=periodic))
+    cluster.accept(force_launch(cluster.job, b"first"))
+    cluster.rest().lose(1).rest().accept(force_launch(cluster.job, b"second"))
+
+    assert is_taken_back(cluster) is is_back
+
+
 # Plans that a return overtakes
 
 
@@ -281,6 +332,31 @@ def test_a_plan_gives_up_no_work_whose_node_has_returned_since(is_lost_already):
     cluster.set_status(1, NodeStatus.INITIALIZING).propose(scheduling, command)
 
     assert cluster.back(1).rest().statuses() == ["running"]
+
+
+def return_during_plan(wanted, meanwhile):
+    """Apply a plan that replaces lost work, after its node is back and `meanwhile` has run."""
+    cluster = alone(wanted).add(roomy(2))
+    (evaluation,) = cluster.pending() or cluster.evaluations("blocked")
+    scheduling = Scheduling(evaluation)
+    command = cluster.plan(scheduling, evaluation)
+    meanwhile(cluster.set_status(1, NodeStatus.READY))
+    cluster.propose(scheduling, command)
+    return cluster
+
+
+def test_an_overtaken_plan_does_not_repeat_batch_work_that_has_finished():
+    cluster = return_during_plan(job(**BATCH), lambda x: x.back(1, "complete"))
+
+    assert cluster.rest().statuses() == ["complete"]
+
+
+def test_an_overtaken_plan_starts_no_second_writer_beside_one_that_is_to_move():
+    cluster = return_during_plan(job(**STICKY), stop_the_allocation)
+    assert len(cluster.started()) == 1
+
+    (moved,) = cluster.back(1).rest().live()
+    assert moved.previous_allocation == cluster.original.id
 
 
 def test_work_that_was_taken_back_is_updated_like_any_other():
