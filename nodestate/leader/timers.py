@@ -138,7 +138,8 @@ class TimerClock:
         self.now_s = monotonic_s - self._left_out_s
         if is_pause:
             self.resumed_s = self.now_s
-        if gap_s >= OUTAGE_S_MIN:
+        # Not `gap_s`: a step of the wall clock would put off the mending of a dead node.
+        if passed_s >= OUTAGE_S_MIN:
             self.outage_ended_s = self.now_s
         self._standstills.add()
         self._term.logger.warning(

@@ -433,6 +433,17 @@ async def test_a_long_pause_that_cost_no_leadership_is_an_outage(pause_s, is_dou
         assert (1 in fleet.doubted) is is_doubted
 
 
+async def test_a_jump_of_the_wall_clock_is_no_outage():
+    async with living() as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        fleet.world.clock.suspend(60.0)
+
+        await fleet.run(DOWN_S + 1)
+
+        assert (fleet.down, fleet.doubted) == ({1}, set())
+
+
 async def test_a_long_grace_hides_no_cut_of_agents_without_signs_of_life():
     async with living(heartbeat_grace_s=60.0) as fleet:
         await fleet.join(1)
