@@ -76,16 +76,20 @@ class _Followers:
     def __init__(self, servers: Servers[HttpLink], clock: Clock) -> None:
         self._views = servers.views
         self._clock = clock
-        self._dropped_ids: set[str] = set()
-        """The instances that the reader was told are doubted. A later cut brings none back."""
+        self._kept_ids: set[str] | None = None
+        """The instances of the last result that were not doubted; `None` before the first."""
         self.are_awaited = False
         """Whether the last result of `spared` holds only until the time is over."""
 
     def spared(self, instances: Sequence[Service]) -> tuple[Service, ...]:
         """Return the instances. While there is time, newly doubted ones are only suspected."""
         doubted_ids = {one.id for one in instances if one.silence is Silence.DOUBTED}
-        awaited_ids = doubted_ids - self._dropped_ids if self._left_s() > 0 else set()
-        self._dropped_ids = doubted_ids - awaited_ids
+        awaited_ids = doubted_ids if self._left_s() > 0 else set()
+        if self._kept_ids is not None:
+            # Bring back none that the reader has dropped, or that a server of 0.5.0 left out.
+            awaited_ids = awaited_ids & self._kept_ids
+        dropped_ids = doubted_ids - awaited_ids
+        self._kept_ids = {one.id for one in instances} - dropped_ids
         self.are_awaited = bool(awaited_ids)
         return tuple(
             replace(one, silence=Silence.SUSPECTED) if one.id in awaited_ids else one
