@@ -110,6 +110,9 @@ class HeartbeatSchedule:
     def replanned_s(self, planned_s: float, known_answer_s: float) -> float:
         """Return the time for a heartbeat that was planned for `planned_s`.
 
+        A later answer can only bring it forward. A counted ping puts it off to the check-in, but
+        not beyond `interval_s` after that ping.
+
         `known_answer_s` is what `answered_s` was when the heartbeat was planned.
         """
         if self._answered_s > known_answer_s:

@@ -326,9 +326,10 @@ class Contacts:
             return
         contact.was_suspected_earlier = node.is_unreachable
 
-        # Has any leader since the last outage heard the node? One that did not would have
-        # suspected the node after a while, and later marked it down. So the node may be
-        # unheard only if no term was long enough for the next of these steps.
+        # The state does not say whether the node was heard since the last outage. But a leader
+        # that does not hear a node suspects it after a while, and later marks it down. If an
+        # earlier term was long enough for the next of these steps, and did not take it, then
+        # that leader heard the node. Otherwise assume that no leader did.
         if node.is_unreachable:
             next_step_s = self._periods.fresh_down_after_s(node)
         else:
@@ -363,7 +364,11 @@ class Contacts:
         self._on_suspicion(key)
 
     def _excused_until_s(self, contact: NodeContact) -> float:
-        """Return until when a server, and not the node, may be to blame for its silence."""
+        """Return until when a server, and not the node, may be to blame for its silence.
+
+        That is so after a pause of this leader, and after a gap in the reports of the server
+        through which the node was last heard. The agent then needs time to move to another.
+        """
         if contact.expected_since_s < self._clock.resumed_s:
             return self._clock.resumed_s + MOVE_S
         if contact.through_server is None:

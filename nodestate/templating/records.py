@@ -67,7 +67,7 @@ class Silence(Enum):
 class Keeping(Enum):
     """When a rendering takes an instance with a `Silence` for healthy.
 
-    Each way does so if the service has no healthy instance at all.
+    Each way does so if the service would be left without any healthy instance.
     """
 
     IF_EMPTY = auto()

@@ -51,8 +51,12 @@ class Sparing:
     ) -> bool:
         """Begin, prolong or end the sparing, and return whether it has ended with this answer.
 
-        The two counts are from when the query was sent, and from now. `is_long_back` says that
-        the agent has had a server for a good while. Only an answer with `may_end` ends the sparing.
+        The first answer after a cut begins it: for `FOLLOW_S`, the suspicions are ignored that
+        were written between the last answer before the cut and this one. The first answer after
+        that time ends it, if it has `may_end`.
+
+        `asked_leave_count` is from when the query was sent, and `leave_count` from now.
+        `is_long_back` says that the agent has had a server for a good while.
         """
         if is_long_back:
             # A query that has outlasted a short cut may bring news from long after the cut. So
