@@ -56,7 +56,7 @@ async def doubt_a_node_with_work(api):
 
 async def come_back(api):
     await add_node(api)
-    assert api.replica.state().returned_keys
+    assert not api.replica.state().nodes[KEY].is_silent
 
 
 async def notes(api, headers=None):
