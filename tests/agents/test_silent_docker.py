@@ -52,9 +52,11 @@ def silence(request, node):
 
 
 async def joined(node):
-    """Wait for the driver too: on a busy machine the node joins before its driver is open."""
+    """Wait for the driver too: on a busy machine the node joins before Docker has answered."""
     await soon(lambda: node.agent._registered)
     await soon(node.agent._is_open["docker"].is_set)
+    # Until its containers were listed once, a new allocation may be one that runs already.
+    await soon(lambda: node.agent._strays.are_known)
 
 
 async def noticed(node):
