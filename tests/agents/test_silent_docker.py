@@ -121,6 +121,7 @@ async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(node):
         await soon(lambda: "Killing" in node.events())
 
     async with node.running(keeps_tasks=True):
+        await soon(lambda: node.agent._registered)  # the stop is under way again
         await asyncio.sleep(0.5)
         await node.engine.start()
         await node.becomes("complete")
