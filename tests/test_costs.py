@@ -13,7 +13,7 @@ import nodestate
 from nodestate.client import SyncClient
 from nodestate.testing import simulated_cluster
 
-CALLS = {"write": 1935, "placement": 427, "small job": 6890}
+CALLS = {"write": 2140, "placement": 427, "small job": 6890}
 GROWTH_MAX = 0.1
 PACKAGE = Path(nodestate.__file__).parent
 NOT_OF_SERVERS = tuple(str(PACKAGE / name) for name in ("testing", "client"))

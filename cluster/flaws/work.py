@@ -34,6 +34,7 @@ from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.leader.broker import EvaluationBroker
+from nodestate.leader.contacts import Contacts
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.periods import Periods
@@ -215,6 +216,8 @@ def never_looks_for_room_again(patch: Patches) -> None:
 def never_misses_a_heartbeat(patch: Patches) -> None:
     """No node is ever marked down."""
     patch.put(Heartbeats, "_take_batch", lambda *_: [])
+    # Otherwise the service would look for the overdue nodes again and again, without a rest.
+    patch.put(Contacts, "has_overdue", lambda *_: False)
 
 
 @flaw(BEATS, WORK, 50)

@@ -195,8 +195,12 @@ class CountingClock(FakeClock):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("look_s", "count"), [(0.0051, 79), (0.0, 9)])
-async def test_others_have_their_turn_by_time_and_by_count(look_s, count):
+@pytest.mark.parametrize(
+    ("look_s", "count", "sorting_count"), [(0.0051, 79, 9), (0.0, 9, 2)]
+)
+async def test_others_have_their_turn_by_time_and_by_count(
+    look_s, count, sorting_count
+):
     clock = CountingClock(look_s)
     store = SnapshotStore(MemoryDisk(), clock)
     state = wide_state(78 * 64)
@@ -206,7 +210,7 @@ async def test_others_have_their_turn_by_time_and_by_count(look_s, count):
     clock.sleeps.clear()
     await store.load(info)
 
-    assert clock.sleeps == [0, 0] * count
+    assert clock.sleeps == [0, 0] * (count + sorting_count)
 
 
 @pytest.mark.parametrize("load", [SnapshotStore.load, SnapshotStore.load_now])
