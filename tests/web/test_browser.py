@@ -547,6 +547,8 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         assert not cluster.client.nodes.read(drained).drain
         enter(page, "new kernel")
         expect(details(page)).to_contain_text("no other node fits")
+        # The preview has these words too, so the page may not have sent the drain yet.
+        until(lambda: cluster.client.nodes.read(drained).drain)
 
         killed = next(one for one in cluster.processes if one.files.url == leader)
         killed.kill()
