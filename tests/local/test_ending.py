@@ -31,7 +31,9 @@ try:
     with interrupted_at_end():
         try:
             print("ready", file=sys.stderr, flush=True)
-            time.sleep(60)
+            while True:
+                # Python handles a signal that comes just before a sleep only after the sleep.
+                time.sleep(0.05)
         finally:
             signal.raise_signal(signal.SIGHUP)
             print("stopping", flush=True)
@@ -64,6 +66,7 @@ def test_a_command_cleans_up_when_its_terminal_is_closed(tmp_path, program, numb
         _, errors = process.communicate(timeout=END_S)
     finally:
         process.kill()
+        process.communicate()
 
     assert (process.returncode, errors) == (0, b"")
     assert (tmp_path / "done").exists()
