@@ -304,8 +304,8 @@ class SilentWorkJudge:
         # The agent stops the companions of work that is done.
         if host.has_finished(work.record.id):
             return
-        # A template restarts its task in place, also for the instances that a node lost while
-        # it was down; `suspects` judges that. A real stop shows when a replacement starts.
+        # A template restarts its task in place, and `suspects` judges that. A real stop shows
+        # when a replacement starts.
         if any(task.templates for task in work.group.tasks):
             return
         host.blame(work.promise, f"{work.record.name} is stopped")

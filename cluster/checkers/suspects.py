@@ -12,7 +12,7 @@ from typing import Final
 from dns import rcode
 
 from cluster.checkers.hosts import BACK_OFF_S_MAX
-from cluster.checkers.liveness import HARMLESS, NAMED, NOTICED
+from cluster.checkers.liveness import HARMLESS, NAMED, NOTICED, TAKEN_BACK
 from cluster.checkers.presence import NOTICE_AMID_FAULTS_S_MAX, Fleet, Presence
 from cluster.checkers.raft import Judge
 from cluster.checkers.silent_work import SilentWorkJudge
@@ -27,6 +27,8 @@ NOTICE_S_MAX: Final = 6.0
 """How long a dead machine may stay in the healthy answers, while the servers are well."""
 NEWS_S_MAX: Final = 2.0
 """How long a node in contact may take to hear of a new instance."""
+REJOIN_S_MAX: Final = 10.0
+"""How long an agent that is heard again may take to make its node ready."""
 
 
 class SuspectJudge:
@@ -77,6 +79,9 @@ class SuspectJudge:
         self._judge.count("restarts by a template judged")
         before = self._listed[run]
         after = _listed_for(run) or set()
+        if after < before and self._is_just_back(reader, run):
+            text = "a task restarts for instances that were lost while it was cut off"
+            reader.host.blame(TAKEN_BACK, text)
         for id_ in sorted(before ^ after):
             registered_s, instance = self._registered[id_]
             if not self._is_suspected_at_most(instance):
@@ -89,6 +94,16 @@ class SuspectJudge:
             is_in_contact = max(reader.hindered_until_s, self._fleet.troubled_s) < 0
             if is_in_contact and registered_s < run.started_s - NEWS_S_MAX:
                 reader.host.blame(HARMLESS, f"a task restarts to get {name} back")
+
+    def _is_just_back(self, reader: Presence, run: SimulatedRun) -> bool:
+        """Say whether a task has outlasted a silence of its node, and others may still follow."""
+        if not reader.has_missed_heartbeats or run.started_s > reader.silent_since_s:
+            return False
+        if not self._work.is_left_alone(run.allocation_id):
+            return False
+        # The agent counts from its first answer, which comes before the node is ready.
+        end_s = reader.returned_s + FOLLOW_S - REJOIN_S_MAX
+        return reader.is_silent or self._fleet.now_s() < end_s
 
     # Names
 

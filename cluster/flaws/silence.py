@@ -18,6 +18,7 @@ from cluster.checkers.liveness import (
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import SILENCE
 from nodestate.agents.host.names import zone
+from nodestate.agents.host.templates import rendering
 from nodestate.fsm import liveness, returns
 from nodestate.jobspec.blocks import Template
 from nodestate.leader import contacts
@@ -30,6 +31,12 @@ from nodestate.planning.returns import ReturnedNodes
 def takes_nothing_back(patch: Patches) -> None:
     """Lost work is stopped when its node returns, though nothing has replaced it."""
     patch.put(returns, "is_kept_for_node", lambda *_: False)
+
+
+@flaw(TAKEN_BACK, SILENCE, 0)
+def restarts_the_readers_on_a_returned_node(patch: Patches) -> None:
+    """A template restarts its task without the instances that are about to be registered again."""
+    patch.put(rendering, "is_only_a_loss", lambda *_: False)
 
 
 @flaw(CALLED_OFF, SILENCE, 0)

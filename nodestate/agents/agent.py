@@ -178,6 +178,10 @@ class NodeAgent:
         """Return the seconds since the TTL ran out; negative before that."""
         return self._clock.monotonic_s() - self.ttl_end_s
 
+    def returned_s(self) -> float:
+        """Return when the node was last back from a silence; during a silence, the time now."""
+        return self._schedule.returned_s(self._clock.monotonic_s())
+
     async def register(self, status: NodeStatus) -> None:
         """Register the node; raises if the servers refuse it."""
         now_ns = self._clock.now_ns()

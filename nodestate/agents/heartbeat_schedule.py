@@ -9,6 +9,8 @@ BEAT_PART: Final = 0.75
 NEW_SOCKET_S: Final = 2.0
 """How long a socket may take to open before a heartbeat has to stand in."""
 TTL_S_MIN: Final = 0.1
+UNHEARD_S_MAX: Final = 2 * WITHOUT_SOCKET_S
+"""After so long without a sign of life the node may be down, however long its TTL is."""
 
 
 class HeartbeatSchedule:
@@ -24,6 +26,8 @@ class HeartbeatSchedule:
         self.ttl_s = TTL_S_MIN
         self._heard_s = now_s
         """When the TTL began: at an answer, or at a ping that was counted."""
+        self._returned_s = now_s
+        """When the last long silence ended. Before an agent's start there may have been one."""
         self._answered_s = now_s
         """When a registration or a heartbeat was last answered."""
         self._check_in_s: float | None = None
@@ -61,6 +65,16 @@ class HeartbeatSchedule:
         has_socket = self._socketless_due_s is None
         return has_socket and (self.are_signs_expected or self.has_counted_ping)
 
+    def returned_s(self, now_s: float) -> float:
+        """Return when the last silence ended in which the node may have been down.
+
+        That is `now_s` during such a silence: a blocking query may be the first to be answered.
+        """
+        limit_s = self.ttl_s
+        if self.are_signs_expected:
+            limit_s = min(limit_s, UNHEARD_S_MAX)
+        return now_s if now_s - self._heard_s > limit_s else self._returned_s
+
     # What the servers say
 
     def assume_ttl(self, ttl_s: float, now_s: float) -> None:
@@ -70,6 +84,7 @@ class HeartbeatSchedule:
 
     def note_answer(self, ttl_s: float, now_s: float) -> None:
         """Begin the TTL that the answer to a registration or a heartbeat has told."""
+        self._returned_s = self.returned_s(now_s)
         self.ttl_s = max(ttl_s, TTL_S_MIN)
         self._heard_s = now_s
         self._answered_s = now_s
@@ -84,6 +99,7 @@ class HeartbeatSchedule:
             self._check_in_s = TTL_S_MIN
 
     def note_counted_ping(self, answered_s: float) -> None:
+        self._returned_s = self.returned_s(answered_s)
         self._heard_s = max(self._heard_s, answered_s)
 
     # The socket

@@ -32,6 +32,10 @@ class Dependency(msgspec.Struct, frozen=True, order=True):
     def is_consuls(self) -> bool:
         return self.kind in ("health", "catalog")
 
+    @property
+    def reads_services(self) -> bool:
+        return self.kind not in ("variable", "variables")
+
 
 class VariableMetadata(msgspec.Struct, frozen=True):
     """A variable without its items. Times are nanoseconds since 1970."""

@@ -233,19 +233,23 @@ async def test_a_new_agent_restarts_no_task_for_an_instance_that_0_5_0_had_dropp
     await soon(lambda: len(node.machine.runs) > 1)
 
 
+async def cut_off(node, seconds=60):
+    await asyncio.sleep(3)
+    node.cut_off()
+    await asyncio.sleep(seconds)
+
+
 @both_functions
+@pytest.mark.parametrize("state", ["doubted", "gone", "failing"])
 @virtual
-async def test_after_a_cut_of_all_nodes_the_others_get_time_to_follow(
-    node, tmp_path, text
+async def test_after_its_own_cut_a_reader_gives_the_others_time_to_follow(
+    node, tmp_path, text, state
 ):
     registry = Registry(node, tmp_path, "heard", "heard")
     await registry.run(restarting(text))
-    registry.offer("suspected", "heard")
-    await asyncio.sleep(3)
-    node.cut_off()
-    await asyncio.sleep(60)
+    await cut_off(node)
 
-    registry.offer("doubted", "heard")
+    registry.offer(state, "heard")
     node.reconnect()
     await asyncio.sleep(FOLLOW_S - 5)
     assert await registry.starts() == ["12"]
@@ -253,3 +257,75 @@ async def test_after_a_cut_of_all_nodes_the_others_get_time_to_follow(
     await asyncio.sleep(15)
     await soon(lambda: len(node.machine.runs) > 1)
     assert await registry.starts() == ["12", "2"]
+
+
+@both_functions
+@pytest.mark.parametrize("is_agent_new", [False, True])
+@virtual
+async def test_instances_that_return_one_by_one_after_their_reader_restart_no_task(
+    node, tmp_path, text, is_agent_new
+):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(text), quiet(text))
+    await cut_off(node)
+
+    registry.offer("gone", "gone")
+    node.reconnect()
+    if is_agent_new:
+        registry.restart_agent()
+    await asyncio.sleep(15)
+    await registry.holds("")
+    registry.offer("heard", "gone")
+    await registry.holds("1")
+    await asyncio.sleep(5)
+    registry.offer("heard", "heard")
+    await asyncio.sleep(FOLLOW_S)
+
+    assert await registry.starts() == ["12"]
+
+
+@both_functions
+@virtual
+async def test_an_instance_that_has_moved_during_a_cut_restarts_its_reader_at_once(
+    node, tmp_path, text
+):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(text))
+    await cut_off(node)
+
+    registry.offer("gone", "heard", "heard")
+    node.reconnect()
+    await asyncio.sleep(FOLLOW_S - 10)
+
+    assert len(node.machine.runs) == 2
+    assert await registry.starts() == ["12", "23"]
+
+
+@virtual
+async def test_a_cut_that_is_shorter_than_the_ttl_delays_no_restart(node, tmp_path):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    await registry.run(restarting(NOMADS))
+    await cut_off(node, 0.5)
+    node.reconnect()
+
+    registry.offer("gone", "heard")
+    await asyncio.sleep(FOLLOW_S - 15)
+
+    assert await registry.starts() == ["12", "2"]
+
+
+@virtual
+async def test_a_signal_does_not_wait_for_the_instances_that_a_cut_has_lost(
+    node, tmp_path
+):
+    registry = Registry(node, tmp_path, "heard", "heard")
+    signalling = quiet(NOMADS, ChangeMode="signal", ChangeSignal="SIGCONT")
+    await registry.run(restarting(NOMADS), signalling)
+    await cut_off(node)
+
+    registry.offer("gone", "heard")
+    node.reconnect()
+    await asyncio.sleep(FOLLOW_S - 10)
+
+    assert await registry.starts() == ["12"]
+    assert "Signaling" in node.events()

@@ -62,7 +62,7 @@ async def test_an_answer_resets_the_back_off_from_a_server():
 async def test_a_read_resets_the_back_off_of_a_refused_template():
     server = Flaky(ResponseError(403, "Permission denied"))
     servers = Servers([server], clock=server.clock, ids=SequentialIds())
-    reads = template_reads.TemplateReads(servers, NODE, server.clock)
+    reads = template_reads.TemplateReads(servers, NODE)
 
     async def watch():
         async for _ in reads.watch("token", "default", Dependency("variable", "a")):

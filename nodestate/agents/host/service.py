@@ -129,7 +129,9 @@ class HostAgent:
         socket = partial(keep_socket, self._agent, view, self._calls.serve, clock, ids)
         self._agent.companions = [socket]
         self.catalog = Catalog(servers, node, machine.store, namespaces, clock=clock)
-        self._renderer = Renderer(servers, node, self.catalog, clock, ids)
+        self._renderer = Renderer(
+            servers, node, self.catalog, self._agent.returned_s, clock, ids
+        )
         twin = twin_check(lambda: self._agent.is_suspected_twin)
         self._conditions = Conditions(
             {DUPLICATE_AGENT: twin, **(checks or {})}, servers, node, clock=clock

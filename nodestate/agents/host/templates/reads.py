@@ -1,14 +1,13 @@
 """What templates ask the servers for: a task's token, and with it variables and services."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
 from http import HTTPStatus
 from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.agents.host.names.catalog import RENEW_S, Catalog
-from nodestate.agents.host.names.sparing import FOLLOW_S
+from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S, HttpLink
 from nodestate.agents.servers import Servers
@@ -16,7 +15,6 @@ from nodestate.client import Query
 from nodestate.client.connections import CONNECTIONS_MAX
 from nodestate.client.messages import Reply, path_of
 from nodestate.client.reads import written_out
-from nodestate.clock import Clock
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.service import (
@@ -66,58 +64,11 @@ class UnreadableError(NodestateError):
     """A sound server cannot decrypt one variable: no cause to back off from that server."""
 
 
-class _Followers:
-    """Puts off the end of a suspicion for one reader, for `FOLLOW_S` after the node's own cut.
-
-    After a cut of all nodes, the first node that is back finds the others disconnected. Its
-    tasks would restart without their instances, and restart again when those nodes follow.
-    """
-
-    def __init__(self, servers: Servers[HttpLink], clock: Clock) -> None:
-        self._views = servers.views
-        self._clock = clock
-        self._kept_ids: set[str] | None = None
-        """The instances of the last result that were not doubted; `None` before the first."""
-        self.are_awaited = False
-        """Whether the last result of `spared` holds only until the time is over."""
-
-    def spared(self, instances: Sequence[Service]) -> tuple[Service, ...]:
-        """Return the instances. While there is time, newly doubted ones are only suspected."""
-        doubted_ids = {one.id for one in instances if one.silence is Silence.DOUBTED}
-        awaited_ids = doubted_ids if self._left_s() > 0 else set()
-        if self._kept_ids is not None:
-            # Bring back none that the reader has dropped, or that a server of 0.5.0 left out.
-            awaited_ids = awaited_ids & self._kept_ids
-        dropped_ids = doubted_ids - awaited_ids
-        self._kept_ids = {one.id for one in instances} - dropped_ids
-        self.are_awaited = bool(awaited_ids)
-        return tuple(
-            replace(one, silence=Silence.SUSPECTED) if one.id in awaited_ids else one
-            for one in instances
-        )
-
-    def wait_s(self, usual_s: float) -> float:
-        """Return how long the reader may wait for news, before it has to call `spared` again."""
-        if not self.are_awaited:
-            return usual_s
-        return min(usual_s, max(self._left_s(), PAUSE_S))
-
-    def _left_s(self) -> float:
-        now_s = self._clock.monotonic_s()
-        backs_s = (
-            one.back_s if one.has_home else now_s for one in self._views.values()
-        )
-        return max((back_s + FOLLOW_S - now_s for back_s in backs_s), default=0.0)
-
-
 class TemplateReads:
     """The reads of all tasks of an agent. Their failures cause no back-off for heartbeats."""
 
-    def __init__(
-        self, servers: Servers[HttpLink], node: Identity, clock: Clock
-    ) -> None:
+    def __init__(self, servers: Servers[HttpLink], node: Identity) -> None:
         self._servers = servers.apart()
-        self._clock = clock
         self._node = node
         self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._blocking = asyncio.Semaphore(BLOCKING_MAX)
@@ -146,17 +97,15 @@ class TemplateReads:
         """Yield a value as `render` takes it, or a `NodestateError`, after each read."""
         assert token, "without one, the read would be made with the agent's own token"
         index, pause_s = 0, PAUSE_S
-        followers = _Followers(self._servers, self._clock)
         value: object
         while True:
             try:
-                wait_s = followers.wait_s(WATCH_S)
-                reply = await self._read(token, namespace, dependency, index, wait_s)
+                reply = await self._read(token, namespace, dependency, index)
                 if reply.index() < index:
                     # Either this server lags or a snapshot was restored. Tasks would be
                     # restarted for it, so the leader has to say which.
-                    reply = await self._read(token, namespace, dependency, 0, wait_s)
-                value = _value_in(reply, dependency, followers)
+                    reply = await self._read(token, namespace, dependency, 0)
+                value = _value_in(reply, dependency)
             except NodestateError as error:
                 value, index, pause_s = error, 0, min(pause_s * 2, REFUSED_S_MAX)
             else:
@@ -173,7 +122,6 @@ class TemplateReads:
             await catalog.until_changed()
         # Not `default` unasked: staging would find production's database while its own is down.
         namespaces, index = sorted({namespace, *catalog.named_namespaces}), 0
-        followers = _Followers(self._servers, self._clock)
         while True:
             try:
                 if dependency.kind == "catalog":
@@ -183,23 +131,18 @@ class TemplateReads:
                     yield tuple(ServiceName(name, tags[name]) for name in tags)
                 else:
                     known = await catalog.instances(dependency.name, namespaces)
-                    if known.index != index or followers.are_awaited:
+                    if known.index != index:
                         index, found = known
                         seen = [x for x in found if x.namespace == namespace] or found
-                        listed = [_with_status(x) for x in seen if x.health != STOPPING]
-                        yield followers.spared(listed)
+                        listed = [x for x in seen if x.health != STOPPING]
+                        yield tuple(map(_with_status, listed))
             except NodestateError as error:
                 yield error
-            await catalog.until_changed(followers.wait_s(RENEW_S))
+            await catalog.until_changed()
             await self._servers.pause(PAUSE_S)
 
     async def _read(
-        self,
-        token: str,
-        namespace: str,
-        dependency: Dependency,
-        index: int,
-        wait_s: float,
+        self, token: str, namespace: str, dependency: Dependency, index: int
     ) -> Reply:
         """Wait for a change after `index`; without one, read what the leader has."""
         path, parameters = _request_for(dependency, namespace)
@@ -218,7 +161,7 @@ class TemplateReads:
             after, index = index, 0
             if after and not self._blocking.locked():
                 async with self._blocking:
-                    return await read(link, Query(index=after, wait_s=wait_s))
+                    return await read(link, Query(index=after, wait_s=WATCH_S))
             if after:
                 await self._servers.pause(POLL_S)
             async with self._reading:
@@ -249,7 +192,7 @@ def _request_for(dependency: Dependency, namespace: str) -> tuple[str, dict[str,
             return path_of("services"), parameters
 
 
-def _value_in(reply: Reply, dependency: Dependency, followers: _Followers) -> object:
+def _value_in(reply: Reply, dependency: Dependency) -> object:
     if reply.status == HTTPStatus.NOT_FOUND:
         # A 404 without an index is a proxy's, and says nothing about the variable.
         if dependency.kind == "variable" and reply.index():
@@ -262,8 +205,7 @@ def _value_in(reply: Reply, dependency: Dependency, followers: _Followers) -> ob
         case "variables":
             return tuple(map(_metadata, reply.decoded(list[VariableStub])))
         case "service":
-            listed = reply.decoded(list[MarkedInstance])
-            return followers.spared([_service(one) for one in listed])
+            return tuple(map(_service, reply.decoded(list[MarkedInstance])))
         case _:
             return tuple(
                 ServiceName(one.service_name, one.tags)

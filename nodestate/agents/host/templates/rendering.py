@@ -8,9 +8,11 @@ task's secrets are, so a task that has lost those waits for a new rendering, unl
 
 A template that restarts its task keeps an instance whose node is only suspected. Otherwise one
 short silence of one node would restart every task that lists the service, and restart it twice.
+For the same reason, a task whose own node has just returned waits for lost instances (`losses`).
 """
 
 import asyncio
+import math
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -36,6 +38,7 @@ from nodestate.agents.environment import (
 )
 from nodestate.agents.host.launch import folder_variables
 from nodestate.agents.host.names.catalog import Catalog
+from nodestate.agents.host.names.sparing import FOLLOW_S
 from nodestate.agents.host.templates.changes import TaskControl, tell_task
 from nodestate.agents.host.templates.env_files import EnvFileError, parse_env_file
 from nodestate.agents.host.templates.files import (
@@ -44,6 +47,7 @@ from nodestate.agents.host.templates.files import (
     command_files,
     executable,
 )
+from nodestate.agents.host.templates.losses import Inputs, is_only_a_loss
 from nodestate.agents.host.templates.reads import (
     REFUSED_S_MAX,
     TemplateReads,
@@ -71,6 +75,8 @@ RETRY_S: Final = 5.0
 """Pause before a file that could not be written is tried again."""
 FRESH_S_MAX: Final = 5.0
 """How long a task that has an earlier agent's rendering waits for a new one."""
+LOOK_AGAIN_S: Final = 1.0
+"""Pause between two looks at a change that waits for lost instances."""
 WAIT_FACTOR: Final = 4
 """A `wait` without `max` has this many times its `min`."""
 
@@ -90,11 +96,14 @@ class Renderer:
         servers: Servers[HttpLink],
         node: Identity,
         catalog: Catalog,
+        returned_s: Callable[[], float],
         clock: Clock,
         ids: IdSource,
     ) -> None:
-        self.reads = TemplateReads(servers, node, clock)
+        self.reads = TemplateReads(servers, node)
         self.catalog = catalog
+        self.returned_s = returned_s
+        """See `NodeAgent.returned_s`."""
         self.threads = asyncio.Semaphore(RENDERINGS_AT_ONCE_MAX)
         self.clock = clock
         self.ids = ids
@@ -133,6 +142,9 @@ class _File:
     latest_s: float | None = None
     inherited_digest: str = ""
     """Of what an earlier agent gave the task, for as long as `rendered` has to allow for that."""
+    inputs: Inputs | None = None
+    told_inputs: Inputs | None = None
+    """Of the last rendering that the task knew, once a later one has been made."""
 
     def parse(self) -> templating.Template:
         block, text = self.block, self.block.embedded_tmpl
@@ -229,6 +241,7 @@ class TaskTemplates:
         found = self._read_record()
         self._record = found or _Record(told={}, environment={}, token="")
         self._has_run = found is not None
+        self._began_s = -math.inf if self._has_run else self._clock.monotonic_s()
         self._files: list[_File] = []
         self._variables: dict[str, str] = {}
         self._known: dict[Dependency, object] = {}
@@ -463,6 +476,9 @@ class TaskTemplates:
             file.missing = frozenset()
             self._set_fault(file, f"{file.destination.name}: {error}")
             return
+        if file.digest == self._record.told.get(file.destination.name):
+            file.told_inputs = file.inputs
+        file.inputs = {one: known[one] for one in rendering.used}
         if file.digest and content == file.content:
             file.fault = ""
         elif await self._write(file, content) and file.block.envvars:
@@ -603,6 +619,16 @@ class TaskTemplates:
             and one.digest not in ("", self._record.told.get(one.destination.name))
         ]
 
+    def _awaits_lost_instances(self, file: _File) -> bool:
+        """Say whether a changed file is not to restart the task yet; see `losses`."""
+        returned_s = self._renderer.returned_s()
+        return (
+            file.block.restarts_task
+            and self._began_s < returned_s
+            and self._clock.monotonic_s() < returned_s + FOLLOW_S
+            and is_only_a_loss(file.told_inputs, file.inputs or {})
+        )
+
     async def _tell_changes(self) -> None:
         control = self._control
 
@@ -617,6 +643,10 @@ class TaskTemplates:
             async with self._round:
                 changed, run = self._changed(), control.run()
             if not changed or run is None:
+                continue
+            changed = [one for one in changed if not self._awaits_lost_instances(one)]
+            if not changed:
+                await self._clock.sleep(LOOK_AGAIN_S)
                 continue
             told = {one.destination.name: one.digest for one in changed}
             task = self._with_environment(self._task, self._record.environment)
