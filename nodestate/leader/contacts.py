@@ -41,6 +41,7 @@ from nodestate.planning.doubts import (
     is_retired,
     judge,
 )
+from nodestate.planning.guard import of_node
 from nodestate.planning.observers import StateObserver
 from nodestate.ports import OUTAGE_S_MIN
 
@@ -114,7 +115,8 @@ class Contacts:
         self._term = term
         self._periods = periods
         self._clock = clock
-        self._changed = NodesToReview(term.guard(TIMERS))
+        self._guard = term.guard(TIMERS)
+        self._changed = NodesToReview(self._guard)
         self._on_suspicion = on_suspicion
         self._contacts: dict[NodeKey, NodeContact] = {}
         self._suspicion_timers = NodeTimers(clock.now_s)
@@ -270,8 +272,11 @@ class Contacts:
         if self._changed.follow(state):
             # After a restore, the nodes that are gone must be forgotten too.
             self._changed.begin_full_review([*state.nodes, *self._contacts])
-        for key in self._changed.take(NODES_PER_PASS_MAX):
-            self._review(state, key)
+        for _, key in self._guard.begin_retries():
+            self._changed.add(key)
+        self._for_each(self._review, state, self._changed.take(NODES_PER_PASS_MAX))
+        if not self._changed.has_more():
+            self._guard.end_retries()
 
         # Each step waits for the one before it. Otherwise a node would be judged while most of
         # the nodes that fell silent with it are not counted yet.
@@ -280,8 +285,7 @@ class Contacts:
         self._is_term_new = False
 
         due = self._suspicion_timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
-        for key in due:
-            self._on_suspicion_timer(state, key)
+        self._for_each(self._on_suspicion_timer, state, due)
         if len(due) == NODES_PER_PASS_MAX:
             return True
         if self._has_new_silence:
@@ -292,6 +296,16 @@ class Contacts:
             self._contacts[key].is_overdue = True
             self._overdue[key] = None
         return len(due) == NODES_PER_PASS_MAX or self._changed.has_more()
+
+    def _for_each(
+        self, step: Callable[[State, NodeKey], None], state: State, keys: list[NodeKey]
+    ) -> None:
+        """Take a step for each node; one that raises is set aside, and is reviewed again later."""
+        for key in keys:
+            try:
+                step(state, key)
+            except Exception as error:  # noqa: BLE001  the other nodes' timers must go on
+                self._guard.blame(of_node(key), error)
 
     def _review(self, state: State, key: NodeKey) -> None:
         """Bring a node's record and timers in line with the state."""

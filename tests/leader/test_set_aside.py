@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, TextError
 from nodestate.fsm import rules
-from nodestate.leader import housekeeping, launcher, statuses
+from nodestate.leader import contacts, housekeeping, launcher, statuses
 from nodestate.leader.guard import (
     ERRORS_MAX,
     NO_PROGRESS,
@@ -350,6 +350,26 @@ async def test_a_record_that_raises_is_set_aside_until_it_works(
     await site.step(15)
 
     assert done() == [True, True, True]
+    assert (site.said(), await site.troubles()) == ({}, ())
+
+
+@pytest.mark.parametrize("step", ["_review", "_on_suspicion_timer"])
+async def test_a_node_that_raises_stops_no_timer_of_another(site, defect, step):
+    defect.put(contacts.Contacts, step, lambda _, __, key: key == BAD_NODE)
+    await site.change_leader()
+    await ask(site.services, beat_of(2))
+    await ask(site.services, beat_of(3))
+
+    with structlog.testing.capture_logs() as logs:
+        await site.step(6)
+
+    assert defect.count
+    assert all(one.get("set_aside") for one in logs if one.get("exc_info"))
+    assert key_of(3) not in site.state.nodes  # it went down, and was collected
+
+    defect.is_mended = True
+    await site.step(RETRY_S_MAX)
+
     assert (site.said(), await site.troubles()) == ({}, ())
 
 
