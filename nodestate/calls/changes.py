@@ -197,6 +197,9 @@ class RecentChanges(Observer):
             name: _TableChanges(self._state.table_index(name))
             for name in (SERVICES, VARIABLES)
         }
+        # A disconnect does not raise the registry's index, so the floor does not cover it.
+        for key in self._state.doubted_keys:
+            self._note_silence(key)
 
     def has_news(self, interest: Interest, concern: Concern | None, index: int) -> bool:
         """Say whether a change after `index` matches `interest`, and `concern` if there is one.
@@ -220,14 +223,15 @@ class RecentChanges(Observer):
 
     @override
     def note(self, change: Change) -> None:
-        if change.table == NODES and self._tables:
-            self._note_silence(change)
+        _, key, before, after = change
+        is_node_update = change.table == NODES and before and after
+        if self._tables and is_node_update and before.is_silent != after.is_silent:
+            self._note_silence(key)
         table = self._tables.get(change.table)
         if table is None:
             return
         state = self._state
         index = state.table_index(change.table)
-        _, key, before, after = change
         if change.table == VARIABLES:
             # Encrypting a variable with another key keeps its index, and changes no answer.
             is_rekeyed = before and after and before.modify_index == after.modify_index
@@ -243,15 +247,12 @@ class RecentChanges(Observer):
                 table.add(touched, index, None)
                 self._watch.wake([touched])
 
-    def _note_silence(self, change: Change) -> None:
+    def _note_silence(self, node_key: NodeKey) -> None:
         """Count a node's unreachable instances as changed when the node is disconnected.
 
         In a doubt of the network they stay as they are stored. But templates that have kept them
         during the suspicion are to drop them now.
         """
-        _, node_key, before, after = change
-        if before is None or after is None or before.is_silent == after.is_silent:
-            return
         state = self._state
         for allocation_id in state.allocations_by_node.group(node_key):
             for id_ in state.services_by_allocation.group(allocation_id):

@@ -208,6 +208,18 @@ async def test_a_template_learns_at_once_that_a_suspected_node_is_disconnected(
     assert (marks(first), marks(second)) == (before, after)
 
 
+async def test_a_server_that_had_no_blocking_read_yet_tells_of_the_disconnect(api):
+    await with_suspected_primary(api)
+    path = "/v1/service/http?healthy&unheard=true"
+    first = await api.get(path)
+    doubt(api)
+
+    async with asyncio.timeout(5):
+        second = await api.get(f"{path}&index={first.index}")
+
+    assert second.json[0]["Unheard"] == "doubted"
+
+
 async def test_a_lookup_learns_at_once_that_a_suspected_node_is_disconnected(api):
     await offer(api, 0)
     suspect(api)
