@@ -179,15 +179,15 @@ def _is_replaced(state: State, lost: Allocation) -> bool:
 
 def _has_promoted_successor(state: State, lost: Allocation) -> bool:
     """Say whether a canary was promoted for the allocation, which does not link the two."""
+    # Of its own version, a promoted canary takes the place only of another canary.
+    version_min = lost.job_version if is_canary(lost) else lost.job_version + 1
     for deployment in state.deployments_of(lost.job_key):
         group = deployment.task_groups.get(lost.task_group)
-        if group is None or not group.promoted:
+        if group is None or not group.promoted or deployment.job_version < version_min:
             continue
         for id_ in group.placed_canaries or ():
             other = state.allocations.get(id_)
-            if other is None or is_canary(other) or other.name != lost.name:
-                continue
-            if other.create_index > lost.create_index:
+            if other and other.name == lost.name and not is_canary(other):
                 return True
     return False
 

@@ -293,6 +293,28 @@ def test_work_is_not_taken_back_once_a_canary_is_promoted_in_its_place():
     assert not is_taken_back(cluster.rest())
 
 
+def test_a_promoted_canary_takes_the_place_of_old_work_that_moved_after_it():
+    cluster = with_canary().set_eligibility(2, "ineligible").add(roomy(3))
+    stop_the_allocation(cluster)
+    (moved,) = cluster.rest().on(3)
+    assert moved.job_version == 0
+
+    cluster.lose(3).rest().ask(PromoteDeployment, is_all=True)
+    cluster.rest().set_status(3, NodeStatus.INITIALIZING)
+
+    assert cluster.state.allocations[moved.id].client_status == "lost"
+
+
+def test_a_canary_that_was_promoted_itself_is_taken_back():
+    cluster = with_canary()
+    cluster.ask(PromoteDeployment, is_all=True)
+    (promoted,) = cluster.rest().live()
+
+    cluster.lose(2).rest().back(2).rest()
+
+    assert [one.id for one in cluster.live()] == [promoted.id]
+
+
 def test_work_is_taken_back_beside_a_canary_that_is_not_promoted():
     cluster = with_canary().set_eligibility(2, "ineligible").lose(1).rest()
 
