@@ -48,7 +48,7 @@ def takes_back_what_was_given_up(patch: Patches) -> None:
 @flaw(CALLED_OFF, SILENCE, 0)
 def takes_back_the_work_of_a_changed_job(patch: Patches) -> None:
     """Every new version of a job is taken for a change of its count."""
-    patch.put(returns, "_wants_same_tasks", lambda *_: True)
+    patch.put(returns, "wants_same_tasks", lambda *_: True)
 
 
 @flaw(MENDED, SILENCE, 0)

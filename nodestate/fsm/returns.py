@@ -147,12 +147,12 @@ def is_left_as_it_was(state: State, one: Allocation) -> bool:
         kept for kept in versions if kept.version in (version_then, one.job_version)
     ]
     return all(
-        any(_wants_same_tasks(later, known, one) for known in known_jobs)
+        any(wants_same_tasks(later, known, one) for known in known_jobs)
         for later in later_jobs
     )
 
 
-def _wants_same_tasks(later: Job, earlier: Job, one: Allocation) -> bool:
+def wants_same_tasks(later: Job, earlier: Job, one: Allocation) -> bool:
     """Say whether two versions of the allocation's job differ for it at most in the count."""
     group = later.group(one.task_group)
     earlier_group = earlier.group(one.task_group)

@@ -229,7 +229,7 @@ class _PlanBuilder:
         self._annotations: list[Annotation] = []
         self._follow_ups: list[Evaluation] = []
         self._failed: dict[str, AllocMetric] = {}
-        self._returned = ReturnedNodes(attempt.state, attempt.now_ns)
+        self._returned = ReturnedNodes(attempt.state, attempt.job, attempt.now_ns)
         self._held_back_groups: set[str] = set()
         """The groups in `_failed` for which a node that has just returned may have room."""
         self._full_keys: dict[NodeKey, None] = {}

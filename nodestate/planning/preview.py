@@ -21,7 +21,6 @@ from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import (
     COMPLETE,
-    PENDING,
     RUNNING,
     Allocation,
     AllocMetric,
@@ -478,7 +477,7 @@ class Rehearsal:
                 healthy=first_verdict(one), checks=Standing.PASSING
             )
             return replace(running, deployment_status=health)
-        return running if one.client_status == PENDING else None
+        return running if one.client_status != RUNNING else None
 
 
 def preview_in_turns(

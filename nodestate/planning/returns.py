@@ -9,9 +9,10 @@ from functools import partial
 from typing import Final
 
 from nodestate.fsm.disconnects import is_in_doubt
-from nodestate.fsm.returns import is_left_as_it_was
+from nodestate.fsm.returns import is_left_as_it_was, wants_same_tasks
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
+from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.text import NANOSECONDS
 
@@ -25,10 +26,11 @@ IsWithheld = Callable[[NodeKey, Node], bool]
 
 
 class ReturnedNodes:
-    """Withholds the nodes that have just returned, during one plan."""
+    """Withholds the nodes that have just returned, during one plan for `job`."""
 
-    def __init__(self, state: State, now_ns: int) -> None:
+    def __init__(self, state: State, job: Job | None, now_ns: int) -> None:
         self._state = state
+        self._job = job
         self._now_ns = now_ns
         self.first_free_ns: int | None = None
         """When the first of the nodes that were withheld may be used; `None` if none was."""
@@ -42,7 +44,12 @@ class ReturnedNodes:
             return None  # it would be stopped even if its node were back
         if previous.is_unknown and is_in_doubt(self._state, previous):
             return partial(self._is_withheld, doubted=node)
-        if is_left_as_it_was(self._state, previous):
+        if not is_left_as_it_was(self._state, previous):
+            return None
+        # A dry run plans for a version that is not stored yet, and that may call the work off.
+        stored = self._state.jobs[previous.job_key]
+        planned = self._job or stored
+        if planned is stored or wants_same_tasks(planned, stored, previous):
             return self._is_withheld
         return None
 

@@ -7,8 +7,10 @@ from nodestate.fsm.returns import as_told_to_agent
 from nodestate.model.allocation import DesiredTransition
 from nodestate.model.batch import Periodic
 from nodestate.model.command import MarkAllocations, PromoteDeployment
-from nodestate.model.node import NodeStatus
+from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.versions import RETURNS_VERSION
+from nodestate.planning.forecast import dry_run
+from nodestate.planning.preview import Rehearsal, private_copy
 from nodestate.planning.returns import JUST_RETURNED
 from nodestate.planning.scheduling import Scheduling
 from tests.build import set_version
@@ -30,6 +32,7 @@ from tests.planning.doubting import (
 from tests.planning.flaky import HOUR_NS
 from tests.planning.rolling import with_group
 from tests.planning.works import SECOND_NS
+from tests.steps import finish
 
 SYSBATCH = {"kind": "sysbatch"}
 
@@ -381,6 +384,16 @@ def test_an_overtaken_plan_starts_no_second_writer_beside_one_that_is_to_move():
     assert moved.previous_allocation == cluster.original.id
 
 
+def test_a_rehearsal_expects_the_report_of_work_that_was_taken_back():
+    cluster = alone(job()).set_status(1, NodeStatus.READY).add(roomy(2))
+    rehearsal = Rehearsal(private_copy(cluster.state), cluster.index, cluster.now_ns)
+    finish(rehearsal.ask_about([cluster.key(1)]))
+
+    preview = finish(rehearsal.preview(DrainStrategy(deadline=HOUR_NS), 10_000))
+
+    assert [(one.fate, one.leaves) for one in preview.prospects] == [("moves", "soon")]
+
+
 def test_work_that_was_taken_back_is_updated_like_any_other():
     cluster = alone(job()).back(1).rest()
 
@@ -429,6 +442,17 @@ def test_work_that_cannot_be_taken_back_moves_at_once():
     cluster.register(job(user="new")).rest()
 
     assert cluster.statuses() == ["lost", "running"]
+
+
+@pytest.mark.parametrize("wanted", [job(), job(Count=2), job(user="new")])
+def test_a_dry_run_passes_a_returned_node_over_exactly_if_the_scheduler_will(wanted):
+    cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
+    copy = private_copy(cluster.state)
+
+    cluster.register(wanted).lead()
+    planned = finish(dry_run(copy, cluster.job, cluster.index, cluster.now_ns))
+
+    assert bool(planned.failed) == bool(cluster.evaluations("blocked"))
 
 
 def test_a_node_that_was_only_suspected_mends_a_single_death_at_once():
