@@ -273,12 +273,12 @@ def test_only_what_servers_and_agents_do_without_a_reason_is_routine(server, pag
 
 
 def test_a_nodes_change_says_what_changed(server, page):
-    def entry(*fields, operation="node.register"):
+    def entry(*fields, operation="node.register", kind="node"):
         named = [
             dict(zip(("Name", "Before", "After"), one, strict=True)) for one in fields
         ]
-        change = {"Kind": "node", "ID": "n", "Action": "updated", "Fields": named}
-        common = {"Actor": "anonymous", "Operation": operation, "Counts": {"node": 1}}
+        change = {"Kind": kind, "ID": "n", "Action": "updated", "Fields": named}
+        common = {"Actor": "anonymous", "Operation": operation, "Counts": {kind: 1}}
         return common | {"Changes": [change]}
 
     entries = [
@@ -295,6 +295,7 @@ def test_a_nodes_change_says_what_changed(server, page):
         ),
         entry(("Events", None, "Disk is slow")),
         entry(),
+        entry(("ClientStatus", "lost", "unknown"), kind="allocation"),
     ]
     page.goto(server.url + EMPTY_PAGE)
 
@@ -313,6 +314,7 @@ def test_a_nodes_change_says_what_changed(server, page):
         ["reported driver docker unhealthy", "no daemon", False],
         ["reported an event", "Disk is slow", False],
         ["registered again", "", True],
+        ["taken back", "", False],
     ]
 
 

@@ -54,6 +54,7 @@ const RULES = {
     [/^created/, "placed"],
     [/^ClientStatus:.*>failed/, "failed", "down", /^Failure$|\.Events$|^ClientDescription/],
     [/^ClientStatus:.*>lost/, "lost", "down", /^DesiredDescription/],
+    [/^ClientStatus:lost>unknown/, "taken back"],
     [/^ClientStatus:.*>unknown/, "disconnected", "down"],
     [/^DesiredStatus:run/, "told to stop", "job", /^DesiredDescription/],
     [/^ClientDescription:.*>allocation exceeded max_run/, "timed out", "down"],
