@@ -331,7 +331,7 @@ class Nodes(Part):
     async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
         """Stop waiting for silent nodes that are in doubt: those with these full ids, or all.
 
-        A node is in doubt if it fell silent together with most other nodes. `None` means all
+        A node is in doubt while the servers blame the network for its silence. `None` means all
         such nodes, and an empty sequence none. A listed node that is not in doubt is skipped; an
         unknown id raises `ResponseError`.
         """

@@ -352,7 +352,7 @@ class ServerConfig(
     network_doubt_s: Annotated[
         float,
         _number(
-            "how long work is waited for when most nodes fall silent together; 0 for never, and then a node that returns takes no lost work back",
+            "how long work is waited for when most nodes fall silent together, or after an outage of the servers; 0 for never, and then a node that returns takes no lost work back",
             ge=0,
             le=604_800,
         ),

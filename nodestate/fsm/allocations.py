@@ -841,7 +841,7 @@ def is_off_its_node(state: State, allocation: Allocation) -> bool:
     """Say whether the allocation no longer counts as running on its node.
 
     That is so if it is client-terminal. It is also so if it was told to stop and its node is down
-    or purged, unless it `is_in_doubt`: its node fell silent together with most others, so it may
+    or purged, unless it `is_in_doubt`: the network may be to blame for the silence, so it may
     still run.
     """
     if allocation.is_client_terminal:

@@ -7,7 +7,8 @@ lives outside the state. The node is `disconnected` as long as it has unknown al
 (`planning.disconnects`).
 
 A doubt is the leader's suspicion that the network has failed, because most nodes fell silent at
-once. It makes the allocations of groups without a `disconnect` block unknown too.
+once, or the servers had an outage. It makes the allocations of groups without a `disconnect` block
+unknown too.
 """
 
 from collections.abc import Iterable, Mapping

@@ -446,7 +446,7 @@ def decide_miss_heartbeats(
 ) -> list[Event]:
     """Mark nodes down or disconnected; skip those that are purged or silent already.
 
-    `doubt_ns` is set if most nodes fell silent together, so that the network is the suspect.
+    `doubt_ns` is set if the leader suspects the network, and not the nodes.
     The nodes then get `doubted_until`, and their work is waited for until that time. With
     `keeps_work`, the nodes may take their work back even after it is lost (`fsm.returns`).
     """

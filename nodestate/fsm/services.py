@@ -2,8 +2,8 @@
 
 An instance is also removed when its node is down or purged. While the node is `disconnected`,
 the instance stays, since its allocation may still be serving, but is not healthy. It is not
-healthy either while the node is suspected, or is waited for in a doubt (most nodes fell silent
-at once), but readers may then keep using it (`as_served`).
+healthy either while the node is suspected, or is waited for in a doubt about the network,
+but readers may then keep using it (`as_served`).
 
 A drain with `start_first` runs a copy beside the original allocation. The copy's instances are
 withheld, which means shown as pending, until the copy is healthy or the original is no longer

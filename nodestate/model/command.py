@@ -183,7 +183,7 @@ class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbe
     keys: tuple[NodeKey, ...]
     seed: bytes
     doubt_ns: Annotated[int, Since(8, is_optional=True)] = 0
-    """If most nodes have fallen silent together: for how long their work is waited for."""
+    """If the network is in doubt: for how long their work is waited for."""
     keeps_work: Annotated[bool, Since(9, is_optional=True)] = False
     """Whether the nodes, when they return, take back the work that was not replaced."""
 

@@ -123,7 +123,9 @@ async def _list_nodes(session: Session, client: Client) -> int:
     else:
         console.output(columns(await _rows(session, client, stubs)))
         if any(map(_waited_until, stubs)):
-            console.error(f"Most nodes fell silent together; {_GIVE_UP}")
+            console.error(
+                f"Most nodes fell silent together, or the servers had an outage; {_GIVE_UP}"
+            )
     if listed.next_token:
         console.output(_next_page(session, listed))
     return 0
@@ -609,7 +611,7 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
 
 @command("node give-up", "f7476465", does="destroy", failing="Error giving up nodes")
 async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Declare dead the nodes that fell silent together, or some; their work is replaced."""
+    """Declare dead the silent nodes that are waited for, or some; their work is replaced."""
     found = [await find_node(client, one, prefers_living=False) for one in nodes]
     named = [one.value.id for one in found]
     given_up = (await client.nodes.give_up(named or None)).node_ids

@@ -87,7 +87,7 @@ export const conditionOf = (raw) => ({
   ailments: Object.values(raw.Conditions ?? {})
     .filter((one) => one.Status === "unhealthy")
     .map((one) => one.Name),
-  /** 0 unless it fell silent with most other nodes, and has work. */
+  /** 0 unless the servers doubt the network, and wait for the node's work. */
   waitedUntil: (raw.Status === "disconnected" && Date.parse(raw.DoubtedUntil)) || 0,
   index: raw.ModifyIndex,
 });

@@ -76,7 +76,7 @@ export function NodePanel({ id, at }) {
       <section>
         ${at > 0 && html`<strong>As it was at ${moment(at)}</strong>`}
         ${node ? html`<${Condition} node=${node} cause=${cause} isPast=${at > 0} />` : missing}
-        ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, so its work is waited for until ${when(node.waitedUntil)}. If the machines are dead, run <code>nodestate node give-up</code>.</p>`}
+        ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, or the servers had an outage, so its work is waited for until ${when(node.waitedUntil)}. If the machines are dead, run <code>nodestate node give-up</code>.</p>`}
         ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
         ${node && mayChange && html`<${Actions} actions=${ACTIONS[node.state]} node=${node} />`}
       </section>

@@ -229,7 +229,7 @@ def missing_gauges(
 NODE_GAUGES: Final = {
     "nodestate_nodes": "Nodes with this status.",
     "nodestate_nodes_unreachable": "Nodes with this status that no server hears.",
-    "nodestate_nodes_in_doubt": "Nodes with this status that fell silent with most others.",
+    "nodestate_nodes_in_doubt": "Nodes with this status whose silence is blamed on the network.",
     "nodestate_nodes_ineligible": "Nodes with this status that are closed to new work.",
 }
 CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
