@@ -260,22 +260,24 @@ async def test_after_its_own_cut_a_reader_gives_the_others_time_to_follow(
 
 
 @both_functions
-@pytest.mark.parametrize("is_agent_new", [False, True])
+@pytest.mark.parametrize(
+    ("state", "is_agent_new"), [("gone", False), ("gone", True), ("doubted", False)]
+)
 @virtual
 async def test_instances_that_return_one_by_one_after_their_reader_restart_no_task(
-    node, tmp_path, text, is_agent_new
+    node, tmp_path, text, state, is_agent_new
 ):
     registry = Registry(node, tmp_path, "heard", "heard")
     await registry.run(restarting(text), quiet(text))
     await cut_off(node)
 
-    registry.offer("gone", "gone")
+    registry.offer(state, state)
     node.reconnect()
     if is_agent_new:
         registry.restart_agent()
     await asyncio.sleep(15)
-    await registry.holds("")
-    registry.offer("heard", "gone")
+    await registry.holds("" if state == "gone" else "12")
+    registry.offer("heard", state)
     await registry.holds("1")
     await asyncio.sleep(5)
     registry.offer("heard", "heard")

@@ -9,7 +9,7 @@ an instance that has really moved shows as a new one.
 from collections.abc import Hashable, Iterator, Mapping
 from typing import TypeAlias
 
-from nodestate.templating import Dependency, Service, ServiceName, Silence
+from nodestate.templating import Dependency, Service, ServiceName
 
 Inputs: TypeAlias = Mapping[Dependency, object]
 """The values that one rendering has read."""
@@ -37,7 +37,7 @@ def is_only_a_loss(before: Inputs | None, after: Inputs) -> bool:
 
 
 def _offers(services: object) -> Iterator[Hashable]:
-    """Yield each instance that a task may call; of a list of services, each name and tag."""
+    """Yield each instance that was passing when last heard, or else each service's name and tags."""
     assert isinstance(services, tuple)
     for one in services:
         if isinstance(one, ServiceName):
@@ -45,5 +45,5 @@ def _offers(services: object) -> Iterator[Hashable]:
             yield from ((one.name, tag) for tag in one.tags)
             continue
         assert isinstance(one, Service)
-        if one.status in ("", "passing") and one.silence is not Silence.DOUBTED:
+        if one.status in ("", "passing"):
             yield one.id, one.address, one.port, one.tags
