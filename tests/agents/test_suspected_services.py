@@ -69,7 +69,8 @@ class Registry(FakeClient):
 
     async def look_up_services(self, node_id, secret_id, names, wait_s):
         await self._wait(min(names.values()), wait_s)
-        found = {name: {"Instances": self.instances} for name in names}
+        answer = {"Instances": self.instances, "Services": [{"ServiceName": "db"}]}
+        found = dict.fromkeys(names, answer)
         return msgspec.convert(
             {"Index": self.cluster.index, "Names": found}, NamesFound
         )
@@ -231,6 +232,30 @@ async def test_a_new_agent_restarts_no_task_for_an_instance_that_0_5_0_had_dropp
 
     registry.offer("heard", "heard")
     await soon(lambda: len(node.machine.runs) > 1)
+
+
+@virtual
+async def test_a_service_of_doubted_nodes_keeps_the_statuses_that_were_last_heard(
+    node, tmp_path
+):
+    registry = Registry(node, tmp_path, "doubted", "doubted")
+
+    await registry.run(quiet('{{ range service "db|any" }}{{ .Status }} {{ end }}'))
+
+    await registry.holds("passing passing ")
+
+
+@virtual
+async def test_a_new_agent_takes_up_a_template_that_lists_the_names_of_services(
+    node, tmp_path
+):
+    registry = Registry(node, tmp_path, "heard")
+    await registry.run(restarting("{{ range services }}{{ .Name }}{{ end }}"))
+
+    registry.restart_agent()
+
+    assert await registry.starts() == ["db"]
+    assert "Template" not in node.events()
 
 
 async def cut_off(node, seconds=60):

@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
+from nodestate.leader import holds
 from nodestate.leader.term import IDLE_S_MAX
 from nodestate.model.command import EndHolds, SetHold
 from nodestate.model.holds import SHUTDOWN
@@ -33,6 +34,20 @@ async def test_a_hold_ends_on_time(world, services):
 
     await world.clock.step(2 * IDLE_S_MAX)
     assert len(world.proposed(EndHolds)) == 1
+
+
+async def test_many_holds_end_in_entries_of_a_bounded_size(
+    world, services, monkeypatch
+):
+    monkeypatch.setattr(holds, "NODES_PER_COMMAND_MAX", 2)
+    until_ns = world.clock.now_ns() + 5 * SECOND_NS
+    for number in 1, 2, 3:
+        world.register(number)
+        Clients(world).do(SetHold, key=key_of(number), owner="x", until_ns=until_ns)
+
+    await world.clock.step(5 + IDLE_S_MAX)
+
+    assert [len(one.keys) for one in world.proposed(EndHolds)] == [2, 1]
 
 
 async def test_a_hold_without_an_end_outlasts_one_that_ends(world, services):

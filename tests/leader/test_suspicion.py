@@ -5,6 +5,7 @@ from itertools import pairwise
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.leader.contacts import CountedAs, NodeContact, SilenceCounts
 from nodestate.leader.periods import MOVE_S
 from nodestate.leader.suspicion import NODES_PER_COMMAND_MAX
 from nodestate.leader.timers import TICK_S
@@ -55,6 +56,31 @@ async def test_a_frozen_node_is_suspected_in_seconds_and_down_after_its_ttl(flee
     assert await after(fleet, DOWN_S - SIGNS_S, "down") == {1}
     assert answer.ttl_ns == (DOWN_S - 10) * SECOND_NS
     assert (fleet.suspected, fleet.doubted) == ({1}, set())
+
+
+async def test_a_counted_sign_is_a_heartbeat_for_those_who_await_one(fleet):
+    since_ns = fleet.world.clock.now_ns() + 1
+    fleet.freeze(1)
+
+    await fleet.run(1)
+
+    awaits = fleet.services._heartbeats.awaits_heartbeat
+    assert (awaits(key(1), since_ns), awaits(key(2), since_ns)) == (True, False)
+
+
+def test_the_counts_of_silence_forget_exactly_the_times_of_one_node():
+    counts = SilenceCounts()
+    contacts = [
+        NodeContact(heard_s=at_s, late_since_s=at_s + 5, counted_as=CountedAs.UP)
+        for at_s in (3.0, 1.0, 2.0)
+    ]
+    for contact in contacts:
+        counts.add(contact)
+
+    counts.remove(contacts[2])
+
+    fleet = counts.as_fleet_silence(window_s=20, grace_s=10)
+    assert (fleet.heard_s, fleet.silent_since_s) == ([1, 3], [6, 8])
 
 
 async def test_the_sign_of_a_node_that_is_down_does_not_count(fleet):
