@@ -112,6 +112,15 @@ async def test_a_node_that_looks_a_service_up_gets_the_kept_instances_as_healthy
         assert one["Health"] == "passing"
 
 
+async def test_a_lookup_marks_no_instance_whose_node_is_heard(api):
+    await offer(api, 0)
+
+    answer = await look_up(api, {"default.http": 0})
+
+    (one,) = answer.json["Names"]["default.http"]["Instances"]
+    assert "Unheard" not in one
+
+
 async def with_suspected_primary(api, *templates, **task):
     """Suspect a node whose instance has port 0. Port 1 stands for an instance that is heard."""
     (app,) = group_body()["Tasks"]
