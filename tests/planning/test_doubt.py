@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.command import EndDoubt, MissHeartbeats, SuspectNodes
+from nodestate.model.command import EndDoubt, MissHeartbeats, RaiseVersion, SuspectNodes
 from nodestate.model.event import DeploymentChanged
 from nodestate.model.node import NodeStatus
 from nodestate.model.versions import LIVENESS_VERSION, RETURNS_VERSION
@@ -317,6 +317,27 @@ def test_version_8_marks_no_node_that_is_suspected_only_after_the_cut():
     cluster.suspect(3).hear(3)
 
     assert not cluster.state.returned_keys
+
+
+@pytest.mark.parametrize("back_before_count", [0, 1, 2, 3])
+@pytest.mark.parametrize("fields", [STATELESS, SYSTEM, *AWAITED])
+def test_an_upgrade_during_a_doubt_stops_and_places_nothing(fields, back_before_count):
+    """The node with the work returns last, so the others could replace its work."""
+    order = (3, 2, 1)
+    cluster = in_version_8(running(job(**fields)))
+    ids = set(cluster.state.allocations)
+    cluster.cut(*order).after(120)
+
+    for number in order[:back_before_count]:
+        cluster.set_status(number, NodeStatus.READY).lead().back(number).after(5)
+    cluster.accept(RaiseVersion(at_ns=cluster.now_ns, version=RETURNS_VERSION))
+    for number in order[back_before_count:]:
+        cluster.set_status(number, NodeStatus.READY).lead().back(number).after(5)
+    cluster.after(60).outlast_doubt(*order).rest()
+
+    assert set(cluster.state.allocations) == ids
+    assert (set(cluster.statuses()), cluster.stopped()) == ({"running"}, [])
+    assert not cluster.state.doubted_keys
 
 
 def test_a_second_doubt_soon_after_the_first_stops_nothing():
