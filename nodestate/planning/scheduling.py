@@ -31,6 +31,7 @@ from nodestate.planning.plan import (
     compute_plan,
     key_of_id,
 )
+from nodestate.planning.returns import JUST_RETURNED
 from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 
@@ -377,15 +378,26 @@ def with_result_of(ended: Evaluation, waiting: Evaluation) -> Evaluation:
     )
 
 
-def _failed_counts(evaluation: Evaluation) -> dict[str, int]:
+def _news_of(evaluation: Evaluation) -> dict[str, tuple[int, bool]]:
+    """Return the part of the failures for whose change a blocked evaluation is written again.
+
+    By group, that is how many placements failed, and whether they wait for a node that has just
+    returned. That node is ready and has room, so the earlier reason would be plainly wrong.
+    """
     failed = evaluation.failed_tg_allocs or {}
-    return {group: one.coalesced_failures + 1 for group, one in failed.items()}
+    return {
+        group: (
+            one.coalesced_failures + 1,
+            JUST_RETURNED in (one.constraint_filtered or ()),
+        )
+        for group, one in failed.items()
+    }
 
 
 def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
     if ended.is_blocked:
         # A plan lowers the summary's counts itself, so those show no partial placement.
-        if _failed_counts(ended) != _failed_counts(writer.stored):
+        if _news_of(ended) != _news_of(writer.stored):
             return EvaluationResult((writer.change(ended),), blocked=ended)
         return _block_again(ended, writer)
     blocked = replace(

@@ -428,6 +428,18 @@ def test_the_evaluation_says_why_the_node_was_passed_over():
     assert blocked.failed_tg_allocs["g"].constraint_filtered == {JUST_RETURNED: 1}
 
 
+def test_an_evaluation_that_was_blocked_before_the_return_says_why_for_as_long():
+    def reasons():
+        (blocked,) = cluster.evaluations("blocked")
+        return blocked.failed_tg_allocs["g"].constraint_filtered
+
+    cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
+    assert reasons() == {JUST_RETURNED: 1}
+
+    cluster.set_eligibility(2, "ineligible").after(30)
+    assert not reasons()
+
+
 def test_other_placements_use_a_node_that_has_just_returned():
     cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
 
