@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import os
 import time
 
 from nodestate.errors import NodestateError
@@ -10,11 +11,39 @@ DEADLINE_S = 120
 WORK_DEADLINE_S = 900
 """For a process that computes for seconds: a busy machine makes minutes of those."""
 PAUSE_S = 0.02
+LONG_WAIT_S = 1.0
+LATE_PAUSE_S = 0.1
+PAUSE_PER_COST = 8
+COSTLY_PAUSE_S_MAX = 0.3
+
+
+def _processor_s():
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
+
+
+class _Pace:
+    """The pauses between looks, which take the processor from what they wait for.
+
+    A long wait looks less often, and so does a costly look, such as one that starts a process.
+    """
+
+    def __init__(self):
+        self._began_s = time.monotonic()
+        self._used_s = _processor_s()
+
+    def pause(self):
+        is_long = time.monotonic() - self._began_s > LONG_WAIT_S
+        least_s = LATE_PAUSE_S if is_long else 2 * PAUSE_S
+        cost_s = _processor_s() - self._used_s
+        time.sleep(max(least_s, min(PAUSE_PER_COST * cost_s, COSTLY_PAUSE_S_MAX)))
+        self._used_s = _processor_s()
 
 
 def until(look, deadline_s=DEADLINE_S):
     """Return the first true result of `look`; servers may be away meanwhile."""
     end_s = time.monotonic() + deadline_s
+    pace = _Pace()
     while True:
         try:
             if found := look():
@@ -22,7 +51,7 @@ def until(look, deadline_s=DEADLINE_S):
         except NodestateError as error:
             found = error
         assert time.monotonic() < end_s, f"still {found!r}"
-        time.sleep(2 * PAUSE_S)  # a look often starts a process
+        pace.pause()
 
 
 async def soon(look, deadline_s=DEADLINE_S):
@@ -38,9 +67,10 @@ async def soon(look, deadline_s=DEADLINE_S):
 def read_until(read, is_wanted):
     """Return the first result of `read` that is wanted; a failure shows the last one."""
     end_s = time.monotonic() + DEADLINE_S
+    pace = _Pace()
     while not is_wanted(found := read()):
         assert time.monotonic() < end_s, f"still {found!r}"
-        time.sleep(PAUSE_S)
+        pace.pause()
     return found
 
 
