@@ -19,7 +19,22 @@ from tests import fork_server
 
 pytest_plugins = ["tests.sweeps", "tests.costs", "tests.skips", "tests.workers"]
 
-WAITING_FOLDERS = ("cluster", "compat", "conformance", "machines", "rpc")
+LONGEST_FILES = (
+    "tests/testing/test_own_commands.py",
+    "tests/simulation/test_mutants.py",
+    "tests/test_upgrade.py",
+    "tests/test_readme.py",
+)
+"""Each keeps a worker for several minutes, and would be among the last by its name."""
+WAITING_FOLDERS = (
+    "cluster",
+    "compat",
+    "conformance",
+    "machines",
+    "rpc",
+    "testing",
+    "web",
+)
 """Their tests wait for real servers."""
 
 # How fast a machine is, and what else it does, says nothing about the code. Every
@@ -43,11 +58,16 @@ gc.set_threshold(50_000, 20, 50)
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(items):
+def pytest_collection_modifyitems(config, items):
     """Begin with the files that may take long, so that no worker ends long after the others."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
+    longest = {config.rootpath / name for name in LONGEST_FILES}
     ranks = {
-        path: (path not in slow, path.parent.name not in WAITING_FOLDERS)
+        path: (
+            path not in longest,
+            path not in slow,
+            path.parent.name not in WAITING_FOLDERS,
+        )
         for path in {item.path for item in items}
     }
     items.sort(key=lambda item: ranks[item.path])

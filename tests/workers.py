@@ -2,19 +2,29 @@
 
 pytest-xdist has each worker import all test files again, which costs as much as thousands of
 tests. A file stays with one worker, so that its servers start once.
+
+`--spare-worker` adds one that takes files from the end, where the quick ones are, and only while
+the others leave a core idle. An ordinary worker more would raise the highest load, too.
 """
 
 import atexit
 import itertools
 import multiprocessing.connection
 import os
+import time
 import warnings
+from collections import deque
 
+import psutil
 import pytest
+
+LOOK_S = 0.5
+IDLE_CORES_MIN = 0.25
 
 
 def pytest_addoption(parser):
     parser.addoption("--workers", type=int, default=1, help="run files side by side")
+    parser.addoption("--spare-worker", action="store_true", help="use idle cores")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -28,7 +38,7 @@ def pytest_runtestloop(session):
     config.pluginmanager.get_plugin("terminalreporter").showfspath = False
     forks, workers = multiprocessing.get_context("fork"), {}
     try:
-        for _ in range(count):
+        for _ in range(count + config.option.spare_worker):
             ours, theirs = forks.Pipe()
             directory = config._tmp_path_factory.mktemp("w")
             arguments = (session, files, directory, theirs, [*workers, ours])
@@ -45,16 +55,50 @@ def pytest_runtestloop(session):
     return True
 
 
+class Queue:
+    """The numbers of the files that are left, and the workers that ask for one."""
+
+    def __init__(self, file_count, spare):
+        self.numbers = deque(range(file_count))
+        self.asking = set()
+        self._spare = spare
+        self._looked_s = time.monotonic()
+        self._is_idle = False
+
+    def answer(self):
+        """Send a number to each worker that may have one, or `None` if there are no more."""
+        if time.monotonic() - self._looked_s >= LOOK_S:
+            self._looked_s = time.monotonic()
+            idle_cores = sum(1 - one / 100 for one in psutil.cpu_percent(percpu=True))
+            self._is_idle = idle_cores >= IDLE_CORES_MIN
+        for connection in [*self.asking]:
+            if not self.numbers:
+                number = None
+            elif connection is not self._spare:
+                number = self.numbers.popleft()
+            elif self._is_idle:
+                number = self.numbers.pop()
+            else:
+                continue
+            self.asking.remove(connection)
+            connection.send(number)
+
+
 def _hand_out(session, files, workers):
-    """Give each worker that asks the next file's number, and pass its reports to pytest."""
-    hook, numbers = session.config.hook, iter(range(len(files)))
-    alive, latest = set(workers), {}
+    """Give each worker that asks a file's number, and pass its reports to pytest."""
+    hook = session.config.hook
+    spare = [*workers][-1] if session.config.option.spare_worker else None
+    queue, alive, latest = Queue(len(files), spare), set(workers), {}
     while alive:
-        for connection in multiprocessing.connection.wait(alive):
+        if session.shouldfail:
+            queue.numbers.clear()
+        queue.answer()
+        for connection in multiprocessing.connection.wait(alive, LOOK_S):
             try:
                 kind, content = connection.recv()
             except (EOFError, ConnectionError):
                 alive.remove(connection)
+                queue.asking.discard(connection)
                 workers[connection].join()
                 if (code := workers[connection].exitcode) or latest.get(connection):
                     place = latest.get(connection) or "the end of the session"
@@ -62,7 +106,7 @@ def _hand_out(session, files, workers):
                 continue
             if kind == "next":
                 latest[connection] = None
-                connection.send(None if session.shouldfail else next(numbers, None))
+                queue.asking.add(connection)
             elif kind == "start":
                 latest[connection] = content["nodeid"]
                 hook.pytest_runtest_logstart(**content)
