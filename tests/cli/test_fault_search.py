@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from tests.cli.conftest import run_command
+from tests.go.flags import PLAINLY
 from tests.local.fleets import OF_NOMAD
 from tests.local.running import is_alive
 from tests.waiting import until
@@ -210,6 +211,6 @@ def test_the_manuals_go_test_passes(tmp_path):
     if fetched.returncode:
         pytest.skip(f"needs Nomad's Go package: {fetched.stderr[-200:]}")
 
-    ran = search(tmp_path, "go", "test", "-v", "-vet=off")
+    ran = search(tmp_path, "go", "test", "-v", "-vet=off", *PLAINLY)
 
     assert (ran.returncode, "--- PASS" in ran.stdout) == (0, True), ran

@@ -10,6 +10,7 @@ import pytest
 
 from nodestate.local.processes import take_free_ports
 from tests.build import node_body
+from tests.go.flags import PLAINLY
 from tests.real_server import running_server
 from tests.waiting import WORK_DEADLINE_S, read_until
 
@@ -37,7 +38,7 @@ def consuming(directory, address):
     """Run the consumer; yield a function that waits for a line and returns all lines."""
     if (fetched := go("mod", "download")).returncode:
         pytest.skip(f"needs Nomad's Go package: {fetched.stderr[-200:]}")
-    built = go("build", "-o", directory / "consumer")
+    built = go("build", *PLAINLY, "-o", directory / "consumer")
     assert built.returncode == 0, built.stderr
     log = directory / "consumer.log"
     environment = {"PATH": os.defpath, "NOMAD_ADDR": f"http://{address}"}

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.build import SECRET_ID, node_body
+from tests.go.flags import PLAINLY
 from tests.real_server import running_server
 from tests.waiting import WORK_DEADLINE_S, until
 
@@ -46,14 +47,24 @@ def run(directory, *command):
 
 
 def build(directory, document):
-    """Generate the client, and compile `seven_calls` with it. Optimising would take longer."""
+    """Generate the client, and compile `seven_calls` with it."""
     (directory / "calls").mkdir(parents=True)
     (directory / "openapi.json").write_bytes(document)
     shutil.copy(HERE / "seven_calls.go", directory / "calls")
     java = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-jar", GENERATOR)
     run(directory, *java, "generate", "-g", "go", "-i", "openapi.json")
-    plain = "-gcflags=github.com/...=-N -l -dwarf=false"
-    run(directory, "go", "build", plain, "-o", "seven_calls", "./calls")
+    # The compiler would spend a third of its time on collecting garbage.
+    run(
+        directory,
+        "env",
+        "GOGC=400",
+        "go",
+        "build",
+        *PLAINLY,
+        "-o",
+        "seven_calls",
+        "./calls",
+    )
 
 
 def put(server, path, body):
