@@ -3,11 +3,13 @@ that takes over a second and is not marked `slow`.
 
 Wall time hides who pays when workers run side by side. A process that a test starts counts
 once it has been waited for: a server that a file's tests share counts for the last of them.
+The last line has the whole machine's time, and so shows idle cores and what no test waited for.
 """
 
 import os
 from collections import Counter
 
+import psutil
 import pytest
 
 from tests import sweeps
@@ -31,9 +33,19 @@ def processor_s():
     return sum(os.times()[:4])
 
 
+def machine_s():
+    """Return how long the cores were busy, idle, and taken away by a hypervisor."""
+    times = psutil.cpu_times()._asdict()
+    idle_s, stolen_s = times["idle"] + times.get("iowait", 0), times.get("steal", 0)
+    return Counter(
+        busy=sum(times.values()) - idle_s - stolen_s, idle=idle_s, stolen=stolen_s
+    )
+
+
 class Costs:
     def __init__(self):
         self.by_file, self.by_mark, self.by_test = Counter(), Counter(), Counter()
+        self.machine_before = machine_s()
 
     def pytest_collection_finish(self):
         self.by_mark["(collection)"] = processor_s()
@@ -72,3 +84,6 @@ class Costs:
             f"{self.by_mark.total():.0f} s of processor time",
             self.by_mark.most_common(),
         )
+        spent = machine_s() - self.machine_before
+        parts = (f"{seconds:.0f} s {name}" for name, seconds in spent.items())
+        terminalreporter.line(f"The machine's cores: {', '.join(parts)}")
