@@ -126,6 +126,10 @@ class SilentWorkJudge:
         work = self._works[id_]
         return self._is_as_ordered(work) and not work.node.struck_by
 
+    def must_run_on(self, id_: str) -> bool:
+        """Say whether a promise about silent nodes forbids to stop the allocation."""
+        return self._is_protected(self._works[id_])
+
     def _is_as_ordered(self, work: _Work) -> bool:
         """Say whether work has started, and neither operators nor its own tasks have ended it."""
         host = work.node.host

@@ -99,8 +99,8 @@ class SuspectJudge:
         """Say whether a task has outlasted a silence of its node, and others may still follow."""
         if not reader.has_missed_heartbeats or run.started_s > reader.silent_since_s:
             return False
-        if not self._work.is_left_alone(run.allocation_id):
-            return False
+        if not self._work.must_run_on(run.allocation_id):
+            return False  # the signal may be the allocation's stop, and not a template's
         # The agent counts from its first answer, which comes before the node is ready.
         end_s = reader.returned_s + FOLLOW_S - REJOIN_S_MAX
         return reader.is_silent or self._fleet.now_s() < end_s
