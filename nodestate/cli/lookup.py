@@ -68,23 +68,29 @@ async def enter_variable_namespace(client: Client, path: str) -> None:
 # Nodes
 
 
-async def own_node_id(session: Session, client: Client) -> str:
-    """Return the node of Nomad's agent, if that is asked; else that of `use_own_node`."""
+async def own_node_ids(session: Session, client: Client) -> list[str]:
+    """Return the node of Nomad's agent, if that is asked; else those of `use_cards`."""
     ids, about_client = session.args.own_node_ids, None
-    if not (session.args.is_server_known or session.args.data_dir):
+    if session.args.may_ask_agent:
         excused = [ResponseError] if ids else []  # the token may lack agent:read
         with failing("Error querying agent info"), suppress(*excused):
             about_client = (await client.status.agent()).get("stats", {}).get("client")
-    if about_client is None and len(ids) > 1:
-        raise CommandError("Several agents run on this machine: -data-dir chooses one")
-    if about_client is None and ids:
-        return str(ids[0])
     if about_client is None:
-        hint = "-data-dir finds an agent that is stopped, or another user's"
-        raise CommandError("Nomad not running in client mode", hint=hint)
+        return list(ids)
     if "node_id" not in about_client:
         raise CommandError("Failed to determine node ID")
-    return str(about_client["node_id"])
+    return [str(about_client["node_id"])]
+
+
+async def own_node_id(session: Session, client: Client) -> str:
+    """Return the node that `-self` means."""
+    ids = await own_node_ids(session, client)
+    if len(ids) > 1:
+        raise CommandError("Several agents run on this machine: -data-dir chooses one")
+    if not ids:
+        hint = "-data-dir finds an agent that is stopped, or another user's"
+        raise CommandError("Nomad not running in client mode", hint=hint)
+    return ids[0]
 
 
 async def find_node(

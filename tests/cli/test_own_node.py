@@ -194,6 +194,51 @@ async def test_an_agent_of_nomad_that_is_named_comes_first(start, api, scripted,
     assert OTHER_ID in (await run(CLOSE)).err
 
 
+@pytest.mark.parametrize("line", ["node meta read", "node meta apply rack=r2"])
+async def test_node_meta_means_this_node_with_the_callers_token(guarded, line):
+    asked = []
+
+    async def call(key, *_):
+        asked.append(guarded.api.replica.state().nodes[key].id)
+        return {}
+
+    guarded.api.services.agents = Namespace(call=call, detach_all=lambda: None)
+    token = guarded.may(nodes=NODE_WRITER)
+    refused = await typed(line)
+    assert ("Permission denied" in refused.err, asked) == (True, [])
+
+    for address in ("", url_of(guarded.api)):
+        assert (await typed(f"{line} -token {token}", address)).code == 0
+    assert set(asked) == {guarded.node_id}
+
+
+async def test_node_meta_needs_a_node_id_unless_one_agent_runs_here(start, api):
+    assert "required: no agent" in (await typed("node meta read", url_of(api))).err
+
+    await start(api)
+    assert "is empty" in (await typed("node meta apply -node-id= a=b", url_of(api))).err
+    await start(api, OTHER_ID)
+
+    assert "required: several agents" in (await typed("node meta read")).err
+    assert '"web9"' in (await typed("node meta read -node-id web9", url_of(api))).err
+
+
+async def test_node_meta_names_its_flag_to_a_token_without_agent_read(start):
+    async with running_api(acl_enabled=True) as api:
+        token = (await guard(api)).may(nodes=NODE_WRITER)
+
+        ran = await typed(f"node meta read -token {token}", url_of(api))
+
+    assert "-node-id is required" in ran.err
+
+
+async def test_node_meta_means_the_node_of_nomads_agent(start, scripted, run):
+    scripted.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": OTHER_ID}}}))
+    scripted.on("/v1/client/metadata", Answer({"Meta": {"rack": "r2"}}))
+
+    assert "r2" in (await run("node meta read")).out
+
+
 async def test_another_users_agent_is_ignored(start, api, monkeypatch):
     await api.register()
     await start(api)

@@ -1,24 +1,53 @@
 """`node meta`: read, apply."""
 
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Annotated, Final
 
 from nodestate.cli.flags import Flag, repeated
-from nodestate.cli.lookup import find_node
-from nodestate.cli.session import Session, command, failing
+from nodestate.cli.lookup import find_node, own_node_ids
+from nodestate.cli.node.own_node import use_cards
+from nodestate.cli.session import CommandError, Session, command, failing
 from nodestate.cli.terminal import pairs
 from nodestate.client import Client
+from nodestate.errors import ResponseError
 
 _NODE_FLAG: Final = Flag(
-    "node-id", "<node>", "the node's id, the start of it, or its name"
+    "node-id",
+    "<node>",
+    "the node's id, the start of it, or its name; this machine's node if not given",
 )
 
 
+def _use_own_server(session: Session) -> None:
+    """Take no token from the agent: a node's secret has no right to metadata."""
+    if session.args.node_id is None:
+        use_cards(session)
+
+
 async def _node_id(session: Session, client: Client) -> str:
-    if not session.args.node_id:
-        raise session.refuse("-node-id is required: it names the node to ask")
-    with failing("Error querying node"):
-        return (await find_node(client, session.args.node_id)).value.id
+    named = session.args.node_id
+    if named:
+        with failing("Error querying node"):
+            return (await find_node(client, named)).value.id
+    if named is not None:
+        # A script whose variable is unset must not change this machine's node instead.
+        raise session.refuse("-node-id is empty: leave it out for this machine's node")
+    try:
+        ids = await own_node_ids(session, client)
+    except CommandError as error:
+        cause = error.__cause__
+        if isinstance(cause, ResponseError) and cause.status == HTTPStatus.FORBIDDEN:
+            text = (
+                "-node-id is required: asking for this machine's node takes agent:read"
+            )
+            raise session.refuse(text) from None
+        raise
+    if not ids:
+        raise session.refuse("-node-id is required: no agent was found on this machine")
+    if len(ids) > 1:
+        raise session.refuse("-node-id is required: several agents run on this machine")
+    return ids[0]
 
 
 @command(
@@ -26,6 +55,7 @@ async def _node_id(session: Session, client: Client) -> str:
     "-node-id web1",
     does="read",
     asks="server",
+    before_client=_use_own_server,
     template=True,
     flags=[_NODE_FLAG],
     failing="Error reading dynamic node metadata",
@@ -53,6 +83,7 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
     "-node-id web1 -unset spare rack=r2",
     does="write",
     asks="server",
+    before_client=_use_own_server,
     flags=[_NODE_FLAG, repeated("unset", "keys to remove, with commas between")],
     failing="Error applying dynamic node metadata",
 )

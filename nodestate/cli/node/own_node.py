@@ -71,9 +71,16 @@ async def announce(
 
 def use_own_node(session: Session) -> None:
     """With `-self`, note this machine's nodes, and fill in a missing server and token."""
-    args, folder = session.args, session.args.data_dir
-    if not args.self:
+    if not session.args.self:
         return
+    cards = use_cards(session, session.args.data_dir)
+    if len(cards) == 1 and not session.setting("token", "TOKEN"):
+        session.args.refusal_hint = _use_secret(session, cards[0])
+
+
+def use_cards(session: Session, folder: str | None = None) -> list[_Card]:
+    """Note this machine's nodes, and fill in a missing server; return the trusted cards."""
+    args = session.args
     is_trusted = True
     try:
         found = [] if folder else list(_cards_of_running_agents())
@@ -89,12 +96,12 @@ def use_own_node(session: Session) -> None:
         raise CommandError(f"Error finding this machine's node: {error}") from error
     args.own_node_ids = [one.node_id for one in cards]
     cards = cards if is_trusted else []
-    args.is_server_known = bool(cards) and not session.setting("address", "ADDR")
-    if args.is_server_known:
+    takes_address = bool(cards) and not session.setting("address", "ADDR")
+    if takes_address:
         args.address = cards[0].address
+    args.may_ask_agent = not (takes_address or folder)
     args.ca_der = cards[0].ca_der if cards else None
-    if len(cards) == 1 and not session.setting("token", "TOKEN"):
-        args.refusal_hint = _use_secret(session, cards[0])
+    return cards
 
 
 def _use_secret(session: Session, card: _Card) -> str:
