@@ -492,10 +492,12 @@ def preview_in_turns(
 ) -> Steps[Preview]:
     """Play a roll on a `private_copy`: `parallel` nodes at a time, or fewer for lack of room.
 
-    Of the prospects, only those without room are kept.
+    The prospects are those without room, and those of the allocations that exist now. A
+    replacement that moves again in a later turn has no data yet that could be left behind.
     """
     verdicts: list[Verdict] = []
-    homeless: list[Prospect] = []
+    prospects: list[Prospect] = []
+    existing = state.allocations
     size = parallel
     while keys and work_max > 0:
         turn, copy = keys[:size], private_copy(state)
@@ -509,9 +511,13 @@ def preview_in_turns(
             size = len(turn) - 1
             continue
         verdicts += found.verdicts
-        homeless += lacking
+        prospects += (
+            one
+            for one in found.prospects
+            if one.fate is Fate.NO_ROOM or one.allocation.id in existing
+        )
         state, index, keys, size = copy, rehearsal.index, keys[size:], parallel
-    return (yield from _summed_up(Preview(homeless, work_max > 0, verdicts)))
+    return (yield from _summed_up(Preview(prospects, work_max > 0, verdicts)))
 
 
 def _summed_up(preview: Preview) -> Steps[Preview]:

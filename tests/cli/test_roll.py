@@ -996,6 +996,19 @@ async def test_a_roll_says_first_who_would_notice(fleet, flag):
     before = ran.out.partition("draining")[0]
     assert 'Outage: job "blog", group "grp". To avoid it: start repl' in before
     assert 'Fewer instances for a while (2 of 3): job "web"' in before
+    assert "left behind" not in before
+
+
+@pytest.mark.parametrize("flags", [["-plan"], []])
+async def test_the_plan_and_the_question_name_data_once_where_it_is_now(fleet, flags):
+    await fleet.run_job("db", 1, EphemeralDisk={"Sticky": True})
+    (db,) = (one for one in fleet.state.allocations.values() if one.job_id == "db")
+
+    ran = await fleet.roll(*ALL, *flags, typed="n\n")
+
+    assert [line for line in ran.out.splitlines() if "left behind" in line] == [
+        f"Data left behind: {db.name} ({db.id[:8]}) has a sticky disk on {db.node_name}."
+    ]
 
 
 @pytest.mark.parametrize(

@@ -409,8 +409,9 @@ def _rehearsed(
 ) -> Steps[PreviewShown]:
     """Run the simulation on `copy`, in steps, and return the answer.
 
-    With `parallel`, that many nodes are drained at a time, in the order of `keys`. Otherwise all
-    nodes go at once.
+    With `parallel`, that many nodes are drained at a time, in the order of `keys`. Only the
+    allocations that find no room or leave data behind are then listed. Otherwise all nodes go at
+    once.
     """
     now_ns = call.services.clock.now_ns()
     if not parallel:
@@ -429,14 +430,15 @@ def _rehearsed(
         steps = rehearsal.preview(strategy, work_max)
     prospects, is_complete, verdicts = yield from steps
     no_room_count = sum(one.fate is Fate.NO_ROOM for one in prospects)
+    shown = yield from mapped(partial(_prospect_shown, call, copy), prospects)
+    if parallel:
+        shown = [one for one in shown if one.fate == Fate.NO_ROOM or one.left_behind]
     return PreviewShown(
         node_ids=tuple(copy.nodes[key].id for key in keys),
         fits=is_complete and not no_room_count,
         complete=is_complete,
         no_room=no_room_count,
-        allocations=tuple(
-            (yield from mapped(partial(_prospect_shown, call, copy), prospects))
-        ),
+        allocations=tuple(shown),
         groups=tuple((yield from mapped(partial(_verdict_shown, call), verdicts))),
         index=index,
     )

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from nodestate.cli.node.node_choice import NodeChoice
@@ -60,6 +60,19 @@ def gaps(preview: PreviewShown) -> Iterator[str]:
         yield f"{gap}: {whose if one.job_id else HIDDEN_JOB}. {one.advice}".rstrip()
     if len(preview.groups) > ROWS_MAX:
         yield f"and {len(preview.groups) - ROWS_MAX} more, which fare no worse"
+
+
+def data_left(
+    prospects: Iterable[ProspectShown], names: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield a line for each allocation whose data stays on its node; `names` has the nodes'."""
+    leaving = {one.id: one for one in prospects if one.left_behind}
+    for one in list(leaving.values())[:ROWS_MAX]:
+        node = names.get(one.node_id) or short_id(one.node_id, verbose=False)
+        whose = f"{_qualified(one.name, one)} ({short_id(one.id, verbose=False)})"
+        yield f"Data left behind: {whose} has {one.left_behind} on {node}."
+    if len(leaving) > ROWS_MAX:
+        yield f"and the data of {counted(len(leaving) - ROWS_MAX, 'more allocation')}"
 
 
 def _qualified(name: str, one: ProspectShown | MissingShown | VerdictShown) -> str:

@@ -21,7 +21,7 @@ from nodestate.cli.flags import Flag, boolean, duration, repeated, switch, under
 from nodestate.cli.lookup import confirm, find_node
 from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
-from nodestate.cli.node.previews import PREVIEW_WAIT_S, gaps, lacks
+from nodestate.cli.node.previews import PREVIEW_WAIT_S, data_left, gaps, lacks
 from nodestate.cli.roll.roll_program import (
     PLACEHOLDER,
     arguments_for,
@@ -59,12 +59,13 @@ from nodestate.errors import NodestateError
 from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.text import NANOSECONDS
-from nodestate.wire.nodes import DrainSpec, NodeStub
+from nodestate.wire.nodes import DrainSpec, NodeStub, ProspectShown
 
 PARALLEL_MAX: Final = 64
 """Each node under way has a blocking query, on one of the client's connections."""
 PLAN_NODES_MAX: Final = 200
 """The nodes that `-plan` previews: each preview costs the server a copy of its tables."""
+_DATA_UNKNOWN: Final = "Data that is not named here may be left behind."
 _DOING: Final = "Error preparing the roll"
 
 
@@ -132,7 +133,7 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     _check_last_run(session, survey, options)
     if obstacle := _obstacle(survey, options):
         raise CommandError(obstacle)
-    for line in await _gaps(client, survey, options):
+    for line in await _costs(client, survey, options):
         console.output(line)
     if not session.args.yes:
         console.output(f"\n{_table(survey)}\n")
@@ -381,6 +382,7 @@ async def _show_plan(
     ids = [one.id for one in survey.left[:PLAN_NODES_MAX]]
     labels = {one.id: one.label for one in survey.left}
     outlooks: dict[str, str] = {}
+    prospects: list[ProspectShown] = []
     obstacles = _obstacle(survey, options).splitlines()
     with failing("Error querying what a drain would do"):
         for first in range(0, len(ids), options.parallel):
@@ -390,30 +392,46 @@ async def _show_plan(
                 alone = together
                 if not together.fits and len(batch) > 1:
                     alone = await client.nodes.preview([id_], options.drain)
-                fates = Counter(
-                    one.fate for one in alone.allocations if one.node_id == id_
-                )
-                outlooks[id_] = _fates_text(fates)
+                own = [one for one in alone.allocations if one.node_id == id_]
+                prospects += own
+                outlooks[id_] = _fates_text(Counter(one.fate for one in own))
                 if alone.fits and not together.fits:
                     outlooks[id_] += ", with fewer nodes at a time"
                 elif not options.ignores_room:
                     obstacles += [f"{labels[id_]}: {line}" for line in lacks(alone)]
     verdict = "The roll would stop:" if obstacles else "Nothing stands in the way now."
-    lines = [f"\n{_table(survey, outlooks)}\n", *await _gaps(client, survey, options)]
+    costs = await _costs(client, survey, options, prospects)
+    lines = [f"\n{_table(survey, outlooks)}\n", *costs]
     session.console.output("\n".join([*lines, verdict, *obstacles]))
     return EXIT_FAILED if obstacles else EXIT_OK
 
 
-async def _gaps(client: Client, survey: _Survey, options: Options) -> list[str]:
-    """Say who would notice a new roll; a preview cannot open the held nodes of an old one."""
-    if survey.held or not survey.left:
+async def _costs(
+    client: Client,
+    survey: _Survey,
+    options: Options,
+    known: Sequence[ProspectShown] = (),
+) -> list[str]:
+    """Say who would notice the roll, and which data it would leave behind.
+
+    `known` is from previews of single turns: servers up to 0.5.0 name data only in those.
+    """
+    if not survey.left:
         return []
     ids = [one.id for one in survey.left]
-    preview = client.nodes.preview(ids, options.drain, parallel=options.parallel)
+    names = {id_: survey.fleet[id_].name for id_ in ids}
+    asking = client.nodes.preview(ids, options.drain, parallel=options.parallel)
     try:
-        return list(gaps(await asyncio.wait_for(preview, PREVIEW_WAIT_S)))
+        preview = await asyncio.wait_for(asking, PREVIEW_WAIT_S)
     except (NodestateError, TimeoutError):
-        return ["Who would notice is not known: the server gave no preview"]
+        unknown = "Who would notice is not known: the server gave no preview"
+        return [unknown, *data_left(known, names), _DATA_UNKNOWN]
+    # A preview cannot open the nodes that a resumed roll holds, so its gaps would be wrong.
+    lines = [] if survey.held else list(gaps(preview))
+    lines += data_left([*known, *preview.allocations], names)
+    if not preview.complete:
+        lines.append(_DATA_UNKNOWN)
+    return lines
 
 
 def _fates_text(fates: Counter[str]) -> str:
