@@ -37,9 +37,9 @@ from nodestate.agents.host.supervisor import Launch
 from nodestate.agents.identities import NOMAD_VERSION, FleetSpec, identities
 from nodestate.clock import Clock
 from nodestate.jobspec import features
-from nodestate.jobspec.agent_support import OWN_BUILD
 from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.liveness import SIGNS_OF_LIFE
+from nodestate.model.node import OWN_BUILD
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.agent_proxy import ResourceUsage

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.agents.assignments import Assignment, Listing
+from nodestate.agents.eligibility import LastEligibility
 from nodestate.agents.heartbeat_schedule import HeartbeatSchedule
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import BAD_BODY, Link
@@ -117,6 +118,7 @@ class NodeAgent:
         self.is_left_to_twin: Callable[[Assignment], bool] = lambda _: False
         """Says which allocations to leave to a second agent of the node, for now."""
         self.may_rejoin: Callable[[], bool] = lambda: True
+        self.eligibility = LastEligibility()
         self.was_gone = False
         """Whether the servers have lacked the node since it was last ready."""
         self._is_removed = False
@@ -186,7 +188,9 @@ class NodeAgent:
         """Register the node; raises if the servers refuse it."""
         now_ns = self._clock.now_ns()
         written = await self._ask(
-            lambda link: link.register(self.identity, status, now_ns)
+            lambda link: link.register(
+                self.eligibility.put_into(self.identity), status, now_ns
+            )
         )
         self.registered(written)
         self.bound_pool = written.node_pool or ""
@@ -266,6 +270,7 @@ class NodeAgent:
         self._is_removed = False
         self._refusal = ""
         self._due_changed.set()
+        self.eligibility.note_answer(written)
         self.on_answer(written)
         self.on_ttl()
 

@@ -11,7 +11,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
@@ -24,6 +24,7 @@ from nodestate.calls.authorization import (
 )
 from nodestate.calls.caller import Backend, Caller, ask_leader
 from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
+from nodestate.calls.forgotten import returns_closed
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import (
     NO_LEADER,
@@ -138,6 +139,14 @@ def eligibility_of(state: State, key: NodeKey) -> str:
     return "" if node is None else node.scheduling_eligibility
 
 
+def _returns_closed(state: State, key: NodeKey) -> bool | UnsetType:
+    """Return what nodestate's own agent is to remember; other agents are told nothing."""
+    node = state.node(key)
+    if node is None or not is_own_agent(node):
+        return UNSET
+    return returns_closed(node)
+
+
 async def register(
     caller: Caller,
     sent: NodeSent | None,
@@ -179,6 +188,7 @@ async def register(
         servers=caller.services.servers_listed(),
         node_pool=bound_pool(state, registration) or UNSET,
         cluster=_cluster(caller.services) if is_own_agent(registration.node) else UNSET,
+        returns_closed=_returns_closed(state, registration.key),
     )
 
 
@@ -287,6 +297,7 @@ async def _propose_registrations(
     view = caller.services.view
     now_ns = caller.services.clock.now_ns()
     registrations = tuple(_in_bound_pool(view.state(), one) for one in registrations)
+    registrations = tuple(_as_it_was(caller.services, one) for one in registrations)
     if await is_refused_early(
         caller, lambda state: all(_refusals(state, registrations, now_ns))
     ):
@@ -330,6 +341,25 @@ def _in_bound_pool(state: State, registration: Registration) -> Registration:
         return registration
     node = replace(registration.node, node_pool=pool)
     return replace(registration, node=replace(node, computed_class=compute_class(node)))
+
+
+def _as_it_was(services: Backend, registration: Registration) -> Registration:
+    """Give a node of nodestate's own agent the eligibility that this server last knew of.
+
+    That counts only if the node is new when the entry is applied. This server may still have the
+    node, and not yet the purge.
+    """
+    node = registration.node
+    if not is_own_agent(node) or node.is_draining:
+        return registration
+    if known := services.view.state().node(registration.key):
+        was_closed: bool | None = returns_closed(known)
+    else:
+        was_closed = services.forgotten.was_closed(registration.key)
+    if was_closed is None:
+        return registration
+    node = replace(node, scheduling_eligibility=INELIGIBLE if was_closed else ELIGIBLE)
+    return replace(registration, node=node)
 
 
 def _refusals(
@@ -534,6 +564,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         has_shutdown_hold=bool(node and hold_of(node, SHUTDOWN)) or UNSET,
         has_twin=answer.has_twin or UNSET,
         check_in_ttl=answer.check_in_ns or UNSET,
+        returns_closed=_returns_closed(state, question.key),
     )
 
 

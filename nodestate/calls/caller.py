@@ -24,6 +24,7 @@ from nodestate.acl.policies import Capability
 from nodestate.calls.audit import AuditLog
 from nodestate.calls.changes import ChangeLogs, Feeds, RecentChanges
 from nodestate.calls.checkups import Checkups
+from nodestate.calls.forgotten import ForgottenNodes
 from nodestate.calls.keyring import Keyring
 from nodestate.calls.options import (
     Query,
@@ -197,7 +198,8 @@ class Backend:
         self.change_logs = ChangeLogs(self.event_buffer)
         self.recent_changes = RecentChanges(self.watch)
         self.feeds = Feeds(self.ids)
-        return [self.change_logs, self.recent_changes, self.feeds]
+        self.forgotten = ForgottenNodes()
+        return [self.change_logs, self.recent_changes, self.feeds, self.forgotten]
 
     def in_the_past(self, view: StateView) -> Self:
         """Return a copy that reads an earlier state, with empty caches of its own."""

@@ -90,6 +90,9 @@ HEARTBEAT_MISSED: Final = "Node heartbeat missed"
 IN_DOUBT: Final = "most nodes fell silent together, so their work is waited for"
 MARKED_ELIGIBLE: Final = "Node marked as eligible for scheduling"
 MARKED_INELIGIBLE: Final = "Node marked as ineligible for scheduling"
+JOINED_CLOSED: Final = (
+    "it was closed when the servers forgot it, or is new and has -start-ineligible"
+)
 
 UNKNOWN_NODE: Final = Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
 WRONG_SECRET: Final = Refused(RefusalCode.FORBIDDEN, NODE_SECRET_MISMATCH)
@@ -192,6 +195,8 @@ def decide_register(
     sent = canonical(registration.node)
     if known is None:
         node = _first_registered(sent, cause)
+        if state.version >= RETURNS_VERSION:
+            node = _with_why_closed(node, cause)
         needs_evaluations = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
     else:
         node = _registered_again(known, sent, cause)
@@ -270,6 +275,15 @@ def _first_registered(sent: Node, cause: Cause) -> Node:
         create_index=cause.entry_index,
         modify_index=cause.entry_index,
     )
+
+
+def _with_why_closed(node: Node, cause: Cause) -> Node:
+    """Say in a node event why a new node of nodestate's own agent is ineligible, if it is."""
+    if node.scheduling_eligibility != INELIGIBLE or not node.has_own_agent:
+        return node
+    why = {"reason": JOINED_CLOSED}
+    event = cluster_event(MARKED_INELIGIBLE, cause.at_ns, cause.entry_index, why)
+    return replace(node, events=add_node_events(node, event))
 
 
 def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:

@@ -28,8 +28,6 @@ from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import REVISION, Node
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 
-OWN_BUILD: Final = "+nodestate"
-"""How the `nomad.version` of our own agent ends."""
 ADOPTED: Final = "unique.nodestate.adopted"
 """The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
 AGENT_USER: Final = "nodestate.user"
@@ -76,7 +74,7 @@ def is_simulated(node: Node) -> bool:
 
 def is_own_agent(node: Node) -> bool:
     """Say whether `nodestate node agent` runs the node."""
-    return (node.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)
+    return node.has_own_agent
 
 
 def runs_real_tasks(node: Node) -> bool:

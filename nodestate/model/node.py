@@ -51,6 +51,8 @@ class NodeStatus(StrEnum):
 
 ELIGIBLE: Final = "eligible"
 INELIGIBLE: Final = "ineligible"
+OWN_BUILD: Final = "+nodestate"
+"""How the `nomad.version` of our own agent ends."""
 
 
 class NodeEvent(Record, frozen=True, kw_only=True):
@@ -464,6 +466,10 @@ class Node(Record, frozen=True, kw_only=True):
     @property
     def is_draining(self) -> bool:
         return self.drain_strategy is not None
+
+    @property
+    def has_own_agent(self) -> bool:
+        return (self.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)
 
 
 # Node pools

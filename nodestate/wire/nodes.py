@@ -116,6 +116,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     nodestate's own agent also gets `Cluster`, a `Receipt` to send with its next heartbeat,
     `HasShutdownHold`, and `HasTwin` if the receipts prove that the node has a second agent.
     With `CheckInTTL`, signs of life can stand in for heartbeats for that long.
+    `ReturnsClosed` tells that agent to register as ineligible if the servers forget the node.
     """
 
     eval_create_index: int = 0
@@ -138,6 +139,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     has_shutdown_hold: bool | msgspec.UnsetType = msgspec.UNSET
     has_twin: bool | msgspec.UnsetType = msgspec.UNSET
     check_in_ttl: int | msgspec.UnsetType = msgspec.UNSET
+    returns_closed: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):

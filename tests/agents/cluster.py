@@ -9,6 +9,7 @@ from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.encoding import encode_json
 from nodestate.model.outcome import REGISTER_SECRET_MISMATCH
 from nodestate.wire.nodes import NodeRegistered, NodesRegistered, NodeWritten
+from nodestate.wire.services import FoundName, NamesFound
 from nodestate.wire.work import AllocationsReported
 from tests.agents.assigned import assigned
 
@@ -31,6 +32,8 @@ class FakeCluster:
         self.instances = {}
         self.service_call_count = 0
         self.service_error = None
+        self.found = None
+        self.joined_as = None
         self.conditions = {}
         self.shutdowns = []
         self.starts_first = False
@@ -205,6 +208,13 @@ class FakeClient:
         for id_ in deregister:
             self.cluster.instances.pop(id_, None)
 
+    async def look_up_services(self, node_id, secret_id, names, wait_s):
+        self._ask()
+        if self.cluster.found is None:
+            raise ResponseError(404, "not found")  # as a server of 0.3.0 does
+        found = FoundName(instances=self.cluster.found)
+        return NamesFound(index=self.cluster.index, names=dict.fromkeys(names, found))
+
     async def purge(self, node_id):
         self._ask()
         if self.cluster.secrets.pop(node_id, None) is None:
@@ -213,6 +223,8 @@ class FakeClient:
 
     def _registered(self, node):
         node_id = node["ID"]
+        if node_id not in self.cluster.secrets:
+            self.cluster.joined_as = node.get("SchedulingEligibility", "eligible")
         known = self.cluster.secrets.setdefault(node_id, node["SecretID"])
         if known != node["SecretID"]:
             return NodeRegistered(id=node_id, error="node secret ID does not match")

@@ -10,7 +10,7 @@ from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.client import ONCE, Client
 from nodestate.errors import ResponseError, UnreachableError
-from nodestate.jobspec.agent_support import OWN_BUILD
+from nodestate.model.node import OWN_BUILD
 from nodestate.wire.nodes import ClusterListed, NodeWritten
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.leading import leading_api

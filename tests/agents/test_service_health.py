@@ -1,5 +1,7 @@
 """What the agent tells the registry of services and their checks, in simulated time."""
 
+import asyncio
+
 import pytest
 from msgspec import UNSET
 
@@ -15,6 +17,7 @@ from nodestate.agents.services import (
     offered_by,
 )
 from nodestate.model.allocation import DesiredTransition
+from nodestate.wire.services import FoundInstance
 from tests.agents.assigned import SECOND, assigned
 from tests.agents.cluster import FakeClient
 from tests.agents.hosts import NODE
@@ -320,6 +323,58 @@ async def test_a_node_that_answers_for_names_gives_readers_time_before_a_signal(
     assert node.times("stop") == [10 + delay_s]
 
 
+@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize(
+    ("others", "group", "delay_s"),
+    [
+        ([], {}, 0),
+        (["stopping", "critical"], {}, 0),
+        (["stopping", "passing"], {}, 3),
+        (["pending"], {}, 3),
+        (["unreachable"], {}, 3),
+        ([], {"Tasks": [task(Services=[consul()], ShutdownDelay=3 * SECOND)]}, 3),
+    ],
+)
+@virtual
+async def test_an_instance_that_nobody_can_relieve_has_only_a_written_delay(
+    node, site, is_restart, others, group, delay_s
+):
+    node.start(spec=HostSpec(dns_address="127.0.0.1"))
+    group = {"Tasks": [task(Services=[consul()])], **group}
+    site.start(node, assigned(group=group, AllocatedResources=PORTS))
+    await node.at(10)
+    (own_id,) = node.cluster.instances
+    found = (FoundInstance(id=health, health=health) for health in others)
+    node.cluster.found = (FoundInstance(id=own_id), *found)
+
+    if is_restart:
+        await node.work.restart("web")
+    else:
+        node.stop()
+    await node.at(20)
+
+    assert node.times("stop") == [10 + delay_s]
+
+
+@virtual
+async def test_each_stop_asks_anew_and_waits_no_longer_for_a_hung_server(node, site):
+    node.start(spec=HostSpec(dns_address="127.0.0.1"))
+    site.start(node, allocation(service()))
+    await node.at(10)
+    node.cluster.found = ()
+    await node.work.restart("web")
+    await node.at(20)
+
+    node.client.look_up_services = lambda *_: asyncio.Event().wait()
+    await node.work.restart("web")
+    await node.at(30)
+    node.stop()
+    await node.at(35)
+
+    assert node.times("stop") == [10, 23, 33]
+    assert node.status() == "complete"
+
+
 @pytest.mark.parametrize(("start_first", "delay_s"), [(True, 3), (UNSET, 0)])
 @virtual
 async def test_an_allocation_that_hands_over_gives_readers_time_on_any_node(
@@ -328,6 +383,7 @@ async def test_an_allocation_that_hands_over_gives_readers_time_on_any_node(
     site.start(node, allocation(service()))
     await node.at(10)
 
+    node.cluster.found = ()
     moved = DesiredTransition(migrate=True, start_first=start_first)
     node.update(desired_status="stop", desired_transition=moved)
     await node.at(20)

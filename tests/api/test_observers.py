@@ -9,7 +9,10 @@ from nodestate.api import views
 from nodestate.api.call import Services
 from nodestate.api.lists import Selection
 from nodestate.calls.changes import ChangeLogs, Feeds, Interest, RecentChanges
+from nodestate.calls.forgotten import ForgottenNodes
 from nodestate.fsm.state import NODES, VARIABLES
+from nodestate.fsm.tables import Change
+from nodestate.model.node import OWN_BUILD, Node
 from nodestate.watch import table_key
 from tests.api.following import (
     RACK_1,
@@ -36,6 +39,8 @@ async def fill_caches(api):
     await api.get(nodes_path(filter=RACK_1))
     cursor = services.feeds.of(key(1)).cursor
     lists = services.lists
+    purged = Node(attributes={"nomad.version": OWN_BUILD})
+    services.forgotten.note(Change(NODES, key(9), purged, None))
     uninteresting = Interest(VARIABLES, (VARIABLES, "other"))
     return {
         ChangeLogs: lambda: services.change_logs.since(NODES, before) is not None,
@@ -43,6 +48,7 @@ async def fill_caches(api):
             not services.recent_changes.has_news(uninteresting, None, before)
         ),
         Feeds: lambda: services.feeds.of(key(1)).cursor == cursor,
+        ForgottenNodes: lambda: services.forgotten.was_closed(key(9)) is not None,
         Services: lambda: services.lists is lists,
     }
 

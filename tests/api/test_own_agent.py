@@ -5,9 +5,13 @@ import asyncio
 import aiohttp
 import pytest
 
+from nodestate.calls.forgotten import returns_closed
 from nodestate.config.settings import ServerConfig
+from nodestate.fsm.nodes import JOINED_CLOSED
 from nodestate.fsm.state import State
 from nodestate.model.encoding import MSGPACK
+from nodestate.model.liveness import Ping
+from nodestate.model.node import Hold, Node
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.versions import LIVENESS_VERSION, without_newer_fields
 from nodestate.ports import ServerAddress
@@ -81,6 +85,78 @@ async def test_the_agent_is_told_of_the_hold_of_its_shutdown_and_of_no_other(api
     await api.put(f"{NODE_PATH}/shutdown", {"SecretID": SECRET, "Deadline": 1})
 
     assert (await heartbeat(api))["HasShutdownHold"] is True
+
+
+CLOSE = ("eligibility", {"Eligibility": "ineligible"})
+OPEN = ("eligibility", {"Eligibility": "eligible"})
+SHUT_DOWN = ("shutdown", {"SecretID": SECRET, "Deadline": 1})
+
+
+@pytest.mark.parametrize("sent", ["eligible", "ineligible"])
+@pytest.mark.parametrize(
+    ("writes", "is_closed"),
+    [
+        ([CLOSE], True),
+        ([CLOSE, OPEN], False),
+        ([("drain", {"DrainSpec": {"Deadline": 1}})], True),
+        ([SHUT_DOWN], False),
+        ([CLOSE, SHUT_DOWN], True),
+    ],
+)
+async def test_a_node_that_is_purged_at_once_returns_as_it_was(
+    api, sent, writes, is_closed
+):
+    await api.register(Attributes=OF_OURS)
+    for path, body in writes:
+        assert (await api.put(f"{NODE_PATH}/{path}", body)).status == 200
+    assert (await heartbeat(api))["ReturnsClosed"] is is_closed
+    assert (await api.put(f"{NODE_PATH}/purge")).status == 200
+
+    answer = await api.register(Attributes=OF_OURS, SchedulingEligibility=sent)
+
+    node = (await api.get(NODE_PATH)).json
+    assert answer.json["ReturnsClosed"] is is_closed
+    assert (node["SchedulingEligibility"] == "ineligible") is is_closed
+    assert (JOINED_CLOSED in str(node["Events"])) is is_closed
+
+
+async def test_a_purged_node_of_another_agent_returns_as_it_says(api):
+    await api.register()
+    await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
+    await api.put(f"{NODE_PATH}/purge")
+
+    answer = await api.register()
+
+    assert answer.json["SchedulingEligibility"] == "eligible"
+    assert "ReturnsClosed" not in answer.json
+
+
+@pytest.mark.parametrize(
+    ("owners", "is_closed"),
+    [(["rule:disk"], False), (["oncall"], True), (["rule:disk", "eligibility"], True)],
+)
+def test_of_holds_only_those_of_people_and_tools_outlast_the_node(owners, is_closed):
+    holds = tuple(Hold(owner=one) for one in owners)
+    node = Node(scheduling_eligibility="ineligible", holds=holds)
+
+    assert returns_closed(node) is is_closed
+
+
+@pytest.mark.parametrize(("version", "count"), [(8, 1), (9, 2)])
+async def test_a_new_node_says_why_it_is_closed_from_version_9_on(api, version, count):
+    set_version(api.services.view.state(), version)
+
+    await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
+
+    assert len((await api.get(NODE_PATH)).json["Events"]) == count
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_ping_tells_of_a_closed_node_and_older_agents_read_its_interval(is_closed):
+    ping = Ping(1.5, is_counted=True, returns_closed=is_closed)
+
+    assert Ping.of(ping.value) == ping
+    assert ping.value >> 1 in (1500, 1501)
 
 
 @pytest.mark.parametrize("gives_signs", [True, False])

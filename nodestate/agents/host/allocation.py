@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from signal import Signals
@@ -76,6 +76,9 @@ class HostAllocation(Work):
         self._is_assigned = False
         """Whether a server has listed the allocation to this agent."""
         self._has_its_turn = False
+        self._lookups: dict[tuple[str, ...], asyncio.Task[None]] = {}
+        """For the tasks of each stop in its usual delay, the search for other instances."""
+        self._unrelieved: set[tuple[str, ...]] = set()
         self._serving: Serving | None = None
         self._saved = self.record
         self._saved_version = -1
@@ -167,6 +170,7 @@ class HostAllocation(Work):
             recorder.put(steps.record)
             news = recorder.news
             self._serve(variables)
+            self._follow_delays(steps.delayed, group)
             await self._publish()
             if steps.is_finished:
                 return
@@ -175,6 +179,27 @@ class HostAllocation(Work):
             due_s = min(steps.due_s, self.checks.due_s)
             wait_s = max(due_s - recorder.now().monotonic_s, TIMER_GRAIN_S)
             await recorder.until(news.is_set, wait_s)
+
+    def _follow_delays(
+        self, delayed: Collection[tuple[str, ...]], group: asyncio.TaskGroup
+    ) -> None:
+        """Ask once for each stop whether its delay is of use; no answer outlasts its stop."""
+        for names in sorted(self._lookups.keys() - delayed):
+            self._lookups.pop(names).cancel()
+            self._unrelieved.discard(names)
+        for names in delayed:
+            if names not in self._lookups:
+                self._lookups[names] = group.create_task(self._seek_relief(names))
+
+    async def _seek_relief(self, names: tuple[str, ...]) -> None:
+        serving = Serving(0, names, self._variables(), {})
+        try:
+            own, faults = self.offered(serving, self._site.node)
+        except Exception:  # noqa: BLE001  it became an event when the registry was told
+            return
+        if not faults and await self._site.are_alone(self.assignment.namespace, own):
+            self._unrelieved.add(names)
+            self.recorder.wake()
 
     def _surroundings(self) -> Surroundings:
         is_believed = self._is_assigned or self.record.is_trusted
@@ -190,6 +215,7 @@ class HostAllocation(Work):
             ttl_end_s=self._site.ttl_end_s(),
             kill_timeout_s_max=spec.kill_timeout_s_max,
             answers_names=bool(spec.dns_address or spec.consul_api_address),
+            unrelieved=self._unrelieved,
         )
 
     async def _publish(self) -> None:

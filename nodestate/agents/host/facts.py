@@ -27,7 +27,6 @@ from nodestate.jobspec.agent_support import (
     AGENT_USER,
     DEFAULT_KILL_TIMEOUT_S_MAX,
     MAX_KILL_TIMEOUT,
-    OWN_BUILD,
     ROOT,
     TASK_USERS,
 )
@@ -47,7 +46,7 @@ from nodestate.jobspec.later_fields import LATER_FEATURES
 from nodestate.model.deployment import SYSTEM_HEALTH
 from nodestate.model.holds import REBOOT_WAIT_S
 from nodestate.model.liveness import SIGNS_OF_LIFE
-from nodestate.model.node import DEFAULT_NETWORK, HostNetwork, HostVolume
+from nodestate.model.node import DEFAULT_NETWORK, OWN_BUILD, HostNetwork, HostVolume
 from nodestate.model.text import format_duration, host_and_port
 
 log = structlog.get_logger()

@@ -32,6 +32,7 @@ class _Kept(msgspec.Struct, frozen=True):
     boot_id: str = ""
     server_count: int = 0
     left_behind_ids: frozenset[str] = frozenset()
+    returns_closed: bool | None = None
 
 
 class KnownServers:
@@ -51,6 +52,8 @@ class KnownServers:
         """Whether the list is of another boot, whose shutdown the servers do not know of."""
         self.left_behind_ids = frozenset[str]()
         """The finished allocations of a cluster that the node has left."""
+        self.returns_closed: bool | None = None
+        """`LastEligibility.returns_closed`, which is kept for the next agent."""
         self._server_count = 0
         """How many servers the node's cluster has; also those that the agent may not learn."""
         self._connect = connect
@@ -74,6 +77,7 @@ class KnownServers:
             self.may_be_copied = kept.boot_id not in {"", self._machine.boot_id}
             is_own = kept.node_id == self._machine.node_id
             if is_own:
+                self.returns_closed = kept.returns_closed
                 self._stay(is_new_address=set(kept.given).isdisjoint(self.given))
             # With other given addresses, the node may be meant for another cluster.
             if kept.given == self.given:
@@ -96,6 +100,10 @@ class KnownServers:
         self._joined_id = cluster.id if cluster else ""
         self.may_be_copied &= not written.has_shutdown_hold
         self._stay()
+        self._heard.set()
+
+    def keep_returns_closed(self, returns_closed: bool) -> None:
+        self.returns_closed = returns_closed
         self._heard.set()
 
     async def are_all_replaced(self, node: Identity) -> bool:
@@ -130,6 +138,7 @@ class KnownServers:
                 boot_id=self._machine.boot_id,
                 server_count=self._server_count,
                 left_behind_ids=self.left_behind_ids,
+                returns_closed=self.returns_closed,
             )
             try:
                 if kept != self._kept:

@@ -117,6 +117,7 @@ class HostAgent:
         self._hold = ShutdownHold(servers, node, machine.spec, clock)
         self._agent.on_ttl = self._record_ttl
         self._agent.on_answer = self._hear
+        self._agent.eligibility.on_change = self._known.keep_returns_closed
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
         self._agent.is_left_to_twin = self._is_left_to_twin
@@ -261,6 +262,7 @@ class HostAgent:
 
     async def _serve(self) -> None:
         has_joined = await self._known.load()
+        self._agent.eligibility.returns_closed = self._known.returns_closed
         async with asyncio.TaskGroup() as group:
             opening = [group.create_task(self._open(x, group)) for x in self._is_open]
             await asyncio.wait(opening, timeout=DRIVERS_S_MAX)
@@ -436,6 +438,7 @@ class HostAgent:
                 self._renderer,
                 lambda: agent.ttl_end_s,
                 self.catalog.note_own,
+                self.catalog.are_alone,
             )
             recorder = left or self._new_recorder(assignment, site.node["NodePool"])
             work = HostAllocation(assignment, recorder, site, on_change)

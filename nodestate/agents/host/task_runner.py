@@ -3,7 +3,7 @@
 import asyncio
 import math
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from signal import Signals
@@ -43,6 +43,7 @@ from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 from nodestate.model.allocation import RUNNING, TaskState
 from nodestate.model.job import POSTSTOP, Task
+from nodestate.model.service import ServiceInstance
 from nodestate.model.text import Timestamp
 
 FRAMES_LOGGED_MAX: Final = 8
@@ -63,6 +64,8 @@ class Site(NamedTuple):
     renderer: Renderer
     ttl_end_s: Callable[[], float]
     note_own: Callable[[str, Mapping[str, str]], None]
+    are_alone: Callable[[str, Sequence[ServiceInstance]], Awaitable[bool]]
+    """See `Catalog.are_alone`."""
 
 
 def defect(error: BaseException, allocation_id: str) -> str:

@@ -58,6 +58,8 @@ class Surroundings(NamedTuple):
     kill_timeout_s_max: float
     answers_names: bool = False
     """Whether the agent has `-dns` or `-consul-api`."""
+    unrelieved: Collection[tuple[str, ...]] = ()
+    """Those of `NextSteps.delayed` whose requests no other instance can take."""
 
 
 class Act(Enum):
@@ -76,6 +78,8 @@ class NextSteps(NamedTuple):
     due_s: float
     is_finished: bool
     """No task has a run, and this agent will start none."""
+    delayed: Collection[tuple[str, ...]] = ()
+    """The tasks of each stop that has the usual delay, for callers to find other instances."""
 
 
 def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> NextSteps:
@@ -96,7 +100,8 @@ def next_steps(record: AllocationRecord, around: Surroundings, now: Now) -> Next
         one.phase is RunPhase.IDLE and (one.is_dead or record.is_interrupted)
         for one in turn.record.tasks.values()
     )
-    return NextSteps(turn.record, turn.acts, min(turn.due_s, judge_s), is_finished)
+    due_s = min(turn.due_s, judge_s)
+    return NextSteps(turn.record, turn.acts, due_s, is_finished, turn.delayed)
 
 
 def to_list(record: AllocationRecord) -> tuple[str, ...]:
@@ -145,6 +150,7 @@ class _Turn:
         self.record = record
         self.acts: list[tuple[Act, str]] = []
         self.due_s = math.inf
+        self.delayed: list[tuple[str, ...]] = []
         self._around = around
         self._now = now
 
@@ -197,7 +203,7 @@ class _Turn:
             return
         specs = [one for one in record.specs if hook_of(one) != POSTSTOP]
         stop = record.stop or Stop(since_s=self._now.monotonic_s)
-        if self._in_phase(record.specs, RunPhase.RUNNING):
+        if stop.is_waiting and self._in_phase(record.specs, RunPhase.RUNNING):
             delay_ns = (group.shutdown_delay if group else 0) or self._usual_delay_ns(
                 specs
             )
@@ -315,7 +321,14 @@ class _Turn:
         ):
             return 0
         has_services = group.services or any(one.services for one in stopped)
-        return USUAL_DELAY_NS if has_services else 0
+        if not has_services:
+            return 0
+        if hands_over:
+            return USUAL_DELAY_NS
+        # If callers have nowhere else to go, the delay only puts off the replacement.
+        names = tuple(one.name for one in stopped)
+        self.delayed.append(names)
+        return 0 if names in self._around.unrelieved else USUAL_DELAY_NS
 
     def _waited(self, stop: Stop, delay_ns: int, *, is_listed: bool) -> Stop:
         """Return a stop after those of the waits before its signal that are over."""

@@ -31,6 +31,7 @@ from nodestate.model.service import (
     PENDING,
     STOPPING,
     WARNING,
+    ServiceInstance,
     as_heard,
 )
 from nodestate.wire.services import (
@@ -152,6 +153,35 @@ class Catalog:
             for name in sorted(tags)
         )
         return Known(max(one.index for one in entries), tuple(stubs))
+
+    async def are_alone(self, namespace: str, own: Sequence[ServiceInstance]) -> bool:
+        """Say whether it is certain that no other instance can take the requests of these.
+
+        The servers are asked, since the copy may be old. An instance that is pending or out of
+        reach may serve in a moment, and so counts.
+        """
+        names = {
+            lookup_name(one, instance.service_name): 0
+            for one in (namespace, *self.named_namespaces)
+            for instance in own
+        }
+        if not names:
+            return False
+        try:
+            answer = await self._servers.ask(
+                self._node.number,
+                lambda link: link.look_up(self._node, names, WATCH_S_MIN),
+            )
+        except NodestateError:
+            return False
+        if names.keys() - answer.names.keys():
+            return False
+        own_ids = {one.id for one in own}
+        return all(
+            one.id in own_ids or one.health in (CRITICAL, STOPPING)
+            for found in answer.names.values()
+            for one in found.instances
+        )
 
     async def until_changed(self, wait_s: float = RENEW_S) -> None:
         """Wait for any change. The caller then reads again, which keeps its names watched."""
