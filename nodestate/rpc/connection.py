@@ -46,8 +46,7 @@ class Connection(asyncio.Protocol):
     """Either end of an agent's connection.
 
     `on_stream` receives each stream that the other side opens, and must close it.
-    `first_byte` is expected before the first frame. `fault` says why this side closed the
-    connection.
+    `fault` says why this side closed the connection.
     """
 
     transport: asyncio.Transport
@@ -58,7 +57,6 @@ class Connection(asyncio.Protocol):
         budget: MemoryBudget,
         *,
         is_client: bool = False,
-        first_byte: bytes = b"",
     ) -> None:
         self.session = yamux.Session(is_client=is_client)
         self.closed = asyncio.Event()
@@ -73,7 +71,6 @@ class Connection(asyncio.Protocol):
         self._on_stream = on_stream
         self._budget = budget
         self._is_client = is_client
-        self._first_byte = first_byte
         self._silent_rounds = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -107,10 +104,6 @@ class Connection(asyncio.Protocol):
         if self.closed.is_set():
             return
         self._silent_rounds = 0
-        if not data.startswith(self._first_byte):
-            self.abort("it is no client agent")
-            return
-        data, self._first_byte = data.removeprefix(self._first_byte), b""
         try:
             opened = self.session.feed(data)
         except FrameError as error:

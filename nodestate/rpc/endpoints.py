@@ -8,13 +8,14 @@ from itertools import starmap
 from operator import attrgetter
 from typing import Any, Final
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import nodes_with_secret, policy_names
 from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
 from nodestate.acl.tasks import Signer, claims_of, signer_of
-from nodestate.calls import agents, services, variables
+from nodestate.calls import agents, nodes, services, variables
 from nodestate.calls.authorization import authorize_if, make_fresh
 from nodestate.calls.caller import LEADER_POLL_S
 from nodestate.calls.changes import Interest
@@ -140,6 +141,19 @@ class Arguments(Record, frozen=True, kw_only=True):
 
 async def ping(_: RpcCall) -> Message:
     return {}
+
+
+# The servers. As over HTTP, anybody may ask, and is told their peer addresses.
+
+
+async def read_leader(call: RpcCall) -> str:
+    if not call.body.get("AllowStale"):
+        await call.wait_for_leader()
+    return call.services.leader_address()
+
+
+async def list_peers(call: RpcCall) -> list[str]:
+    return [server.peer_address for server in call.services.leadership.servers()]
 
 
 # The node
@@ -336,6 +350,18 @@ async def update_eligibility(call: RpcCall) -> Message:
     )
     accepted = await call.propose(command)
     return {"Index": accepted.index, "NodeModifyIndex": accepted.node_modify_index}
+
+
+async def evaluate_node(call: RpcCall) -> Message:
+    await call.authorize_user(NODE_WRITE)
+    await call.wait_for_leader()
+    return dict(to_builtins(await nodes.evaluate(call)))
+
+
+async def purge_node(call: RpcCall) -> Message:
+    await call.authorize_user(NODE_WRITE)
+    await call.wait_for_leader()
+    return dict(to_builtins(await nodes.purge(call)))
 
 
 async def list_nodes(call: RpcCall) -> Message:
@@ -866,13 +892,15 @@ async def _policies(call: RpcCall, is_wanted: Callable[[str], bool]) -> Message:
     return {"Policies": found}
 
 
-ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
+ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[object]]]] = {
     "ACL.GetClaimPolicies": get_claim_policies,
     "ACL.GetPolicies": get_policies,
     "ACL.WhoAmI": who_am_i,
     "Alloc.GetAlloc": get_alloc,
     "Alloc.GetAllocs": get_allocs,
+    "Node.Deregister": purge_node,
     "Node.EmitEvents": emit_events,
+    "Node.Evaluate": evaluate_node,
     "Node.GetAllocs": get_node_allocs,
     "Node.GetClientAllocs": get_client_allocs,
     "Node.GetNode": get_node,
@@ -886,13 +914,17 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
     "ServiceRegistration.GetService": get_service,
     "ServiceRegistration.List": list_services,
     "ServiceRegistration.Upsert": upsert_services,
+    "Status.Leader": read_leader,
+    "Status.Peers": list_peers,
     "Status.Ping": ping,
     "Variables.List": list_variables,
     "Variables.Read": read_variable,
 }
 WRITES: Final = frozenset(
     {
+        "Node.Deregister",
         "Node.EmitEvents",
+        "Node.Evaluate",
         "Node.Register",
         "Node.UpdateAlloc",
         "Node.UpdateDrain",

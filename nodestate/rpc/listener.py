@@ -7,15 +7,17 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from typing_extensions import override
+
 from nodestate.calls.caller import Backend
 from nodestate.calls.sockets import counted_address, is_for_client
 from nodestate.config.listening import listen_address
 from nodestate.errors import ConfigError, FrameError, system_reason
 from nodestate.ports import Spawner
 from nodestate.rpc.admissions import admit_connected
-from nodestate.rpc.codec import TLS, YAMUX
-from nodestate.rpc.connection import Connection, Stream
-from nodestate.rpc.server import RpcServer
+from nodestate.rpc.codec import STREAMING, TLS, YAMUX, decode
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.server import RpcServer, refuse_streaming
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
 BACKLOG_MAX: Final = 4096
@@ -23,6 +25,57 @@ BACKLOG_MAX: Final = 4096
 ACCEPT_RETRY_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
 """Every dropped connection is counted; at most one per interval is logged."""
+HEADER_BYTES_MAX: Final = 512
+"""The header of a streaming call holds only the name of its method."""
+NO_AGENT: Final = "it is no client agent"
+
+
+class _AcceptedConnection(Connection):
+    """A connection whose first byte, inside TLS if that is on, says what follows.
+
+    An agent sends its calls over yamux. But for a streaming call of one of its users, such
+    as the event stream, it opens a connection of its own, and shows the user our refusal.
+    `opening` is what was read from the socket already.
+    """
+
+    def __init__(
+        self, on_stream: Callable[[Stream], None], budget: MemoryBudget, opening: bytes
+    ) -> None:
+        super().__init__(on_stream, budget)
+        self._opening = opening
+        self._is_yamux = False
+
+    @override
+    def data_received(self, data: bytes) -> None:
+        if self._is_yamux:
+            super().data_received(data)
+            return
+        if self.transport.is_closing():
+            return
+        self._opening += data
+        kind, rest = self._opening[:1], self._opening[1:]
+        if kind == YAMUX:
+            self._is_yamux = True
+            self._opening = b""
+            super().data_received(rest)
+        elif kind == STREAMING:
+            self._refuse_streaming(rest)
+        else:
+            self.abort(NO_AGENT)
+
+    def _refuse_streaming(self, received: bytes) -> None:
+        try:
+            header, _ = decode(received[:HEADER_BYTES_MAX])
+        except FrameError:
+            if len(received) < HEADER_BYTES_MAX:
+                return  # the keep-alive ends the connection if the rest does not come
+            header = None
+        try:
+            self.transport.write(refuse_streaming(header))
+        except FrameError as error:
+            self.abort(str(error))
+        else:
+            self.transport.close()
 
 
 class RpcListener:
@@ -148,16 +201,15 @@ class RpcListener:
             first = await loop.sock_recv(bare, 1)
             if not first:
                 raise EOFError
-            if first not in (TLS, YAMUX):
-                raise FrameError("it is no client agent")
+            if first not in (STREAMING, TLS, YAMUX):
+                raise FrameError(NO_AGENT)
             if (first == TLS) != (tls is not None):
                 raise FrameError(
                     "only one side has TLS (rpc_tls_cert; the agent's tls.rpc)"
                 )
             accepted = bare.dup()  # the transport closes the duplicate
-        connection = Connection(
-            self._on_stream, self._budget, first_byte=b"" if tls is None else YAMUX
-        )
+        opening = first if tls is None else b""
+        connection = _AcceptedConnection(self._on_stream, self._budget, opening)
         with connection.being_made():
             await loop.connect_accepted_socket(lambda: connection, accepted, ssl=tls)
         return connection

@@ -99,8 +99,7 @@ class RpcServer:
                         # Pipelined calls must not hold up the event loop.
                         await asyncio.sleep(0)
             elif kind == STREAMING:
-                method = _method((await messages.expect()).get("Method"))
-                await messages.send({"Error": UNKNOWN_METHOD.format(method)})
+                await stream.write(refuse_streaming(await messages.expect()))
             elif kind:
                 stream.connection.abort("a stream is not for RPC")
         except ConnectionError:
@@ -188,9 +187,10 @@ class RpcServer:
         try:
             self._admit(body, is_write=is_write)
             reply = await ENDPOINTS[method](call)
-            index = reply.get("Index", 0)
-            long = [key for key, one in reply.items() if isinstance(one, LongList)]
-            pieces = encode_in_pieces(reply, *long) if long else (encode(reply),)
+            fields = reply if isinstance(reply, dict) else {}
+            index = fields.get("Index", 0)
+            long = [key for key, one in fields.items() if isinstance(one, LongList)]
+            pieces = encode_in_pieces(fields, *long) if long else (encode(reply),)
         except ConnectionError:
             # A blocking call was abandoned: see `RpcCall.is_gone`.
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, NO_LEADER)
@@ -223,6 +223,12 @@ class RpcServer:
             raise ProblemError(problem)
 
 
+def refuse_streaming(header: object) -> bytes:
+    """Return the answer to the header of a streaming call: this port serves none."""
+    method = _method(header.get("Method") if isinstance(header, dict) else None)
+    return encode({"Error": UNKNOWN_METHOD.format(method)})
+
+
 def _method(name: object) -> str:
     if not isinstance(name, str) or len(name) > METHOD_CHARACTERS_MAX:
         raise FrameError("a call names no method")
@@ -231,7 +237,8 @@ def _method(name: object) -> str:
 
 def _audit_entry(call: RpcCall, method: str, status: int, index: int) -> Entry:
     # Log only an id that is a node's: any other text may be a secret sent by mistake.
-    node_id = call.id_text if call.is_proven or (index and method in WRITES) else ""
+    is_written = method in WRITES and status == HTTPStatus.OK
+    node_id = call.id_text if call.is_proven or is_written else ""
     return Entry(
         who=AGENT_PREFIX + node_id if call.is_proven else caller_of(call),
         source=call.host("peername"),

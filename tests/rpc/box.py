@@ -4,6 +4,8 @@ import json
 import os
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from contextlib import suppress
 
 import pytest
@@ -123,6 +125,20 @@ def nomad(url, *words, typed="", token="", ca="", exits=0):
         f"nomad {words}: {process.returncode}\n{printed}"
     )
     return printed
+
+
+def ask(url, path, token="", body=None, method=None):
+    """Return the status and the body."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(
+        url + path, data, {"X-Nomad-Token": token}, method=method
+    )
+    try:
+        with urllib.request.urlopen(request) as answer:
+            return answer.status, answer.read()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read()
 
 
 def open_agents_ports(cluster):

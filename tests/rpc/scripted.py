@@ -3,8 +3,9 @@
 import asyncio
 from contextlib import asynccontextmanager, closing, suppress
 
+from nodestate.errors import RpcError
 from nodestate.rpc.client import RpcClient
-from nodestate.rpc.codec import CALLS, MessageStream
+from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, MessageStream, decode
 from tests.api.conftest import NODE_ID, SECRET
 
 
@@ -24,6 +25,18 @@ class ScriptedAgent:
     async def call(self, method, **fields):
         common = {"NodeID": self.node_id, "AuthToken": self.secret}
         return await self.client.call(method, common | fields)
+
+    async def call_for_value(self, method, **fields):
+        """Make a call whose reply need not be a map."""
+        with closing(self.client.connection.open()) as stream:
+            messages = MessageStream(stream)
+            await stream.write(CALLS)
+            await messages.send({"Seq": 1, "ServiceMethod": method}, fields)
+            if error := (await messages.expect())["Error"]:
+                raise RpcError(error)
+            await messages.reader.begin()
+            value, _ = decode(await messages.reader.whole(MESSAGE_BYTES_MAX))
+            return value.decode() if isinstance(value, bytes) else value
 
     def on_stream(self, stream):
         self.tasks.add(asyncio.create_task(self._serve(stream)))

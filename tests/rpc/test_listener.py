@@ -14,9 +14,18 @@ from nodestate.config.sources import load_config, warning_about_agents
 from nodestate.errors import ConfigError, RpcError
 from nodestate.rpc import connection, yamux
 from nodestate.rpc.client import RpcClient
-from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, YAMUX, encode
+from nodestate.rpc.codec import (
+    CALLS,
+    MESSAGE_BYTES_MAX,
+    STREAMING,
+    TLS,
+    YAMUX,
+    decode,
+    encode,
+)
 from nodestate.rpc.endpoints import ENDPOINTS
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
+from tests.api.guarding import OTHER_SECRET
 from tests.authorities import make_authority
 from tests.rpc.conftest import start_serving
 from tests.scripted_server import raw_server
@@ -35,10 +44,15 @@ async def until_closed(reader):
         (b"\x02", "no client agent"),
         (b"\x04", "TLS"),
         (YAMUX, "ping"),
+        (STREAMING, "ping"),
+        (STREAMING + encode({"Method": 1}), "names no method"),
+        (STREAMING + encode(["Method"]), "names no method"),
+        pytest.param(STREAMING + b"\xc1" * 1000, "names no method", id="long header"),
     ],
 )
 async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
-    monkeypatch.setattr(connection, "KEEP_ALIVE_S", 0.01)
+    if reason == "ping":
+        monkeypatch.setattr(connection, "KEEP_ALIVE_S", 0.01)
     served = await serve(rpc_handshake_s_max=30 if sent else 0.01)
     async with served.raw() as (reader, writer):
         writer.write(sent)
@@ -46,6 +60,25 @@ async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
 
     await served.api.until(served.dropped_for)
     assert reason in served.dropped_for()[0]
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_a_streaming_call_is_told_where_to_go(serve, with_tls, has_tls):
+    served = await (with_tls() if has_tls else serve())
+    async with served.raw() as (reader, writer):
+        if has_tls:
+            writer.write(TLS)
+            name = "server.global.nomad"
+            await writer.start_tls(served.context(), server_hostname=name)
+        for byte in STREAMING + encode({"Method": "Event.Stream"}):
+            writer.write(bytes([byte]))
+            await asyncio.sleep(0)
+        answer, _ = decode(await reader.read())
+
+    assert '"Event.Stream"' in answer["Error"]
+    assert "a server's HTTP address" in answer["Error"]
+    await served.api.until(lambda: not served.api.gauge("nodestate_rpc_connections"))
+    assert served.dropped_for() == []
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
@@ -256,11 +289,15 @@ async def test_arbitrary_arguments_are_answered(served, method):
         allocation = (await agent.call("Alloc.GetAllocs", **body))["Allocs"][0]
         (token,) = allocation["SignedIdentities"].values()
         body |= {"AuthToken": token, "Path": "a", "Prefix": "", "ServiceName": "web"}
-    await agent.call(method, **body)
+    if method == "Node.Deregister":
+        # Without its own node, the agent's next call would wait for a registration.
+        await served.join(OTHER_ID, OTHER_SECRET)
+        body["NodeID"] = OTHER_ID
+    await agent.call_for_value(method, **body)
 
     for _ in range(60):
         with suppress(RpcError):
-            await agent.call(
+            await agent.call_for_value(
                 method,
                 **{key: with_odd_values(chance, one) for key, one in body.items()},
             )

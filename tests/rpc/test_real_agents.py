@@ -13,9 +13,11 @@ import pytest
 from nodestate.client import SyncClient
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
+from tests.api.conftest import node_body
 from tests.cli.conftest import run_command
 from tests.rpc.box import (
     Agent,
+    ask,
     nomad,
     open_agents_ports,
     play_in_box,
@@ -322,6 +324,22 @@ def users_work_through_the_agent(agent, asking, root, weak):
     until(running)
 
 
+def requests_at_the_agents_port_have_the_callers_rights(agent, url, root, weak):
+    for path in ("/v1/status/leader", "/v1/status/peers"):
+        status, body = ask(agent.url, path)
+        assert (status, json.loads(body)) == (200, json.loads(ask(url, path)[1]))
+    assert b"a server's HTTP address" in ask(agent.url, "/v1/event/stream", root)[1]
+
+    other = node_body(Datacenter="elsewhere")
+    assert ask(url, "/v1/nodes", root, {"Node": other}, "PUT")[0] == 200
+    node = f"/v1/node/{other['ID']}"
+    secret = (agent.directory / "client/secret-id").read_text()
+    for path in (f"{node}/evaluate", f"{node}/purge"):
+        for token, expected in (("", 403), (weak, 403), (secret, 403), (root, 200)):
+            assert ask(agent.url, path, token, method="PUT")[0] == expected
+    assert ask(url, node, root)[0] == 404
+
+
 def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
     settings, tls = with_tls(directory)
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
@@ -378,6 +396,9 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
                 )
             )
             users_work_through_the_agent(agent, asking, root, reader)
+            requests_at_the_agents_port_have_the_callers_rights(
+                agent, url, root, reader
+            )
             agent.process.terminate()
 
             def is_drained():

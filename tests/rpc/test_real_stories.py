@@ -5,8 +5,6 @@ Each task is `sleep` with a number of its own, by which its processes are found.
 
 import json
 import signal
-import urllib.error
-import urllib.request
 from contextlib import contextmanager
 
 import psutil
@@ -15,7 +13,7 @@ import pytest
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import running_cluster
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.rpc.box import Agent, nomad, play_in_box
+from tests.rpc.box import Agent, ask, nomad, play_in_box
 from tests.waiting import DEADLINE_S, until
 
 SECOND = 10**9
@@ -46,20 +44,6 @@ def sleeping(number):
         for one in psutil.process_iter(["cmdline"])
         if one.info["cmdline"] == ["/bin/sleep", str(number)]
     }
-
-
-def ask(url, path, token="", body=None, method=None):
-    """Return the status and the body."""
-    data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(
-        url + path, data, {"X-Nomad-Token": token}, method=method
-    )
-    try:
-        with urllib.request.urlopen(request) as answer:
-            return answer.status, answer.read()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read()
 
 
 class Site:

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from nodestate.errors import RpcError
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
 from tests.api.guarding import IN_TEAM, KINDS, NODE_WRITER, OTHER_SECRET, guard
 from tests.fsm.acls import delete_tokens, uuid
 
@@ -21,7 +21,64 @@ OVER_HTTP = {
         f"/v1/node/{NODE_ID}/eligibility",
         {"Eligibility": "ineligible"},
     ),
+    "Node.Evaluate": ("PUT", f"/v1/node/{NODE_ID}/evaluate", None),
+    "Node.Deregister": ("PUT", f"/v1/node/{NODE_ID}/purge", None),
 }
+STATUS = {"Status.Leader": "/v1/status/leader", "Status.Peers": "/v1/status/peers"}
+
+
+@pytest.mark.parametrize("acl_enabled", [False, True])
+@pytest.mark.parametrize("method", STATUS)
+async def test_anybody_is_told_the_servers_as_over_http(serve, method, acl_enabled):
+    served = await serve(acl_enabled=acl_enabled)
+    stranger = await served.connect()
+    expected = (await served.api.get(STATUS[method])).json
+
+    for token in ("", uuid(99)):
+        assert await stranger.call_for_value(method, AuthToken=token) == expected
+    assert expected
+
+
+async def test_only_a_stale_call_is_answered_that_nobody_leads(served):
+    agent = await served.connect()
+    served.api.leadership.leader_id = None
+
+    assert await agent.call_for_value("Status.Leader", AllowStale=True) == ""
+    calling = asyncio.create_task(agent.call_for_value("Status.Leader"))
+    await served.api.until(lambda: served.api.services.polling_count)
+    await served.api.clock.step(served.api.services.config.propose_timeout_s)
+    with pytest.raises(RpcError, match="No cluster leader"):
+        await calling
+
+
+async def test_a_user_evaluates_and_purges_another_node(served):
+    await served.join()
+    await served.place()
+    agent = await served.join(OTHER_ID, OTHER_SECRET)
+
+    for method in ("Node.Evaluate", "Node.Deregister"):
+        reply = await agent.call(method, NodeID=NODE_ID, AuthToken="")
+        (id_,) = reply["EvalIDs"]
+        assert served.api.replica.state().evaluations[id_].node_id == NODE_ID
+        assert reply["Index"] == served.api.replica.applied_index()
+
+    for method in ("Node.Evaluate", "Node.Deregister"):
+        with pytest.raises(RpcError, match="node not found"):
+            await agent.call(method, NodeID=NODE_ID, AuthToken="")
+
+
+@pytest.mark.parametrize("method", ["Node.Evaluate", "Node.Deregister"])
+@pytest.mark.parametrize("token", ["", SECRET])
+async def test_an_agent_lends_a_user_no_right_to_its_node(serve, method, token):
+    served = await serve(acl_enabled=True)
+    await guard(served.api)
+    agent = await served.join()
+    before = served.api.replica.applied_index()
+
+    with pytest.raises(RpcError, match=r"Permission denied|token not found"):
+        await agent.call(method, AuthToken=token)
+
+    assert served.api.replica.applied_index() == before
 
 
 async def test_a_user_ends_a_drain_and_closes_the_node(served):
@@ -81,11 +138,19 @@ async def test_each_kind_of_token_is_judged_as_over_http(serve, method):
     guarded, agent = await guard(served.api), await served.join()
     verb, path, body = OVER_HTTP[method]
 
+    async def undo_purge():
+        if method == "Node.Deregister":
+            await agent.call(
+                "Node.Register", Node=node_body(), AuthToken=KINDS["write"]
+            )
+
     for kind, token in KINDS.items():
         answer = await guarded.ask(verb, path, token, body)
+        await undo_purge()
         calling = agent.call(method, AuthToken=token, **ASKED)
         if answer.status == 200:
             assert SECRET not in str(await calling), kind
+            await undo_purge()
         else:
             with pytest.raises(RpcError, match=f"{answer.text}|Permission denied"):
                 await calling
@@ -132,3 +197,20 @@ async def test_a_users_drain_is_recorded_under_the_users_token(serve, tmp_path):
     assert (line["who"], line["id"]) == (uuid(5), NODE_ID)
     node = (await user.call("Node.GetNode"))["Node"]
     assert node["LastDrain"]["AccessorID"] == f"token:{uuid(5)}"
+
+
+@pytest.mark.parametrize("method", ["Node.Evaluate", "Node.Deregister"])
+async def test_a_users_write_is_not_recorded_as_the_agents(serve, tmp_path, method):
+    path = tmp_path / "audit"
+    served = await serve(acl_enabled=True, audit_file=str(path))
+    await guard(served.api)
+    idle_id, agent = uuid(98), await served.connect()
+    idle = node_body(idle_id, SecretID=uuid(99), Datacenter="empty")
+    await agent.call("Node.Register", Node=idle, AuthToken=KINDS["write"])
+
+    await agent.call(method, NodeID=idle_id, AuthToken=KINDS["write"])
+    await served.api.services.audit.wait_until_written()
+
+    line = json.loads(path.read_text().splitlines()[-1])
+    assert (line["route"], line["who"], line["id"]) == (method, uuid(5), idle_id)
+    assert served.api.proposer.commands[-1].asked_by == uuid(5)

@@ -39,7 +39,8 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import describe_update, encode, encode_node, encode_stub
 from nodestate.api.view import View
-from nodestate.calls.agents import FORCED_DEADLINE_NS, eligibility_of
+from nodestate.calls.agents import FORCED_DEADLINE_NS
+from nodestate.calls.nodes import evaluate, purge
 from nodestate.calls.permissions import (
     NODE_READ,
     NODE_READ_OR_AGENT,
@@ -53,8 +54,6 @@ from nodestate.fsm.drains import inherits_start_first
 from nodestate.fsm.state import NODES, State
 from nodestate.model.command import (
     AGENT_PREFIX,
-    EvaluateNode,
-    PurgeNodes,
     ReleaseHold,
     SetDrain,
     SetEligibility,
@@ -194,23 +193,8 @@ def reason_for(call: HttpCall, reason: str) -> str:
 async def evaluate_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/evaluate`. The request's body is ignored."""
     await call.prepare_write()
-    services = call.services
-    command = EvaluateNode(
-        key=call.node_key(),
-        at_ns=services.clock.now_ns(),
-        seed=services.ids.new_seed(),
-    )
-    accepted = await call.propose(command)
-    written = NodeWritten(
-        eval_create_index=accepted.eval_create_index,
-        eval_ids=accepted.eval_ids or None,
-        index=accepted.index,
-        leader_rpc_addr=services.leader_address(),
-        num_nodes=accepted.node_count,
-        scheduling_eligibility=eligibility_of(services.view.state(), command.key),
-        servers=services.servers_listed(),
-    )
-    return call.json(written, headers=index_line(accepted.index))
+    written = await evaluate(call)
+    return call.json(written, headers=index_line(written.index))
 
 
 async def purge_node(call: HttpCall) -> Reply:
@@ -222,24 +206,13 @@ async def purge_node(call: HttpCall) -> Reply:
     # ignored rest of the body is still the same request.
     call.stand_for(reason.encode())
     await call.prepare_write()
-    command = PurgeNodes(
-        keys=(call.node_key(),),
-        reason=reason_for(call, reason),
-        cas_index=request.read_cas(call.query),
-        at_ns=call.services.clock.now_ns(),
-        seed=call.services.ids.new_seed(),
-    )
+    reason = reason_for(call, reason)
+    cas_index = request.read_cas(call.query)
     try:
-        accepted = await call.propose(command)
+        written = await purge(call, reason=reason, cas_index=cas_index)
     except ProblemError as error:
         return _conflict(call, error)
-    written = NodeWritten(
-        eval_create_index=accepted.eval_create_index,
-        eval_ids=accepted.eval_ids or None,
-        index=accepted.index,
-        node_modify_index=accepted.node_modify_index,
-    )
-    return call.json(written, headers=index_line(accepted.index))
+    return call.json(written, headers=index_line(written.index))
 
 
 async def drain_node(call: HttpCall) -> Reply:

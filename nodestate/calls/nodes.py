@@ -1,0 +1,47 @@
+"""What users do to a node, at a server's HTTP port or through that of Nomad's agent.
+
+The endpoint has checked the caller's permission, and has waited for a leader.
+"""
+
+from nodestate.calls.agents import eligibility_of
+from nodestate.calls.caller import Caller
+from nodestate.model.command import EvaluateNode, PurgeNodes
+from nodestate.wire.nodes import NodeWritten
+
+
+async def evaluate(call: Caller) -> NodeWritten:
+    services = call.services
+    command = EvaluateNode(
+        key=call.node_key(),
+        at_ns=services.clock.now_ns(),
+        seed=services.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    return NodeWritten(
+        eval_create_index=accepted.eval_create_index,
+        eval_ids=accepted.eval_ids or None,
+        index=accepted.index,
+        leader_rpc_addr=services.leader_address(),
+        num_nodes=accepted.node_count,
+        scheduling_eligibility=eligibility_of(services.view.state(), command.key),
+        servers=services.servers_listed(),
+    )
+
+
+async def purge(
+    call: Caller, *, reason: str = "", cas_index: int | None = None
+) -> NodeWritten:
+    command = PurgeNodes(
+        keys=(call.node_key(),),
+        reason=reason,
+        cas_index=cas_index,
+        at_ns=call.services.clock.now_ns(),
+        seed=call.services.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    return NodeWritten(
+        eval_create_index=accepted.eval_create_index,
+        eval_ids=accepted.eval_ids or None,
+        index=accepted.index,
+        node_modify_index=accepted.node_modify_index,
+    )
