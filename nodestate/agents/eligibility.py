@@ -6,20 +6,17 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.agents.identities import Identity
-from nodestate.model.liveness import Ping
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.wire.nodes import NodeWritten
 
 
 class LastEligibility:
-    """Follows the servers' answers and pings; `calls/forgotten.py` has the servers' rule."""
+    """Follows the servers' answers; `calls/forgotten.py` has the servers' rule."""
 
     def __init__(self) -> None:
         self.returns_closed: bool | None = None
         """`None` until a server has told; so long, `-start-ineligible` decides."""
         self.on_change: Callable[[bool], None] = lambda _: None
-        self._do_pings_tell = False
-        """In the pings of servers up to 0.5.0, that bit is a part of the interval."""
 
     def put_into(self, node: Identity) -> Identity:
         """Return the node to register. Servers that know the node ignore its eligibility."""
@@ -29,18 +26,12 @@ class LastEligibility:
         return replace(node, node={**node.node, "SchedulingEligibility": eligibility})
 
     def note_answer(self, written: NodeWritten) -> None:
-        self._do_pings_tell = written.returns_closed is not UNSET
         if written.returns_closed is not UNSET:
             self._remember(returns_closed=written.returns_closed)
         elif written.cluster and written.scheduling_eligibility == ELIGIBLE:
             # Older servers do not say why a node is closed, but an open node is open. Only
             # real agents are told the `cluster`: a simulated node joins as it was described.
             self._remember(returns_closed=False)
-
-    def note_ping(self, ping: Ping) -> None:
-        # A ping without an interval is the connection's own keep-alive.
-        if self._do_pings_tell and ping.interval_s:
-            self._remember(returns_closed=ping.returns_closed)
 
     def _remember(self, *, returns_closed: bool) -> None:
         if returns_closed != self.returns_closed:

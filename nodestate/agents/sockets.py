@@ -89,7 +89,6 @@ class _Socket(Connection):
         the agent counts its TTL from the time of that answer.
         """
         ping = Ping.of(value)
-        self._agent.eligibility.note_ping(ping)
         if ping.is_counted:
             self._agent.note_counted(self._answered_s)
         self._interval_s = ping.interval_s or self._interval_s

@@ -31,20 +31,14 @@ class Ping(NamedTuple):
     """When to expect the next ping."""
     is_counted: bool
     """Whether the leader counted the answer to the previous ping, and restarted the node's TTL."""
-    returns_closed: bool = False
-    """As in the answer to a heartbeat, which may be minutes away."""
 
     @classmethod
     def of(cls, value: int) -> "Ping":
-        """Decode a ping's 32 bits: `is_counted`, `returns_closed`, and the interval in 2 ms.
-
-        Up to 0.5.0 the second bit is the interval's last millisecond, which harms no agent.
-        """
-        return cls((value >> 2) / 500, bool(value & 1), bool(value & 2))
+        """Decode a ping's 32 bits: the lowest is `is_counted`, the rest the interval in ms."""
+        return cls((value >> 1) / 1000, bool(value & 1))
 
     @property
     def value(self) -> int:
-        interval = round(self.interval_s * 500)
-        closed_bit = 2 if self.returns_closed else 0
+        interval_ms = round(self.interval_s * 1000)
         counted_bit = 1 if self.is_counted else 0
-        return interval << 2 | closed_bit | counted_bit
+        return interval_ms << 1 | counted_bit

@@ -10,11 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import product
 from typing import Final
 
 from nodestate.calls.caller import Backend, ask_leader
-from nodestate.calls.forgotten import returns_closed
 from nodestate.calls.waiting import is_fresh
 from nodestate.errors import NodestateError
 from nodestate.model.liveness import Ping, ping_interval_s
@@ -93,10 +91,8 @@ class Signs:
             self._turns.popleft()
             due.append(socket)
         interval_s = ping_interval_s(len(state.nodes))
-        values = {
-            bits: Ping(interval_s, *bits).value
-            for bits in product((False, True), repeat=2)
-        }
+        if_counted = Ping(interval_s, is_counted=True).value
+        if_not_counted = Ping(interval_s, is_counted=False).value
         for socket in due:
             connection = socket.connection
             node = state.nodes.get(socket.key)
@@ -108,7 +104,9 @@ class Signs:
             # A purged node's id may be another machine's by now, with another secret.
             is_own = state.node_secrets.get(socket.key) == socket.secret_sha256
             if socket.is_answered and is_own and node is not None and node.shows_life:
-                connection.session.ping(values[socket.is_counted, returns_closed(node)])
+                connection.session.ping(
+                    if_counted if socket.is_counted else if_not_counted
+                )
                 connection.flush()
                 socket.asked_s = now_s
                 socket.is_answered = False

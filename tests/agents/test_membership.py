@@ -12,7 +12,6 @@ from nodestate.agents.host.known_servers import FILE
 from nodestate.agents.links import HttpLink
 from nodestate.client.connections import IS_FOR_ANY_CLUSTER
 from nodestate.errors import OtherClusterError, ResponseError
-from nodestate.model.liveness import Ping
 from nodestate.model.outcome import NODE_SECRET_MISMATCH
 from nodestate.wire.nodes import ClusterListed
 from tests.agents.assigned import ALLOCATION_ID, SECOND
@@ -80,31 +79,23 @@ async def test_a_purged_node_is_ready_again_once_its_lost_tasks_have_ended(node)
 
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(
-    ("answers", "ping", "joined_as"),
+    ("answers", "joined_as"),
     [
-        ([{"returns_closed": True}], None, "ineligible"),
-        ([{"returns_closed": True}, {"returns_closed": False}], None, "eligible"),
-        ([{"returns_closed": False}], True, "ineligible"),
-        ([{"returns_closed": True}], False, "eligible"),
+        ([{"returns_closed": True}], "ineligible"),
+        ([{"returns_closed": True}, {"returns_closed": False}], "eligible"),
         # Servers up to 0.5.0
-        ([{"scheduling_eligibility": "ineligible"}], True, "eligible"),
+        ([{"scheduling_eligibility": "ineligible"}], "eligible"),
         (
             [{"returns_closed": True}, {"scheduling_eligibility": "eligible"}],
-            None,
             "eligible",
         ),
     ],
 )
 @virtual
-async def test_a_forgotten_node_joins_as_it_was(
-    node, is_restarted, answers, ping, joined_as
-):
+async def test_a_forgotten_node_joins_as_it_was(node, is_restarted, answers, joined_as):
     for number, fields in enumerate(answers, 1):
         node.cluster.heartbeat_fields = {"cluster": ClusterListed(), **fields}
         await node.at(10 * number)
-    if ping is not None:
-        node.agent._agent.eligibility.note_ping(Ping(1.0, True, ping))
-        await asyncio.sleep(0.001)
 
     node.cluster.secrets.clear()
     node.cluster.joined_as = None

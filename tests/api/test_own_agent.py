@@ -10,7 +10,6 @@ from nodestate.config.settings import ServerConfig
 from nodestate.fsm.nodes import JOINED_CLOSED
 from nodestate.fsm.state import State
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.liveness import Ping
 from nodestate.model.node import Hold, Node
 from nodestate.model.outcome import Accepted, HeartbeatAnswer
 from nodestate.model.versions import LIVENESS_VERSION, without_newer_fields
@@ -149,14 +148,6 @@ async def test_a_new_node_says_why_it_is_closed_from_version_9_on(api, version, 
     await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
 
     assert len((await api.get(NODE_PATH)).json["Events"]) == count
-
-
-@pytest.mark.parametrize("is_closed", [False, True])
-def test_a_ping_tells_of_a_closed_node_and_older_agents_read_its_interval(is_closed):
-    ping = Ping(1.5, is_counted=True, returns_closed=is_closed)
-
-    assert Ping.of(ping.value) == ping
-    assert ping.value >> 1 in (1500, 1501)
 
 
 @pytest.mark.parametrize("gives_signs", [True, False])

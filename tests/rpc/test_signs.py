@@ -93,18 +93,6 @@ async def server():
     assert task.cancelled()
 
 
-async def test_a_ping_says_that_the_node_was_closed(server):
-    agent = server.connect()
-    await server.step(0)
-    state = server.backend.view.state()
-    closed = replace(state.nodes[key(1)], scheduling_eligibility="ineligible")
-    state.put_at(State.nodes, key(1), closed)
-    agent.answer()
-    await server.step(1)
-
-    assert [one.returns_closed for one in agent.pings] == [False, True]
-
-
 async def test_each_ping_says_that_the_answer_before_was_counted(server):
     agent = server.connect()
     await server.step(0)
@@ -223,4 +211,4 @@ async def test_a_server_that_is_cut_off_lets_its_agents_go(server):
 @pytest.mark.parametrize(("count", "seconds"), [(0, 1), (4000, 2), (50_000, 2.5)])
 def test_pings_slow_down_in_a_large_fleet(count, seconds):
     assert ping_interval_s(count) == seconds
-    assert Ping.of(Ping(seconds, True).value) == Ping(seconds, True)
+    assert Ping.of(Ping(seconds, True).value) == (seconds, True)
