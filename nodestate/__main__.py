@@ -10,6 +10,9 @@ def main() -> int:
     if sys.argv[1:2] == ["agent"] or sys.argv[1:3] == ["node", "agent"]:
         # A reload during the start waits for `systemd.on_reload`.
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+        from nodestate import log_buffer  # noqa: PLC0415  other commands start without it
+
+        log_buffer.install_under_stderr()
     gc.disable()  # imports make no garbage; `cli.main.loading` turns it on again
     try:
         from nodestate.cli.main import main as run  # noqa: PLC0415  see above

@@ -9,6 +9,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TextIO, cast
 
 import msgspec
@@ -21,6 +22,7 @@ from structlog.typing import (
 from typing_extensions import override
 
 from nodestate import systemd
+from nodestate.log_buffer import LogBuffer
 
 LISTENERS_MAX: Final = 16
 WAITING_BYTES_MAX: Final = 1 << 20
@@ -38,6 +40,8 @@ _LEVELS: Final = {
     "error": logging.ERROR,
     "critical": logging.CRITICAL,
 }
+
+_add_time: Final = structlog.processors.TimeStamper(fmt="iso", utc=True, key="time")
 
 Render = Callable[[EventDict], bytes]
 
@@ -155,7 +159,7 @@ def configure_logging(
     less important ones too.
 
     What libraries log by the standard library comes out in the same form, from
-    warnings up.
+    warnings up. If a `LogBuffer` lies under `stream`, no write waits from now on.
     """
     is_terminal = stream.isatty()
     forgiving = cast(TextIO, _Forgiving(stream))
@@ -164,7 +168,7 @@ def configure_logging(
     shared: list[Processor] = [
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
-        structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
+        _add_time,
         hide_secrets,
         feed.hand_on,
     ]
@@ -188,6 +192,14 @@ def configure_logging(
         )
     )
     logging.basicConfig(level=logging.WARNING, handlers=[handler], force=True)
+    buffer = getattr(stream, "buffer", None)
+    if isinstance(buffer, LogBuffer):
+        buffer.start(partial(_describe_gap, _renderer(rendering)))
+
+
+def _describe_gap(render: Render, line_count: int) -> bytes:
+    event = {"level": "warning", "event": "log lines dropped", "count": line_count}
+    return render(_add_time(None, "", event))
 
 
 def _drop_below(level: int) -> Processor:

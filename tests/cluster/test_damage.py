@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.local.processes import ServerProcess
 from tests.cluster.running import QUICK, SERVING_S, log_lines
+from tests.waiting import soon
 
 pytestmark = pytest.mark.slow
 
@@ -72,7 +73,7 @@ async def test_a_torn_tail_is_cut_and_any_other_damage_is_fatal(make_cluster):
         process.start()
         await cluster.wait_for_leader()
         await cluster.agreed_nodes()
-        assert len(log_lines(process, "journal tail cut")) == 1
+        assert len(await soon(lambda: log_lines(process, "journal tail cut"))) == 1
 
         process.kill()
         lose_the_end(segment_in_use(follower), 1024)

@@ -66,7 +66,7 @@ async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
 
             await soon(votes)
             assert len(late.get("/v1/nodes?consistent").json) == 10
-            assert "operator raft add-peer -peer-id late" in late.log()
+            await soon(lambda: "operator raft add-peer -peer-id late" in late.log())
 
 
 async def test_leadership_goes_where_it_is_sent(make_cluster):

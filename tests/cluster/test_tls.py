@@ -230,7 +230,8 @@ async def test_clients_and_commands_are_served_over_tls(make_cluster, tmp_path):
         async with session.get(waited) as answer:
             assert (answer.status, await answer.json()) == (200, [])
 
-    (line,) = log_lines(cluster.processes[files.name], "server started")
+    process = cluster.processes[files.name]
+    (line,) = await soon(lambda: log_lines(process, "server started"))
     assert line["url"] == files.url
     environment = {
         "NOMAD_ADDR": files.url,

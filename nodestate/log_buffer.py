@@ -1,0 +1,144 @@
+"""The standard error of a server or an agent, for which no event loop waits.
+
+A pipe that nobody reads, a terminal after Ctrl-S and a hung disk all block a write. The
+buffer lies under `sys.stderr`, so that log lines, warnings, tracebacks and the command's
+last error keep their order, and none of them can hold up the process.
+"""
+
+import atexit
+import io
+import os
+import select
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from typing_extensions import override
+
+BUFFERED_BYTES_MAX: Final = 4 << 20
+"""About 20,000 lines. As much again may be in the write that hangs."""
+EXIT_WAIT_S_MAX: Final = 3.0
+"""How long an exit waits for the reader to take the last lines."""
+
+
+class LogBuffer(io.RawIOBase):
+    """Writes to a file descriptor: directly, but by a thread between `start` and `finish`.
+
+    Write errors are not raised. When the buffer is full its oldest lines are dropped, since
+    the newest say why a process has ended.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        # Its lock is reentrant: a finalizer may write a warning in the middle of a write.
+        self._changed = threading.Condition()
+        self._waiting: deque[bytes] = deque()
+        self._waiting_bytes = 0
+        self._dropped_line_count = 0
+        self._is_buffering = False
+        self._is_writing = False
+        self._is_finished = False
+
+    @override
+    def writable(self) -> bool:
+        return True
+
+    @override
+    def fileno(self) -> int:
+        return self._descriptor
+
+    @override
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    @override
+    def write(self, text: Any) -> int:
+        lines = bytes(text)
+        if not self._is_buffering:
+            self._send(lines)
+            return len(lines)
+        with self._changed:
+            self._waiting.append(lines)
+            self._waiting_bytes += len(lines)
+            while self._waiting_bytes > BUFFERED_BYTES_MAX and len(self._waiting) > 1:
+                oldest = self._waiting.popleft()
+                self._waiting_bytes -= len(oldest)
+                self._dropped_line_count += oldest.count(b"\n")
+            self._changed.notify_all()
+        return len(lines)
+
+    def start(self, describe_gap: Callable[[int], bytes]) -> None:
+        """Start the thread; `describe_gap` makes the line that stands for dropped ones."""
+        # A daemon, or Python would wait at its exit for a write that hangs.
+        thread = threading.Thread(
+            target=self._write_out, args=(describe_gap,), name="log", daemon=True
+        )
+        thread.start()
+        self._is_buffering = True
+
+    def finish(self) -> None:
+        """Wait for the last lines; write later ones directly, or nowhere if the log hangs."""
+        with self._changed:
+            is_written = self._changed.wait_for(
+                lambda: not self._waiting and not self._is_writing, EXIT_WAIT_S_MAX
+            )
+            self._is_buffering = False
+            self._is_finished = True
+            self._changed.notify_all()
+        if not is_written:
+            # Python itself writes to the descriptor while it shuts down.
+            nowhere = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(nowhere, self._descriptor)
+            os.close(nowhere)
+
+    def _write_out(self, describe_gap: Callable[[int], bytes]) -> None:
+        lost_count = 0
+        while True:
+            with self._changed:
+                self._is_writing = False
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: self._waiting or self._is_finished)
+                if not self._waiting:
+                    return
+                # All at once: after each write, a busy event loop keeps this thread
+                # from the interpreter for 5 ms.
+                taken, self._waiting = self._waiting, deque()
+                self._waiting_bytes = 0
+                lost_count += self._dropped_line_count
+                self._dropped_line_count = 0
+                self._is_writing = True
+            try:
+                if lost_count:
+                    unwritten = self._send(describe_gap(lost_count))
+                    if not unwritten:
+                        lost_count = 0
+                lost_count += self._send(b"".join(taken)).count(b"\n")
+            except MemoryError:  # the line that reports it is still to come
+                lost_count += len(taken)
+
+    def _send(self, lines: bytes) -> bytes:
+        """Write for as long as it takes; return what an error has left unwritten."""
+        while lines:
+            try:
+                lines = lines[os.write(self._descriptor, lines) :]
+            except (
+                BlockingIOError
+            ):  # another process has made the shared pipe non-blocking
+                select.select([], [self._descriptor], [])
+            except OSError:
+                break
+        return lines
+
+
+def install_under_stderr() -> None:
+    """Put a `LogBuffer` under `sys.stderr` for good; `configure_logging` starts it."""
+    if not isinstance(sys.stderr, io.TextIOWrapper):  # the process was given none
+        return
+    buffer = LogBuffer(sys.stderr.fileno())
+    sys.stderr = io.TextIOWrapper(
+        buffer, sys.stderr.encoding, sys.stderr.errors, line_buffering=True
+    )
+    # Python prints the traceback of a crash before it calls this.
+    atexit.register(buffer.finish)

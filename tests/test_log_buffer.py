@@ -1,0 +1,157 @@
+"""A log that nobody reads holds up neither its writer nor the process's exit."""
+
+import json
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from nodestate import log_buffer
+from nodestate.local.processes import take_free_ports, tied_group
+from nodestate.log_buffer import LogBuffer
+from tests.real_server import HttpClient
+from tests.waiting import DEADLINE_S, WORK_DEADLINE_S, until
+
+LINES = [b"line %03d\n" % number for number in range(100)]
+
+
+class FullPipe:
+    """A pipe that is full of empty lines, so that each further write waits."""
+
+    def __init__(self):
+        self.reader, self.writer = os.pipe()
+        os.set_blocking(self.writer, False)
+        with suppress(BlockingIOError):
+            while True:
+                os.write(self.writer, b"\n" * 4096)
+        os.set_blocking(self.writer, True)
+
+    def lines_after(self, finish):
+        """Begin to read, and return all that is written until `finish` returns."""
+        with (
+            os.fdopen(self.reader, "rb", closefd=False) as reader,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            read = pool.submit(reader.read)
+            finish()
+            with open(os.devnull, "wb") as nowhere:  # noqa: PTH123  no path of ours
+                os.dup2(nowhere.fileno(), self.writer)
+            return read.result().lstrip(b"\n").splitlines(keepends=True)
+
+
+@pytest.fixture
+def pipe():
+    full = FullPipe()
+    yield full
+    os.close(full.reader)
+    os.close(full.writer)
+
+
+@pytest.fixture(autouse=True)
+def _patient_exit(monkeypatch):
+    monkeypatch.setattr(log_buffer, "EXIT_WAIT_S_MAX", DEADLINE_S)
+
+
+def started(descriptor):
+    buffer = LogBuffer(descriptor)
+    buffer.start(lambda count: b"dropped %d\n" % count)
+    return buffer
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_a_short_stall_loses_no_line(pipe, is_blocking):
+    os.set_blocking(pipe.writer, is_blocking)
+    buffer = started(pipe.writer)
+
+    for line in LINES:
+        buffer.write(line)
+
+    assert pipe.lines_after(buffer.finish) == LINES
+
+
+def test_a_long_stall_keeps_the_newest_lines_and_counts_the_others(pipe, monkeypatch):
+    monkeypatch.setattr(log_buffer, "BUFFERED_BYTES_MAX", 10 * len(LINES[0]))
+    buffer = started(pipe.writer)
+    buffer.write(b"hangs\n")
+    until(lambda: buffer._is_writing)
+
+    for line in LINES:
+        buffer.write(line)
+
+    assert pipe.lines_after(buffer.finish) == [b"hangs\n", b"dropped 90\n", *LINES[90:]]
+
+
+def test_lines_that_a_write_error_has_lost_are_counted_too(tmp_path):
+    path = tmp_path / "log"
+    with path.open("wb") as writable, path.open("rb") as file:
+        buffer = started(file.fileno())
+        for line in LINES[:3]:
+            buffer.write(line)
+            until(lambda: not buffer._waiting and not buffer._is_writing)
+        os.dup2(writable.fileno(), file.fileno())
+
+        buffer.write(b"kept\n")
+        buffer.finish()
+        buffer.write(b"late\n")
+
+    assert path.read_bytes() == b"dropped 3\nkept\nlate\n"
+
+
+CRASH = """
+import logging, sys, warnings
+import structlog
+from nodestate import log_buffer, logs
+
+log_buffer.BUFFERED_BYTES_MAX = 2000
+log_buffer.EXIT_WAIT_S_MAX = 900
+log_buffer.install_under_stderr()
+logs.configure_logging("info", "json", sys.stderr)
+for _ in range(1000):
+    structlog.get_logger().info("chatter")
+logging.getLogger("library").warning("first")
+warnings.warn("second")
+print("third", file=sys.stderr)
+print("nothing has waited", flush=True)
+raise ValueError("fourth")
+"""
+
+
+@pytest.mark.slow
+def test_all_kinds_of_last_words_arrive_in_order_after_a_crash(pipe):
+    with subprocess.Popen(
+        [sys.executable, "-c", CRASH], stdout=subprocess.PIPE, stderr=pipe.writer
+    ) as process:
+        assert process.stdout.readline() == b"nothing has waited\n"
+        lines = pipe.lines_after(process.wait)
+
+    text = b"".join(lines).decode()
+    places = [text.rindex(word) for word in ("first", "second", "third", "fourth")]
+    assert places == sorted(places)
+    gaps = [json.loads(line) for line in lines if b"log lines dropped" in line]
+    assert {(*gap,) for gap in gaps} == {("time", "level", "event", "count")}
+    assert sum(gap["count"] for gap in gaps) + text.count("chatter") == 1000
+
+
+@pytest.mark.slow
+def test_a_server_whose_log_nobody_reads_answers_and_ends(pipe):
+    (port,) = take_free_ports(1)
+    words = [sys.executable, "-m", "nodestate", "agent", "-dev", f"-port={port}"]
+
+    def is_healthy():
+        assert process.poll() is None
+        with suppress(ConnectionError):
+            return HttpClient(f"127.0.0.1:{port}").get("/v1/agent/health").status == 200
+        return False
+
+    with subprocess.Popen(
+        words, stderr=pipe.writer, process_group=tied_group()
+    ) as process:
+        try:
+            until(is_healthy)
+            process.terminate()
+            assert process.wait(WORK_DEADLINE_S) == 0
+        finally:
+            process.kill()
