@@ -26,7 +26,7 @@ from cluster.workload.agents import MS, is_broken
 from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of, job_with_tasks
 from nodestate.agents.assignments import AssignedJob, Assignment, Listing, Report
 from nodestate.agents.identities import Identity
-from nodestate.agents.links import WATCH_S, HttpLink, Link
+from nodestate.agents.links import HttpLink, Link
 from nodestate.api.endpoints import conditions, give_up
 from nodestate.calls import agents, services
 from nodestate.calls.caller import ask_leader
@@ -65,6 +65,7 @@ from nodestate.model.outcome import CollectNow, IdempotencyKey, Refused
 from nodestate.model.service import ServiceInstance
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
+from nodestate.wire.waits import WATCH_WAIT_S
 from nodestate.wire.work import AllocationSent, ReportSent
 
 BEATS: Final = "nobody is marked down who beats"
@@ -424,7 +425,7 @@ class _DirectLink(HttpLink):
 
 
 async def _assignments(call: DirectCall, query: Query, since: str) -> Listing:
-    options = ReadOptions(query.index, WATCH_S, is_consistent=query.consistent)
+    options = ReadOptions(query.index, WATCH_WAIT_S, is_consistent=query.consistent)
     await wait_until_fresh(call, options)
     listed = await agents.allocations_of(call, options, since)
     value = [Assignment(id=id_, removed=True) for id_ in listed.removed_ids or ()]

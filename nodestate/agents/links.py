@@ -30,9 +30,8 @@ from nodestate.model.service import ServiceInstance
 from nodestate.ports import AgentSocket
 from nodestate.wire.nodes import NodeWritten
 from nodestate.wire.services import NamesFound
+from nodestate.wire.waits import WATCH_WAIT_S
 
-WATCH_S: Final = 60.0
-"""Duration of a blocking query; without a socket, the time it takes to notice a hung server."""
 PROBE_S_MAX: Final = 2.0
 OPENINGS_AT_ONCE_MAX: Final = 16
 """Probes and new sockets. A whole fleet's would slow the process until all ran out of time."""
@@ -149,7 +148,7 @@ class HttpLink:
     ) -> Listing:
         if not index:
             return await self._read(node, _CONSISTENT, _NO_CURSOR)
-        query = Query(index=index, wait_s=WATCH_S)
+        query = Query(index=index, wait_s=WATCH_WAIT_S)
         listing = await self._read(node, query, cursor or _NO_CURSOR)
         if listing.is_partial:
             gone = {one.id for one in listing.assignments if one.removed}

@@ -14,7 +14,6 @@ import msgspec
 
 from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
-from nodestate.agents.links import WATCH_S
 from nodestate.client_tls import reason_of
 from nodestate.config.settings import split_address
 from nodestate.errors import (
@@ -32,6 +31,7 @@ from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import Message
 from nodestate.wire.nodes import NodeWritten
+from nodestate.wire.waits import WATCH_WAIT_S
 
 CONNECT_S_MAX: Final = 5.0
 CALL_S_MAX: Final = 10.0
@@ -105,7 +105,7 @@ class RpcLink:
             "NodeID": node.node_id,
             "SecretID": node.secret_id,
             "MinQueryIndex": index,
-            "MaxQueryTime": int(WATCH_S * NANOSECONDS) if index else 0,
+            "MaxQueryTime": int(WATCH_WAIT_S * NANOSECONDS) if index else 0,
             "AllowStale": index > 0,
         }
         listed = await self._call(node, "Node.GetClientAllocs", body, _Listed)

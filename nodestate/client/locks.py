@@ -14,11 +14,12 @@ from types import TracebackType
 from typing import Final, Self
 
 from nodestate.client.connections import log_warning
-from nodestate.client.reads import NOW, WATCH_WAIT_S, Query, Reading
+from nodestate.client.reads import NOW, Query, Reading
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, OutcomeUnknownError, ResponseError
 from nodestate.model.outcome import LOCK_NOT_HELD, LOCKED
 from nodestate.wire.variables import VariableShown, VariableStub
+from nodestate.wire.waits import WATCH_WAIT_S
 
 DEFAULT_S: Final = 15.0
 """The default of both a lock's TTL and its lock delay."""

@@ -70,12 +70,20 @@ class FakeCluster:
         return said[-1]
 
     async def wait_past(self, index, wait_s):
-        timer = self.clock.call_later(wait_s, self._changed.set)
-        while self.index <= index:
-            await self._changed.wait()
-            if self._changed.is_set():
-                break
-        timer.cancel()
+        is_over = False
+
+        def end_wait():
+            nonlocal is_over
+            is_over = True
+            self._changed.set()
+            self._changed.clear()  # or no later read would wait
+
+        timer = self.clock.call_later(wait_s, end_wait)
+        try:
+            while self.index <= index and not is_over:
+                await self._changed.wait()
+        finally:
+            timer.cancel()
 
 
 class FakeClient:

@@ -364,12 +364,12 @@ async def test_an_instance_withdrawn_here_stays_so_until_the_next_agent_checks_i
 
 
 @virtual
-async def test_a_large_fleet_asks_seldom(node):
+async def test_a_large_fleet_asks_as_seldom_as_proxies_allow(node):
     registry = await Registry(node).start()
     registry.node_count = 1000
     await registry.health()
     await node.at(110)
-    assert len(registry.asked) == 4
+    assert len(registry.asked) == 6  # the first, and one every 25 s
 
 
 @virtual

@@ -503,7 +503,7 @@ async def test_proxies_that_pass_no_socket_move_no_call(node, refusal):
         one.socket_error = ResponseError(refusal or 0, "no WebSocket")
     await node.at(55)
 
-    assert servers[0].calls.count("pull") == 2
+    assert servers[0].calls.count("pull") == 4  # the first, and one every 25 s
     assert not {"pull", "heartbeat"} & set(servers[1].calls)
 
 

@@ -15,6 +15,7 @@ from nodestate.api.endpoints.events import (
     STOPPING,
     TOO_SLOW,
 )
+from nodestate.calls.waiting import JITTER_PART
 from nodestate.errors import NoLeaderError
 from nodestate.event_buffer import Recorded, StoredEvents, decode_entry, encode_entry
 from nodestate.model.encoding import MSGPACK
@@ -259,7 +260,8 @@ def ended(api, reason):
     return float(found[0].removeprefix(name)) if found else 0.0
 
 
-async def test_heartbeats_come_every_half_minute_whatever_else_does(api):
+async def test_heartbeats_come_within_half_a_minute_whatever_else_does(api):
+    assert HEARTBEAT_S * (1 + 1 / JITTER_PART) < 30  # the wait of all readers, too
     async with streaming(api, TOPIC) as stream:
         assert await stream.raw_line() == b"{}"
         for _ in range(2):

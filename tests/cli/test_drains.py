@@ -177,7 +177,8 @@ async def test_a_drain_is_watched_to_its_end(served, run):
     ]
     assert ran.err == f'{AT}: Node "{NODE_ID}" down\n'
     assert served.queries(NODE)[1:] == [
-        {"index": index, "stale": "true"} for index in ("50", "50", "55", "56")
+        {"index": index, "wait": "25000ms", "stale": "true"}
+        for index in ("50", "50", "55", "56")
     ]
 
 
@@ -204,9 +205,9 @@ async def test_allocations_are_reported_as_they_go(served, run):
     ]
     assert served.queries(ALLOCATIONS) == [
         {"stale": "true"},
-        {"index": "3", "stale": "true"},
-        {"index": "4", "stale": "true"},
-        {"index": "5", "stale": "true"},
+        {"index": "3", "wait": "25000ms", "stale": "true"},
+        {"index": "4", "wait": "25000ms", "stale": "true"},
+        {"index": "5", "wait": "25000ms", "stale": "true"},
     ]
 
 
@@ -246,7 +247,11 @@ async def test_monitoring_changes_nothing(served, run):
     )
     assert f"{AT}: Drain complete for node {NODE_ID}" in lines
     assert {each.method for each in served.asked} == {"GET"}
-    assert served.queries(NODE)[1] == {"index": "50", "stale": "true"}
+    assert served.queries(NODE)[1] == {
+        "index": "50",
+        "wait": "25000ms",
+        "stale": "true",
+    }
 
 
 @pytest.mark.parametrize("how", ["-enable", "-monitor"])
@@ -296,7 +301,8 @@ async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
         'In job "logs", group "log": 1 still moving',
     ]
     assert served.queries(DRAIN)[1:] == [
-        {"index": index, "stale": "true"} for index in ("49", "50", "53", "54", "55")
+        {"index": index, "wait": "25000ms", "stale": "true"}
+        for index in ("49", "50", "53", "54", "55")
     ]
 
 

@@ -414,8 +414,8 @@ async def test_it_is_followed_to_its_end(scripted, follow):
     ]
     assert scripted.queries(f"/v1/evaluation/{EVAL_ID}")[1:] == [
         {},
-        {"index": "40"},
-        {"index": "41"},
+        {"index": "40", "wait": "25000ms"},
+        {"index": "41", "wait": "25000ms"},
     ]
 
 

@@ -22,7 +22,7 @@ async def test_a_token_is_read_whole_and_does_not_show_its_secret(scripted, clie
     assert read.value.roles == (RoleLink(id=ROLE_ID, name="r"),)
     assert read.value.expiration_time.ns == 1_700_003_600_000_000_000
     assert SECRET not in repr(read.value)
-    assert scripted.asked[0].query == {"index": "3"}
+    assert scripted.asked[0].query == {"index": "3", "wait": "25000ms"}
 
 
 async def test_lists_take_a_prefix_and_that_of_tokens_a_filter(scripted, client):

@@ -29,7 +29,8 @@ async def test_a_read_returns_the_record_and_how_fresh_it_is(scripted, client):
     ("query", "sent"),
     [
         (Query(), {}),
-        (Query(index=5), {"index": "5"}),
+        (Query(index=5), {"index": "5", "wait": "25000ms"}),
+        (Query(index=5, wait_s=300), {"index": "5", "wait": "300000ms"}),
         (Query(index=5, wait_s=0.25), {"index": "5", "wait": "250ms"}),
         # No time at all would be the longest that there is.
         (Query(index=5, wait_s=0.0001), {"index": "5", "wait": "1ms"}),
@@ -160,7 +161,7 @@ async def test_an_agent_reads_and_reports_with_its_nodes_secret(scripted):
     assert (read.value, read.index, written.index) == ([{"ID": "a"}], 7, 8)
     pulled, pushed = scripted.asked
     assert pulled.headers["X-Nomad-Token"] == "s3cret"
-    assert pulled.query == {"index": "3"}
+    assert pulled.query == {"index": "3", "wait": "25000ms"}
     assert pushed.body == {"SecretID": "s3cret", "Alloc": [{"ID": "a"}]}
 
 

@@ -12,6 +12,7 @@ from nodestate.client.connections import Connections
 from nodestate.client.messages import REQUEST_TIMEOUT_S
 from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.simulated.sockets import HOST
+from nodestate.wire.waits import WATCH_WAIT_S
 
 BLIND_S_MAX = 10.0
 KINDS = ("watch", "stream")
@@ -131,7 +132,8 @@ def test_a_watch_lives_through_a_loss_of_the_majority(retries):
             with ExitStack() as faults:
                 for url in urls[1:]:
                     faults.enter_context(cluster.kill(url))
-                time.sleep(40)
+                # Without retries, only for as long as its query waits.
+                time.sleep(WATCH_WAIT_S - 2 if retries is ONCE else 40)
 
             assert blind_s(cluster, loops, time.monotonic()) < 1
 

@@ -47,7 +47,7 @@ async def test_ids_are_quoted(scripted, client):
     read = await client.jobs.summary("a/b?c", Query(index=3, stale=True)).answer()
 
     assert read.value.job_id == "a/b?c"
-    assert scripted.asked[0].query == {"index": "3", "stale": "true"}
+    assert scripted.asked[0].query == {"index": "3", "wait": "25000ms", "stale": "true"}
 
 
 async def test_a_write_may_be_asked_for_again(scripted, client):

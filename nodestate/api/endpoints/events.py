@@ -36,12 +36,13 @@ from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
 from nodestate.model.text import SHOWN_MAX
 from nodestate.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
+from nodestate.wire.waits import WATCH_WAIT_S
 
 # A consumer is a position in the event history, read at its connection's pace. A slow
 # one blocks nobody and buffers only one chunk. If the history drops entries that it
 # still needs, it gets an error line and is disconnected.
 
-HEARTBEAT_S: Final = 30.0
+HEARTBEAT_S: Final = WATCH_WAIT_S
 PIECE_BYTES: Final = 64 << 10
 """Lines are batched up to this size."""
 PIECE_ENTRIES_MAX: Final = 64

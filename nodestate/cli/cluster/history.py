@@ -41,7 +41,6 @@ from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, Recor
 
 ENTRIES_DEFAULT: Final = 50
 PER_PAGE_MAX: Final = 200
-FOLLOW_WAIT_S: Final = 30.0
 RECORDS_MAX: Final = 5
 """Records that are shown of one entry, without `-verbose`; so are the next two limits."""
 FIELDS_MAX: Final = 8
@@ -377,7 +376,7 @@ async def _follow(
         session.console.check_reader()
         later = partial(ask, after_index=index, per_page=PER_PAGE_MAX)
         try:
-            waiting = Query(index=index, wait_s=FOLLOW_WAIT_S)
+            waiting = Query(index=index)
             pages = [one async for one in _pages(later, waiting)]
         except NodestateError as error:
             if not is_temporary(error):

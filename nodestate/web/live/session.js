@@ -18,7 +18,7 @@ import { redraw, redrawSoon } from "./redraw.js";
 
 const RETRY_MS_MIN = 200;
 const RETRY_MS_MAX = 3000;
-/** The stream has a heartbeat every 30 s. */
+/** The stream has a heartbeat at least every 30 s. */
 const SILENCE_MS_MAX = 45_000;
 /** Long enough to try each of five servers once. */
 const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;

@@ -41,6 +41,7 @@ from nodestate.wire.services import (
     ServiceStub,
     lookup_name,
 )
+from nodestate.wire.waits import WATCH_WAIT_S
 
 SAVED_NAME: Final = "services"
 """JSON in zlib's frame, for the checksum: an instance without `Health` is healthy."""
@@ -48,9 +49,8 @@ ANSWER_S_MAX: Final = 2.0
 """How long a reader waits for the servers. Resolvers ask again after 5 s."""
 WATCH_S: Final = 15.0
 """Short, since without a socket a hung server is noticed only when an answer is overdue."""
-WATCH_S_MAX: Final = 120.0
 FLEET_QUERIES_PER_S: Final = 20
-"""In a large fleet a query waits longer, so that the servers' cost at rest stays small."""
+"""In a large fleet a query waits longer, up to `WATCH_WAIT_S`, to cost the servers less."""
 WATCH_S_MIN: Final = 0.5
 """A new name ends no query sooner, or a flood of names would hold back all news."""
 PAUSE_S: Final = 0.1
@@ -354,7 +354,7 @@ class Catalog:
                 entry.server_index = 0
             raise
         share_s = answer.node_count / FLEET_QUERIES_PER_S
-        self._watch_s = min(max(WATCH_S, share_s), WATCH_S_MAX)
+        self._watch_s = min(max(WATCH_S, share_s), WATCH_WAIT_S)
         now_s = self._clock.monotonic_s()
         views = self._servers.views.values()
         is_sparing_over = self._sparing.note_answer(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.identities import Identity
-from nodestate.agents.links import WATCH_S, HttpLink
+from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers
 from nodestate.client import Query
 from nodestate.client.connections import CONNECTIONS_MAX
@@ -45,6 +45,7 @@ from nodestate.wire.variables import (
     VariableShown,
     VariableStub,
 )
+from nodestate.wire.waits import WATCH_WAIT_S
 
 BLOCKING_MAX: Final = 256
 """Blocking queries of one agent, each of which holds a connection; other reads poll."""
@@ -161,7 +162,7 @@ class TemplateReads:
             after, index = index, 0
             if after and not self._blocking.locked():
                 async with self._blocking:
-                    return await read(link, Query(index=after, wait_s=WATCH_S))
+                    return await read(link, Query(index=after, wait_s=WATCH_WAIT_S))
             if after:
                 await self._servers.pause(POLL_S)
             async with self._reading:
