@@ -39,7 +39,11 @@ _GZIPPED: Final = b"Content-Encoding: gzip\r\n"
 NO_SNIFFING: Final = b"X-Content-Type-Options: nosniff\r\n"
 """Keeps browsers from taking users' text for a page or a script."""
 _HEAD: Final = b"%b%b%b%bContent-Length: %d\r\n%b%b" + NO_SNIFFING + b"\r\n"
-_ENDLESS_HEAD: Final = b"%b%b%b%bConnection: close\r\n" + NO_SNIFFING + b"\r\n"
+_NO_BUFFERING: Final = b"X-Accel-Buffering: no\r\n"
+"""Without it, nginx holds back the headers and the newest lines until its buffer is full."""
+_ENDLESS_HEAD: Final = (
+    b"%b%b%b%bConnection: close\r\n" + _NO_BUFFERING + NO_SNIFFING + b"\r\n"
+)
 _CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
 _LAST_CHUNK: Final = b"0\r\n\r\n"
 _STATUS_LINES: Final = {
