@@ -24,7 +24,7 @@ from typing_extensions import override
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.jobspec.agent_support import runs_real_tasks
-from nodestate.leader.periods import MOVE_S, Periods
+from nodestate.leader.periods import LATE_S, MOVE_S, Periods
 from nodestate.leader.term import LeaderTerm
 from nodestate.leader.timers import TICK_S, NodeTimers, TimerClock, take_first
 from nodestate.leader.twins import Receipts, ReceiptSpan
@@ -205,6 +205,10 @@ class Contacts:
         """Take a sign of life of a node that is up; return whether it began a new TTL."""
         contact = self._contact(key)
         now_s = self._clock.now_s
+        if contact.late_since_s is not None:
+            # After a cut the socket may be back before the heartbeats, which still back off.
+            contact.is_overdue = False
+            self._down_timers.put_off(key, now_s + self._periods.down_after_s(LATE_S))
         if now_s > contact.restart_announced_s + IN_FLIGHT_S_MAX:
             contact.through_server = server_id
             self._note_heard(key, contact, node)

@@ -317,6 +317,22 @@ async def test_a_raised_failover_ttl_delays_the_suspicion_of_scripts():
         assert fleet.suspected == {2}
 
 
+async def test_a_node_that_is_heard_again_has_time_for_its_overdue_heartbeat():
+    async with living(short_heartbeat_ttls=False) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.beating = {2, 3}
+        answer = await fleet.beat(1, has_socket=True)
+        fleet.freeze(1)
+        await fleet.run(answer.ttl_ns / SECOND_NS + 9)
+
+        fleet.through[1] = "a"
+
+        await fleet.run(12)
+        assert (fleet.down, fleet.suspected) == (set(), set())
+        await fleet.run(2)
+        assert fleet.down == {1}
+
+
 async def test_a_leader_that_stalls_again_and_again_still_notices_a_death(fleet):
     fleet.freeze(1)
 
