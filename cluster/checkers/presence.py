@@ -69,6 +69,8 @@ class Presence:
     absence: Absence | None = None
     """The latest one."""
     reached_since_s: dict[str, float] = field(default_factory=dict)
+    moved_s: float = -math.inf
+    """When its agent last opened a socket, as it does after leaving a server."""
     ttl_began_s: float = -math.inf
     ttl_s: float = 0.0
     # From the servers

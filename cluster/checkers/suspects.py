@@ -100,7 +100,9 @@ class SuspectJudge:
         if not reader.has_missed_heartbeats or run.started_s > reader.silent_since_s:
             return False
         if not self._work.must_run_on(run.allocation_id):
-            return False  # the signal may be the allocation's stop, and not a template's
+            return (
+                False  # the signal may be the allocation's stop, and not a template's
+            )
         # The agent counts from its first answer, which comes before the node is ready.
         end_s = reader.returned_s + FOLLOW_S - REJOIN_S_MAX
         return reader.is_silent or self._fleet.now_s() < end_s
@@ -180,6 +182,12 @@ class SuspectJudge:
             return -math.inf
         if fleet.troubled_s < gone.began_s - NOTICE_AMID_FAULTS_S_MAX:
             return fleet.now_s() - gone.began_s - NOTICE_S_MAX
+        # So does a node whose server had failed when the suspicion was written, as the manual
+        # says: its agent cannot tell that from a cut.
+        answered_s = asker.moved_s + NEWS_S_MAX
+        was_moving = gone.began_s < node.suspected_s < answered_s
+        if was_moving and fleet.now_s() < answered_s + FOLLOW_S:
+            return -math.inf
         since_s = max(gone.began_s, fleet.changed_s)
         return fleet.now_s() - since_s - NOTICE_AMID_FAULTS_S_MAX
 

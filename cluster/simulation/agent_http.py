@@ -105,6 +105,8 @@ class Uplink:
         self.everywhere: dict[str, str] = {}
         self.on_reply: Callable[[str, Request, Reply, float], None] = lambda *_: None
         self.on_counted: Callable[[float], None] = lambda _: None
+        self.on_socket: Callable[[], None] = lambda: None
+        self._power_loss_count = 0
         self._sockets: list[End] = []
         self._under_way: dict[asyncio.Task[Reply], bool] = {}
         """Says of each request whether it is a blocking query."""
@@ -148,7 +150,12 @@ class Uplink:
         return reply
 
     async def _reach(self, address: str) -> SimulatedServer:
-        await self._travel(self._ports.addresses().get(address, ""), "refused")
+        name = self._ports.addresses().get(address, "")
+        is_held_up = "silent" in self.faults(name)
+        power_loss_count = self._power_loss_count
+        await self._travel(name, "refused")
+        if is_held_up and power_loss_count != self._power_loss_count:
+            raise ConnectionResetError  # a machine without power retransmits nothing
         server = self._ports.cluster.running(self._ports.addresses().get(address, ""))
         if server is None:
             raise UnreachableError(f"no connection to {address}")
@@ -156,6 +163,8 @@ class Uplink:
 
     def hang_up(self, *, has_power_loss: bool = False) -> None:
         """End the blocking queries of an agent that has ended; a power loss closes no socket."""
+        if has_power_loss:
+            self._power_loss_count += 1
         for asking, is_blocking in self._under_way.items():
             if is_blocking:
                 asking.cancel()
@@ -187,6 +196,7 @@ class Uplink:
                 near.hang_up()
         if status == HTTPStatus.SWITCHING_PROTOCOLS:
             self._struck["sockets opened"] += 1
+            self.on_socket()
             return near
         if isinstance(status, int):
             raise ResponseError(status, f"no WebSocket at {address}")

@@ -208,6 +208,7 @@ class Host:
         self._uplink = Uplink(ports, machine.rng, machine.struck)
         self._uplink.on_reply = self._on_reply
         self._uplink.on_counted = self.presence.on_ttl
+        self._uplink.on_socket = self._on_socket
         self._given = list(ports.addresses())[: 1 if step.knows_one_server else None]
         self._heard: list[str] = []
         """The addresses of servers that the running agent must know."""
@@ -419,6 +420,9 @@ class Host:
 
     def is_cut_off(self) -> bool:
         return bool(self._uplink.partitions) or not self._knows_a_server()
+
+    def _on_socket(self) -> None:
+        self.presence.moved_s = self._fleet.now_s()
 
     def _in_reach(self) -> list[str]:
         known, uplink = self._given + self._heard, self._uplink
