@@ -7,15 +7,20 @@ import sys
 
 def main() -> int:
     """Run the command line; Ctrl-C ends it quietly even while it is being imported."""
-    if sys.argv[1:2] == ["agent"] or sys.argv[1:3] == ["node", "agent"]:
-        # A reload during the start waits for `systemd.on_reload`.
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
-        from nodestate import log_buffer  # noqa: PLC0415  other commands start without it
+    if sys.argv[1:2] != ["agent"] and sys.argv[1:3] != ["node", "agent"]:
+        return _run()
+    # A reload during the start waits for `systemd.on_reload`.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+    from nodestate import log_buffer  # noqa: PLC0415  other commands start without it
 
-        log_buffer.install_under_stderr()
+    with log_buffer.under_stderr():
+        return _run()
+
+
+def _run() -> int:
     gc.disable()  # imports make no garbage; `cli.main.loading` turns it on again
     try:
-        from nodestate.cli.main import main as run  # noqa: PLC0415  see above
+        from nodestate.cli.main import main as run  # noqa: PLC0415  see `main`
 
         return run()
     except KeyboardInterrupt:

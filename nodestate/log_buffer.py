@@ -5,14 +5,15 @@ buffer lies under `sys.stderr`, so that log lines, warnings, tracebacks and the 
 last error keep their order, and none of them can hold up the process.
 """
 
-import atexit
 import io
 import os
 import select
 import sys
 import threading
+import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
 
 from typing_extensions import override
@@ -132,13 +133,28 @@ class LogBuffer(io.RawIOBase):
         return lines
 
 
-def install_under_stderr() -> None:
-    """Put a `LogBuffer` under `sys.stderr` for good; `configure_logging` starts it."""
-    if not isinstance(sys.stderr, io.TextIOWrapper):  # the process was given none
+@contextmanager
+def under_stderr() -> Iterator[None]:
+    """Put a `LogBuffer` under `sys.stderr` in the block; `configure_logging` starts it.
+
+    The last lines are written when the block ends, since a forked caller may run no exit handler.
+    So a crash is printed here too, and becomes exit code 1, as Python would make it.
+    """
+    direct = sys.stderr  # dropping the last reference would close the descriptor
+    if not isinstance(direct, io.TextIOWrapper):  # the process was given none
+        yield
         return
-    buffer = LogBuffer(sys.stderr.fileno())
-    sys.stderr = io.TextIOWrapper(
-        buffer, sys.stderr.encoding, sys.stderr.errors, line_buffering=True
+    buffer = LogBuffer(direct.fileno())
+    buffered = io.TextIOWrapper(
+        buffer, direct.encoding, direct.errors, line_buffering=True
     )
-    # Python prints the traceback of a crash before it calls this.
-    atexit.register(buffer.finish)
+    sys.stderr = buffered
+    try:
+        yield
+    except Exception:  # noqa: BLE001  see above
+        traceback.print_exc()
+        raise SystemExit(1) from None
+    finally:
+        buffered.flush()
+        buffer.finish()
+        sys.stderr = direct

@@ -101,21 +101,26 @@ def test_lines_that_a_write_error_has_lost_are_counted_too(tmp_path):
 
 
 CRASH = """
-import logging, sys, warnings
+import logging, os, sys, warnings
 import structlog
 from nodestate import log_buffer, logs
 
 log_buffer.BUFFERED_BYTES_MAX = 2000
 log_buffer.EXIT_WAIT_S_MAX = 900
-log_buffer.install_under_stderr()
-logs.configure_logging("info", "json", sys.stderr)
-for _ in range(1000):
-    structlog.get_logger().info("chatter")
-logging.getLogger("library").warning("first")
-warnings.warn("second")
-print("third", file=sys.stderr)
-print("nothing has waited", flush=True)
-raise ValueError("fourth")
+# As a program that forks: its own standard error, and no exit handlers.
+sys.stderr = open(2, "w", 1)
+try:
+    with log_buffer.under_stderr():
+        logs.configure_logging("info", "json", sys.stderr)
+        for _ in range(1000):
+            structlog.get_logger().info("chatter")
+        logging.getLogger("library").warning("first")
+        warnings.warn("second")
+        print("third", file=sys.stderr)
+        print("nothing has waited", flush=True)
+        raise ValueError("fourth")
+except SystemExit as end:
+    os._exit(end.code)
 """
 
 
@@ -127,6 +132,7 @@ def test_all_kinds_of_last_words_arrive_in_order_after_a_crash(pipe):
         assert process.stdout.readline() == b"nothing has waited\n"
         lines = pipe.lines_after(process.wait)
 
+    assert process.returncode == 1
     text = b"".join(lines).decode()
     places = [text.rindex(word) for word in ("first", "second", "third", "fourth")]
     assert places == sorted(places)
