@@ -86,9 +86,9 @@ def _header_faults(response, answer):
             ]
         elif header["required"]:
             faults.append(f"no {name}")
-    for_browsers = {"x-content-type-options"}
+    for_browsers_and_proxies = {"x-content-type-options", "x-accel-buffering"}
     named = {name for name in answer.headers if name.startswith("x-")}
-    unknown = named - headers.keys() - for_browsers
+    unknown = named - headers.keys() - for_browsers_and_proxies
     return [*faults, *(f"unknown {name}" for name in sorted(unknown))]
 
 
