@@ -15,7 +15,9 @@ from tests.fakes import Terminal
 
 @pytest.fixture
 def narrow(monkeypatch):
-    monkeypatch.setattr("shutil.get_terminal_size", lambda: os.terminal_size((20, 3)))
+    monkeypatch.setattr(
+        "shutil.get_terminal_size", lambda **_: os.terminal_size((20, 3))
+    )
 
 
 @pytest.mark.parametrize(
