@@ -32,6 +32,8 @@ class LogBuffer(io.RawIOBase):
     """
 
     def __init__(self, descriptor: int) -> None:
+        self.name = descriptor
+        """As of a file that was opened by its descriptor; `TextIOWrapper.name` returns it."""
         self._descriptor = descriptor
         # Its lock is reentrant: a finalizer may write a warning in the middle of a write.
         self._changed = threading.Condition()
