@@ -1,5 +1,6 @@
 """`up` and `local …`."""
 
+import re
 import socket
 
 import pytest
@@ -8,7 +9,7 @@ from nodestate.api.endpoints.doctor.findings import READ_LOG, RESTART
 from nodestate.cli.cluster.doctor import _without_systemd
 from nodestate.client import SyncClient
 from nodestate.local.cluster import LocalCluster, rpc_address, write_configs
-from nodestate.local.processes import take_free_ports
+from nodestate.local.processes import _claim_port, take_free_ports
 from nodestate.wire.doctor import Finding
 from tests.cli.conftest import run_command
 from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad
@@ -124,6 +125,14 @@ def test_without_a_cluster_nothing_is_killed():
     assert f"No cluster of 'nodestate up' runs at 127.0.0.1:{port}" in ran.err
 
 
+def ports_in(folder):
+    """Return the ports that the settings of a kept cluster name."""
+    text = "".join(one.read_text(encoding="utf-8") for one in folder.rglob("*.toml"))
+    ports = {int(one) for one in re.findall(r'127\.0\.0\.1:(\d+)"', text)}
+    assert ports
+    return ports
+
+
 @pytest.mark.slow
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
@@ -157,8 +166,12 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         assert " down " not in run_command(["local", "status", address]).out
 
         processes = up.descendants()
+        ports = ports_in(tmp_path / "kept")
         up.process.kill()
         until(lambda: not any(map(is_alive, processes)))
+        # The claims have ended with `up`, and another test could draw one of these ports.
+        for one in ports:
+            _claim_port(one)
 
     with running_up(tmp_path, "-data-dir=kept") as up:
         with SyncClient(up.addresses) as client:
