@@ -20,7 +20,7 @@ def main() -> int:
 def _run() -> int:
     gc.disable()  # imports make no garbage; `cli.main.loading` turns it on again
     try:
-        from nodestate.cli.main import main as run  # noqa: PLC0415  see `main`
+        from nodestate.cli.main import main as run  # noqa: PLC0415  Ctrl-C may come here
 
         return run()
     except KeyboardInterrupt:

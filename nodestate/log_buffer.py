@@ -153,7 +153,7 @@ def under_stderr() -> Iterator[None]:
     sys.stderr = buffered
     try:
         yield
-    except Exception:  # noqa: BLE001  see above
+    except Exception:  # noqa: BLE001  printed while the buffer still writes
         traceback.print_exc()
         raise SystemExit(1) from None
     finally:

@@ -99,10 +99,9 @@ class SuspectJudge:
         """Say whether a task has outlasted a silence of its node, and others may still follow."""
         if not reader.has_missed_heartbeats or run.started_s > reader.silent_since_s:
             return False
+        # The signal may be the allocation's stop, and not a template's.
         if not self._work.must_run_on(run.allocation_id):
-            return (
-                False  # the signal may be the allocation's stop, and not a template's
-            )
+            return False
         # The agent counts from its first answer, which comes before the node is ready.
         end_s = reader.returned_s + FOLLOW_S - REJOIN_S_MAX
         return reader.is_silent or self._fleet.now_s() < end_s

@@ -15,7 +15,7 @@ class LastEligibility:
 
     def __init__(self) -> None:
         self.returns_closed: bool | None = None
-        """`None` until a server has told; so long, `-start-ineligible` decides."""
+        """`None` until a server has told; until then, `-start-ineligible` decides."""
         self.on_change: Callable[[bool], None] = lambda _: None
 
     def put_into(self, node: Identity) -> Identity:

@@ -14,8 +14,6 @@ from nodestate.client.messages import differ
 from nodestate.client.times import Time, in_seconds, time_text
 from nodestate.wire.waits import WATCH_WAIT_S
 
-BLOCKING_WAIT_S_DEFAULT: Final = 300.0
-"""How long a server blocks by default for a request without `wait`."""
 _JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
 
 T = TypeVar("T")
