@@ -15,6 +15,7 @@ from nodestate.cli.session import CommandError, Session
 from nodestate.client import Query, Reading
 from nodestate.client.messages import differ
 from nodestate.errors import NodestateError, is_temporary
+from nodestate.wire.waits import WATCH_WAIT_S
 
 DRAWS_APART_S: Final = 0.25
 """Minimum interval between redraws."""
@@ -52,7 +53,12 @@ def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:
 
     async def wait(index: int) -> int:
         nonlocal cluster_id
-        query = Query(index=index, stale=True, cluster_id=cluster_id)
+        query = Query(
+            index=index,
+            wait_s=WATCH_WAIT_S if index else 0,
+            stale=True,
+            cluster_id=cluster_id,
+        )
         answer = await read(query).answer()
         cluster_id = answer.cluster_id
         return 0 if differ(query.cluster_id, cluster_id) else answer.index

@@ -10,6 +10,7 @@
 `nodes`, `work` and their siblings build requests, `transport.Transport` chooses the server
 and retries, and `connections.Connections` makes one attempt. `messages` has the request
 and the reply, `reads` has the watches, and `lookout` moves reads away from a silent server.
+`servers` finds the servers behind a name, and `long_waits` makes long waits of short requests.
 `transport.judge` has the retry rules:
 
 - a read may be retried on any server;

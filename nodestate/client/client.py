@@ -22,6 +22,7 @@ from nodestate.client.node_rules import NodeRules
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
 from nodestate.client.reads import NOW, Query, written_out
+from nodestate.client.servers import servers_at
 from nodestate.client.services import Services
 from nodestate.client.tasks import Tasks
 from nodestate.client.transport import OnAttempt, Retries, Transport
@@ -64,7 +65,8 @@ class Client:
 
         The first address is used until it fails; an invalid one raises `ConfigError`. HTTPS
         servers are verified with `tls`, by default against the system's CAs.
-        `tls_server_name` overrides the expected host name.
+        `tls_server_name` overrides the expected host name. Each IP address of a name counts as
+        a server of its own.
 
         `on_warning` is called once for each distinct warning, such as that a parameter had
         no effect. `on_attempt` is called after each attempt, with the server's address and
@@ -94,17 +96,18 @@ class Client:
             tls_server_name=tls_server_name,
             on_warning=on_warning,
         )
+        self.addresses = split_addresses(addresses)
         calls = Transport(
             self._connections,
-            split_addresses(addresses),
+            self.addresses,
             retries or Retries(),
             clock=SystemClock(),
             ids=SystemIdSource(),
             past=past,
             on_attempt=on_attempt,
+            look_up=servers_at,
         )
         self._calls = calls
-        self.addresses = calls.addresses
         self.acl = Acl(calls)
         self.agents = Agents(calls)
         self.allocations = Allocations(calls)
@@ -158,6 +161,11 @@ class Client:
     def allow_connections(self, count: int) -> None:
         """Raise the connection limit to `count`. Call before opening the client."""
         self._connections.limit = max(self._connections.limit, count)
+
+
+def transport_of(client: Client) -> Transport:
+    """Return a client's transport, for the agent, which chooses its servers by itself."""
+    return client._calls  # noqa: SLF001  not for the client's users
 
 
 def split_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:

@@ -10,12 +10,14 @@ from contextvars import ContextVar
 from functools import lru_cache
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
-from typing import BinaryIO, Final
+from typing import Any, BinaryIO, Final
 from urllib.parse import quote, urlencode, urlsplit
+from weakref import WeakSet
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.client_reqrep import ConnectionKey
+from aiohttp.connector import Connection
 from aiohttp.http import HttpProcessingError
 from typing_extensions import override
 from yarl import URL
@@ -125,11 +127,22 @@ def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Aborts a TLS connection that does not return to the pool.
+    """Knows its idle connections, and aborts a TLS connection that does not return to the pool.
 
     A graceful close waits for the server's `close_notify`, and aiohttp does not track the
     connection meanwhile. A client that is closed during that wait would leak the socket.
     """
+
+    def __init__(self, idle: WeakSet[ResponseHandler], **options: Any) -> None:
+        super().__init__(**options)
+        self._idle = idle
+
+    @override
+    async def connect(self, *args: Any, **options: Any) -> Connection:
+        connection = await super().connect(*args, **options)
+        if connection.protocol is not None:
+            self._idle.discard(connection.protocol)
+        return connection
 
     @override
     def _release(
@@ -140,7 +153,9 @@ class _Connector(aiohttp.TCPConnector):
         should_close: bool = False,
     ) -> None:
         should_close = should_close or protocol.should_close
-        if key.is_ssl and should_close:
+        if not should_close:
+            self._idle.add(protocol)
+        elif key.is_ssl:
             protocol.abort()
         super()._release(key, protocol, should_close=should_close)
 
@@ -183,11 +198,15 @@ class Connections:
         self._socket_session: aiohttp.ClientSession | None = None
         self._probe_session: aiohttp.ClientSession | None = None
         self._sessions: list[aiohttp.ClientSession] = []
+        self._idle: WeakSet[ResponseHandler] = WeakSet()
 
     def open(self) -> None:
         """Create the pool without connecting."""
         connector = _Connector(
-            limit=self.limit, ssl=self._tls or True, socket_factory=_new_socket
+            self._idle,
+            limit=self.limit,
+            ssl=self._tls or True,
+            socket_factory=_new_socket,
         )
         self._session = self._new_session(connector)
         # Tracing tells `_ask` whether a request had left before aiohttp repeated it. It
@@ -206,7 +225,9 @@ class Connections:
         for session in (self._once_session, self._socket_session):
             session._retry_connection = False  # noqa: SLF001  it has no public setting
         # Probes have their own pool, since blocking reads may hold all other connections.
-        self._probe_session = self._new_session(_Connector(ssl=self._tls or True))
+        self._probe_session = self._new_session(
+            _Connector(self._idle, ssl=self._tls or True)
+        )
 
     def _new_session(
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
@@ -224,6 +245,14 @@ class Connections:
         """Close all connections; harmless if there are none."""
         while self._sessions:
             await self._sessions.pop().close()
+
+    def close_idle(self) -> None:
+        """Make the next requests open new connections.
+
+        Behind a load balancer, any idle connection may lead to the server that was just silent.
+        """
+        while self._idle:
+            self._idle.pop().abort()
 
     async def send(self, address: str, request: Request) -> Reply:
         """Send once and return the response, whatever its status.
@@ -243,6 +272,7 @@ class Connections:
                     content = await response.read()
                     return Reply(response.status, response.headers, content)
         except (TimeoutError, aiohttp.ClientError) as error:
+            self._note_failure(error)
             raise _failure(request, url, error, silence_s) from error
 
     async def stream(
@@ -257,8 +287,18 @@ class Connections:
         try:
             response = await self._ask(url, request, None, request.timeout_s)
         except (TimeoutError, aiohttp.ClientError) as error:
+            self._note_failure(error)
             raise _failure(request, url, error, request.timeout_s) from error
-        return Stream(address, request, response, when_broken)
+
+        def note_break(error: Exception) -> None:
+            self._note_failure(error)
+            when_broken()
+
+        return Stream(address, request, response, note_break)
+
+    def _note_failure(self, error: Exception) -> None:
+        if isinstance(error, TimeoutError):
+            self.close_idle()
 
     async def probe(self, address: str) -> Reply | None:
         """Return a server's reply to a health check, or `None` if none comes in time.
@@ -282,18 +322,20 @@ class Connections:
         """
         assert self._socket_session is not None, "the client is open"
         url = self._url(address, request)
+        target, headers, tls_name = self._aimed(url, request.headers)
         try:
             async with asyncio.timeout(request.timeout_s):
                 return await self._socket_session.ws_connect(
-                    url,
-                    headers=request.headers,
+                    target,
+                    headers=headers,
                     heartbeat=request.timeout_s,
                     timeout=aiohttp.ClientWSTimeout(ws_close=SOCKET_CLOSE_S_MAX),
-                    server_hostname=self._tls_server_name,
+                    server_hostname=tls_name,
                 )
         except aiohttp.WSServerHandshakeError as error:
             raise ResponseError(error.status, f"no WebSocket at {url}") from None
         except (TimeoutError, aiohttp.ClientError) as error:
+            self._note_failure(error)
             raise _failure(request, url, error, request.timeout_s) from error
 
     async def _ask(
@@ -319,7 +361,7 @@ class Connections:
                 "use the client as a context: `async with Client() as …`"
             )
         sent: list[bool] = []
-        headers = request.headers
+        target, headers, tls_name = self._aimed(url, request.headers)
         if reason := _REASON.get():
             headers = {**headers, REASON_HEADER: quote(reason, errors="replace")}
         if self.joined_id and not IS_FOR_ANY_CLUSTER.get():
@@ -327,7 +369,7 @@ class Connections:
         try:
             response = await session.request(
                 request.method,
-                url,
+                target,
                 data=body,
                 headers=headers,
                 timeout=aiohttp.ClientTimeout(
@@ -336,7 +378,7 @@ class Connections:
                     sock_read=silence_s,
                 ),
                 allow_redirects=False,
-                server_hostname=self._tls_server_name,
+                server_hostname=tls_name,
                 trace_request_ctx=sent,
             )
         except _NOT_SENT as error:
@@ -369,8 +411,25 @@ class Connections:
 
     def _url(self, address: str, request: Request) -> URL:
         query = urlencode({**self.everywhere, **request.parameters}, doseq=True)
-        text = f"{address}{request.path}?{query}".removesuffix("?")
-        return URL(text, encoded=True)
+        given, mark, ip = address.partition("#")
+        text = f"{given}{request.path}?{query}".removesuffix("?")
+        return URL(f"{text}{mark}{ip}", encoded=True)
+
+    def _aimed(
+        self, url: URL, headers: Mapping[str, str]
+    ) -> tuple[URL, Mapping[str, str], str | None]:
+        """Return the URL to connect to, the headers, and the name that a certificate must have.
+
+        A fragment is one of the host's IP addresses (`client/servers.py`). The connection
+        goes there, but proxies and TLS still see the name.
+        """
+        if not url.raw_fragment:
+            return url, headers, self._tls_server_name
+        return (
+            url.with_host(url.raw_fragment).with_fragment(None),
+            {**headers, "Host": url.host_port_subcomponent or ""},
+            self._tls_server_name or url.raw_host,
+        )
 
 
 def fail_at_bad_chunk(response: aiohttp.ClientResponse) -> None:
@@ -469,7 +528,7 @@ class Stream:
         address: str,
         request: Request,
         response: aiohttp.ClientResponse,
-        when_broken: Callable[[], None],
+        when_broken: Callable[[Exception], None],
     ) -> None:
         self.address = address
         self.response = response
@@ -488,7 +547,7 @@ class Stream:
         """Release the connection; it is closed unless the body was fully read."""
         self.response.release()
         if isinstance(error, (TimeoutError, aiohttp.ClientError)):
-            self._when_broken()
+            self._when_broken(error)
             request = self._request
             url = self.response.url
             raise _failure(request, url, error, request.timeout_s) from error

@@ -14,7 +14,7 @@ from nodestate.client.transport import PAUSE_S_MIN, Part, Transport
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.wire.events import EventsStreamed, GapShown
 
-SILENCE_S_MAX: Final = 75.0
+SILENCE_S_MAX: Final = 35.0
 """Servers send a heartbeat every 25 seconds; older ones and Nomad every 30."""
 LINE_BYTES_MAX: Final = 256 << 20
 _STREAM: Final = path_of("event", "stream")
@@ -145,6 +145,7 @@ class _Cursor:
             parameters={**self._parameters, "index": str(self.next_index)},
             repeat=Repeat.HARMLESS,
             timeout_s=SILENCE_S_MAX,
+            wait_s=SILENCE_S_MAX,  # one silent attempt must not use up the retries
         )
         stream = await self._calls.stream(request, self._calls.lookout.waiting_at)
         async with stream as response:

@@ -6,13 +6,14 @@ Shorter queries would show the difference, but each returns the whole answer, wh
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 from weakref import WeakSet
 
 from nodestate.client.connections import Connections
 from nodestate.client.messages import differ
+from nodestate.client.servers import ServerList
 from nodestate.clock import Clock
 
 PROBE_EVERY_S: Final = 1.0
@@ -29,24 +30,21 @@ class Lookout:
     """Interrupts the reads at a server that is silent or has no leader, if another is healthy.
 
     If no server is healthy, the reads keep waiting: a blocking query that has begun survives
-    a loss of the majority, but a new one would fail. The probing tasks are added to `tasks`,
-    and `turn_to` is called with the server that the client should switch to.
+    a loss of the majority, but a new one would fail. The probing tasks are added to `tasks`.
     """
 
     def __init__(
         self,
         connections: Connections,
-        addresses: Sequence[str],
+        servers: ServerList,
         clock: Clock,
         *,
         tasks: WeakSet[asyncio.Task[object]],
-        turn_to: Callable[[str], None],
     ) -> None:
         self._connections = connections
-        self._addresses = addresses
+        self._servers = servers
         self._clock = clock
         self._client_tasks = tasks
-        self._turn_to = turn_to
         self._waits: defaultdict[str, set[asyncio.Timeout]] = defaultdict(set)
         self._tasks: dict[str, asyncio.Task[None]] = {}
 
@@ -58,7 +56,7 @@ class Lookout:
         `ServerLeftError` is raised.
         """
         task = self._tasks.get(address)
-        if len(self._addresses) > 1 and (task is None or task.done()):
+        if len(self._servers.all) > 1 and (task is None or task.done()):
             self._tasks[address] = asyncio.create_task(self._keep_probing(address))
             self._client_tasks.add(self._tasks[address])
         # A timeout without a deadline: `_keep_probing` sets one to interrupt the block.
@@ -100,7 +98,8 @@ class Lookout:
         Return that server's address, or `None` if there is none. While a server of the
         cluster answers with a 5xx status, as during an election, probe a few times more.
         """
-        servers = dict.fromkeys((address, *self._addresses))
+        await self._servers.refresh()
+        servers = dict.fromkeys((address, *self._servers.all))
         for _ in range(SEARCH_ROUNDS_MAX):
             replies = await asyncio.gather(*map(self._connections.probe, servers))
             statuses = {
@@ -110,7 +109,7 @@ class Lookout:
             }
             healthy = [server for server, status in statuses.items() if status == 200]
             if healthy:
-                self._turn_to(healthy[0])
+                self._servers.turn_to(healthy[0])
                 return healthy[0]
             if all(status < 500 for status in statuses.values()):
                 break

@@ -10,6 +10,7 @@ import aiohttp
 import msgspec
 
 from nodestate.client.following import FollowedNodes
+from nodestate.client.long_waits import ask_until_changed
 from nodestate.client.messages import Repeat, Reply, Request, path_of
 from nodestate.client.reads import NOW, ListOptions, Query, Reading, Watch, written_out
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
@@ -661,13 +662,17 @@ class Agents(Part):
         self, token: str, path: str, parameters: Mapping[str, str], query: Query = NOW
     ) -> Reply:
         """Read `path` with a task's token instead of the client's; a 404 raises no error."""
-        return await self._calls.ask(
-            path,
-            {**query.parameters(), **parameters},
-            headers=_blocking_headers(token),
-            answers=frozenset({200, 404}),
-            wait_s=query.longest_wait_s(),
-        )
+
+        async def ask(query: Query) -> Reply:
+            return await self._calls.ask(
+                path,
+                {**query.parameters(), **parameters},
+                headers=_blocking_headers(token),
+                answers=frozenset({200, 404}),
+                wait_s=query.longest_wait_s(),
+            )
+
+        return await ask_until_changed(ask, self._calls.clock, query)
 
     async def connect(
         self, node_id: str, secret_id: str

@@ -14,6 +14,8 @@ from nodestate.client.messages import differ
 from nodestate.client.times import Time, in_seconds, time_text
 from nodestate.wire.waits import WATCH_WAIT_S
 
+BLOCKING_WAIT_S_DEFAULT: Final = 300.0
+"""How long a blocking query that names no wait lasts, over all its requests."""
 _JITTER_PART: Final = 16  # a server adds up to a sixteenth to a wait
 
 T = TypeVar("T")
@@ -45,9 +47,9 @@ class ListOptions(TypedDict, total=False):
 class Query(msgspec.Struct, frozen=True, kw_only=True):
     """Blocking and consistency options of a read.
 
-    With `index`, the server waits up to `wait_s` seconds for a higher index, or else 25,
-    which proxies allow. A `consistent` read sees every acknowledged write, and a `stale` read
-    is answered even without a leader.
+    With `index`, the read waits up to `wait_s` seconds for a higher index, or else five
+    minutes, in requests of 25 seconds that proxies allow. A `consistent` read sees every
+    acknowledged write, and a `stale` read is answered even without a leader.
     With `at` (a time; as text, RFC 3339) or `at_index`, nodes, jobs and allocations are read
     as they were then. `cluster_id` names the cluster that `index` came from: a server of
     another cluster answers at once.
@@ -63,7 +65,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
 
     def parameters(self) -> dict[str, str]:
         """Return the URL's query parameters."""
-        wait_s = self._asked_wait_s()
+        wait_s = in_seconds(self.wait_s)
         return written_out(
             index=max(self.index, 0),
             wait=f"{ceil(wait_s * 1000)}ms" if wait_s > 0 else "",
@@ -81,14 +83,8 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
         """Return how long the server may block, including its jitter."""
         if self.index <= 0:
             return 0.0
-        wait_s = self._asked_wait_s()
+        wait_s = in_seconds(self.wait_s) or BLOCKING_WAIT_S_DEFAULT
         return wait_s + wait_s / _JITTER_PART
-
-    def _asked_wait_s(self) -> float:
-        wait_s = in_seconds(self.wait_s)
-        if self.index > 0 and wait_s <= 0:
-            return WATCH_WAIT_S
-        return wait_s
 
 
 NOW: Final = Query()

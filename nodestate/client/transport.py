@@ -5,6 +5,7 @@ The pure function `judge` decides whether to try again, and `Transport` acts on 
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from enum import Enum, auto
@@ -17,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.client.connections import Connections, Stream, log_warning
+from nodestate.client.long_waits import ask_through_outage, ask_until_changed
 from nodestate.client.lookout import Lookout, ServerLeftError
 from nodestate.client.messages import (
     OK,
@@ -27,7 +29,8 @@ from nodestate.client.messages import (
     Request,
     differ,
 )
-from nodestate.client.reads import NOW, Query, Read, Reading, written_out
+from nodestate.client.reads import NOW, Ask, Query, Read, Reading, written_out
+from nodestate.client.servers import LookUp, ServerList, as_given, one_server
 from nodestate.client.times import in_seconds
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
@@ -112,6 +115,18 @@ def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -
     return Fate.NOT_DONE if in_doubt else Fate.ANSWERED
 
 
+def _says_less(failure: NodestateError, earlier: NodestateError, server: str) -> bool:
+    """Say whether an unreachable IP address would hide an answer from the same name.
+
+    A name often has IPv6 addresses at which nothing listens.
+    """
+    return (
+        isinstance(failure, UnreachableError)
+        and isinstance(earlier, ResponseError)
+        and server.startswith(f"{earlier.address}#")
+    )
+
+
 class Transport:
     """Sends requests to the server that last answered, failing over to the next.
 
@@ -129,39 +144,50 @@ class Transport:
         ids: IdSource,
         past: Query = NOW,
         on_attempt: OnAttempt | None = None,
+        look_up: LookUp = one_server,
     ) -> None:
         self.connections = connections
         self._past = past
         self._on_attempt = on_attempt or (lambda _address, _error: None)
-        self.addresses = tuple(addresses)
+        self._given_count = len(addresses)
         self._retries = retries
         self.clock = clock
         self._ids = ids
-        self._turn = 0
         self.tasks: WeakSet[asyncio.Task[object]] = WeakSet()
         """Background tasks, which `close` cancels."""
-        self.lookout = Lookout(
-            connections, self.addresses, clock, tasks=self.tasks, turn_to=self.turn_to
+        self._servers = ServerList(
+            connections, addresses, clock, tasks=self.tasks, look_up=look_up
         )
+        self.look_up = look_up
+        self.turn_to = self._servers.turn_to
+        self.move_on = self._servers.move_on
+        self.lookout = Lookout(connections, self._servers, clock, tasks=self.tasks)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """Return all servers that are known by now."""
+        return self._servers.all
 
     @property
     def address(self) -> str:
         """Return the server that gets the next request."""
-        return self.addresses[self._turn % len(self.addresses)]
+        return self._servers.current
 
-    def move_on(self, from_address: str) -> None:
-        """Switch to the next server, unless a concurrent request already has."""
-        if from_address == self.address:
-            self._turn += 1
+    def only_to(self, server: str) -> "Transport":
+        """Return a transport for one server, on the same connections; it needs no closing."""
+        return Transport(
+            self.connections,
+            [server],
+            self._retries,
+            clock=self.clock,
+            ids=self._ids,
+            on_attempt=self._on_attempt,
+        )
 
     async def close(self) -> None:
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
-
-    def turn_to(self, address: str) -> None:
-        """Send the next requests to this server."""
-        self._turn = self.addresses.index(address)
 
     async def turn_back(self, reply: Reply, cluster_id: str, left: str = "") -> bool:
         """If the reply is from another cluster, switch to a healthy server of `cluster_id`.
@@ -197,6 +223,7 @@ class Transport:
         that its own is silent or has no leader.
         """
         if request.repeat is Repeat.HARMLESS and request.method in {"GET", "HEAD"}:
+            await self._servers.refresh()  # to know the number of servers
             for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
                 with contextlib.suppress(ServerLeftError):
                     return await self._send(request, self.lookout.waiting_at)
@@ -217,7 +244,7 @@ class Transport:
             headers = {**request.headers, "Idempotency-Key": key}
             request = replace(request, key=key, headers=headers)
         last: NodestateError = UnreachableError("no server was asked")
-        doubt: NodestateError | None = None
+        doubts: list[NodestateError] = []
         async with contextlib.aclosing(self._attempts(request)) as attempts:
             async for address in attempts:
                 result: Reply | NodestateError
@@ -227,21 +254,34 @@ class Transport:
                 except (UnreachableError, OutcomeUnknownError) as error:
                     result = error
                 if isinstance(result, Reply) and result.status in request.answers:
-                    self._on_attempt(address, None)
+                    self._on_attempt(as_given(address), None)
                     return result
-                last = result.error() if isinstance(result, Reply) else result
-                last.address = address
-                self._on_attempt(address, last)
-                fate = judge(request, result, in_doubt=doubt is not None)
+                failure = result.error() if isinstance(result, Reply) else result
+                failure.address = as_given(address)
+                if not _says_less(failure, last, address):
+                    last = failure
+                self._on_attempt(last.address, last)
+                fate = judge(request, result, in_doubt=bool(doubts))
                 if fate is Fate.ANSWERED:
                     raise last
                 if fate is Fate.IN_DOUBT:
-                    doubt = doubt or last
-                    if not request.key:
+                    doubts.append(last)
+                    if not self._may_repeat(request, len(doubts)):
                         break
-        if doubt is None:
+        if not doubts:
             raise last
-        raise OutcomeUnknownError(str(doubt), idempotency_key=request.key) from doubt
+        raise OutcomeUnknownError(
+            str(doubts[0]), idempotency_key=request.key
+        ) from doubts[0]
+
+    def _may_repeat(self, request: Request, sent_count: int) -> bool:
+        """Say whether to send a write again that may have been applied.
+
+        Nomad ignores idempotency keys. So one address and `ONCE` must mean a single write
+        there, however many servers the name has.
+        """
+        is_asked_for = sent_count < self._retries.rounds * self._given_count
+        return bool(request.key) and (is_asked_for or self._servers.are_nodestate)
 
     async def stream(
         self, request: Request, waiting_at: _Waiting = contextlib.nullcontext
@@ -303,8 +343,11 @@ class Transport:
         """
         ends_at_s = self.clock.monotonic_s() + in_seconds(self._retries.deadline_s)
         ends_at_s += request.wait_s
-        attempts_max = self._retries.rounds * len(self.addresses)
-        for attempt in range(1, attempts_max + 1):
+        for attempt in itertools.count(1):
+            await self._servers.refresh()  # may change the number of servers
+            attempts_max = self._retries.rounds * len(self.addresses)
+            if attempt > attempts_max:
+                return
             address = self.address
             yield address
             self.move_on(address)
@@ -365,7 +408,7 @@ class Transport:
                 cluster_id=reply.cluster_id,
             )
 
-        return Reading(ask, query, len(self.addresses), partial(self.outlasting, ask))
+        return self._reading(partial(ask_until_changed, ask, self.clock), query)
 
     def read_later(
         self, prepare: Callable[[], Awaitable[Reading[T]]], query: Query
@@ -381,7 +424,15 @@ class Transport:
             reading = reading or await prepare()
             return await reading.ask(query)
 
-        return Reading(ask, query, len(self.addresses), partial(self.outlasting, ask))
+        return self._reading(ask, query)
+
+    def _reading(self, ask: Ask[T], query: Query) -> Reading[T]:
+        async def watching(query: Query) -> Read[T]:
+            return await self.outlasting(
+                partial(ask_through_outage, ask, self.clock, query)
+            )
+
+        return Reading(ask, query, len(self.addresses), watching)
 
     async def ask(
         self,

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 
 import pytest
@@ -12,7 +12,6 @@ from nodestate.client.connections import Connections
 from nodestate.client.messages import REQUEST_TIMEOUT_S
 from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.simulated.sockets import HOST
-from nodestate.wire.waits import WATCH_WAIT_S
 
 BLIND_S_MAX = 10.0
 KINDS = ("watch", "stream")
@@ -132,8 +131,7 @@ def test_a_watch_lives_through_a_loss_of_the_majority(retries):
             with ExitStack() as faults:
                 for url in urls[1:]:
                     faults.enter_context(cluster.kill(url))
-                # Without retries, only for as long as its query waits.
-                time.sleep(WATCH_WAIT_S - 2 if retries is ONCE else 40)
+                time.sleep(40)
 
             assert blind_s(cluster, loops, time.monotonic()) < 1
 
@@ -145,6 +143,29 @@ def test_a_loop_with_one_address_waits_for_its_frozen_server():
             time.sleep(30)
 
         assert blind_s(cluster, loops, time.monotonic()) < 1
+
+
+def test_loops_behind_a_balancer_leave_a_frozen_server_in_forty_seconds():
+    async def copy(reader, writer):
+        with closing(writer), suppress(ConnectionError):
+            while piece := await reader.read(4096):
+                writer.write(piece)
+
+    async def balance(reader, writer):
+        port = int(healthy_url.rpartition(":")[2])
+        far_reader, far_writer = await asyncio.open_connection(HOST, port)
+        await asyncio.gather(copy(reader, far_writer), copy(far_reader, writer))
+
+    with simulated_cluster() as cluster:
+        leader_url, healthy_url, _ = leader_first(cluster)
+        cluster.client.run(asyncio.start_server(balance, HOST, 2))
+        with looping(f"{HOST}:2", KINDS * 2, retries=ONCE) as loops:
+            blind_s(cluster, loops, 0, "before")
+            with cluster.pause(healthy_url):
+                began_s = time.monotonic()
+                healthy_url = leader_url
+                time.sleep(25)
+                assert blind_s(cluster, loops, began_s) < 40
 
 
 def test_a_large_answer_arrives_although_it_keeps_each_server_from_its_probes():
