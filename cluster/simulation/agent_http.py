@@ -123,9 +123,13 @@ class Uplink:
             addresses=[address],
             agents=Agents(calls),
             nodes=Nodes(calls),
+            _calls=calls,
             stay_with=lambda _: None,
         )
         return HttpLink(client, join_secret)
+
+    def close_idle(self) -> None:
+        """Do nothing: each request here has a connection of its own."""
 
     async def send(self, address: str, request: Request) -> Reply:
         sent_s = self._ports.cluster.loop.time()

@@ -19,9 +19,11 @@ import msgspec
 from nodestate.agents.assignments import Assignment, Listing, Report
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query
+from nodestate.client.client import transport_of
 from nodestate.client.connections import IS_FOR_ANY_CLUSTER
 from nodestate.client.decoding import decode_answer
 from nodestate.client.messages import Reply
+from nodestate.client.nodes import Agents, Nodes
 from nodestate.errors import OtherClusterError, ResponseError, is_temporary
 from nodestate.model.fields import without_empties
 from nodestate.model.node import Condition, NodeStatus
@@ -89,8 +91,31 @@ class HttpLink:
         self._agents = client.agents
         self._nodes = client.nodes
         self._join_secret = join_secret
-        self._is_new_address = False
+        self.is_new_address = False
         self._opening = asyncio.Semaphore(OPENINGS_AT_ONCE_MAX)
+        self._given = self
+        """The link that `split` made this one from, which says what cluster may be joined."""
+        self._parts = {self.address: self}
+
+    async def split(self) -> Sequence["HttpLink"]:
+        """Return a link for each server that the address names now, or did when DNS last worked."""
+        if servers := await transport_of(self._client).look_up(self.address):
+            known = {**self._parts, self.address: self}
+            self._parts = {x: known.get(x) or self._part(x) for x in sorted(servers)}
+        return list(self._parts.values())
+
+    def _part(self, server: str) -> "HttpLink":
+        calls = transport_of(self._client).only_to(server)
+        part = HttpLink(self._client, self._join_secret)
+        part.address = server
+        part._given = self
+        part._agents = Agents(calls)
+        part._nodes = Nodes(calls)
+        return part
+
+    def close_idle(self) -> None:
+        """Make the next calls open new connections."""
+        transport_of(self._client).connections.close_idle()
 
     def stay_with(self, cluster_id: str, *, is_new_address: bool = False) -> None:
         """Take any other cluster for unreachable: an empty one would have all work stopped.
@@ -99,7 +124,7 @@ class HttpLink:
         address that the operator has changed, it may accept the node without either.
         """
         self._client.stay_with(cluster_id)
-        self._is_new_address = is_new_address
+        self.is_new_address = is_new_address
 
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
         given, body = self._join_secret, node.registration(status, now_ns)
@@ -107,7 +132,7 @@ class HttpLink:
         try:
             return await self._agents.register(body, join_secret=secret)
         except OtherClusterError as other:
-            if not (secret or self._is_new_address):
+            if not (secret or self._given.is_new_address):
                 # Without ACLs any cluster takes a registration, but not a heartbeat.
                 try:
                     with _asking_any_cluster(other):
@@ -115,7 +140,7 @@ class HttpLink:
                             node.node_id, node.secret_id, status
                         )
                 except OtherClusterError:
-                    if not await self.may_leave():
+                    if not await self._given.may_leave():
                         raise
             with _asking_any_cluster(other):
                 return await self._agents.register(body, join_secret=secret)
@@ -136,7 +161,7 @@ class HttpLink:
                 with _asking_any_cluster(other):
                     return await beat()
             except OtherClusterError:
-                if not await self.may_leave():
+                if not await self._given.may_leave():
                     raise
             # The agent then registers anew, as after a purge.
             gone = ResponseError(HTTPStatus.NOT_FOUND, f"{other}: {NODE_NOT_FOUND}")

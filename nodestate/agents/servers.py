@@ -8,10 +8,16 @@ import asyncio
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import (
+    AbstractAsyncContextManager,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
+from nodestate.client.servers import LOOK_UP_EVERY_S
 from nodestate.clock import Backoff, Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError, is_temporary
 
@@ -32,11 +38,17 @@ RETURN_EVERY_S: Final = 30.0
 """How often silent servers are probed; with jitter, so their nodes return one by one."""
 ASIDE_S_MAX: Final = 12.0
 """Longest wait away from home, where no socket shows a silence; above a call's time-out."""
+UNSURE_S: Final = 20.0
+"""How long a load balancer may still send new connections to a server that has frozen."""
+UNSURE_WAIT_S_MIN: Final = 3.0
+FIRST_LOOK_UP_S_MAX: Final = 2.0
 
 T = TypeVar("T")
 C = TypeVar("C")
 C_co = TypeVar("C_co", covariant=True)
 """The client or link for one server."""
+Split = Callable[[C], Awaitable[Sequence[C]]]
+"""Returns the servers that a given address stands for: a DNS name may have several."""
 
 
 class View(Generic[C]):
@@ -63,6 +75,10 @@ class View(Generic[C]):
         self.is_doubted = asyncio.Event()
         """Set it to have the home probed, and left unless it answers."""
         self._clients, self._given = clients, list(clients)  # learnt ones come and go
+        self._parts: dict[C, Sequence[C]] = {one: [one] for one in clients}
+        """The servers of each given client."""
+        self._number = number
+        self._anew_s = -math.inf
         self._ranks: defaultdict[C, float] = defaultdict(ids.jitter)
         self._calls: dict[asyncio.Timeout, C] = {}
         self._probe, self._clock, self._ids = probe, clock, ids
@@ -73,8 +89,36 @@ class View(Generic[C]):
 
     def good(self) -> list[C]:
         """Return the servers to call, the best first; all of them if none is good."""
-        turns = sorted(self._clients, key=self._turn)
+        turns = sorted(self._servers(), key=self._turn)
         return [one for one in turns if one not in self.silent] or turns
+
+    def _servers(self) -> list[C]:
+        return [x for one in self._clients for x in self._parts.get(one, [one])]
+
+    async def begin_at_names(self, split: Split[C]) -> None:
+        """Choose the first home among all servers of the given names, unless DNS is slow."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_LOOK_UP_S_MAX):
+                await self._look_up(split)
+        self.home = self._preferred
+
+    async def follow_names(self, split: Split[C]) -> None:
+        """Look up the given names until cancelled, and leave a home that is no server any more."""
+        while True:
+            await self._clock.sleep(LOOK_UP_EVERY_S)
+            await self._look_up(split)
+            servers = self._servers()
+            if self.has_home and self.home not in servers:
+                self.leave(self.home)
+            for lost in self._ranks.keys() - {self.home, *servers}:
+                del self._ranks[lost]
+                self.silent.pop(lost, None)
+
+    async def _look_up(self, split: Split[C]) -> None:
+        found = await asyncio.gather(*map(split, self._parts))
+        self._parts = dict(zip(self._parts, found, strict=True))
+        self._given = [one for parts in found for one in parts]
+        self._preferred = self._given[self._number % len(self._given)]
 
     def _turn(self, one: C) -> tuple[float, bool, bool, float]:
         left_s = self.silent.get(one, -math.inf)
@@ -94,10 +138,29 @@ class View(Generic[C]):
             if called is not home and not limit.expired():
                 limit.reschedule(0)
 
+    def begin_anew(self, client: C) -> None:
+        """Make the calls at the home again, if its socket was given up for silence.
+
+        Behind a load balancer, the address answers although the calls' server is frozen.
+        """
+        if client is not self.home:
+            return
+        self._anew_s = self._clock.monotonic_s()
+        for limit in self._calls:
+            if not limit.expired():
+                limit.reschedule(0)
+
+    def _limit_s(self, client: C) -> float | None:
+        if client is not self.home:
+            return ASIDE_S_MAX
+        # The limit doubles, so a call that is merely slow gets through.
+        since_s = self._clock.monotonic_s() - self._anew_s
+        return max(since_s, UNSURE_WAIT_S_MIN) if since_s < UNSURE_S else None
+
     @asynccontextmanager
     async def calling(self, client: C) -> AsyncIterator[None]:
-        """End the block without an error if its call is to be made again elsewhere."""
-        limit = asyncio.timeout(None if client is self.home else ASIDE_S_MAX)
+        """End the block without an error if its call is to be made again."""
+        limit = asyncio.timeout(self._limit_s(client))
         self._calls[limit] = client
         try:
             async with limit:
@@ -118,7 +181,7 @@ class View(Generic[C]):
                 if home not in self.silent and not await self._answers(home):
                     self.leave(home)
                 if not self.has_home:
-                    await self._search(sorted(self._clients, key=self._turn))
+                    await self._search(sorted(self._servers(), key=self._turn))
                 if self.has_home:
                     self.is_doubted.clear()
                     backoff.reset()
@@ -144,7 +207,7 @@ class View(Generic[C]):
     async def _take_back(self) -> None:
         while True:
             await self._clock.sleep(RETURN_EVERY_S * (0.5 + self._ids.jitter()))
-            for client in [one for one in self._clients if one in self.silent]:
+            for client in [one for one in self._servers() if one in self.silent]:
                 if await self._answers(client):
                     self.silent.pop(client, None)
                     if client in (self._preferred, self.home):

@@ -65,10 +65,14 @@ class _Socket(Connection):
         self._step_count = 0
         self.timer = clock.call_later(PING_EVERY_S + STEP_S, self._count_silent_step)
 
+    @property
+    def is_silent(self) -> bool:
+        return self._step_count > SILENT_STEPS
+
     @override
     def data_received(self, data: bytes) -> None:
         super().data_received(data)
-        if self._step_count > SILENT_STEPS:
+        if self.is_silent:
             # The server was marked as silent, and has now spoken again.
             self._view.silent.pop(self._link, None)
             self._view.back_s = self._clock.monotonic_s()
@@ -106,9 +110,10 @@ class _Socket(Connection):
             self.session.ping()
             self.flush()
         elif self._step_count == SILENT_STEPS + 1:
+            self._link.close_idle()
             self._view.leave(self._link)
             self._agent.note_socket(is_open=False)
-        elif self._step_count > SILENT_STEPS and self._view.has_home:
+        elif self.is_silent and self._view.has_home:
             self.abort()
 
 
@@ -150,6 +155,8 @@ async def keep_socket(
                         await carry(socket, connection)
                 finally:
                     connection.timer.cancel()
+                    if connection.is_silent:
+                        view.begin_anew(link)
                     agent.note_socket(is_open=False)
         except (NodestateError, TimeoutError) as error:
             if is_temporary(error) or isinstance(error, TimeoutError):

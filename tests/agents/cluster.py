@@ -98,6 +98,15 @@ class FakeClient:
         self.connection_count = 100
         self.agents = self
         self.nodes = self
+        self._calls = self
+        self.connections = self
+        self.idle_close_count = 0
+
+    async def look_up(self, address):
+        return [address]
+
+    def close_idle(self):
+        self.idle_close_count += 1
 
     def stay_with(self, cluster_id):
         self.joined_id = cluster_id

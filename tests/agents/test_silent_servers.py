@@ -429,6 +429,47 @@ async def test_a_lost_connection_is_replaced_if_its_server_answers(node):
 
 
 @virtual
+async def test_reads_begin_anew_at_the_same_address_after_a_silence(node):
+    (server,) = start(node, 1)
+    await node.agent.catalog.instances("db")
+    await node.at(5)
+    server.socket.is_lost = True
+    forget_calls([server])
+    await node.at(9.5)
+    assert {"pull", "names"} <= set(server.calls)
+    assert server.idle_close_count == 1
+    # A balancer may choose the frozen server again, but not for long.
+    await node.at(35)
+    assert server.calls.count("pull") == 5
+    await node.at(55)
+    assert server.calls.count("pull") == 5
+
+
+@virtual
+async def test_each_address_of_a_name_is_a_server_and_new_ones_are_found(
+    node, monkeypatch
+):
+    *named, new = (Server(node.cluster, n) for n in (1, 2, 3))
+    links = [HttpLink(one) for one in named]
+
+    async def split(_):
+        return list(links)
+
+    monkeypatch.setattr(HttpLink, "split", split)
+    (name,) = start(node, 1)
+    await node.at(5)
+    other, home = sorted(named, key=lambda one: bool(one.socket))
+    home.runs.clear()
+    await node.at(9.5)
+    assert (bool(other.socket), other.waiting) == (True, ["pull"])
+    links[:] = [HttpLink(new)]
+    await node.at(14)
+
+    assert (bool(new.socket), new.waiting) == (True, ["pull"])
+    assert (other.socket, name.calls) == (None, [])
+
+
+@virtual
 async def test_an_election_is_no_reason_to_move(node):
     home, other = start(node, 2, check_in_s=10)
     await node.at(5)

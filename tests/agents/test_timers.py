@@ -27,6 +27,9 @@ class Flaky:
     def __init__(self, error):
         self.clock, self._error, self._asked_s = FakeClock(), error, []
 
+    def close_idle(self):
+        pass
+
     async def answer(self, *_):
         self._asked_s.append(self.clock.monotonic_s())
         if len(self._asked_s) != 4:

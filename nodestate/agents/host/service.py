@@ -277,6 +277,8 @@ class HostAgent:
             group.create_task(self._clean())
             group.create_task(self._keep_saving())
             group.create_task(self._known.run())
+            await self._view.begin_at_names(HttpLink.split)
+            group.create_task(self._view.follow_names(HttpLink.split))
             group.create_task(self._view.run())
             self._view.is_doubted.set()  # there is no socket yet to show a hung server
             group.create_task(self.catalog.run())
