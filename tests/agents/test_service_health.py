@@ -1,6 +1,8 @@
 """What the agent tells the registry of services and their checks, in simulated time."""
 
 import asyncio
+import math
+from types import SimpleNamespace
 
 import pytest
 from msgspec import UNSET
@@ -237,6 +239,48 @@ async def test_an_instance_has_the_worst_status_of_its_checks(node, site, codes)
     site.start(node, allocation(consul() | {"Checks": [x["Checks"][0] for x in each]}))
     await node.at(5)
     assert site.told == ["pending", "critical"]
+
+
+@pytest.fixture
+def port(site, monkeypatch):
+    """A port that refuses probes until `opens_s`; `asked_s` has their times."""
+    made = SimpleNamespace(opens_s=math.inf, asked_s=[])
+
+    async def probe(_):
+        now_s = site.node.machine.loop.time()
+        made.asked_s.append(now_s)
+        return Finding("success" if now_s >= made.opens_s else "failure", "")
+
+    monkeypatch.setattr(checks, "run_probe", probe)
+    return made
+
+
+@pytest.mark.parametrize("opens_s", [2.1, 13, 43])
+@virtual
+async def test_a_task_that_begins_to_listen_waits_for_no_interval(
+    node, site, port, opens_s
+):
+    port.opens_s = opens_s
+    site.start(node, allocation(consul(Interval=10 * SECOND)))
+
+    await node.at(1.1 * opens_s + 0.5)
+    assert site.told[-1] == "passing"
+    assert len(port.asked_s) < 35
+
+    port.opens_s = math.inf
+    port.asked_s.clear()
+    await node.at(opens_s + 29)
+    assert len(port.asked_s) == 2
+
+
+@virtual
+async def test_tolerated_failures_at_a_start_keep_their_interval(node, site, port):
+    tolerant = {"InitialStatus": "passing", "FailuresBeforeCritical": 3}
+    site.start(node, allocation(consul(Interval=10 * SECOND, **tolerant)))
+
+    await node.at(20)
+
+    assert (site.told[-1], len(port.asked_s)) == ("passing", 2)
 
 
 @virtual

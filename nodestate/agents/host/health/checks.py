@@ -51,6 +51,9 @@ TIMEOUT_S_MAX: Final = 600.0
 FIRST_RUN_S_MAX: Final = 2.0
 STARTING_INTERVAL_S_MAX: Final = 10.0
 """Until the check of a Consul service first passes: its interval may outlast a deployment."""
+LISTENING_PAUSE_S_MIN: Final = 0.1
+LISTENING_PAUSE_SHARE: Final = 0.1
+"""A task that does not listen yet is asked again after this share of its age."""
 RECOVERIES_AT_ONCE_MAX: Final = 3
 RECOVERY_EVERY_S: Final = 10.0
 """How often an instance's status may improve, after `RECOVERIES_AT_ONCE_MAX`."""
@@ -291,7 +294,25 @@ class Checks:
                     name = msgspec.json.encode(check.names.check).decode()
                     self._restart(check.owner, f"{FAILED_CHECK}check {name} unhealthy")
             elif check.is_consuls and not watched.has_passed:
-                pause_s = min(pause_s, STARTING_INTERVAL_S_MAX)
+                pause_s = min(pause_s, self._starting_pause_s(watched))
+
+    def _starting_pause_s(self, watched: _Watched) -> float:
+        """Return the longest pause of a check that has not passed yet.
+
+        An instance gets no requests until its check passes, so a whole interval would lengthen
+        the outage of each move. Probes of a closed port cost the task nothing.
+        """
+        check = watched.check
+        start_s = self._started_s(check.owner)
+        is_unanswered = (
+            isinstance(check.probe, Probe) and not watched.finding.status_code
+        )
+        # Results that count towards a threshold keep their distance.
+        is_failing = watched.status == CRITICAL and watched.streak < 0
+        if start_s is None or not (is_unanswered and is_failing):
+            return STARTING_INTERVAL_S_MAX
+        pause_s = (self._clock.monotonic_s() - start_s) * LISTENING_PAUSE_SHARE
+        return min(max(pause_s, LISTENING_PAUSE_S_MIN), STARTING_INTERVAL_S_MAX)
 
     async def _until_due(self, watched: _Watched, pause_s: float) -> None:
         """Pause; but the check of a Consul service begins anew with each run."""
