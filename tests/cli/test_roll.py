@@ -9,6 +9,8 @@ import sys
 import pytest
 from msgspec.structs import replace
 
+from nodestate.acl.policies import READ_JOB
+from nodestate.api.call import HttpCall
 from nodestate.cli.node.previews import missing_text
 from nodestate.cli.roll.roll_program import process_mark
 from nodestate.cli.roll.rolling import TELL_S
@@ -1008,6 +1010,20 @@ async def test_the_plan_and_the_question_name_data_once_where_it_is_now(fleet, f
 
     assert [line for line in ran.out.splitlines() if "left behind" in line] == [
         f"Data left behind: {db.name} ({db.id[:8]}) has a sticky disk on {db.node_name}."
+    ]
+
+
+@pytest.mark.parametrize("flags", [["-plan"], []])
+async def test_a_token_that_reads_no_job_is_told_that_data_may_stay(
+    fleet, flags, monkeypatch
+):
+    await fleet.run_job("db", 1, EphemeralDisk={"Sticky": True})
+    monkeypatch.setattr(HttpCall, "may", lambda _, right, *__: right != READ_JOB)
+
+    ran = await fleet.roll(*ALL, *flags, typed="n\n")
+
+    assert [line for line in ran.out.splitlines() if "left behind" in line] == [
+        "Data may be left behind by a job that this token may not read."
     ]
 
 

@@ -44,7 +44,7 @@ def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
     if len(prospects) > ROWS_MAX:
         lines.append(f"and {len(prospects) - ROWS_MAX} more; -json shows all")
     verdict = [*lacks(preview)] or ["There is room for all that has to move."]
-    return "\n".join([*lines, "", *gaps(preview), *verdict])
+    return "\n".join([*lines, "", *gaps(preview), *hidden_data(preview), *verdict])
 
 
 def gaps(preview: PreviewShown) -> Iterator[str]:
@@ -73,6 +73,12 @@ def data_left(
         yield f"Data left behind: {whose} has {one.left_behind} on {node}."
     if len(leaving) > ROWS_MAX:
         yield f"and the data of {counted(len(leaving) - ROWS_MAX, 'more allocation')}"
+
+
+def hidden_data(preview: PreviewShown) -> Iterator[str]:
+    """Yield a warning if the server has not told the caller of some job's data."""
+    if any(not one.job_id for one in preview.groups):
+        yield f"Data may be left behind by {HIDDEN_JOB}."
 
 
 def _qualified(name: str, one: ProspectShown | MissingShown | VerdictShown) -> str:

@@ -21,7 +21,13 @@ from nodestate.cli.flags import Flag, boolean, duration, repeated, switch, under
 from nodestate.cli.lookup import confirm, find_node
 from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
-from nodestate.cli.node.previews import PREVIEW_WAIT_S, data_left, gaps, lacks
+from nodestate.cli.node.previews import (
+    PREVIEW_WAIT_S,
+    data_left,
+    gaps,
+    hidden_data,
+    lacks,
+)
 from nodestate.cli.roll.roll_program import (
     PLACEHOLDER,
     arguments_for,
@@ -429,6 +435,7 @@ async def _costs(
     # A preview cannot open the nodes that a resumed roll holds, so its gaps would be wrong.
     lines = [] if survey.held else list(gaps(preview))
     lines += data_left([*known, *preview.allocations], names)
+    lines += hidden_data(preview)
     if not preview.complete:
         lines.append(_DATA_UNKNOWN)
     return lines
