@@ -43,6 +43,8 @@ class LogBuffer(io.RawIOBase):
         self._is_buffering = False
         self._is_writing = False
         self._is_finished = False
+        self._is_within_line = False
+        """Whether the last byte that was written ended no line, as on a disk that ran full."""
 
     @override
     def writable(self) -> bool:
@@ -114,7 +116,8 @@ class LogBuffer(io.RawIOBase):
                 self._is_writing = True
             try:
                 if lost_count:
-                    unwritten = self._send(describe_gap(lost_count))
+                    line_end = b"\n" if self._is_within_line else b""
+                    unwritten = self._send(line_end + describe_gap(lost_count))
                     if not unwritten:
                         lost_count = 0
                 lost_count += self._send(b"".join(taken)).count(b"\n")
@@ -125,10 +128,11 @@ class LogBuffer(io.RawIOBase):
         """Write for as long as it takes; return what an error has left unwritten."""
         while lines:
             try:
-                lines = lines[os.write(self._descriptor, lines) :]
-            except (
-                BlockingIOError
-            ):  # another process has made the shared pipe non-blocking
+                byte_count = os.write(self._descriptor, lines)
+                self._is_within_line = not lines.endswith(b"\n", 0, byte_count)
+                lines = lines[byte_count:]
+            except BlockingIOError:
+                # Another process has made the shared pipe non-blocking.
                 select.select([], [self._descriptor], [])
             except OSError:
                 break

@@ -1,11 +1,13 @@
 """A log that nobody reads holds up neither its writer nor the process's exit."""
 
+import errno
 import json
 import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -98,6 +100,30 @@ def test_lines_that_a_write_error_has_lost_are_counted_too(tmp_path):
         buffer.write(b"late\n")
 
     assert path.read_bytes() == b"dropped 3\nkept\nlate\n"
+
+
+def test_a_line_that_a_full_disk_has_cut_spoils_no_other(monkeypatch):
+    disk = bytearray()
+    size = len(LINES[0]) + 3
+
+    def write(_, text):
+        fitting = text[: size - len(disk)]
+        if not fitting:
+            raise OSError(errno.ENOSPC, "full")
+        disk.extend(fitting)
+        return len(fitting)
+
+    monkeypatch.setattr(log_buffer, "os", SimpleNamespace(write=write))
+    buffer = started(-1)
+    for line in LINES[:3]:
+        buffer.write(line)
+        until(lambda: not buffer._waiting and not buffer._is_writing)
+
+    size = 1000
+    buffer.write(b"kept\n")
+    buffer.finish()
+
+    assert disk == b"line 000\nlin\ndropped 2\nkept\n"
 
 
 CRASH = """
