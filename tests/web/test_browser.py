@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from datetime import UTC, datetime
 from functools import partial
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from playwright.sync_api import expect
@@ -932,6 +933,10 @@ def test_a_paused_scheduler_needs_care_and_says_what_ends_the_pause(server, page
     expect(page.get_by_text("is paused")).to_have_count(0)
 
 
+def frame(text):
+    return msgspec.json.encode({"File": "alloc/logs/{app}.stdout.0", "Data": text})
+
+
 def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, page):
     run, stack = server.client.run, AsyncExitStack()
     server.client.agents.register_batch(make_fleet([0]))
@@ -940,13 +945,20 @@ def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, pag
     agent = run(stack.enter_async_context(connecting))
     try:
         run(agent.call("Node.UpdateStatus", Status="ready"))
-        agent.streams["FileSystem.Logs"] = [{"Payload": b"\x1b[32mup\x1b[0m caf\xc3"}]
+        agent.streams["FileSystem.Logs"] = [
+            {"Payload": frame(b"\x1b[32mup\x1b[0m caf\xc3")}
+        ]
         page.goto(f"{server.url}/ui/jobs/web@default")
 
         click(page, "link", "web.main[0]")
         expect(page.get_by_role("log")).to_have_text("up caf")
         stream = run(agent.open_streams.get())
-        run(stream.send({"Payload": b"\xa9 " + MARKUP.encode()}))
+        # Only frames have heartbeats, without which a proxy cuts a quiet log off.
+        assert not agent.asked[0][1]["PlainText"]
+        frames = b"{}" + frame(b"\xa9 ") + frame(MARKUP.encode())
+        run(stream.send({"Payload": frames[:-9]}))
+        expect(page.get_by_role("log")).to_have_text("up café")
+        run(stream.send({"Payload": frames[-9:]}))
         expect(page.get_by_role("log")).to_have_text(f"up café {MARKUP}")
 
         click(page, "button", "stderr")

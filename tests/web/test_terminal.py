@@ -7,6 +7,7 @@ from base64 import b64encode
 from functools import partial
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from playwright.sync_api import expect
 
@@ -328,8 +329,7 @@ def test_of_many_allocations_fifty_are_followed_and_all_are_read(server, page):
     page.unroute("**/merged-logs/*")
     expect(output(page)).to_have_count(2)
 
-    page.route(
-        "**/agent/monitor*", lambda route: route.fulfill(body="elected\n"), times=1
-    )
+    frames = msgspec.json.encode({"Data": b"elected\n"}) + b"\n{}\n"
+    page.route("**/agent/monitor*", lambda route: route.fulfill(body=frames), times=1)
     visit(page, "/ui/servers")
     expect(output(page).first).to_have_text("elected")

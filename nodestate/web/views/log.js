@@ -1,12 +1,13 @@
 // A log that is followed as it is written: of a task, of several, or of a server.
 import { html, useEffect, useLayoutEffect, useRef } from "../html.js";
 import { sleep, streamText } from "../live/api.js";
-import { withoutCodes } from "../live/logs.js";
+import { toBytes, withoutCodes } from "../live/logs.js";
 import { redrawSoon } from "../live/redraw.js";
 
 export const LINES_MAX = 2000;
 const CHARACTERS_MAX = 100_000;
 const RECONNECT_MS = 3000;
+const FRAME_DATA = /"Data":\s*"([^"]*)"/g;
 
 /** The last lines of one log or several, each `{key, source, text}`. */
 class Tail {
@@ -36,9 +37,24 @@ class Tail {
   }
 }
 
-/** Yield the pieces of a log that is plain text, as `useLog` takes them. */
-export async function* plainPieces(path, query, signal) {
-  for await (const text of streamText(path, query, signal)) yield { text };
+/**
+ * Yield the pieces of one log, as `useLog` takes them. The log is read in JSON frames: plain
+ * text has no heartbeats, so a proxy would cut a quiet log off.
+ */
+export async function* framedPieces(path, query, signal) {
+  const decoder = new TextDecoder();
+  let rest = "";
+  for await (const received of streamText(path, query, signal)) {
+    rest += received;
+    // Agents put nothing between frames. `Data` is base64, so a cut at a brace spares it.
+    const end = rest.lastIndexOf("}") + 1;
+    let text = "";
+    for (const [, data] of rest.slice(0, end).matchAll(FRAME_DATA)) {
+      text += decoder.decode(toBytes(atob(data)), { stream: true });
+    }
+    rest = rest.slice(end);
+    yield { text };
+  }
 }
 
 /**
@@ -78,8 +94,8 @@ async function follow(log, open, repeatsTail, signal) {
 
 export const NOTHING_YET = "Nothing yet. Lines appear as they are written.";
 
-export function Log({ label, path, query }) {
-  const log = useLog((signal) => plainPieces(path, query, signal), path, false);
+export function Log({ label, path }) {
+  const log = useLog((signal) => framedPieces(path, {}, signal), path, false);
   const { lines } = log.tail;
   const note = log.problem || (!lines.length && NOTHING_YET);
   return html`<${LogBox} label=${label} lines=${lines} note=${note} />`;

@@ -17,7 +17,7 @@ import {
 import { redraw, redrawSoon } from "../live/redraw.js";
 import { may } from "../live/session.js";
 import { address, route, setParams } from "../route.js";
-import { LINES_MAX, LogBox, NOTHING_YET, plainPieces, useLog } from "./log.js";
+import { framedPieces, LINES_MAX, LogBox, NOTHING_YET, useLog } from "./log.js";
 import { Choice, Filter, filterText, Select, useTicks } from "./parts.js";
 
 useStyle("logs");
@@ -43,7 +43,7 @@ const chosenLog = (tasks, fallback = tasks[0]) => ({
 export function AllocationLogs({ record, tasks, named }) {
   if (!mayRead(record.Namespace)) return refusal();
   const log = chosenLog(tasks, named || undefined);
-  const query = { ...log, ...FOLLOW, plain: true, offset: TAIL_BYTES };
+  const query = { ...log, ...FOLLOW, offset: TAIL_BYTES };
   return html`
     <${Choices} tasks=${tasks} log=${log} />
     <${Logs}
@@ -51,7 +51,7 @@ export function AllocationLogs({ record, tasks, named }) {
       name="${record.JobID}-${shortId(record.ID)}"
       log=${log}
       allocations=${[toAllocation(record)]}
-      open=${(signal) => plainPieces(`/v1/client/fs/logs/${record.ID}`, query, signal)}
+      open=${(signal) => framedPieces(`/v1/client/fs/logs/${record.ID}`, query, signal)}
     />
   `;
 }

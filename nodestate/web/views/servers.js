@@ -58,12 +58,7 @@ export function ServersView() {
     sample.servers.some((one) => one.answers && !one.agreedIndex);
   const log = html`
     <h2>Log of ${new URL(currentOrigin()).host}, which this page asks</h2>
-    <${Log}
-      key=${currentOrigin()}
-      label="Log of the server"
-      path="/v1/agent/monitor"
-      query=${{ plain: true }}
-    />
+    <${Log} key=${currentOrigin()} label="Log of the server" path="/v1/agent/monitor" />
   `;
   return html`
     <div class="stage alone">
