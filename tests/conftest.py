@@ -24,6 +24,7 @@ LONGEST_FILES = (
     "tests/simulation/test_mutants.py",
     "tests/test_upgrade.py",
     "tests/test_readme.py",
+    "tests/test_proxies.py",
 )
 """Each keeps a worker for several minutes, and would be among the last by its name."""
 WAITING_FOLDERS = (

@@ -1,24 +1,43 @@
-"""The manual's blocks for nginx and HAProxy, each run by the real program."""
+"""Real proxies: the manual's blocks for nginx and HAProxy, and a rest behind nginx's defaults."""
 
+import asyncio
+import json
 import os
 import re
 import socket
 import subprocess
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import aiohttp
 import pytest
 
 from nodestate.client import Client, Query
+from nodestate.config.settings import ServerConfig
 from nodestate.local.processes import take_free_ports, tied_group
+from nodestate.model.node import UNREACHABLE
 from tests import build
+from tests.agents.hosts import agent, kill_all_in, script
 from tests.real_server import running_server
-from tests.waiting import DEADLINE_S, until
+from tests.waiting import DEADLINE_S, read_soon, soon, until
 
 ROOT = Path(__file__).parents[1]
 PAGE = ROOT / "docs/operate/servers.md"
 NGINX_FOLDERS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+REST_S = 150
+"""More than two of nginx's time limits."""
+BARE_NGINX = """
+upstream nodestate { server 10.0.0.1:4646; server 10.0.0.2:4646; server 10.0.0.3:4646; }
+server {
+    listen *:8080;
+    location / { proxy_pass http://nodestate; proxy_set_header Host $http_host; %s }
+}
+"""
+UPGRADE = """
+proxy_http_version 1.1;
+proxy_set_header Upgrade $http_upgrade;
+proxy_set_header Connection $http_connection;
+"""
 
 pytestmark = pytest.mark.slow
 
@@ -29,9 +48,13 @@ def server(tmp_path_factory):
         yield running
 
 
-def block_of(program, server, port):
-    """Return the manual's block, with our one server in the place of its three."""
+def block_in_manual(program):
     (block,) = re.findall(rf"(?ms)^```{program}\n(.*?)^```", PAGE.read_text("utf-8"))
+    return block
+
+
+def with_addresses(block, server, port):
+    """Put our one server in the place of the block's three."""
     block, server_count = re.subn(r"10\.0\.0\.\d:4646", server.address, block)
     block, listener_count = re.subn(r"\*:8080", f"127.0.0.1:{port}", block)
     assert (server_count, listener_count) == (3, 1)
@@ -43,19 +66,21 @@ def as_nginx_conf(block, folder):
     paths = "".join(f"{name}_temp_path {folder}/{name};" for name in NGINX_FOLDERS)
     return (
         f"daemon off; master_process off; pid {folder}/pid; events {{}}\n"
-        f"http {{ access_log off; {paths}\n{block}}}"
+        f"error_log {folder}/errors;\n"
+        "http { log_format short '$status $uri';\n"
+        f"access_log {folder}/requests short; {paths}\n{block}}}"
     )
 
 
 @contextmanager
-def proxy(program, server, folder):
+def proxy(program, block, server, folder):
     """Run the program in front of the server, and yield its URL."""
     packages = ROOT / ".data" / program
     if not packages.exists():
         pytest.skip(f"needs {program}: run .ci/programs")
     (port,) = take_free_ports(1)
     config = folder / "config"
-    text = block_of(program, server, port)
+    text = with_addresses(block, server, port)
     if program == "nginx":
         text = as_nginx_conf(text, folder)
         flags = ["-e", "stderr", "-c", config]
@@ -83,7 +108,8 @@ def proxy(program, server, folder):
 
 @pytest.fixture(params=["nginx", "haproxy"])
 def url(request, server, tmp_path):
-    with proxy(request.param, server, tmp_path) as url:
+    block = block_in_manual(request.param)
+    with proxy(request.param, block, server, tmp_path) as url:
         yield url
 
 
@@ -110,3 +136,95 @@ async def test_events_blocking_reads_and_websockets_pass(url):
             await link.ping(b"through")
             while (await link.receive(DEADLINE_S)).data != b"through":
                 assert not link.closed
+
+
+async def test_agents_and_readers_rest_behind_nginx_with_its_defaults(tmp_path):
+    grace_s = ServerConfig().heartbeat_grace_s
+    with ExitStack() as stack:
+        running = running_server(tmp_path / "server", heartbeat_grace_s=grace_s)
+        server = stack.enter_context(running)
+        urls = {}
+        for name, lines in [("plain", ""), ("sockets", UPGRADE)]:
+            folder = tmp_path / name
+            folder.mkdir()
+            stack.callback(kill_all_in, folder)
+            nginx = proxy("nginx", BARE_NGINX % lines, server, folder)
+            urls[name] = stack.enter_context(nginx)
+            flags = [f"-address={urls[name]}", f"-datacenter={name}"]
+            stack.enter_context(agent(folder / "node", "-only-given-servers", *flags))
+
+        async with (
+            asyncio.timeout(REST_S + 2 * DEADLINE_S),
+            asyncio.TaskGroup() as group,
+        ):
+            for name, url in urls.items():
+                group.create_task(rest_behind(url, name, tmp_path / name))
+
+        # Our readers try again, so only nginx knows of each request that has failed.
+        for name in urls:
+            assert (tmp_path / name / "errors").read_text() == ""
+            requests = (tmp_path / name / "requests").read_text().splitlines()
+            failed = [one for one in requests if one.startswith("5")]
+            assert failed == []
+            is_socket_refused = any(re.match("4.*/connect", one) for one in requests)
+            assert is_socket_refused == (name == "plain")
+
+
+def job_with_template(name):
+    """Return a job for the datacenter `name`, whose task never ends and never writes."""
+    text = (
+        f'{{{{ with nomadVar "nomad/jobs/{name}" }}}}{{{{ .word }}}}{{{{ end }}}}'
+        '{{ range service "absent" }}{{ .Port }}{{ end }}'
+    )
+    template = {"EmbeddedTmpl": text, "DestPath": "local/word", "ChangeMode": "noop"}
+    task = script("exec sleep 3600", Templates=[template])
+    groups = [build.group_body(Tasks=[task])]
+    return build.job_body(name, Datacenters=[name], TaskGroups=groups)
+
+
+async def rest_behind(url, name, folder):
+    """Let a node, a template, a watch and a stream rest; then each has to hear of a change."""
+    variable = f"nomad/jobs/{name}"
+    async with Client(url) as client:
+
+        async def running():
+            found = await client.jobs.allocations(name)
+            return [one for one in found if one.client_status == "running"]
+
+        await client.variables.put(variable, {"word": "before"})
+        await client.jobs.register(job_with_template(name))
+        (before,) = await soon(running)
+        (rendered,) = folder.glob("node/**/local/word")
+        node_id = before.node_id
+        watch = client.variables.read(variable).watch()
+        await anext(watch)
+        index = await client.events.last_index()
+        stream = client.events.stream(f"Node:{node_id}", index=index + 1)
+
+        async def nodes_until_closed():
+            nodes = []
+            async for entry in stream:
+                nodes += [
+                    json.loads(bytes(one.payload["Node"])) for one in entry.events
+                ]
+                if nodes[-1]["SchedulingEligibility"] == "ineligible":
+                    break
+            await stream.close()
+            return nodes
+
+        async with asyncio.TaskGroup() as group:
+            watched = group.create_task(anext(watch))
+            streamed = group.create_task(nodes_until_closed())
+            await asyncio.sleep(REST_S)
+            await client.variables.put(variable, {"word": "after"})
+            await client.nodes.set_eligibility(node_id, "ineligible")
+
+        assert watched.result().items == {"word": "after"}
+        for node in streamed.result():
+            assert node["Status"] == "ready"
+            assert UNREACHABLE not in str(node.get("Conditions"))
+        await soon(lambda: rendered.read_text() == "after")
+        (after,) = await running()
+        assert (after.id, after.task_states) == (before.id, before.task_states)
+        await client.jobs.stop(name)
+        await read_soon(running, lambda found: not found)
