@@ -18,6 +18,7 @@ from cluster.bench import (
     idle_tasks,
     importing,
     liveness,
+    moves,
     names,
     node_watchers,
     nomad,
@@ -66,11 +67,13 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "history": history.measure_history,
     "dispatch": finished_children.measure_dispatch,
     "fleet": fleet.measure_fleet,
+    "moves": moves.measure_moves,
 }
 PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers")
 ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
-DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one != "names")
-"""The parts that need no box, and so no root."""
+BOXED_PARTS: Final = ("names", "moves")
+"""The parts that need Consul, and root for the box."""
+DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one not in BOXED_PARTS)
 COMPARABLE: Final = ("loads", *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
 TEMPLATES: Final = "templates"
 WATCHERS_STEPS: Final = (TEMPLATES, *node_watchers.STEPS)
@@ -104,6 +107,7 @@ parts (their modules in cluster/bench have the method):
   history     the disk that a million changes take, and the time to read them
   dispatch    what one more child costs a real agent that has run thousands
   fleet       5,000 connected agents at rest, in a failover, and reconnecting
+  moves       the gap when an only instance moves; needs root and Consul, only if named
 """
 
 
@@ -119,7 +123,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         nargs="+",
         choices=ALL_PARTS,
         metavar="PART",
-        help="these parts; default: all but names",
+        help="these parts; default: all but names and moves",
     )
 
     meaning = f"of the parts {', '.join(COMPARABLE)}, turn about; by default of loads"
@@ -194,12 +198,13 @@ def run_bench(options: argparse.Namespace) -> int:
     for part in "history", "handovers":
         if part in parts and options.versus:
             raise ClusterError(f"the part {part} can be compared only with a checkout")
-    if "names" in parts and not consul.CONSUL.exists():
-        raise ClusterError(f"the part names {consul.NEEDS_CONSUL}")
+    boxed = [one for one in parts if one in BOXED_PARTS]
+    if boxed and not consul.CONSUL.exists():
+        raise ClusterError(f"the part {boxed[0]} {consul.NEEDS_CONSUL}")
     report, needs_nomad = Report(), options.versus == comparisons.NOMAD
     allow_open_files()
     with interrupted_at_end():
-        if (needs_nomad or "names" in parts) and not nomad.is_in_box():
+        if (needs_nomad or boxed) and not nomad.is_in_box():
             return nomad.run_again_in_box(needs_nomad=needs_nomad)
         try:
             for part in parts:

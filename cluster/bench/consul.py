@@ -22,7 +22,7 @@ WAIT_S_MAX: Final = 120
 
 @dataclass(frozen=True)
 class Consul:
-    """One server of the datacenter `dc1`, on 127.0.0.1."""
+    """One agent of the datacenter `dc1`, on 127.0.0.1."""
 
     url: str
     dns_port: int
@@ -49,7 +49,10 @@ class Consul:
 
 
 @contextmanager
-def running_consul(directory: Path, node_name: str = "node1") -> Iterator[Consul]:
+def running_consul(
+    directory: Path, node_name: str = "node1", server: Consul | None = None
+) -> Iterator[Consul]:
+    """Run a server, or else a client agent that joins `server`."""
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
         raise ClusterError(
             "Consul runs only in a network that has nothing but loopback"
@@ -63,9 +66,15 @@ def running_consul(directory: Path, node_name: str = "node1") -> Iterator[Consul
         "connect": {"enabled": False},
         "ports": {**ports, "serf_wan": -1, "grpc": -1},
     }
+    if server is None:
+        role = ["-dev"]
+    else:
+        peer_port = server.ask("/v1/agent/self")["Member"]["Port"]
+        role = ["-bind=127.0.0.1", f"-join=127.0.0.1:{peer_port}"]
+        role.append(f"-data-dir={directory / 'consul'}")
     path = directory / "consul.json"
     path.write_text(json.dumps(settings))
-    words = [str(CONSUL), "agent", "-dev", f"-config-file={path}"]
+    words = [str(CONSUL), "agent", *role, f"-config-file={path}"]
     with (directory / "consul.log").open("wb") as log:
         process = subprocess.Popen(words, env=ENVIRONMENT, stdout=log, stderr=log)
     try:

@@ -179,7 +179,7 @@ def _job(sizes: Sizes) -> dict[str, object]:
 
 @contextmanager
 def running_agent(
-    cluster: BenchCluster, *flags: str, is_nomad: bool
+    cluster: BenchCluster, *flags: str, is_nomad: bool, consul_url: str = ""
 ) -> Iterator[psutil.Process]:
     """Run Nomad's agent, or that of the servers' checkout with more `flags`.
 
@@ -189,7 +189,8 @@ def running_agent(
         directory, leader = Path(text), cluster.leader.files
         checkout = cluster.leader.environment.get("PYTHONPATH", "")
         if is_nomad:
-            command = nomad.agent_command(directory, cluster.rpc[leader.name])
+            server = cluster.rpc[leader.name]
+            command = nomad.agent_command(directory, server, consul_url)
         else:
             usual = "-raw-exec -network-interface lo -cpu 4000"
             command = [sys.executable, "-m", "nodestate", "node", "agent"]

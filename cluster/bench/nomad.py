@@ -154,7 +154,13 @@ def run_again_in_box(*, needs_nomad: bool) -> int:
         )
 
 
-def agent_command(directory: Path, server: str) -> list[str]:
+def with_consul(configuration: str, address: str) -> str:
+    """Return an `AGENT_CONFIGURATION` that uses the agent of Consul at `address`."""
+    text = configuration.replace('address = "127.0.0.1:1"', f'address = "{address}"')
+    return text.replace(",consul,", ",")  # among the denied fingerprints
+
+
+def agent_command(directory: Path, server: str, consul_url: str = "") -> list[str]:
     """Configure an agent that joins the RPC address `server`, and return its command."""
     assert is_in_box(), "Nomad runs only in the box"
     path = directory / "agent.hcl"
@@ -170,6 +176,8 @@ def agent_command(directory: Path, server: str) -> list[str]:
         client="",
         more="",
     )
+    if consul_url:
+        configuration = with_consul(configuration, consul_url)
     path.write_text(configuration, "utf-8")
     return [str(NOMAD), "agent", f"-config={path}"]
 

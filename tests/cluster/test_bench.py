@@ -25,6 +25,7 @@ from cluster.bench import (
     handovers,
     history,
     idle_tasks,
+    moves,
     nomad,
     operations,
     requests,
@@ -606,6 +607,22 @@ def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_p
     found = {one["name"]: one["value"] for one in figures}
     assert found.keys() >= {"names_a_ratio", "names_srv_ratio", "names_rest_net"}
     assert found["names_woken"] == found["names_watchers"] == 3  # of six nodes
+
+
+@pytest.mark.slow
+def test_the_gap_of_a_move_is_measured(tmp_path):
+    if not consul.CONSUL.exists():
+        pytest.skip(consul.NEEDS_CONSUL)
+    if missing := nomad.missing_for_box(needs_nomad=False):
+        pytest.skip(missing)
+    path = tmp_path / "figures.json"
+    flags = "-m cluster bench --quick --only moves --json"
+
+    subprocess.run([sys.executable, *flags.split(), path], cwd=nomad.ROOT, check=True)
+
+    figures = json.loads(path.read_bytes())["figures"]
+    found = {one["name"]: one["value"] for one in figures}
+    assert found["moves_1s_median_this"] > moves.QUICK.start_s
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from cluster.bench.nomad import (
     NOMAD,
     ROOT,
     missing_for_box,
+    with_consul,
 )
 from nodestate.local.processes import take_free_ports
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
@@ -82,8 +83,7 @@ class Agent:
             denied=denied and f",{denied}",
         )
         if consul:
-            text = text.replace('address = "127.0.0.1:1"', f'address = "{consul}"')
-            text = text.replace(",consul,", ",")  # among the denied fingerprints
+            text = with_consul(text, consul)
         self._path.write_text(text)
         self.start()
 
