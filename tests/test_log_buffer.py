@@ -5,6 +5,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from types import SimpleNamespace
@@ -124,6 +125,30 @@ def test_a_line_that_a_full_disk_has_cut_spoils_no_other(monkeypatch):
     buffer.finish()
 
     assert disk == b"line 000\nlin\ndropped 2\nkept\n"
+
+
+def test_a_line_that_is_larger_than_the_buffer_is_kept(pipe, monkeypatch):
+    monkeypatch.setattr(log_buffer, "BUFFERED_BYTES_MAX", 1)
+    buffer = started(pipe.writer)
+
+    buffer.write(LINES[0])
+
+    assert pipe.lines_after(buffer.finish) == LINES[:1]
+
+
+def test_after_an_exit_has_given_up_no_write_waits(pipe, monkeypatch):
+    monkeypatch.setattr(log_buffer, "EXIT_WAIT_S_MAX", 0)
+    others = set(threading.enumerate())
+    buffer = started(pipe.writer)
+    (thread,) = set(threading.enumerate()) - others
+    buffer.write(b"hangs\n")
+
+    buffer.finish()
+    buffer.write(b"late\n")
+
+    assert b"late\n" not in pipe.lines_after(lambda: thread.join(DEADLINE_S))
+    assert thread.daemon
+    assert not thread.is_alive()
 
 
 CRASH = """

@@ -260,16 +260,18 @@ def port(site, monkeypatch):
 async def test_a_task_that_begins_to_listen_waits_for_no_interval(
     node, site, port, opens_s
 ):
-    port.opens_s = opens_s
+    start_s = 20
+    await node.at(start_s)
+    port.opens_s = start_s + opens_s
     site.start(node, allocation(consul(Interval=10 * SECOND)))
 
-    await node.at(1.1 * opens_s + 0.5)
+    await node.at(start_s + 1.1 * opens_s + 0.5)
     assert site.told[-1] == "passing"
     assert len(port.asked_s) < 35
 
     port.opens_s = math.inf
     port.asked_s.clear()
-    await node.at(opens_s + 29)
+    await node.at(start_s + opens_s + 29)
     assert len(port.asked_s) == 2
 
 

@@ -119,15 +119,26 @@ async def test_a_node_that_is_purged_at_once_returns_as_it_was(
     assert (JOINED_CLOSED in str(node["Events"])) is is_closed
 
 
-async def test_a_purged_node_of_another_agent_returns_as_it_says(api):
+async def test_servers_remember_only_so_many_purged_nodes(api, monkeypatch):
+    monkeypatch.setattr("nodestate.calls.forgotten.FORGOTTEN_MAX", 0)
+    await api.register(Attributes=OF_OURS, SchedulingEligibility="ineligible")
+    await api.put(f"{NODE_PATH}/purge")
+
+    answer = await api.register(Attributes=OF_OURS)
+
+    assert answer.json["SchedulingEligibility"] == "eligible"
+
+
+@pytest.mark.parametrize("attributes", [{"arch": "x86"}, OF_OURS])
+async def test_a_purged_node_of_another_agent_returns_as_it_says(api, attributes):
     await api.register()
     await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
     await api.put(f"{NODE_PATH}/purge")
 
-    answer = await api.register()
+    answer = await api.register(Attributes=attributes)
 
     assert answer.json["SchedulingEligibility"] == "eligible"
-    assert "ReturnsClosed" not in answer.json
+    assert ("ReturnsClosed" in answer.json) == (attributes == OF_OURS)
 
 
 @pytest.mark.parametrize(

@@ -232,6 +232,19 @@ async def test_node_meta_names_its_flag_to_a_token_without_agent_read(start):
     assert "-node-id is required" in ran.err
 
 
+@pytest.mark.parametrize(
+    ("answer", "words"),
+    [
+        (Answer({"stats": {"client": {}}}), "Failed to determine node ID"),
+        (Answer({}, status=400), "Error querying agent info"),
+    ],
+)
+async def test_node_meta_blames_no_token_for_other_errors(scripted, run, answer, words):
+    scripted.on("/v1/agent/self", answer)
+
+    assert words in (await run("node meta read")).err
+
+
 async def test_node_meta_means_the_node_of_nomads_agent(start, scripted, run):
     scripted.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": OTHER_ID}}}))
     scripted.on("/v1/client/metadata", Answer({"Meta": {"rack": "r2"}}))
