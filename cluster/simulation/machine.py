@@ -295,6 +295,7 @@ class MemoryStore:
         self.delay_s_max = 0.0
         self.is_full = False
         self.is_failing = False
+        self.hang = Hang(machine)
         self.refused: set[str] = set()
         self.behind: set[str] = set()
         self._machine = machine
@@ -365,6 +366,7 @@ class MemoryStore:
     async def wait(self) -> None:
         """Take the time of a write, and pass a crash point."""
         await asyncio.sleep(self._machine.rng.random() * self.delay_s_max)
+        await self.hang.wait()
         await self._machine.crash_point()
 
     def check(self, name: str, *, needs_room: bool) -> None:

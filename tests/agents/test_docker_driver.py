@@ -338,7 +338,7 @@ async def test_which_containers_get_the_node_as_name_server(
     named = {"com.docker.network.bridge.name": "br0"}
     engine.networks["lan"] = {"Driver": "bridge", "Options": named}
     engine.networks |= {"users": {"Driver": "bridge"}, "macvlan": {"Driver": "macvlan"}}
-    node.driver.name_server = lambda: "node"
+    node.driver.name_server = lambda: asyncio.sleep(0, "node")
 
     async with node.running(**start):
         made = engine.containers.values()

@@ -266,3 +266,23 @@ async def test_the_same_path_in_another_mount_namespace_is_another_directory(dat
             assert await driver.allocation_ids() == set()
     finally:
         await other.communicate(b"\n")
+
+
+async def test_a_kill_needs_no_supervisor_and_writes_nothing_to_the_disk(
+    data, monkeypatch
+):
+    start = start_of(data, script(WITH_A_CHILD))
+    async with opened(data) as driver, driver.running(start) as run:
+        parent, *tasks = await take_pids(Path(start.launch["directory"], "pids"))
+        (orders,) = data.glob("kept/*/web/orders")
+        os.utime(orders, (0, 0))
+        monkeypatch.setattr(run, "thaw", lambda: None)
+        parent.suspend()  # as deaf as one of 0.5.0 that writes to a frozen disk
+
+        run.kill()
+
+        await until_gone(tasks)
+        parent.resume()
+        assert (await run.wait()).code == -signal.SIGKILL
+        if psutil.LINUX:
+            assert (orders.stat().st_mtime, orders.stat().st_atime) == (0, 0)

@@ -199,6 +199,10 @@ async def test_a_port_that_a_dying_daemon_has_leaked_is_not_tried_again(
     async def refuse(_):
         return refusal
 
+    def has_met_the_silence():
+        records = [one.record for one in node.agent.allocations.values()]
+        return "Waiting for Docker to answer" in str(records)
+
     node.engine.before["start"] = refuse
     async with node.running():
         await joined(node)
@@ -206,7 +210,7 @@ async def test_a_port_that_a_dying_daemon_has_leaked_is_not_tried_again(
             await node.engine.stop()
         node.add("service", container())
         if has_died:
-            await noticed(node)
+            await soon(has_met_the_silence)
             await node.engine.start()
         await node.becomes("failed")
 

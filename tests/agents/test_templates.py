@@ -644,7 +644,7 @@ async def test_a_change_during_the_first_use_of_a_variable_is_not_lost(
             await asyncio.sleep(10)
         return result
 
-    monkeypatch.setattr(asyncio, "to_thread", slow_thread)
+    monkeypatch.setattr(templates._RENDERERS, "run", slow_thread)
     host.client.put(b="one")
     other = block(f"OTHER={OTHER}", DestPath="other", ChangeMode="noop")
     run(host, block(f"WORD={UNLESS_FIRST}", ChangeMode="noop"), other)

@@ -8,6 +8,7 @@
 - `supervisor`, `command_guard`: programs that run one task, and one command beside a task;
 - `directory`: the data directory; `folders`: allocations' directories; `tree`: the way into one;
   `mounts`: the mount table, and secrets in memory;
+- `threads`: where all work on files is done, since the event loop must wait for no disk;
 - `facts`, `metadata`: the node's record, read locally: no other host is asked;
 - `artifacts`, `unpacking`, `templates`: a task's files;
 - `health`: checks of services and of the machine;

@@ -28,9 +28,10 @@ from nodestate.agents.host.lifecycle.steps import (
     Surroundings,
     is_ending,
     next_steps,
+    stop_on_client_after_s,
     to_list,
 )
-from nodestate.agents.host.recorder import Recorder
+from nodestate.agents.host.recorder import SAVE_S_MAX, Recorder
 from nodestate.agents.host.task_runner import Site, TaskRunner, defect
 from nodestate.agents.services import GROUP, is_bridged
 from nodestate.agents.work import NOT_SERVING, Serving, Work
@@ -40,8 +41,10 @@ from nodestate.model.allocation import TaskState, Wait
 from nodestate.model.text import NO_TIME
 from nodestate.wire.agent_proxy import ResourceUsage
 
-SAVE_S_MAX: Final = 5.0
-"""Longest wait of signals and reports for a disk that hangs. Starts wait for good."""
+PUBLISH_S_MAX: Final = SAVE_S_MAX + 1
+"""Longest wait of a step for its record, which may queue behind another save."""
+FENCED_SAVE_S_MAX: Final = 0.5
+"""Longest wait for a save once `stop_on_client_after` has run out: the servers allow for none."""
 
 log = structlog.get_logger()
 
@@ -101,17 +104,28 @@ class HostAllocation(Work):
     def record(self) -> AllocationRecord:
         return self.recorder.record
 
+    @property
+    def waits_only_for_disk(self) -> bool:
+        """Say whether the disk hangs, and each task has ended or was sent SIGKILL."""
+        if self.record.is_sought:
+            return False
+        running = (one.task for one in self._runners.values() if one.run)
+        return self.recorder.is_stalled and all(one.is_killed for one in running)
+
     # The runner
 
     async def run(self, until_its_turn: Callable[[], Awaitable[None]]) -> None:
         """Return when no process is left. Any exception fails this allocation alone."""
         recorder, id_, machine = self.recorder, self.assignment.id, self._site.machine
-        async with recorder.saving():
+        async with recorder.saving(), asyncio.TaskGroup() as beside:
+            has_finished = asyncio.Event()
+            early_end = beside.create_task(self._end_in_a_stall(has_finished))
             try:
                 async with asyncio.TaskGroup() as group, self.checks.running():
                     waiting = group.create_task(self._wait(until_its_turn))
                     await self._take_steps(group)
                     waiting.cancel()
+                    has_finished.set()
             except Exception as error:  # noqa: BLE001  it would end the agent, and all tasks
                 reason = defect(error, id_)
                 for name in self._runners:
@@ -133,11 +147,21 @@ class HostAllocation(Work):
                     log.warning(
                         "allocation not cleared", allocation=id_, error=repr(error)
                     )
-            self._serving = NOT_SERVING
-            self._site.note_own(id_, {})
-            recorder.put(inputs.cleared(self.record))
-            await self._publish()
+            early_end.cancel()
+            await self._publish_end()
             await recorder.until_known()
+
+    async def _end_in_a_stall(self, has_finished: asyncio.Event) -> None:
+        """Do not wait with the end until files are cleared: a drain must free the replacement."""
+        await has_finished.wait()
+        await self.recorder.until(lambda: self.recorder.is_stalled)
+        await self._publish_end()
+
+    async def _publish_end(self) -> None:
+        self._serving = NOT_SERVING
+        self._site.note_own(self.assignment.id, {})
+        self.recorder.put(inputs.cleared(self.record))
+        await self._publish()
 
     async def _wait(self, until_its_turn: Callable[[], Awaitable[None]]) -> None:
         recorder = self.recorder
@@ -223,7 +247,9 @@ class HostAllocation(Work):
         record, version = self.record, self.recorder.version
         if record is self._saved and version == self._saved_version:
             return
-        await self.recorder.until_saved(SAVE_S_MAX, self._serve_meanwhile)
+        await self.recorder.until_saved_or_stalled(
+            self._save_s_max(), self._serve_meanwhile
+        )
         is_healthy = record.health and record.health.healthy and not record.is_over
         if is_healthy and self.has_service_news and record.health != self._health:
             # The allocation that it replaces would stop too early.
@@ -233,6 +259,13 @@ class HostAllocation(Work):
             self._revision += 1
             self._on_change()
         self.confirm(self._reported_revision)
+
+    def _save_s_max(self) -> float:
+        after_s = stop_on_client_after_s(self.record)
+        if not after_s:
+            return PUBLISH_S_MAX
+        left_s = self._site.ttl_end_s() + after_s - self._site.clock.monotonic_s()
+        return min(max(left_s, FENCED_SAVE_S_MAX), PUBLISH_S_MAX)
 
     def _derive_report(self) -> bool:
         """Set what `report` tells, which nothing else does; say whether that has changed."""

@@ -29,6 +29,7 @@ from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import environment_of, interpolate, node_variables
 from nodestate.agents.host.launch import folder_variables
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.threads import WRITERS
 from nodestate.agents.host.tree import IN_MEMORY, SECRETS, SHARED, Access, Tree
 from nodestate.agents.host.unpacking import (
     PIECE_BYTES,
@@ -67,7 +68,7 @@ class _Checksum(NamedTuple):
 
 
 class Artifacts:
-    """The artifacts of a task whose directories are there."""
+    """The artifacts of a task whose directories are there. The constructor blocks."""
 
     def __init__(
         self,
@@ -97,7 +98,8 @@ class Artifacts:
             limit = asyncio.timeout(ARTIFACT_S_MAX)
             try:
                 async with limit:
-                    self._mark(artifact, await self._fetch(artifact))
+                    written = await self._fetch(artifact)
+                    await WRITERS.finish(self._mark, artifact, written)
             except Exception as error:  # noqa: BLE001  another machine's bytes must not end the agent
                 reason = _reason_of(error)
                 if limit.expired():
@@ -134,9 +136,10 @@ class Artifacts:
             parts = destination + parts_of(source.filename)
             await self._fetch_file(source, headers, parts)
             return {parts[:-1]}
-        with TemporaryFile(dir=self._folder.root, prefix=".") as packed:
+        async with WRITERS.exit_stack() as opened:
+            packed = await WRITERS.finish(self._temporary_file, opened)
             await _download(source, headers, packed)
-            packed.seek(0)
+            await WRITERS.finish(packed.seek, 0)
             stop = Event()
             unpacking = _unpackers.submit(
                 unpack,
@@ -155,21 +158,16 @@ class Artifacts:
                 unpacking.cancel()  # if it still waits for a thread
                 await asyncio.gather(ended, return_exceptions=True)
 
+    def _temporary_file(self, opened: ExitStack) -> IO[bytes]:
+        return opened.enter_context(TemporaryFile(dir=self._folder.root, prefix="."))
+
     async def _fetch_file(
         self, source: Source, headers: Mapping[str, str], parts: Parts
     ) -> None:
-        def put_in_place() -> None:
-            writing.close()
-            self._folder.sync([parts[:-1]], Event())
-
-        with ExitStack() as writing:
-            file = writing.enter_context(self._folder.file(parts))
+        async with WRITERS.exit_stack() as opened:
+            file = await WRITERS.finish(opened.enter_context, self._folder.file(parts))
             await _download(source, headers, file)
-            ended = asyncio.get_running_loop().run_in_executor(None, put_in_place)
-            try:
-                await asyncio.shield(ended)
-            finally:
-                await asyncio.gather(ended, return_exceptions=True)
+        await WRITERS.finish(self._folder.sync, [parts[:-1]], Event())
 
     def _destination(self, text: str) -> Parts:
         """As in Nomad, an absolute path that lies elsewhere counts from the task's directory."""
@@ -239,7 +237,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
                 raise ArtifactError(
                     f"it has over {DOWNLOAD_BYTES_MAX} bytes (DOWNLOAD_BYTES_MAX)"
                 )
-            await asyncio.to_thread(write, piece)
+            await WRITERS.finish(write, piece)
     if checksum and summed and summed.digest() != checksum.digest:
         raise ArtifactError(
             f"Checksums did not match: expected {checksum.digest.hex()}, "

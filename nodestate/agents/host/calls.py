@@ -6,7 +6,7 @@ room, so a slow reader costs one frame.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, closing, suppress
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -20,6 +20,7 @@ from nodestate.agents.host.cleaning import Collector
 from nodestate.agents.host.drivers.commands import relay_command
 from nodestate.agents.host.files import LOGS, AllocationFiles, MissingFileError
 from nodestate.agents.host.metadata import Metadata
+from nodestate.agents.host.threads import Threads
 from nodestate.agents.host.usage import measure_host
 from nodestate.clock import Clock
 from nodestate.errors import NOT_OFFERED, RpcError
@@ -38,8 +39,11 @@ POLL_S: Final = 0.25
 """How often a followed file is checked for more."""
 STREAMS_MAX: Final = 128
 """Files, logs and commands that are served at once."""
-READS_AT_ONCE_MAX: Final = 2
-"""Leaves the other threads to the heartbeats, which resolve names on them."""
+DISK_S_MAX: Final = 8.0
+"""Longest wait for the disk, unless a file is followed; shorter than a server's wait."""
+
+# Not `READERS`: a crowd of callers must not hold up the agent's own work.
+_FILE_READERS: Final = Threads("call", 2)
 
 _Frames = AsyncGenerator[Frame, None]
 T = TypeVar("T")
@@ -83,7 +87,6 @@ class Calls:
         self._collector = collector
         self._metadata = metadata
         self._clock = clock
-        self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._stream_count = 0
 
     async def serve(self, stream: Stream) -> None:
@@ -124,10 +127,6 @@ class Calls:
         id_ = self._work(asked).assignment.id
         return AllocationFiles(self._root / id_)
 
-    async def _read(self, function: Callable[..., T], *arguments: object) -> T:
-        async with self._reading:
-            return await asyncio.to_thread(function, *arguments)
-
     # Calls with one reply
 
     async def _answer(
@@ -146,7 +145,9 @@ class Calls:
         match method:
             case "ClientStats.Stats":
                 path = self._root.parent
-                return {"HostStats": await measure_host(path, core_mhz, clock)}
+                return {
+                    "HostStats": await _in_time(measure_host(path, core_mhz, clock))
+                }
             case "Allocations.Stats":
                 tasks = await self._work(asked).measure(core_mhz)
                 return {"Stats": AllocationStats.of(tasks, asked.task, clock.now_ns())}
@@ -170,14 +171,17 @@ class Calls:
             case "NodeMeta.Read":
                 return dict(msgspec.to_builtins(self._metadata.current))
             case "NodeMeta.Apply":
-                applied = await self._metadata.apply(asked.meta or {})
+                applied = await _in_time(
+                    self._metadata.apply(asked.meta or {}),
+                    "; the change is made when it does",
+                )
                 return dict(msgspec.to_builtins(applied))
             case "FileSystem.List":
                 files = self._files(asked)
-                return {"Files": await self._read(files.entries, asked.path)}
+                return {"Files": await _read(asked, files.entries, asked.path)}
             case "FileSystem.Stat":
                 files = self._files(asked)
-                return {"Info": await self._read(files.describe, asked.path)}
+                return {"Info": await _read(asked, files.describe, asked.path)}
             case _:
                 raise RpcError(f"{method} {NOT_OFFERED}")
         return {"Index": 0}
@@ -235,7 +239,7 @@ class Calls:
 
     async def _file(self, asked: _Asked) -> _Frames:
         files, path = self._files(asked), asked.path
-        found = await self._read(files.describe, path)
+        found = await _read(asked, files.describe, path)
         if found.is_dir:
             raise RpcError(f'file "{path}" is a directory', 400)
         offset = _start(asked, found.size)
@@ -244,8 +248,8 @@ class Calls:
         left = min(left, asked.limit) if asked.limit > 0 else left
         while left > 0:
             try:
-                data, size = await self._read(
-                    files.read, path, offset, min(left, FRAME_BYTES_MAX)
+                data, size = await _read(
+                    asked, files.read, path, offset, min(left, FRAME_BYTES_MAX)
                 )
             except MissingFileError:
                 if not asked.follow:
@@ -265,7 +269,7 @@ class Calls:
         """Yield a task's log files as one; what rotation removes meanwhile is skipped."""
         self._work(asked).check_started(asked.task)
         files, stem = self._files(asked), f"{asked.task}.{asked.log_type}"
-        sizes = await self._read(files.log_sizes, stem)
+        sizes = await _read(asked, files.log_sizes, stem)
         if not sizes:
             raise RpcError(
                 f'log entry for task "{asked.task}" and log type "{asked.log_type}" not found',
@@ -280,14 +284,14 @@ class Calls:
         while left > 0:
             path, data = f"{LOGS}/{stem}.{number}", b""
             with suppress(MissingFileError):
-                data, _ = await self._read(
-                    files.read, path, offset, min(left, FRAME_BYTES_MAX)
+                data, _ = await _read(
+                    asked, files.read, path, offset, min(left, FRAME_BYTES_MAX)
                 )
             if data:
                 offset, left = offset + len(data), left - len(data)
                 yield Frame(file=path, data=data, offset=offset)
                 continue
-            sizes = await self._read(files.log_sizes, stem)
+            sizes = await _read(asked, files.log_sizes, stem)
             size = sizes.get(number, offset)
             if size != offset:  # it has grown since the read, or was truncated
                 offset = offset if size > offset else 0
@@ -297,6 +301,19 @@ class Calls:
                 yield Frame()
             else:
                 return
+
+
+async def _read(asked: _Asked, function: Callable[..., T], *arguments: object) -> T:
+    reading = _FILE_READERS.run(function, *arguments)
+    return await (reading if asked.follow else _in_time(reading))
+
+
+async def _in_time(work: Awaitable[T], remark: str = "") -> T:
+    try:
+        async with asyncio.timeout(DISK_S_MAX):
+            return await work
+    except TimeoutError:
+        raise RpcError(f"the node's data directory does not answer{remark}") from None
 
 
 def _start(asked: _Asked, size: int) -> int:

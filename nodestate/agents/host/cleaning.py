@@ -1,7 +1,7 @@
 """Keeps the machine in order: stops what no record claims, and removes finished allocations."""
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final
 
 import structlog
@@ -12,6 +12,7 @@ from nodestate.agents.host.drivers.interface import Driver
 from nodestate.agents.host.lifecycle.record import AllocationRecord
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.record_file import FOLDER
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.errors import RpcError
 
 FINISHED_KEPT_MAX: Final = 50
@@ -105,8 +106,8 @@ class Collector:
         """
         works, machine = self._agent.machines, self._machine
         found = {
-            *machine.folders.ids(),
-            *machine.store.names(FOLDER),
+            *await READERS.run(machine.folders.ids),
+            *await READERS.run(machine.store.names, FOLDER),
             *self._allocations,
         }
         finished = self._finished(found)
@@ -125,11 +126,13 @@ class Collector:
     async def make_room(self, needed_mb: int = 0, *, is_forced: bool = False) -> None:
         folders = self._machine.folders
 
-        def is_due() -> bool:
-            return is_forced or folders.is_short_of_room(needed_mb)
+        async def is_due() -> bool:
+            return is_forced or await READERS.run(folders.is_short_of_room, needed_mb)
 
-        for id_ in self._finished(set(folders.ids())) if is_due() else ():
-            if is_forced or (is_due() and await folders.is_worth_removing(id_)):
+        if not await is_due():
+            return
+        for id_ in self._finished(set(await READERS.run(folders.ids))):
+            if is_forced or (await is_due() and await folders.is_worth_removing(id_)):
                 await self._remove(id_, is_due)
 
     async def remove(self, id_: str) -> None:
@@ -191,18 +194,19 @@ class Collector:
     async def _remove(
         self,
         id_: str,
-        is_due: Callable[[], bool] = lambda: True,
+        is_due: Callable[[], Awaitable[bool]] | None = None,
         *,
         has_record: bool = False,
     ) -> None:
         async with self._one_removal:
-            # A restore may have brought it back, or another removal may have made room.
-            if not (self._is_finished(id_) and is_due()):
-                return
+            if is_due and not await is_due():
+                return  # another removal has made room
+            if not self._is_finished(id_):
+                return  # a restore has brought it back
             work, self._removed_id = self._agent.machines.get(id_), id_
             try:
                 if has_record and (work is None or work.is_settled):
-                    self._machine.store.remove(f"{FOLDER}/{id_}")
+                    await WRITERS.finish(self._machine.store.remove, f"{FOLDER}/{id_}")
                     self._allocations.pop(id_, None)
                 await self._machine.folders.remove(id_)
             except Exception as error:  # noqa: BLE001  the others are still removed

@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from itertools import count
 from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 import structlog
 
@@ -21,6 +22,7 @@ from nodestate.agents.host.directory import make_passable
 from nodestate.agents.host.launch import Payload
 from nodestate.agents.host.mounts import mount_memory, mount_table, unmount
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.tree import (
     IN_MEMORY,
     LOGS,
@@ -54,6 +56,7 @@ class LocalFolders:
         self.root = root
         self._has_told_of_disk = False
         self._small: set[str] = set()
+        self._making = WeakValueDictionary[Path, asyncio.Lock]()
 
     def ids(self) -> list[str]:
         names = (one.name for one in self.root.iterdir())
@@ -73,10 +76,9 @@ class LocalFolders:
             return next(entries) > SMALL_SHARE_MAX * (disk.f_files or math.inf)
 
         if id_ not in self._small:
-            disk, entries = os.statvfs(self.root), count()
-            size = await asyncio.to_thread(
-                bytes_below, self.root / id_, has_many_entries
-            )
+            disk = await READERS.run(os.statvfs, self.root)
+            entries = count()
+            size = await READERS.run(bytes_below, self.root / id_, has_many_entries)
             if (
                 has_many_entries()
                 or size > SMALL_SHARE_MAX * disk.f_blocks * disk.f_frsize
@@ -86,10 +88,12 @@ class LocalFolders:
         return False
 
     async def make(self, launch: Launch, payload: Payload | None) -> None:
-        if launch.get("owns_files"):
-            await asyncio.to_thread(_hand_over_sticky_disk, launch)
-        # Without an await: neither a sibling nor a removal sees half of the work.
-        self.make_at_once(launch, payload)
+        allocation = Path(launch["directory"]).parent
+        # No sibling may see half of the work.
+        async with self._making.setdefault(allocation, asyncio.Lock()):
+            if launch.get("owns_files"):
+                await WRITERS.run(_hand_over_sticky_disk, launch)
+            await WRITERS.finish(self.make_at_once, launch, payload)
 
     def make_at_once(self, launch: Launch, payload: Payload | None) -> None:
         own = Path(launch["directory"])
@@ -134,17 +138,17 @@ class LocalFolders:
 
     async def inherit(self, id_: str, previous_id: str, tasks: Sequence[str]) -> None:
         old, new = Tree(self.root / previous_id), Tree(self.root / id_)
-        make_passable(new.root)
+        await WRITERS.run(make_passable, new.root)
         for folder, name in ((SHARED, "data"), *((one, "local") for one in tasks)):
-            await asyncio.to_thread(_move, old, new, folder, name)
+            await WRITERS.run(_move, old, new, folder, name)
 
     async def close(self, id_: str) -> None:
-        await asyncio.to_thread(unmount_secrets, self.root / id_)
+        await WRITERS.run(unmount_secrets, self.root / id_)
 
     async def remove(self, id_: str) -> None:
         self._small.discard(id_)
         await self.close(id_)
-        await asyncio.to_thread(remove_tree, self.root / id_)
+        await WRITERS.run(remove_tree, self.root / id_)
 
 
 def unmount_secrets(below: Path) -> None:

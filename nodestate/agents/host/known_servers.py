@@ -9,6 +9,7 @@ import msgspec
 import structlog
 
 from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.threads import READERS
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.config.settings import is_loopback
@@ -68,9 +69,8 @@ class KnownServers:
     async def load(self) -> bool:
         """Take up an earlier agent's list, and return whether the node has ever joined."""
         try:
-            kept = msgspec.json.decode(
-                self._machine.store.read(FILE) or b"", type=_Kept
-            )
+            content = await READERS.run(self._machine.store.read, FILE)
+            kept = msgspec.json.decode(content or b"", type=_Kept)
             self._joined_id = kept.joined_id
             self._server_count = kept.server_count or len(kept.cluster.addresses)
             self.left_behind_ids = kept.left_behind_ids

@@ -66,7 +66,7 @@ def plan_launch(
     kill_timeout_s_max: float = math.inf,
     *,
     secrets: Mapping[str, str] = {},
-    has_run: bool = False,
+    last_user: int | None = None,
     is_for_stop: bool = False,
 ) -> Launch:
     """Return how to run a task in its allocation's `directory`, or raise `LaunchError`.
@@ -81,7 +81,7 @@ def plan_launch(
     if kill_signal is None:
         raise LaunchError(f'kill_signal "{task.kill_signal}" is unknown here')
     own, allowed = directory / task.name, task_users(node.get("Attributes"))
-    user = None if is_container else _user(task, allowed, own if has_run else None)
+    user = None if is_container else _user(task, allowed, last_user)
 
     inherited = () if is_container else INHERITED
     environment = {name: os.environ[name] for name in inherited if name in os.environ}
@@ -182,14 +182,14 @@ def _check(assignment: Assignment, task: Task, node: Mapping[str, Any]) -> None:
 
 
 def _user(
-    task: Task, allowed: list[str], used: Path | None
+    task: Task, allowed: list[str], last_user: int | None
 ) -> pwd.struct_passwd | None:
-    """Return whom to run as. A task that has `used` its directory keeps its user."""
+    """Return whom to run as. A task that has run before keeps its user."""
     if not allowed:
         return other_user(task.user)
-    if used is not None:
-        with suppress(OSError, KeyError):
-            return other_user(task.user or pwd.getpwuid(used.lstat().st_uid).pw_name)
+    if last_user is not None:
+        with suppress(KeyError):
+            return other_user(task.user or pwd.getpwuid(last_user).pw_name)
     if task.user and task.user not in allowed:
         raise LaunchError(f'user "{task.user}" needs -allow-user on this node')
     return other_user(task.user or allowed[0])

@@ -1,10 +1,7 @@
 """The real computer as a `Machine`: the one place that puts the real drivers and disk together."""
 
-import asyncio
 import os
 import subprocess
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,6 +15,7 @@ from nodestate.agents.host.facts import Facts, HostSpec, has_address
 from nodestate.agents.host.folders import LocalFolders
 from nodestate.agents.host.launch import LaunchError, other_user
 from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.threads import Threads
 from nodestate.agents.host.tree import SHARED, Access, Tree, hand_over
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError
@@ -26,10 +24,9 @@ from nodestate.portable import allow_open_files, sync_data, sync_directory
 OPEN_FILES: Final = 65_536
 """The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""
 SYSTEMCTL_S_MAX: Final = 10.0
-WRITES_AT_ONCE_MAX: Final = 4
 
-# A slow disk must not take the threads on which heartbeats resolve names.
-_writers: Final = ThreadPoolExecutor(WRITES_AT_ONCE_MAX, "store")
+# Not `WRITERS`: records must not queue behind downloads and removals.
+_SAVERS: Final = Threads("store", 4)
 
 
 def local_machine(spec: HostSpec, directory: DataDirectory, clock: Clock) -> Machine:
@@ -101,7 +98,7 @@ def is_going_down() -> bool:
 
 
 class LocalStore:
-    """The `Store` in a data directory."""
+    """The `Store` in a data directory. A write is finished even if cancelled, for the next agent."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -123,7 +120,7 @@ class LocalStore:
                 sync_directory(self._path)
             replace_file(path, content, is_synced=True)
 
-        await _to_the_end(write)
+        await _SAVERS.finish(write)
 
     async def overwrite(self, name: str, offset: int, content: bytes) -> None:
         def write() -> None:
@@ -133,17 +130,7 @@ class LocalStore:
                 file.flush()
                 sync_data(file.fileno())
 
-        await _to_the_end(write)
+        await _SAVERS.finish(write)
 
     def remove(self, name: str) -> None:
         (self._path / name).unlink(missing_ok=True)
-
-
-async def _to_the_end(write: Callable[[], None]) -> None:
-    """Finish a write even if cancelled: the next agent may be about to read the file."""
-    writing = asyncio.wrap_future(_writers.submit(write))
-    try:
-        await asyncio.shield(writing)
-    except asyncio.CancelledError:
-        await asyncio.gather(writing, return_exceptions=True)
-        raise

@@ -1,4 +1,7 @@
-"""All that the agent asks of its machine. The lab has a machine in memory."""
+"""All that the agent asks of its machine. The lab has a machine in memory.
+
+The methods of `Store` and `Folders` that are not `async` block: call them through `threads`.
+"""
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -24,6 +24,7 @@ from nodestate.agents.host.lifecycle.record import (
     StopStage,
 )
 from nodestate.agents.host.machine import Machine
+from nodestate.agents.host.threads import WRITERS
 from nodestate.model.allocation import TaskState
 from nodestate.model.encoding import encode_json, from_json_value
 from nodestate.model.node import Record
@@ -69,6 +70,8 @@ class _OldRuns(Record, frozen=True, kw_only=True):
 def recorded_ids(machine: Machine) -> list[str]:
     """Return the allocations of which an earlier agent may have left a record."""
     names = {*machine.store.names(FOLDER), *machine.store.names("kept")}
+    with suppress(OSError):
+        names.update(machine.store.names("alloc"))
     return sorted(one for one in names if "." not in one)
 
 
@@ -83,11 +86,11 @@ class RecordFile:
         self._old_names: set[str] = set()
         self._number = 0
         self._half_bytes = 0
+        self._old_states: dict[str, TaskState] | None = None
+        self._old_runs: dict[str, _OldRuns] = {}
 
-    def load(
-        self, now: Now, listed: Assignment | None = None
-    ) -> AllocationRecord | None:
-        """Return what earlier agents knew. Without kept tasks, 0.3.0 saved no assignment."""
+    def load(self, now: Now) -> AllocationRecord | None:
+        """Return what earlier agents knew. Blocks."""
         content = self._read(self._name)
         middle = len(content) // 2
         halves = [
@@ -120,20 +123,28 @@ class RecordFile:
             if states or len(halves) < 2:
                 record = replace(inputs.merged(record, states or {}), is_trusted=False)
             return record
-        assignment = kept.assignment if kept else listed
-        if not (
-            states and assignment and assignment.group and assignment.id == self._id
-        ):
-            return None
-        pool = kept.node_pool if kept else ""
-        record = inputs.received(replace(assignment, task_states=states), pool, now)
-        for name in sorted(runs.keys() & record.tasks.keys()):
-            record = _with_old_runs(record, name, runs[name], now)
+        self._old_states = states
+        self._old_runs = runs
         if kept is None:
-            return record
+            return None
+        old = self.with_old_states(kept.assignment, kept.node_pool, now)
+        if old is None:
+            return None
         if kept.boot_id == self._machine.boot_id:
-            return replace(record, is_trusted=True)
-        return replace(record, is_from_earlier_boot=True)
+            return replace(old, is_trusted=True)
+        return replace(old, is_from_earlier_boot=True)
+
+    def with_old_states(
+        self, assignment: Assignment, node_pool: str, now: Now
+    ) -> AllocationRecord | None:
+        """Return a record from what `load` found. Without kept tasks, 0.3.0 saved no assignment."""
+        if not (self._old_states and assignment.group and assignment.id == self._id):
+            return None
+        known = replace(assignment, task_states=self._old_states)
+        record = inputs.received(known, node_pool, now)
+        for name in sorted(self._old_runs.keys() & record.tasks.keys()):
+            record = _with_old_runs(record, name, self._old_runs[name], now)
+        return record
 
     async def save(self, record: AllocationRecord, now: Now) -> None:
         """Return once the record is synced; raises `OSError`."""
@@ -160,7 +171,7 @@ class RecordFile:
         self._number, self._half_bytes = number, size
         with suppress(OSError):
             while self._old_names:
-                self._store.remove(self._old_names.pop())
+                await WRITERS.finish(self._store.remove, self._old_names.pop())
 
     def _read(self, name: str) -> bytes:
         try:

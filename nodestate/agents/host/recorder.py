@@ -17,6 +17,7 @@ from typing import Final
 
 import structlog
 
+from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.lifecycle.record import (
     AllocationRecord,
     Now,
@@ -27,6 +28,8 @@ from nodestate.clock import Clock
 from nodestate.errors import system_reason
 
 RETRY_S: Final = 1.0
+SAVE_S_MAX: Final = 5.0
+"""After this long a save counts as stalled. Signals and reports go on then; starts wait."""
 
 log = structlog.get_logger()
 
@@ -47,6 +50,8 @@ class Recorder:
         """Set at the next `wake`, and then replaced."""
         self.fault = ""
         """Why the latest save has failed."""
+        self.is_stalled = False
+        """Whether the save under way has taken over `SAVE_S_MAX`."""
         self._file = file
         self._clock = clock
         self._tried_version = self._known_version = -1
@@ -90,17 +95,22 @@ class Recorder:
                 while not is_so():
                     await self.news.wait()
 
-    async def until_saved(
-        self, wait_s_max: float = math.inf, on_wake: Callable[[], None] = lambda: None
-    ) -> None:
+    async def until_saved(self, *, unless: Callable[[], bool]) -> None:
         """Return when the present record is synced, or `fault` says why it is not."""
         version = self.version
+        await self.until(lambda: self._tried_version >= version or unless())
 
-        def is_tried() -> bool:
+    async def until_saved_or_stalled(
+        self, wait_s_max: float, on_wake: Callable[[], None]
+    ) -> None:
+        """Wait for a disk that hangs only once, and not again at each step of a stop."""
+        version = self.version
+
+        def may_go_on() -> bool:
             on_wake()
-            return self._tried_version >= version
+            return self._tried_version >= version or self.is_stalled
 
-        await self.until(is_tried, wait_s_max)
+        await self.until(may_go_on, wait_s_max)
 
     async def until_known(self) -> None:
         """Return when the disk or a server has the present record, or no server will."""
@@ -135,6 +145,7 @@ class Recorder:
     async def save(self) -> None:
         """Try once; others call this only outside `saving`."""
         version = self.version
+        stall = self._clock.call_later(SAVE_S_MAX, self._note_stall)
         try:
             await self._file.save(self.record, self.now())
         except Exception as error:  # noqa: BLE001  stops must go on without the disk
@@ -150,5 +161,16 @@ class Recorder:
         else:
             self.fault = ""
             self._known_version = max(self._known_version, version)
+        finally:
+            stall.cancel()
+        if self.is_stalled:
+            log.info("the disk answers again", allocation=self.record.assignment.id)
+        self.is_stalled = False
         self._tried_version = version
+        self.wake()
+
+    def _note_stall(self) -> None:
+        log.warning("waiting for the disk", allocation=self.record.assignment.id)
+        self.is_stalled = True
+        self.put(inputs.stalled(self.record, self.now()))
         self.wake()

@@ -15,7 +15,7 @@ from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.environment import addresses_of, exclusive_parts
 from nodestate.agents.host.addresses import Addresses
-from nodestate.agents.host.allocation import SAVE_S_MAX, HostAllocation
+from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.cleaning import Collector, Strays
 from nodestate.agents.host.drivers.interface import Driver, Fingerprint
@@ -27,10 +27,11 @@ from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.record_file import RecordFile, recorded_ids
-from nodestate.agents.host.recorder import RETRY_S, Recorder, now_on
+from nodestate.agents.host.recorder import RETRY_S, SAVE_S_MAX, Recorder, now_on
 from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import Site
 from nodestate.agents.host.templates.rendering import Renderer
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.agents.servers import Servers, View
@@ -60,6 +61,8 @@ SILENT_DRIVER_S_MAX: Final = 20.0
 """How long an agent that starts or ends waits for a driver; then its tasks stay as they are."""
 TWIN_S_MAX: Final = 60.0
 """How long the leader may take to notice a second agent of the node."""
+_NO_FILE: Final = "no-such-file"
+"""To remove it changes nothing, but waits for a frozen disk as any write does."""
 _OTHER_CLUSTER: Final = (
     "tasks keep running until the node's cluster is back or restored; to join this one "
     "and lose them, stop the agent, remove servers.json from its data directory, start it"
@@ -93,6 +96,8 @@ class HostAgent:
         self._group = asyncio.TaskGroup()
         self._running: dict[str, asyncio.Task[None]] = {}
         self._left: dict[str, Recorder] = {}
+        self._without_record: dict[str, RecordFile] = {}
+        """Files that were read at the start, and may have the task states of 0.3.0."""
         self._is_ending = False
         self._is_changing_cluster = False
         self._has_resumed = asyncio.Event()
@@ -145,6 +150,7 @@ class HostAgent:
         Servers are waited for. If they refuse a node that they have not removed, that is raised.
         """
         keeps_tasks = self._machine.keeps_tasks
+        has_told_end = False
         try:
             async with self._group:
                 serving = self._group.create_task(self._serve())
@@ -168,6 +174,8 @@ class HostAgent:
                 elif is_node and not keeps_tasks:
                     closing = self._group.create_task(self._hold.place())
                     serving.add_done_callback(lambda _: closing.cancel())
+                if keeps_tasks:
+                    await self._until_disk_answers()
                 self._is_ending = True
                 if is_going_down:
                     # Not before the drain: a server may yet claim them, and their exit codes.
@@ -180,16 +188,28 @@ class HostAgent:
                     await self._interrupt_all()
                 await self._until_ended([*self._running.values()])
                 serving.cancel()
+                if self._is_disk_stalled():  # the group ends only when the disk is back
+                    has_told_end = True
+                    await self._tell_end(keeps_tasks=keeps_tasks)
         except* NodestateError as refusal:
             first: BaseException = refusal
             while isinstance(first, BaseExceptionGroup):
                 first = first.exceptions[0]
             raise first from None
-        await self._tell_end(keeps_tasks=keeps_tasks)
+        if not has_told_end:
+            await self._tell_end(keeps_tasks=keeps_tasks)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._save_refused(), SAVE_S_MAX)
         if not (self._agent.is_removed or self._agent.is_suspected_twin):
             self._hold.log_waiting(one.record for one in self.allocations.values())
+
+    async def _until_disk_answers(self) -> None:
+        """Stay the node's agent for as long as no other could start, and keep its tasks up."""
+        say = partial(log.warning, "the agent ends when its disk answers")
+        saying = self._clock.call_later(SAVE_S_MAX, say)
+        with suppress(OSError):
+            await WRITERS.run(self._machine.store.remove, _NO_FILE)
+        saying.cancel()
 
     async def _interrupt_all(self) -> None:
         """Begin to stop all work; last the system jobs, which may serve the rest."""
@@ -208,16 +228,33 @@ class HostAgent:
     async def _until_ended(
         self, tasks: Sequence[asyncio.Task[None]], wait_s_max: float = math.inf
     ) -> None:
-        """Wait for the tasks of allocations, and cancel those that need a silent driver."""
-        until_s = self._clock.monotonic_s() + wait_s_max
-        while not all(x.done() for x in tasks) and self._clock.monotonic_s() < until_s:
-            await asyncio.wait(tasks, timeout=min(wait_s_max, SILENT_DRIVER_S_MAX))
-            silent = {name for name, one in self._fingerprints().items() if one.fault}
-            silent |= {name for name, one in self._is_open.items() if not one.is_set()}
-            for id_, task in self._running.items():
-                used = {x.driver for x in self.allocations[id_].record.specs}
-                if used & silent and task.cancel():
-                    log.warning("tasks left to a silent driver", allocation=id_)
+        """Wait for the tasks of allocations, and cancel those that need a silent driver.
+
+        An allocation that only waits for the disk must not keep the node up without its work.
+        """
+        began_s = self._clock.monotonic_s()
+        look_s = began_s + SILENT_DRIVER_S_MAX
+        while self._clock.monotonic_s() < began_s + wait_s_max:
+            stalled = {
+                task
+                for id_, task in self._running.items()
+                if self.allocations[id_].waits_only_for_disk
+            }
+            awaited = [one for one in tasks if not (one.done() or one in stalled)]
+            if not awaited:
+                return
+            await asyncio.wait(awaited, timeout=min(wait_s_max, RETRY_S))
+            if self._clock.monotonic_s() >= look_s:
+                look_s += SILENT_DRIVER_S_MAX
+                self._leave_to_silent_drivers()
+
+    def _leave_to_silent_drivers(self) -> None:
+        silent = {name for name, one in self._fingerprints().items() if one.fault}
+        silent |= {name for name, one in self._is_open.items() if not one.is_set()}
+        for id_, task in self._running.items():
+            used = {x.driver for x in self.allocations[id_].record.specs}
+            if used & silent and task.cancel():
+                log.warning("tasks left to a silent driver", allocation=id_)
 
     async def _tell_end(self, *, keeps_tasks: bool) -> None:
         agent = self._agent
@@ -266,12 +303,7 @@ class HostAgent:
         async with asyncio.TaskGroup() as group:
             opening = [group.create_task(self._open(x, group)) for x in self._is_open]
             await asyncio.wait(opening, timeout=DRIVERS_S_MAX)
-            self._agent.identity = self._identity()
-            self._resume()
-            self._has_resumed.set()
-            with suppress(OSError):  # agents of 0.3.0 kept no list of servers
-                has_joined |= bool(self.allocations or self._machine.folders.ids())
-            self._agent.identity = self._identity()  # with the disk that records book
+            has_joined |= self._take_stock()
             group.create_task(self._give_head_start())
             group.create_task(self._watch_fingerprints())
             group.create_task(self._clean())
@@ -290,6 +322,19 @@ class HostAgent:
             group.create_task(self._agent.run())
             group.create_task(self._keep_up())
             group.create_task(self._conditions.run())
+
+    def _take_stock(self) -> bool:
+        """Take up what earlier agents have left, and say whether there was any work.
+
+        This blocks: without its records, the agent has no task to look after and must not join.
+        """
+        self._agent.identity = self._identity()
+        self._resume()
+        self._has_resumed.set()
+        self._agent.identity = self._identity()  # with the disk that records book
+        with suppress(OSError):  # agents of 0.3.0 kept no list of servers
+            return bool(self.allocations or self._machine.folders.ids())
+        return False
 
     async def _open(self, name: str, group: asyncio.TaskGroup) -> None:
         driver = self._machine.drivers[name]
@@ -312,7 +357,12 @@ class HostAgent:
             return systemd.STARTING
         lacks = (one.fault or one.warning for one in self._fingerprints().values())
         faults = "".join(f"; {one}" for one in lacks if one)
+        if self._is_disk_stalled():
+            faults += "; the data directory does not answer"
         return f"{systemd.JOINED}: {agent.identity.name} ({agent.node_id}){faults}"
+
+    def _is_disk_stalled(self) -> bool:
+        return any(self.allocations[id_].recorder.is_stalled for id_ in self._running)
 
     def _fingerprints(self) -> dict[str, Fingerprint]:
         drivers = self._machine.drivers.items()
@@ -356,7 +406,7 @@ class HostAgent:
             return False
         ids = set(self.allocations)
         with suppress(OSError):
-            ids.update(self._machine.folders.ids())
+            ids.update(await READERS.run(self._machine.folders.ids))
         self._known.left_behind_ids = frozenset(ids)
         # A cluster that refuses the node is asked again and again. Ending the back-offs each
         # time would send those requests without a pause.
@@ -410,6 +460,8 @@ class HostAgent:
                 self._agent.bound_pool = record.node_pool
                 record = record if record.is_over else inputs.resumed(record)
                 self._left[id_] = Recorder(record, file, self._clock)
+            else:
+                self._without_record[id_] = file
         self._agent.resume([one.record.assignment for one in self._left.values()])
 
     def _is_left_to_twin(self, assignment: Assignment) -> bool:
@@ -453,15 +505,17 @@ class HostAgent:
         return work
 
     def _new_recorder(self, assignment: Assignment, node_pool: str) -> Recorder:
-        file, now = RecordFile(self._machine, assignment.id), now_on(self._clock)
+        file = self._without_record.pop(assignment.id, None)
+        file = file or RecordFile(self._machine, assignment.id)
+        now = now_on(self._clock)
         record = inputs.received(assignment, node_pool, now)
         status, has_runs = assignment.client_status, self._strays.include(assignment.id)
         # The runs of a lost allocation may have ended, which only this machine knows.
         is_untold = status == LOST and has_runs and bool(record.tasks)
         if (status in CLIENT_TERMINAL and not is_untold) or assignment.fault:
             record = replace(record, is_over=True)
-        elif old := file.load(now, assignment):
-            record = inputs.resumed(replace(old, node_pool=node_pool))
+        elif old := file.with_old_states(assignment, node_pool, now):
+            record = inputs.resumed(old)
         elif assignment.task_states or has_runs or not self._strays.are_known:
             record = inputs.resumed(record)
         return Recorder(record, file, self._clock)
@@ -564,7 +618,7 @@ class HostAgent:
             if not self._agent.is_ready:
                 continue
             try:
-                self._agent.identity = await asyncio.to_thread(self._identity)
+                self._agent.identity = await READERS.run(self._identity)
                 node = self._agent.identity.node
                 node["Attributes"] |= addresses.follow(self.allocations.values(), node)
                 is_changed = self._agent.identity != self._registered

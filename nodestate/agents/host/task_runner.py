@@ -37,10 +37,13 @@ from nodestate.agents.host.templates.rendering import (
     Renderer,
     TaskTemplates,
     needs_rendering,
+    read_saved,
 )
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.unpacking import ArtifactError
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
+from nodestate.jobspec.agent_support import task_users
 from nodestate.model.allocation import RUNNING, TaskState
 from nodestate.model.job import POSTSTOP, Task
 from nodestate.model.service import ServiceInstance
@@ -101,6 +104,11 @@ class TaskRunner:
         self._one_run = asyncio.Lock()
         """The next run waits until the driver has removed the one before."""
         self._templates: TaskTemplates | None = None
+        self._directory = (
+            site.machine.folders.root / recorder.record.assignment.id / name
+        )
+        self._owner: int | None = None
+        """The user who has the task's directory, on a node with `-task-user`."""
         self.secrets = TaskSecrets(
             site.machine.folders.root / recorder.record.assignment.id, name
         )
@@ -200,14 +208,14 @@ class TaskRunner:
         try:
             await self._wait_for_addresses()
             await self._prepare()
-            await recorder.until_saved()
+            await recorder.until_saved(unless=self._is_called_off)
+            spec = self._spec()
+            if self._templates and not self._is_called_off():
+                spec = await self._templates.applied_to(spec)
             if not self._is_called_off():
                 if recorder.fault:
                     raise LaunchError(f"the start cannot be recorded: {recorder.fault}")
-                spec = self._spec()
-                start = self._start_of(
-                    self._templates.applied_to(spec) if self._templates else spec
-                )
+                start = self._start_of(spec)
                 async with self._site.machine.drivers[spec.driver].running(
                     start
                 ) as run:
@@ -232,7 +240,8 @@ class TaskRunner:
         """Go on with the run that an earlier agent has left, ended or not."""
         recorder, spec = self._recorder, self._spec()
         if spec.secrets:
-            self.secrets.load()
+            await READERS.run(self.secrets.load)
+        await self._read_owner()
         try:
             start = self._start_of(spec)
         except LaunchError:
@@ -243,7 +252,7 @@ class TaskRunner:
                 if run is not None and run.id not in self.task.ended_run_ids:
                     goes_on = not (run.has_ended or recorder.record.is_interrupted)
                     if needs_rendering(spec) and goes_on:
-                        self._begin_templates()
+                        await self._begin_templates()
                     await self._follow(run, has_ended=run.has_ended)
                     return
                 if run is not None:  # a driver may have given it up for lost
@@ -304,7 +313,8 @@ class TaskRunner:
         is_for_stop = (
             self._recorder.record.is_interrupted and self.task.phase is RunPhase.SOUGHT
         )
-        plan = partial(plan_launch, has_run=has_run, is_for_stop=is_for_stop)
+        last_user = self._owner if has_run else None
+        plan = partial(plan_launch, last_user=last_user, is_for_stop=is_for_stop)
         secrets = {} if is_public else self.secrets.values
         return plan(assignment, spec, node, path, timeout_s_max, secrets=secrets)
 
@@ -334,26 +344,44 @@ class TaskRunner:
 
     async def _prepare(self) -> None:
         """Put in place what a new run needs, unless the start is called off."""
+        if (
+            self._recorder.is_stalled
+        ):  # wait here, where a stop can still call the start off
+            await self._recorder.until_saved(unless=self._is_called_off)
+            if self._is_called_off():
+                return
         assignment, spec = self._recorder.record.assignment, self._spec()
         if spec.secrets:
             await self._read_secrets(spec)
             if self._is_called_off():
                 return
+        await self._read_owner()
         launch, until = self._plan(spec), self._recorder.until
         await self._site.machine.folders.make(launch, plan_payload(assignment, spec))
+        await self._read_owner()
         if spec.secrets:
-            self.secrets.save()
+            await WRITERS.finish(self.secrets.save)
         if spec.artifacts:
-            await self._fetch(Artifacts(assignment, spec, self._site.node, launch))
+            node = self._site.node
+            await self._fetch(
+                await READERS.run(Artifacts, assignment, spec, node, launch)
+            )
         if not needs_rendering(spec) or self._is_called_off():
             return
         if (templates := self._templates) is None:
             # A list of the group's instances has this one from the first rendering on.
             await until(self._is_group_listed, REGISTRY_S_MAX)
-            templates = self._begin_templates()
+            templates = await self._begin_templates()
         elif (spec.restart_policy or assignment.restart_policy).render_templates:
             await templates.write_again()
         await until(lambda: templates.is_ready or self._is_called_off())
+
+    async def _read_owner(self) -> None:
+        if task_users(self._site.node.get("Attributes")):
+            try:
+                self._owner = (await READERS.run(self._directory.lstat)).st_uid
+            except (OSError, ValueError):
+                self._owner = None
 
     async def _read_secrets(self, spec: Task) -> None:
         """Read them afresh. One bad write to a variable must not stop what has run before."""
@@ -362,7 +390,7 @@ class TaskRunner:
             self._site,
             self.secrets,
         )
-        secrets.load()
+        await READERS.run(secrets.load)
         earlier, note = secrets.values, partial(self.note, _SECRETS_EVENT)
         known = environment_of(assignment, spec, site.node, {})
         known |= node_variables(assignment, site.node)
@@ -397,7 +425,8 @@ class TaskRunner:
         if not (self._is_called_off() or working.cancelled()):
             working.result()
 
-    def _begin_templates(self) -> TaskTemplates:
+    async def _begin_templates(self) -> TaskTemplates:
+        saved = await READERS.run(read_saved, self._directory)
         recorder, site = self._recorder, self._site
         control = TaskControl(
             plan=self._plan,
@@ -412,6 +441,11 @@ class TaskRunner:
             has_started=self.task.state.started_at.ns > 0,
         )
         self._templates = TaskTemplates(
-            recorder.record.assignment, self._spec(), site.node, control, site.renderer
+            recorder.record.assignment,
+            self._spec(),
+            site.node,
+            control,
+            site.renderer,
+            saved,
         )
         return self._templates

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import psutil
 
+from nodestate.agents.host.threads import READERS
 from nodestate.clock import Clock
 from nodestate.model.text import NANOSECONDS
 from nodestate.wire.agent_proxy import (
@@ -87,7 +88,7 @@ async def measure_host(data_dir: Path, core_mhz: int, clock: Clock) -> HostStats
                 total_ticks=(user + system) / 100 * core_mhz,
             )
         )
-    disk = await asyncio.to_thread(_disk, data_dir)
+    disk = await READERS.run(_disk, data_dir)
     memory, now_ns = psutil.virtual_memory(), clock.now_ns()
     return HostStats(
         memory=HostMemory(

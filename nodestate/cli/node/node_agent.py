@@ -14,6 +14,7 @@ from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.local import local_machine
 from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.templates.reads import AGENT_CONNECTIONS_MAX
+from nodestate.agents.host.threads import READERS
 from nodestate.agents.links import HttpLink
 from nodestate.cli.flags import Flag, duration, key_values, switch
 from nodestate.cli.node.check_flags import CHECK_FLAGS, read_checks
@@ -159,6 +160,9 @@ async def _node_agent(session: Session) -> None:
             await announce(trusted.result(), directory.node_id, agent.links, opened)
             leave = agent.is_leaving.set  # `node uninstall` asks for it
             asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, leave)
+            sys.dont_write_bytecode = (
+                True  # a late import must not write to a frozen disk
+            )
             await agent.run(told_to_stop)
 
 
@@ -223,7 +227,9 @@ class _Links:
         """Raise `ConfigError` for a bad address, or if a file for TLS cannot be read."""
         if (address, cluster_id) not in self._links:
             try:
-                client = self._session.with_args(address=address).client(cluster_id)
+                session = self._session.with_args(address=address)
+                # The CA may be in the data directory.
+                client = await READERS.run(session.client, cluster_id)
             except CommandError as error:
                 raise ConfigError(str(error)) from error
             client.allow_connections(AGENT_CONNECTIONS_MAX)

@@ -48,13 +48,13 @@ async def announce(
     session: Session, node_id: str, links: Sequence["HttpLink"], opened: AsyncExitStack
 ) -> None:
     """Hand the card out until `opened` ends; `links` may change meanwhile."""
+    folder = os.path.realpath(session.args.data_dir)  # noqa: ASYNC240  once, at the start
     ca_der = b""
     if session.setting("ca_cert", "CACERT") and links[0].address.startswith("https:"):
         ca_der = b"".join(session.tls().get_ca_certs(binary_form=True))
 
     def card() -> bytes:
         address = ",".join(one.address for one in links)
-        folder = os.path.realpath(session.args.data_dir)
         return msgspec.json.encode(_Card(node_id, address, ca_der, folder))
 
     def answer(_: object, writer: asyncio.StreamWriter) -> None:

@@ -13,6 +13,7 @@ import termios
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
+    AsyncExitStack,
     ExitStack,
     asynccontextmanager,
     closing,
@@ -23,6 +24,7 @@ from typing import Final, NotRequired, TypedDict
 import msgspec
 
 from nodestate.agents.host import command_guard
+from nodestate.agents.host.drivers.children import running_child
 from nodestate.agents.host.drivers.interface import Command
 from nodestate.errors import RpcError
 from nodestate.rpc.codec import MessageStream
@@ -168,7 +170,7 @@ class ProcessCommand:
     def __init__(
         self,
         streams: _Streams,
-        orders: asyncio.StreamWriter,
+        orders: asyncio.WriteTransport,
         answers: asyncio.StreamReader,
     ) -> None:
         self._streams = streams
@@ -237,23 +239,17 @@ async def executing(
     cgroup: str | None = None,
 ) -> AsyncIterator[ProcessCommand]:
     """Start a command as a process of the machine; nothing of it outlives the context."""
-    with closing(_Streams()) as streams:
+    async with AsyncExitStack() as opened:
+        streams = opened.enter_context(closing(_Streams()))
         try:
             with ExitStack() as theirs:
                 ends = streams.open(launch["user"], theirs, has_tty=has_tty)
-                guard = await asyncio.create_subprocess_exec(
-                    sys.executable,
-                    "-P",
-                    command_guard.__file__,
-                    stdin=asyncio.subprocess.PIPE,
-                    stdout=asyncio.subprocess.PIPE,
-                    start_new_session=True,
-                    pass_fds=set(ends),
+                program = (sys.executable, "-P", command_guard.__file__)
+                guard = await opened.enter_async_context(
+                    running_child(program, set(ends))
                 )
         except OSError as error:
             raise RpcError(f"cannot run the command: {error}") from None
-        assert guard.stdin is not None
-        assert guard.stdout is not None
         command = command_guard.Command(
             words=list(words),
             environment=launch["environment"],
@@ -265,13 +261,8 @@ async def executing(
             streams=ends,
             cgroup=cgroup,
         )
-        try:
-            guard.stdin.write(json.dumps(command).encode() + b"\n")
-            yield ProcessCommand(streams, guard.stdin, guard.stdout)
-        finally:
-            guard.stdin.close()
-            await guard.stdout.read()  # `wait` may return while the pipe is still open
-            await guard.wait()
+        guard.orders.write(json.dumps(command).encode() + b"\n")
+        yield ProcessCommand(streams, guard.orders, guard.answers)
 
 
 async def _until_ready(

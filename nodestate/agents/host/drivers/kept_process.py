@@ -10,11 +10,13 @@ The record begins with the line `boot ID`, which the agent writes.
 """
 
 import asyncio
+import fcntl
 import json
 import os
 import re
 import signal
 import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
@@ -24,6 +26,7 @@ from typing_extensions import override
 
 from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory, boot_id
+from nodestate.agents.host.drivers.children import reaped
 from nodestate.agents.host.drivers.interface import Exit
 from nodestate.agents.host.drivers.sessions import (
     KEPT_SESSION,
@@ -38,6 +41,7 @@ from nodestate.agents.host.drivers.sessions import (
     marked_environment,
 )
 from nodestate.agents.host.launch import LaunchError
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.tree import remove_tree
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock
@@ -60,15 +64,8 @@ _SUMMED: Final = re.compile(
 async def running(
     directory: DataDirectory, key: TaskKey, launch: supervisor.Launch, confine: Confine
 ) -> AsyncIterator["KeptProcess"]:
-    folder = directory.kept.joinpath(*key)
-    make_folders(directory.kept, folder.parent)
-    folder.mkdir(0o700)  # refuses a second run beside one that was not taken up
-    try:
-        _make_files(folder)
-        process = KeptProcess(directory, key)
-    except OSError:
-        remove_tree(folder)
-        raise
+    await WRITERS.finish(_make_files, directory.kept.joinpath(*key))
+    process = KeptProcess(directory, key)
     async with process.attached():
         await process.start(launch, confine)
         yield process
@@ -87,28 +84,33 @@ class KeptProcess(Supervised):
         self._child: subprocess.Popen[bytes] | None = None
         self._lines: dict[str, str] = {}
         self._is_alive = False
-        supervisors = [one for one in members if one.files]
+        self._has_unread_lines = True
+
+    def _open_files(self, opened: ExitStack) -> None:
+        supervisors = [one for one in self._members if one.files]
         if supervisors:
             newest = max(supervisors, key=lambda one: one.process.create_time())
             # It may have ended since the search.
             with suppress(FileNotFoundError, PermissionError, ProcessLookupError):
-                self._open(*newest.files)
+                opened.push(self._open(*newest.files))
                 self.session = newest.root
         if not self.session:
-            self._open(*_usable_files(self._folder))
+            opened.push(self._open(*_usable_files(self._folder)))
 
-    def _open(self, orders: Path, record: Path, bell: Path) -> None:
+    def _open(self, orders: Path, record: Path, bell: Path) -> ExitStack:
         with ExitStack() as opened:
             self._record = _open(record, os.O_RDWR, opened)
             self._orders = _open(orders, os.O_RDWR, opened)
             self._bell = _open(bell, os.O_RDONLY, opened)
-            self._look()
-            self._opened = opened.pop_all()
+            self._read_bell()
+            self._read_record()
+            return opened.pop_all()
 
     @asynccontextmanager
     async def attached(self) -> AsyncIterator[None]:
         """Afterwards a run that has ended is removed, and one that is alive goes on."""
-        with self._opened:
+        async with WRITERS.exit_stack() as opened:
+            await WRITERS.finish(self._open_files, opened)
             try:
                 yield
             except asyncio.CancelledError:
@@ -124,11 +126,27 @@ class KeptProcess(Supervised):
 
     async def start(self, launch: supervisor.Launch, confine: Confine) -> None:
         """Return once the task runs. A supervisor that gets half a launch starts nothing."""
+        try:
+            await WRITERS.finish(self._start_supervisor, launch)
+            await confine(self.session)
+            await WRITERS.finish(self._send_launch, launch)
+        except OSError:
+            self._close_input()
+            await self.wait()
+            raise
+        except asyncio.CancelledError:
+            self._close_input()
+            raise
+        await self._until(lambda: "started" in self._lines)
+        if "started" not in self._lines:
+            raise LaunchError(self._lines.get("failed", "the task's supervisor ended"))
+
+    def _start_supervisor(self, launch: supervisor.Launch) -> None:
         os.lseek(self._record, len(_first_line()), os.SEEK_SET)
         with ExitStack() as opened:
             ringing = _open(self._folder / "bell", os.O_RDWR, opened)
             given = (self._orders, self._record, ringing)
-            self._child = child = subprocess.Popen(  # noqa: S603, ASYNC220  asyncio would kill it at exit
+            self._child = child = subprocess.Popen(  # noqa: S603  asyncio would kill it at exit
                 [*SUPERVISOR, *map(str, given)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
@@ -139,21 +157,23 @@ class KeptProcess(Supervised):
                 pass_fds=given,
             )
         self.session = child.pid
-        try:
-            await confine(child.pid)
-            await asyncio.to_thread(self._send_launch, child, launch)
-        except OSError:
-            await self.wait()
-            raise
-        await self._until(lambda: "started" in self._lines)
-        if "started" not in self._lines:
-            raise LaunchError(self._lines.get("failed", "the task's supervisor ended"))
+
+    def _send_launch(self, launch: supervisor.Launch) -> None:
+        assert self._child is not None
+        assert self._child.stdin is not None
+        with self._child.stdin as stdin:
+            (self._directory.sessions / str(self.session)).write_bytes(KEPT_SESSION)
+            stdin.write(json.dumps(launch).encode() + b"\n")
+
+    def _close_input(self) -> None:
+        if self._child and self._child.stdin:
+            self._child.stdin.close()
 
     async def can_be_taken_up(self) -> bool:
         """Say whether the task runs, or has come to an end of its own."""
         if self.session and any(one.root != self.session for one in self._members):
             # A double, which an agent of an earlier release has lost sight of.
-            await asyncio.to_thread(kill_task, self._directory, self._key, self.session)
+            await READERS.run(kill_task, self._directory, self._key, self.session)
         with suppress(TimeoutError):  # a damaged record never says so
             async with asyncio.timeout(START_S_MAX):
                 await self._until(
@@ -174,7 +194,7 @@ class KeptProcess(Supervised):
     @override
     def send_signal(self, number: int) -> None:
         with suppress(BlockingIOError):  # the supervisor has thousands of unread orders
-            os.write(self._orders, bytes([number]))
+            _write_order(self._orders, bytes([number]))
 
     async def stop_within(self, wait_s: float) -> None:
         """Have the supervisor stop the task by its kill signal and its kill timeout."""
@@ -182,12 +202,12 @@ class KeptProcess(Supervised):
         self.thaw()
         try:
             async with asyncio.timeout(wait_s):
-                await self.wait()
+                await self._until(lambda: False)
         except TimeoutError:
             self._is_alive = False  # so all that is left gets killed
 
     async def wait(self) -> Exit:
-        await self._until(lambda: False)
+        await self._until(lambda: "exited" in self._lines)
         try:
             code, at_ns = map(int, self._lines["exited"].split()[:2])
         except (KeyError, ValueError):
@@ -200,28 +220,34 @@ class KeptProcess(Supervised):
             self.session or self._number("session"), core_mhz, clock, self.cgroup
         )
 
-    def _send_launch(
-        self, child: subprocess.Popen[bytes], launch: supervisor.Launch
-    ) -> None:
-        assert child.stdin is not None
-        with child.stdin:
-            (self._directory.sessions / str(child.pid)).write_bytes(KEPT_SESSION)
-            child.stdin.write(json.dumps(launch).encode() + b"\n")
-
-    def _look(self) -> None:
-        # The bell first: the record of a supervisor that has ended is final.
+    def _read_bell(self) -> None:
+        """Call this before `_read_record`: the record of a supervisor that has ended is final."""
+        rung = b""
         try:
-            while os.read(self._bell, RECORD_BYTES):
-                pass
+            while piece := os.read(self._bell, RECORD_BYTES):
+                rung += piece
             self._is_alive = False
         except BlockingIOError:
             self._is_alive = True
+        self._lines |= read_lines(rung.strip(b"."))
+        if rung or not self._is_alive:
+            self._has_unread_lines = True
+
+    def _read_record(self) -> None:
         self._lines |= read_lines(os.pread(self._record, RECORD_BYTES, 0))
+        self._has_unread_lines = False
+
+    async def _look(self) -> None:
+        """Go to the disk only for news that the bell lacks, so that an exit is always seen."""
+        self._read_bell()
+        is_all_known = self._lines.keys() >= {"started", "exited"}
+        if self._has_unread_lines and not is_all_known:
+            await READERS.finish(self._read_record)
 
     async def _until(self, is_so: Callable[[], bool]) -> None:
         """Wait for that, or for the end of the supervisor."""
         loop, rung = asyncio.get_running_loop(), asyncio.Event()
-        self._look()
+        await self._look()
         while self._is_alive and not is_so():
             is_ending = "exited" in self._lines or "failed" in self._lines
             wait_s = LOOK_AT_THE_END_S if is_ending else LOOK_EVERY_S
@@ -233,27 +259,32 @@ class KeptProcess(Supervised):
                 loop.remove_reader(self._bell)
                 timer.cancel()
             rung.clear()
-            self._look()
+            await self._look()
         if self._child is not None and not self._is_alive:
-            self._child.wait()  # it has closed its files, so this does not block
+            await reaped(self._child)
 
     async def _remove_if_ended(self) -> None:
+        if self._is_alive and "exited" in self._lines:
+            await self._until(lambda: False)  # the supervisor writes its last lines
         if self._is_alive:
             return
         # The task's processes outlive a supervisor that was killed.
         is_killed = not self._lines.keys() & {"exited", "failed"}
         is_killed &= bool(self.session) or self._is_of_this_boot()
         if is_killed or any(one.root != self.session for one in self._members):
-            await asyncio.to_thread(kill_task, self._directory, self._key)
+            await READERS.run(kill_task, self._directory, self._key)
         if is_killed and self.session:
-            await asyncio.to_thread(kill_session, self.session, None)
+            await READERS.run(kill_session, self.session, None)
         elif is_killed:
             own = self._directory.allocations / self._key[0]
             pipes = self._lines.get("pipes", "").split()
-            await asyncio.to_thread(kill_session, self._number("session"), own, pipes)
+            await READERS.run(kill_session, self._number("session"), own, pipes)
+        await WRITERS.finish(self._remove_files)
+
+    def _remove_files(self) -> None:
         with suppress(OSError):
             (self._directory.sessions / str(self.session)).unlink()
-        if os.path.lexists(self._folder):  # noqa: ASYNC240  quick
+        if os.path.lexists(self._folder):
             remove_tree(self._folder)
 
     def _number(self, kind: str) -> int:
@@ -285,9 +316,28 @@ def _usable_files(folder: Path) -> tuple[Path, Path, Path]:
 
 
 def _make_files(folder: Path) -> None:
-    os.mkfifo(folder / "orders", 0o600)
-    os.mkfifo(folder / "bell", 0o600)
-    (folder / "record").write_bytes(_first_line().ljust(RECORD_BYTES))
+    make_folders(folder.parent.parent, folder.parent)
+    folder.mkdir(0o700)  # refuses a second run beside one that was not taken up
+    try:
+        os.mkfifo(folder / "orders", 0o600)
+        os.mkfifo(folder / "bell", 0o600)
+        (folder / "record").write_bytes(_first_line().ljust(RECORD_BYTES))
+    except OSError:
+        remove_tree(folder)
+        raise
+
+
+def _write_order(fifo: int, order: bytes) -> None:
+    """Prefer `splice`: a `write` sets the FIFO's time, and may wait for the disk's journal."""
+    if sys.platform == "linux":
+        with suppress(OSError), ExitStack() as opened:
+            reading, writing = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+            opened.callback(os.close, reading)
+            opened.callback(os.close, writing)
+            os.write(writing, order)
+            os.splice(reading, fifo, len(order), flags=os.SPLICE_F_NONBLOCK)
+            return
+    os.write(fifo, order)
 
 
 def _first_line() -> bytes:
@@ -297,4 +347,9 @@ def _first_line() -> bytes:
 def _open(path: Path, mode: int, opened: ExitStack) -> int:
     descriptor = os.open(path, mode | os.O_NONBLOCK)
     opened.callback(os.close, descriptor)
+    if (
+        sys.platform == "linux"
+    ):  # or even a read of a FIFO may wait for the disk's journal
+        with suppress(PermissionError):
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_NONBLOCK | os.O_NOATIME)
     return descriptor

@@ -16,6 +16,7 @@ from nodestate.agents.host import supervisor
 from nodestate.agents.host.directory import DataDirectory
 from nodestate.agents.host.drivers import kept_process
 from nodestate.agents.host.drivers.cgroups import Cgroups
+from nodestate.agents.host.drivers.children import running_child
 from nodestate.agents.host.drivers.interface import Exit, Fingerprint, Run, Start
 from nodestate.agents.host.drivers.kept_process import KeptProcess
 from nodestate.agents.host.drivers.sessions import (
@@ -33,6 +34,7 @@ from nodestate.agents.host.drivers.sessions import (
 )
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.templates.files import with_own_command
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.tree import remove_tree
 from nodestate.agents.host.usage import measure_task
 from nodestate.clock import Clock
@@ -66,14 +68,14 @@ class Processes:
     async def open(self) -> None:
         if self._makes_cgroups:
             self._cgroups.open()
-        if not self._directory.lock_tasks():
+        if not await READERS.finish(self._directory.lock_tasks):
             log.info("waiting for the tasks of an earlier agent to stop")
             with suppress(TimeoutError):
                 async with asyncio.timeout(STOP_S_MAX):
-                    while not self._directory.lock_tasks():  # noqa: ASYNC110  a lock wakes no loop
+                    while not await READERS.finish(self._directory.lock_tasks):  # noqa: ASYNC110  a lock wakes no loop
                         await asyncio.sleep(LOCK_POLL_S)
-        await asyncio.to_thread(_kill_leftovers, self._directory)
-        self._found = await asyncio.to_thread(find_tasks, self._directory)
+        await WRITERS.run(_kill_leftovers, self._directory)
+        self._found = await READERS.run(find_tasks, self._directory)
 
     def fingerprint(self) -> Fingerprint | None:
         if not self._is_enabled:
@@ -93,8 +95,8 @@ class Processes:
 
         if not (start.launch.get("work_dir") or "/").startswith("/"):
             raise LaunchError("work_dir must be an absolute path")
-        launch = with_own_command(start.launch).copy()
-        make_folders(self._directory.sessions)
+        launch = await WRITERS.run(with_own_command, start.launch.copy())
+        await WRITERS.run(make_folders, self._directory.sessions)
         running = kept_process.running if self._directory.keeps_tasks else _running_tied
         key, own = (start.assignment.id, start.task.name), Path(launch["directory"])
         try:
@@ -123,8 +125,9 @@ class Processes:
 
     async def allocation_ids(self) -> set[str] | None:
         try:
-            self._found = await asyncio.to_thread(find_tasks, self._directory)
-            return {*self._directory.kept_ids(), *(id_ for id_, _ in self._found)}
+            self._found = await READERS.run(find_tasks, self._directory)
+            kept_ids = await READERS.run(self._directory.kept_ids)
+            return {*kept_ids, *(id_ for id_, _ in self._found)}
         except OSError:
             return None
 
@@ -132,13 +135,14 @@ class Processes:
         path = self._directory.kept / allocation_id
         try:
             names = {name for id_, name in self._found if id_ == allocation_id}
-            for name in sorted(names | {one.name for one in path.glob("[!.]*")}):
+            names |= await READERS.run(lambda: {x.name for x in path.glob("[!.]*")})
+            for name in sorted(names):
                 process = self._kept((allocation_id, name))
                 async with process.attached():
                     await process.stop_within(STOP_S_MAX)
                 own = self._directory.allocations / allocation_id / name
                 await self._cgroups.remove(own)
-            remove_tree(path)
+            await WRITERS.finish(remove_tree, path)
         except OSError as error:
             log.warning("directory not removed", path=str(path), error=str(error))
 
@@ -155,7 +159,7 @@ class TiedProcess(Supervised):
     def __init__(
         self,
         supervisor_pid: int,
-        orders: asyncio.StreamWriter,
+        orders: asyncio.WriteTransport,
         answers: asyncio.StreamReader,
     ) -> None:
         self.id = token_hex(8)
@@ -183,32 +187,26 @@ async def _running_tied(
 
     Raises `LaunchError` or `OSError` if it cannot be started.
     """
-    process = await asyncio.create_subprocess_exec(
-        *SUPERVISOR,
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        env=marked_environment(launch),
-        start_new_session=True,
-        pass_fds=(directory.tasks_lock,),
-    )
-    assert process.stdin is not None
-    assert process.stdout is not None
-    session = directory.sessions / str(process.pid)
-    try:
-        session.write_bytes(b"")
-        await confine(process.pid)
-        process.stdin.write(json.dumps(launch).encode() + b"\n")
-        answer = await process.stdout.readline()
-        if answer != b"\n":
-            raise LaunchError(answer.decode().strip() or "the task's supervisor ended")
-        yield TiedProcess(process.pid, process.stdin, process.stdout)
-    finally:
-        process.stdin.close()
-        if await process.wait() != 0:
-            await asyncio.to_thread(kill_task, directory, key)
-            await asyncio.to_thread(kill_session, process.pid, None)
-        with suppress(OSError):
-            session.unlink()
+    environment = marked_environment(launch)
+    async with running_child(SUPERVISOR, [directory.tasks_lock], environment) as child:
+        pid = child.process.pid
+        session = directory.sessions / str(pid)
+        try:
+            await WRITERS.finish(session.write_bytes, b"")
+            await confine(pid)
+            child.orders.write(json.dumps(launch).encode() + b"\n")
+            answer = await child.answers.readline()
+            if answer != b"\n":
+                raise LaunchError(
+                    answer.decode().strip() or "the task's supervisor ended"
+                )
+            yield TiedProcess(pid, child.orders, child.answers)
+        finally:
+            if await child.end() != 0:
+                await READERS.run(kill_task, directory, key)
+                await READERS.run(kill_session, pid, None)
+            with suppress(OSError):
+                await WRITERS.finish(session.unlink)
 
 
 def _kill_leftovers(directory: DataDirectory) -> None:

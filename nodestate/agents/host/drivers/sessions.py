@@ -6,6 +6,7 @@ environment names the task's directory. So a process can survive a killed superv
 has cleared its environment, and has left the session or the task's directory.
 """
 
+import asyncio
 import os
 import re
 import signal
@@ -70,6 +71,12 @@ class Supervised(ABC):
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
         self.thaw()
+        # A supervisor of 0.5.0 reads no order while it waits to write a log. And a task that
+        # hangs in a write does not end, so no supervisor would go on to kill its children.
+        if self.session:
+            with suppress(psutil.Error):
+                parent = psutil.Process(self.session)
+                asyncio.get_running_loop().run_in_executor(None, _kill_below, parent)
 
     def thaw(self) -> None:
         """Have a supervisor that was sent SIGSTOP read its orders."""
@@ -214,6 +221,13 @@ def kill_session(
         _kill(members)
 
 
+def _kill_below(parent: psutil.Process) -> None:
+    with suppress(psutil.Error):
+        for process in parent.children(recursive=True):
+            with suppress(psutil.Error):
+                process.kill()
+
+
 def _kill(find: Callable[[], list[psutil.Process]]) -> None:
     """Kill repeatedly until none is left, since a process may fork meanwhile."""
     found: set[psutil.Process] = set()
@@ -245,5 +259,6 @@ def make_folders(*paths: Path) -> None:
     """Create private folders, in place of anything else that has their names."""
     for path in paths:
         if not path.is_dir():
-            path.unlink(missing_ok=True)
-            path.mkdir(0o700)
+            with suppress(OSError):  # another thread may just have made the folder
+                path.unlink()
+            path.mkdir(0o700, exist_ok=True)

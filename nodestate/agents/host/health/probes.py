@@ -142,8 +142,10 @@ async def _follow(probe: Probe, url: str, end_s: float) -> "_Answer":
         scheme, host, port = origin = _origin(url)
         request, tls, name = _request(probe, url, headers.copy()), None, None
         if scheme == "https":
-            # Not on a thread: they may all wait for a slow disk, and CAs load only once.
-            tls = shared_context(skip_verify=not probe.is_verified, is_lax=True)
+            # The first call reads the machine's CAs.
+            tls = await asyncio.to_thread(
+                shared_context, skip_verify=not probe.is_verified, is_lax=True
+            )
             name = (probe.tls_server_name or host).removesuffix(".")
         connected = await _connect(host, port)
         reader, writer = await asyncio.open_connection(

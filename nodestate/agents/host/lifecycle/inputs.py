@@ -111,6 +111,20 @@ def heard(record: AllocationRecord, ttl_end_s: float) -> AllocationRecord:
     return replace(record, ttl_end_s=ttl_end_s if is_timed else None)
 
 
+def stalled(record: AllocationRecord, now: Now) -> AllocationRecord:
+    """Say in the events of tasks that have yet to start what they wait for."""
+    text = "Waiting for the disk: the node's data directory does not answer"
+
+    def noted(state: TaskState) -> TaskState:
+        # The event must be saved too, so a slow disk would otherwise add events without end.
+        is_told = bool(state.events and state.events[-1].display_message == text)
+        if state.state != PENDING or is_told:
+            return state
+        return tasks.noted(state, now.wall_ns, "Disk Stalled", text)
+
+    return changed(record, noted)
+
+
 def unwanted(record: AllocationRecord) -> AllocationRecord:
     return replace(record, is_unwanted=True)
 

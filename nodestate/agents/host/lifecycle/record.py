@@ -97,6 +97,10 @@ class TaskRecord(Record, frozen=True, kw_only=True):
         return self.state.state == DEAD
 
     @property
+    def is_killed(self) -> bool:
+        return self.stop is not None and self.stop.stage is StopStage.KILLED
+
+    @property
     def is_up(self) -> bool:
         """Say whether the task runs, and has not been told to stop."""
         return self.phase is RunPhase.RUNNING and self.stop is None and not self.is_dead

@@ -141,6 +141,13 @@ def kill_timeout_s(spec: Task, timeout_s_max: float) -> float:
     return min(spec.kill_timeout / 1e9 or KILL_TIMEOUT_S, timeout_s_max)
 
 
+def stop_on_client_after_s(record: AllocationRecord) -> float:
+    """Return 0 for a group that runs on without servers."""
+    group = record.assignment.group
+    after_ns = group.on_disconnect.stop_on_client_after if group else None
+    return (after_ns or 0) / 1e9
+
+
 class _Turn:
     """One call of `next_steps`."""
 
@@ -183,11 +190,10 @@ class _Turn:
             self.record = replace(record, is_timed_out=True)
 
     def follow_disconnect(self) -> None:
-        group = self.record.assignment.group
-        after_ns = group.on_disconnect.stop_on_client_after if group else None
-        if not after_ns or is_ending(self.record):
+        after_s = stop_on_client_after_s(self.record)
+        if not after_s or is_ending(self.record):
             return
-        own_s, after_s = self._around.ttl_end_s, after_ns / 1e9
+        own_s = self._around.ttl_end_s
         if (end_s := self.record.ttl_end_s) is None:
             self.record, end_s = inputs.heard(self.record, own_s), own_s
         if self._has_come(max(end_s + after_s, own_s + min(after_s, CONTACT_S_MAX))):
@@ -213,6 +219,9 @@ class _Turn:
             [x for x in specs if record.tasks[x.name].phase is not RunPhase.RUNNING]
         )
         if running := self._in_phase(specs, RunPhase.RUNNING):
+            if stop_on_client_after_s(record):
+                # A killed task may hang in a write, and the replacement starts all the same.
+                running = [x for x in running if not record.tasks[x.name].is_killed]
             if not stop.is_waiting:
                 leaders = [one for one in running if one.leader]
                 served = [one for one in running if not is_sidecar(one)]
@@ -308,6 +317,7 @@ class _Turn:
             ):
                 stop = replace(stop, stage=StopStage.KILLED)
                 self.acts.append((Act.KILL, spec.name))
+                self.due_s = now.monotonic_s  # `stop_group` may go on to the next tasks
         self._set(spec, state, stop)
 
     def _usual_delay_ns(self, stopped: Sequence[Task]) -> int:

@@ -16,11 +16,13 @@ from typing_extensions import override
 
 from nodestate.agents.host.names.askers import Askers
 from nodestate.agents.host.names.catalog import RENEW_S, Catalog, Known
+from nodestate.agents.host.threads import READERS
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError, RequestError, UnreachableError
 from nodestate.model.node import Record
 from nodestate.model.service import CRITICAL, PASSING, STOPPING, WARNING, selected
 from nodestate.model.text import parse_bool, parse_duration_ns
+from nodestate.query import expressions
 from nodestate.query.filters import compile_filter
 from nodestate.wire.services import NAMES_MAX, FoundInstance
 
@@ -229,6 +231,7 @@ class ConsulApi(web.Server):
     @asynccontextmanager
     async def listening(self, host: str, port: int) -> AsyncIterator[int]:
         """Yield the port. Raise `ConfigError` if the address cannot be bound."""
+        await READERS.run(expressions.prepare)  # or the first filter would read files
         runner = web.ServerRunner(self, shutdown_timeout=CLOSE_S_MAX)
         await runner.setup()
         try:

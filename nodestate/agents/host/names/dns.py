@@ -22,6 +22,7 @@ from nodestate.agents.host.names import forwarding, zone
 from nodestate.agents.host.names.askers import LINK_ADDRESS, Askers, read_interfaces
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.names.forwarding import HEADER_BYTES, PORT, start_stand_in
+from nodestate.agents.host.threads import WRITERS
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import ConfigError, UnreachableError, system_reason
 from nodestate.model.text import host_and_port
@@ -50,6 +51,7 @@ class NameServer:
         self._own: set[str] = set()
         self._forwarder = forwarding.Forwarder(self._own, self._askers)
         self._stand_ins: dict[str, Popen[bytes]] = {}
+        self._starting_stand_in = asyncio.Lock()
         self._tasks = defaultdict[str, set[asyncio.Task[None]]](set)
         self._fault = ""
         self.consul_api: tuple[str, int, str] | None = None
@@ -68,7 +70,7 @@ class NameServer:
                     with suppress(OSError):
                         self._listen(one, port)
                 if docker:
-                    docker.name_server()
+                    await self._for_containers(host, port)
                 await self._clock.sleep(LOOK_EVERY_S)
 
         with self._opened:
@@ -90,7 +92,9 @@ class NameServer:
                 tasks = [x for each in groups for x in each if x.cancel()]
                 await asyncio.gather(*tasks, return_exceptions=True)
                 if not self._directory.keeps_tasks:
-                    forwarding.dismiss_stand_ins(self._directory.path)
+                    await WRITERS.finish(
+                        forwarding.dismiss_stand_ins, self._directory.path
+                    )
 
     def _listen(self, host: str, port: int) -> None:
         # One socket for all addresses would answer from another than was asked.
@@ -115,16 +119,17 @@ class NameServer:
             self._sockets[host, port] = udp
             self._own |= {host} if port == PORT else set()
 
-    def _for_containers(self, host: str, port: int) -> str:
+    async def _for_containers(self, host: str, port: int) -> str:
         """Return a container's name server, or "". Its resolv.conf can name no port."""
-        ip, folder = ip_address(host), self._directory.path
+        ip = ip_address(host)
         try:
             if port != PORT or ip.is_loopback or ip.is_unspecified or ip.version == 6:
                 host = _bridge_address()
             self._listen(host, PORT)
-            if host not in self._stand_ins or self._stand_ins[host].poll() is not None:
-                udp = self._sockets[host, PORT].fileno()
-                self._stand_ins[host] = start_stand_in(folder, host, udp, self._own)
+            async with self._starting_stand_in:
+                stand_in = self._stand_ins.get(host)
+                if stand_in is None or stand_in.poll() is not None:
+                    await WRITERS.finish(self._start_stand_in, host, set(self._own))
         except (OSError, ValueError) as error:
             fault = str(error) if host else "there is no interface docker0"
             if fault != self._fault:
@@ -132,6 +137,10 @@ class NameServer:
             self._fault = fault
             return ""
         return host
+
+    def _start_stand_in(self, host: str, own: set[str]) -> None:
+        udp = self._sockets[host, PORT].fileno()
+        self._stand_ins[host] = start_stand_in(self._directory.path, host, udp, own)
 
     def _start(self, kind: str, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work)

@@ -22,7 +22,7 @@ from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from signal import Signals
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import structlog
@@ -53,6 +53,7 @@ from nodestate.agents.host.templates.reads import (
     TemplateReads,
     UnreadableError,
 )
+from nodestate.agents.host.threads import WRITERS, Threads
 from nodestate.agents.host.tree import SECRETS, Access, Tree
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
@@ -65,8 +66,6 @@ from nodestate.model.job import Identity as IdentityBlock, Task
 from nodestate.templating import Dependency, Keeping, Rendering, Service, TemplateError
 from nodestate.templating.limits import OUTPUT_BYTES_MAX, TEMPLATE_BYTES_MAX
 
-RENDERINGS_AT_ONCE_MAX: Final = 2
-"""Leaves the other threads to the heartbeats, which resolve names on them."""
 WATCHES_MAX: Final = 1000
 """Variables and services that the templates of one task read."""
 MISSING_AFTER_S: Final = 3.0
@@ -83,7 +82,7 @@ WAIT_FACTOR: Final = 4
 _EVENT: Final = "Template"
 _TOKEN_NAME: Final = "NOMAD_TOKEN"  # noqa: S105  a name
 _TOKEN_IN_TEXT: Final = re.compile(r"(?<!\$)\$\{NOMAD_TOKEN\}")
-T = TypeVar("T")
+_RENDERERS: Final = Threads("render", 2)
 
 log = structlog.get_logger()
 
@@ -104,7 +103,6 @@ class Renderer:
         self.catalog = catalog
         self.returned_s = returned_s
         """See `NodeAgent.returned_s`."""
-        self.threads = asyncio.Semaphore(RENDERINGS_AT_ONCE_MAX)
         self.clock = clock
         self.ids = ids
 
@@ -122,6 +120,31 @@ class _Record(msgspec.Struct, kw_only=True):
     def summed(self) -> "_Record":
         content = msgspec.json.encode(replace(self, checksum=""))
         return replace(self, checksum=sha256(content).hexdigest())
+
+
+class Saved(NamedTuple):
+    """Where a task's record is in its allocation's directory, and what was found there."""
+
+    path: tuple[str, ...]
+    record: _Record | None
+
+
+def read_saved(task_directory: Path) -> Saved:
+    """Return what earlier renderings have left. Blocks."""
+    name = sha256(task_directory.name.encode()).hexdigest()[
+        :16
+    ]  # its own may be too long
+    tree = Tree(task_directory.parent)
+    path = tree.beside_secrets(f".templates-{name}.json")
+    with (
+        suppress(OSError, msgspec.DecodeError, UnicodeError),
+        tree.opened(path) as descriptor,
+        os.fdopen(descriptor, "rb", closefd=False) as file,
+    ):
+        record = msgspec.json.decode(file.read(), type=_Record)
+        if not record.checksum or record == record.summed():
+            return Saved(path, record)
+    return Saved(path, None)
 
 
 @dataclass(eq=False, slots=True, repr=False)
@@ -224,6 +247,7 @@ class TaskTemplates:
         node: Mapping[str, Any],
         control: TaskControl,
         renderer: Renderer,
+        saved: Saved,
     ) -> None:
         self.is_ready = False
         """The task may start."""
@@ -235,10 +259,8 @@ class TaskTemplates:
         self._renderer = renderer
         self._clock = renderer.clock
         self._directory = Path(control.plan(task)["directory"])
-        name = sha256(task.name.encode()).hexdigest()[:16]  # its own may be too long
         self._tree = Tree(self._directory.parent)
-        self._record_path = self._tree.beside_secrets(f".templates-{name}.json")
-        found = self._read_record()
+        self._record_path, found = saved
         self._record = found or _Record(told={}, environment={}, token="")
         self._has_run = found is not None
         self._began_s = -math.inf if self._has_run else self._clock.monotonic_s()
@@ -252,19 +274,21 @@ class TaskTemplates:
         self._token = ""
         self._asking = asyncio.Lock()
         self._round = asyncio.Lock()
+        self._saving = asyncio.Lock()
         self._news = asyncio.Event()
         self._working = asyncio.create_task(self._work())
 
     def close(self) -> None:
         self._working.cancel()
 
-    def applied_to(self, task: Task) -> Task:
+    async def applied_to(self, task: Task) -> Task:
         """Return the task with the environment that it starts with; it knows all by then."""
         self._has_run = True
         written = (one for one in self._files if one.digest)
         self._record.told |= {one.destination.name: one.digest for one in written}
-        self._save()
-        return self.with_latest(task)
+        task = self.with_latest(task)
+        await self._save()
+        return task
 
     def with_latest(self, task: Task) -> Task:
         """Return the task with the latest rendered environment, and change nothing."""
@@ -294,7 +318,7 @@ class TaskTemplates:
                     group.create_task(self._fall_back())
                 try:
                     await self._give_token()
-                    self._files = await self._in_thread(self._load)
+                    self._files = await _RENDERERS.run(self._load)
                 except NodestateError as error:
                     self._tell_fault(str(error))
                     return
@@ -319,10 +343,6 @@ class TaskTemplates:
         self.is_ready = True
         self._control.wake()
 
-    async def _in_thread(self, function: Callable[..., T], *arguments: object) -> T:
-        async with self._renderer.threads:
-            return await asyncio.to_thread(function, *arguments)
-
     def _tell_fault(self, reason: str) -> None:
         text = f"Template failed: {reason}".encode(errors="replace").decode()
         if self._has_run or self._control.run() is not None:
@@ -330,22 +350,16 @@ class TaskTemplates:
         else:
             self._control.fail(text)
 
-    def _read_record(self) -> _Record | None:
-        with (
-            suppress(OSError, msgspec.DecodeError, UnicodeError),
-            self._tree.opened(self._record_path) as descriptor,
-            os.fdopen(descriptor, "rb", closefd=False) as file,
-        ):
-            record = msgspec.json.decode(file.read(), type=_Record)
-            if not record.checksum or record == record.summed():
-                return record
-        return None
+    async def _save(self) -> None:
+        def write(content: bytes) -> None:
+            with self._tree.replacing(
+                self._record_path, Access(0o600), is_synced=False
+            ) as file:
+                file.write(content)
 
-    def _save(self) -> None:
-        path, access = self._record_path, Access(0o600)
         try:
-            with self._tree.replacing(path, access, is_synced=False) as file:
-                file.write(msgspec.json.encode(self._record.summed()))
+            async with self._saving:
+                await WRITERS.run(write, msgspec.json.encode(self._record.summed()))
         except OSError as error:
             log.warning("state of templates not saved", error=str(error))
 
@@ -376,7 +390,7 @@ class TaskTemplates:
             file = TaskFile(self._directory, f"{SECRETS}/nomad_token", "destination")
             access = Access(mode, -1 if user is None else user)
             try:
-                await self._in_thread(file.write, token.encode(), access)
+                await _RENDERERS.run(file.write, token.encode(), access)
             except TemplateFileError as error:
                 if not self._has_run:
                     raise
@@ -453,15 +467,15 @@ class TaskTemplates:
         if before != [one.digest for one in due] or is_whole > self.is_ready:
             self.is_ready |= is_whole
             if self._has_run:
-                self._save()
+                await self._save()
             self._control.wake()
 
     async def _render(self, file: _File) -> None:
         known = dict(self._known)
         try:
             if file.parsed is None:
-                file.parsed = await self._in_thread(file.parse)
-            rendering = await self._in_thread(file.rendered, self._variables, known)
+                file.parsed = await _RENDERERS.run(file.parse)
+            rendering = await _RENDERERS.run(file.rendered, self._variables, known)
             self._note_used(file, rendering)
             if any(known.get(x) is not self._known.get(x) for x in file.used) or any(
                 one in self._known and one not in known for one in file.used
@@ -471,7 +485,7 @@ class TaskTemplates:
                 return
             content, environment = rendering.content, {}
             if file.block.envvars:
-                environment = await self._in_thread(parse_env_file, rendering.text)
+                environment = await _RENDERERS.run(parse_env_file, rendering.text)
         except (TemplateError, EnvFileError, TemplateFileError) as error:
             file.missing = frozenset()
             self._set_fault(file, f"{file.destination.name}: {error}")
@@ -502,7 +516,7 @@ class TaskTemplates:
 
     async def _write(self, file: _File, content: bytes) -> bool:
         try:
-            is_new = await self._in_thread(file.destination.write, content, file.access)
+            is_new = await _RENDERERS.run(file.destination.write, content, file.access)
         except TemplateFileError as error:
             self._set_fault(file, str(error))
             if file.due_s is None:
@@ -654,7 +668,7 @@ class TaskTemplates:
             await tell_task(control, run, control.plan(task), blocks)
             if control.run() is run:  # otherwise its next start tells it
                 self._record.told |= told
-                self._save()
+                await self._save()
 
 
 def _access(block: Template, owner: Access, *, is_command: bool) -> Access:

@@ -14,6 +14,7 @@ from nodestate.agents.host.drivers.docker.plan import config_of, shared_network
 from nodestate.agents.host.drivers.interface import Exit, Start
 from nodestate.agents.host.launch import LaunchError
 from nodestate.agents.host.supervisor import Launch
+from nodestate.agents.host.threads import WRITERS
 from nodestate.agents.services import AUTO_MODE, INNER_ADDRESS, INNER_PORT
 from nodestate.clock import Clock
 from nodestate.model.text import parse_rfc3339
@@ -241,7 +242,7 @@ class Container:
         """Follow the output, and read once more at the end: following may miss last lines."""
         if not self._start.launch["logs"]:
             return
-        log = await asyncio.to_thread(ContainerLog, self._start.launch, self.id)
+        log = await WRITERS.run(ContainerLog, self._start.launch, self.id)
         while True:
             is_last = exiting.done()
             since_s = log.rewind()
@@ -249,7 +250,7 @@ class Container:
                 async for frames in self._engine.output(
                     self.id, since_s, follow=not is_last
                 ):
-                    await asyncio.to_thread(log.write, frames, self._clock.now_ns())
+                    await WRITERS.run(log.write, frames, self._clock.now_ns())
             if is_last:
                 return
             await asyncio.wait([exiting], timeout=RETRY_S)

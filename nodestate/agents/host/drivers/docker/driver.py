@@ -48,6 +48,7 @@ from nodestate.agents.host.drivers.interface import (
 from nodestate.agents.host.facts import DockerSpec
 from nodestate.agents.host.launch import IN_A_CONTAINER, LaunchError
 from nodestate.agents.host.names.askers import CONTAINER_BRIDGE
+from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.agents.host.tree import SECRETS, SHARED, Tree
 from nodestate.clock import Clock
 from nodestate.jobspec.docker_config import HOST_BINDS, PRIVILEGED, DockerConfig
@@ -74,7 +75,7 @@ class Docker:
     def __init__(
         self, spec: DockerSpec, directory: DataDirectory, clock: Clock
     ) -> None:
-        self.name_server: Callable[[], str] = lambda: ""
+        self.name_server: Callable[[], Awaitable[str]] | None = None
         self._version = ""
         """That of the daemon; empty while it does not answer."""
         self._lack = ""
@@ -213,14 +214,14 @@ class Docker:
         return {*map(_allocation_of, found), *self._images.allocation_ids()}
 
     async def release(self, allocation_id: str, /) -> None:
-        self._images.release(allocation_id)
         try:
             found = await self._own(allocation_id)
         except EngineError:
             self._unreleased.add(allocation_id)
-            return
-        self._unreleased.discard(allocation_id)
-        await asyncio.gather(*(self._try_to_remove(one["Id"]) for one in found))
+        else:
+            self._unreleased.discard(allocation_id)
+            await asyncio.gather(*(self._try_to_remove(one["Id"]) for one in found))
+        await self._images.release(allocation_id)  # last, since it needs the disk
 
     @asynccontextmanager
     async def _following(self, id_: str, start: Start) -> AsyncIterator[Container]:
@@ -239,7 +240,7 @@ class Docker:
     async def _start_with_network(self, start: Start) -> str:
         config, network = config_of(start), shared_network(start)
         holder = "" if network is None else f"nomad_init_{start.assignment.id}"
-        body = plan_container(start, config, holder)
+        body = await READERS.run(plan_container, start, config, holder)
         body["Image"] = await self._image(start, config)
         if network is not None:
             image = await self._image(start, DockerConfig(self._spec.infra_image))
@@ -271,12 +272,12 @@ class Docker:
         inside = [one for one in bound_paths(body) if one.is_relative_to(allocation)]
         if earlier := await self._find(start, name):
             await self._remove(earlier["Id"])
+        await WRITERS.run(_open_to_all_users, Path(start.launch["directory"]))
         async with self._lock(start):
-            _open_to_all_users(Path(start.launch["directory"]))
             id_ = await self._create(start, name, body)
             try:
                 async with self._unchanging(start, inside):
-                    _refuse_links(inside, allocation)
+                    await READERS.run(_refuse_links, inside, allocation)
                     await self._start_once(id_)
             except (EngineError, LaunchError):
                 await self._try_to_remove(id_)
@@ -348,7 +349,8 @@ class Docker:
         return is_known and shown.get("Driver") in ("bridge", "host")
 
     async def _create(self, start: Start, name: str, body: Body) -> str:
-        host, own = body["HostConfig"], self.name_server()
+        host = body["HostConfig"]
+        own = await self.name_server() if self.name_server else ""
         for text in host.get("Dns", ()):
             try:
                 ip_address(text)
@@ -386,10 +388,12 @@ class Docker:
             for one in listed
             if f"/{one['Labels'].get(NAME_LABEL)}" in (one["Names"] or ())
         ]
-        own = {_allocation_of(one) for one in of_agents if self._is_from_here(one)}
+        own = {
+            _allocation_of(one) for one in of_agents if await self._is_from_here(one)
+        }
         return [one for one in of_agents if _allocation_of(one) in own]
 
-    def _is_from_here(self, container: dict[str, Any]) -> bool:
+    async def _is_from_here(self, container: dict[str, Any]) -> bool:
         labels = container["Labels"]
         if labels[NODE_LABEL] == self._directory.node_id:
             return True
@@ -398,7 +402,9 @@ class Docker:
         # Made by 0.3.0. A bridge's holder has no binds, and is known by its siblings.
         shared = self._directory.allocations / _allocation_of(container) / SHARED
         sources = {one.get("Source") for one in container["Mounts"] or ()}
-        return str(shared) in sources or os.access(shared.parent, os.F_OK)
+        return str(shared) in sources or await READERS.run(
+            os.access, shared.parent, os.F_OK
+        )
 
     async def _find(self, start: Start, name: str) -> dict[str, Any] | None:
         found = await self._own(start.assignment.id)

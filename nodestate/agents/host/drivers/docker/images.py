@@ -16,6 +16,7 @@ from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
 from nodestate.agents.host.drivers.docker.plan import split_image
 from nodestate.agents.host.drivers.interface import Start, TemporaryLaunchError
 from nodestate.agents.host.launch import LaunchError
+from nodestate.agents.host.threads import WRITERS
 from nodestate.clock import Clock
 from nodestate.jobspec.docker_config import DockerConfig
 from nodestate.model.text import parse_duration_ns
@@ -42,13 +43,14 @@ class Images:
             self._saved = msgspec.json.decode(path.read_bytes(), type=_Saved)
         self._idle_since_s: dict[str, float] = {}
         self._removing = asyncio.Lock()
+        self._saving = asyncio.Lock()
 
     def allocation_ids(self) -> set[str]:
         return set(self._saved.used)
 
-    def release(self, allocation_id: str) -> None:
+    async def release(self, allocation_id: str) -> None:
         if self._saved.used.pop(allocation_id, None):
-            self._save()
+            await self._save()
 
     async def get(self, start: Start, config: DockerConfig) -> str:
         """Return the reference of an image that Docker has. As in Nomad, `latest` is pulled."""
@@ -78,7 +80,7 @@ class Images:
         image = await self._use(start, reference)
         if image and image["Id"] not in foreign:
             pulled.setdefault(image["Id"], set()).update(_tags(image) - foreign)
-            self._save()
+            await self._save()
         return reference
 
     async def collect(self, delay_s: float) -> None:
@@ -104,7 +106,7 @@ class Images:
             used = self._saved.used.setdefault(start.assignment.id, {})
             used[reference] = image["Id"]
             self._idle_since_s.pop(image["Id"], None)
-            self._save()
+            await self._save()
         return image
 
     async def _remove(self, id_: str) -> None:
@@ -119,11 +121,13 @@ class Images:
                 await self._engine.call_if_there("DELETE", f"/images/{name}")
             log.info("image removed", image=id_, tags=sorted(_tags(image)))
         del self._saved.pulled[id_]
-        self._save()
+        await self._save()
 
-    def _save(self) -> None:
+    async def _save(self) -> None:
         with suppress(OSError):  # a full disk must fail no start
-            replace_file(self._path, msgspec.json.encode(self._saved))
+            async with self._saving:
+                content = msgspec.json.encode(self._saved)
+                await WRITERS.finish(replace_file, self._path, content)
 
 
 def _tags(image: dict[str, Any]) -> set[str]:
