@@ -5,17 +5,15 @@ import errno
 import shutil
 import subprocess
 import sys
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from nodestate.client import Client
 from tests.agents.assigned import SECOND
 from tests.agents.hosts import WITH_A_CHILD, agent, script, take_pids
+from tests.agents.joined import cluster, job
 from tests.history.test_short_disk import OWN_MOUNTS
 from tests.local.running import is_alive
-from tests.real_server import running_server
 from tests.waiting import read_soon, soon
 
 pytestmark = pytest.mark.skipif(
@@ -23,28 +21,6 @@ pytestmark = pytest.mark.skipif(
 )
 COUNT = 3
 ON_SMALL_DISK = 'mount -t tmpfs -o size=64m tmpfs "$0" && exec "$@"'
-
-
-@asynccontextmanager
-async def cluster(directory):
-    """Yield an operator's client, and the environment of an agent that may join."""
-    with running_server(directory / "server", acl_enabled=True) as server:
-        url = f"http://{server.address}"
-        await soon(lambda: "state version raised" in server.log())
-        async with Client(url) as anybody:
-            token = (await anybody.acl.bootstrap()).secret_id
-        async with Client(url, token=token) as client:
-            yield client, {"NODESTATE_ADDR": url, "NODESTATE_TOKEN": token}
-
-
-def job(id_, task, count=1, **fields):
-    small = {
-        "Resources": {"CPU": 10, "MemoryMB": 10},
-        "LogConfig": {"MaxFiles": 1, "MaxFileSizeMB": 1},
-    }
-    group = {"Name": "grp", "Count": count, "EphemeralDisk": {"SizeMB": 10}}
-    group |= {"Tasks": [task | small], **fields.pop("group", {})}
-    return {"ID": id_, "Datacenters": ["dc1"], "TaskGroups": [group], **fields}
 
 
 def healthy(allocations):

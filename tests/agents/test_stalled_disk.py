@@ -1,0 +1,107 @@
+"""The agent while its disk hangs, in virtual time; and the threads that wait for a disk."""
+
+import asyncio
+import operator
+import threading
+
+import pytest
+from blockbuster import BlockingError
+from structlog.testing import capture_logs
+
+from nodestate.agents.host import calls, folders
+from nodestate.agents.host.threads import READERS, WRITERS
+from nodestate.errors import RpcError
+from tests.agents.assigned import SECOND
+from tests.agents.cluster import TTL_S
+from tests.agents.virtual import task, virtual
+
+
+async def stall(node, at_s):
+    await node.at(at_s)
+    node.machine.store.hang.set(is_on=True)
+
+
+@virtual
+async def test_a_new_task_says_that_it_waits_and_starts_afterwards(node):
+    await stall(node, 5)
+    with capture_logs() as logs:
+        node.add("service", task())
+        await node.at(50)
+
+    assert node.events() == ["Disk Stalled"]
+    assert [one["event"] for one in logs].count("waiting for the disk") == 1
+    assert "data directory does not answer" in node.agent.status()
+    node.machine.store.hang.set(is_on=False)
+    await node.at(60)
+    assert node.times("start") == [50]
+    assert "data directory" not in node.agent.status()
+
+
+@pytest.mark.parametrize(("stall_s", "stops"), [(0, []), (5, [20])])
+@virtual
+async def test_a_stop_is_done_and_reported_without_the_disk(node, stall_s, stops):
+    node.machine.later(2, node.add, "service", task())
+    await stall(node, stall_s)
+    await node.at(20)
+    node.stop()
+    await node.at(28)
+
+    assert (node.times("stop"), node.status()) == (stops, "complete")
+
+
+@pytest.mark.parametrize("are_killable", [True, False])
+@virtual
+async def test_a_fence_kills_every_task_in_time(node, are_killable):
+    tasks = task("stop_s=inf", "first", Leader=True), task("stop_s=inf")
+    node.add("service", *tasks, StopAfterClientDisconnect=30 * SECOND)
+    await stall(node, 20)
+    node.machine.stops.set(is_on=not are_killable)
+    node.cut_off()
+    due_s = node.cluster.heartbeats[-1][0] + TTL_S + 30
+    await node.at(100)
+
+    assert node.times("stop", "first") == [pytest.approx(due_s, abs=1)]
+    assert node.times("kill") == [pytest.approx(due_s + 10, abs=1)]
+
+
+@virtual
+async def test_an_agent_that_ends_stops_its_tasks_and_tells_the_servers(node):
+    node.start(keeps_tasks=False)
+    node.add("service", task())
+    await stall(node, 5)
+    node.told_to_stop.set()
+    await node.at(15)
+
+    assert not node.machine.alive()
+    assert node.cluster.statuses[node.id] == "down"
+    node.machine.store.hang.set(is_on=False)
+    await node.running
+
+
+@virtual
+async def test_a_call_that_needs_the_disk_says_why_it_fails(node):
+    await stall(node, 5)
+
+    with pytest.raises(RpcError, match="data directory does not answer"):
+        await node.agent._calls._reply("NodeMeta.Apply", calls._Asked(meta={"a": "b"}))
+
+
+async def test_hundreds_of_hung_writes_leave_other_work_its_threads():
+    is_back = threading.Event()
+    writes = [WRITERS.run(is_back.wait) for _ in range(300)]
+    try:
+        assert await READERS.run(int, "1") == await asyncio.to_thread(int, "1")
+    finally:
+        is_back.set()
+    assert all(await asyncio.gather(*writes))
+
+
+async def test_a_file_that_is_used_on_the_loop_is_noticed(
+    tmp_path, monkeypatch, blocking_calls
+):
+    monkeypatch.setattr(WRITERS, "run", operator.call)
+
+    with pytest.raises(BlockingError):
+        await folders.LocalFolders(tmp_path).inherit("new", "old", [])
+
+    assert "on the event loop: folders.py" in blocking_calls.pop()
