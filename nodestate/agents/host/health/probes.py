@@ -24,6 +24,7 @@ from urllib.parse import quote, unquote_to_bytes, urljoin, urlsplit
 from aiohappyeyeballs import start_connection
 from multidict import CIMultiDict
 
+from nodestate.agents.host.threads import Threads
 from nodestate.client_tls import shared_context
 from nodestate.model.text import host_and_port
 
@@ -50,6 +51,8 @@ _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 # A lookup cannot be cancelled. On the loop's own threads, a name server that hangs would
 # hold up the heartbeats.
 _LOOKUPS: Final = ThreadPoolExecutor(LOOKUPS_AT_ONCE_MAX, "check-lookup")
+_CA_READER: Final = Threads("check-ca", 1)
+"""Loads the machine's CAs, once. Other threads may all wait for a slow disk."""
 _DROPPING: Final[set[asyncio.Task[None]]] = set()
 """The reads that outlast their probes, each until a deadline. The loop holds tasks weakly."""
 
@@ -142,8 +145,7 @@ async def _follow(probe: Probe, url: str, end_s: float) -> "_Answer":
         scheme, host, port = origin = _origin(url)
         request, tls, name = _request(probe, url, headers.copy()), None, None
         if scheme == "https":
-            # The first call reads the machine's CAs.
-            tls = await asyncio.to_thread(
+            tls = await _CA_READER.run(
                 shared_context, skip_verify=not probe.is_verified, is_lax=True
             )
             name = (probe.tls_server_name or host).removesuffix(".")
