@@ -42,6 +42,9 @@ class Strays:
         """Say whether every driver has answered, and has no run."""
         return self.are_known and not any(self._found.values())
 
+    def are_known_of(self, driver: Driver) -> bool:
+        return self._found[driver] is not None
+
     def include(self, id_: str) -> bool:
         return any(id_ in ids for ids in self._found.values() if ids)
 

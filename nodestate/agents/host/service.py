@@ -580,7 +580,7 @@ class HostAgent:
         while not self._is_ending:
             self._strays.stop(group)
             await self._clock.sleep(
-                STRAYS_EVERY_S if self._strays.are_known else CLEAN_EVERY_S
+                STRAYS_EVERY_S if self._strays.are_known_of(driver) else CLEAN_EVERY_S
             )
             await self._strays.look(driver)
 
