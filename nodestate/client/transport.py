@@ -159,7 +159,6 @@ class Transport:
             connections, addresses, clock, tasks=self.tasks, look_up=look_up
         )
         self.look_up = look_up
-        self.turn_to = self._servers.turn_to
         self.move_on = self._servers.move_on
         self.lookout = Lookout(connections, self._servers, clock, tasks=self.tasks)
 

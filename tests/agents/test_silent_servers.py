@@ -443,6 +443,7 @@ async def test_reads_begin_anew_at_the_same_address_after_a_silence(node):
     assert server.calls.count("pull") == 5
     await node.at(55)
     assert server.calls.count("pull") == 5
+    assert node.agent._view._limit_s(node.agent._view.home) is None
 
 
 @virtual

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.client import Query
-from nodestate.client.long_waits import ask_until_changed
+from nodestate.client.long_waits import ask_through_outage, ask_until_changed
 from nodestate.errors import ResponseError
 from tests.fakes import FakeClock
 
@@ -43,3 +43,20 @@ async def test_requests_are_repeated_until_news(
 
     assert (asked_s[: len(waits_s)], answered_s[-1]) == (waits_s, ended_s)
     assert bool(task.exception()) == (status != 200 and ended_s < news_s)
+
+
+@pytest.mark.parametrize(("wait_s", "count"), [(25, 3), (30, 1)])
+async def test_only_the_usual_wait_is_repeated_through_an_outage(wait_s, count):
+    clock = FakeClock()
+    asked = []
+
+    async def ask(query):
+        asked.append(query)
+        await clock.sleep(query.wait_s)
+        raise ResponseError(503, "no leader")
+
+    query = Query(index=1, wait_s=wait_s)
+    task = asyncio.create_task(ask_through_outage(ask, clock, query))
+    await clock.step(100)
+
+    assert (len(asked), task.exception().status) == (count, 503)

@@ -94,6 +94,8 @@ async def test_a_certificate_is_checked_against_the_name(site, tmp_path):
     site.ips = [NOBODY, B]
     async with site.client(context, tls=tls) as client:
         assert await client.status.peers() == [B]
+        calls = transport_of(client)
+        assert await calls.connections.probe(calls.address)
         site.ips = [A, B]
         async with Client(
             f"https://other.test:{site.port}", tls=tls, retries=ONCE
@@ -108,6 +110,24 @@ async def test_a_name_is_followed_and_its_servers_outlast_dns(site, monkeypatch)
         for ips, wanted in [([A], A), ([NOBODY, B], B), ([C, B], B), ([], B)]:
             site.ips = ips
             assert await client.status.peers() == [wanted]
+        lookups = transport_of(client).tasks
+        assert not any(one.exception() for one in lookups if one.done())
+
+
+@pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "[::1]"])
+async def test_one_machine_is_one_server(site, host):
+    assert await servers.servers_at(f"http://{host}:1") == [f"http://{host}:1"]
+
+
+async def test_a_write_in_doubt_goes_to_each_given_address_in_order(site):
+    site.status = 504
+    async with site.client():
+        addresses = [f"http://{ip}:{site.port}" for ip in (A, B, C)]
+        async with Client(addresses, retries=ONCE) as client:
+            with pytest.raises(OutcomeUnknownError):
+                await transport_of(client).change("/v1/x")
+
+    assert [one.ip for one in site.asked] == [A, B, C]
 
 
 @pytest.mark.parametrize(("headers", "count"), [({}, 1), ({CLUSTER_HEADER: "ours"}, 3)])
@@ -130,7 +150,8 @@ async def test_an_address_without_a_server_hides_no_answer(site):
     assert (raised.value.address,) == client.addresses
 
 
-async def test_no_idle_connection_is_used_after_a_silence(site):
+@pytest.mark.parametrize("way", ["send", "stream"])
+async def test_no_idle_connection_is_used_after_a_silence(site, way):
     site.ips = [A]
     hasty = Request(method="GET", path="/", repeat=Repeat.HARMLESS, timeout_s=0.01)
     async with site.client() as client:
@@ -138,7 +159,7 @@ async def test_no_idle_connection_is_used_after_a_silence(site):
         old_peers = {one.peer for one in site.asked}
         site.frozen = {A}
         with pytest.raises(UnreachableError):
-            await transport_of(client).send(hasty)
+            await getattr(transport_of(client), way)(hasty)
         site.frozen = set()
         await client.status.peers()
 
@@ -150,6 +171,8 @@ async def test_an_agent_has_a_lasting_link_for_each_address(site):
     async with site.client() as client:
         link = HttpLink(client)
         parts = await link.split()
+        assert [one._nodes._calls.address[-9:] for one in parts] == [A, B, C]
+        assert not link.is_new_address
         link.stay_with("ours")
         for part in parts:
             with pytest.raises(ResponseError):
