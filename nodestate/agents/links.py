@@ -17,6 +17,7 @@ from typing import Final, Protocol
 import msgspec
 
 from nodestate.agents.assignments import Assignment, Listing, Report
+from nodestate.agents.host.threads import Threads
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query
 from nodestate.client.client import transport_of
@@ -35,6 +36,8 @@ from nodestate.wire.services import NamesFound
 from nodestate.wire.waits import WATCH_WAIT_S
 
 PROBE_S_MAX: Final = 2.0
+JOIN_FILE_S_MAX: Final = 2.0
+_JOIN_FILE_READER: Final = Threads("join", 1)
 OPENINGS_AT_ONCE_MAX: Final = 16
 """Probes and new sockets. A whole fleet's would slow the process until all ran out of time."""
 BAD_BODY: Final = (HTTPStatus.BAD_REQUEST, HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
@@ -126,9 +129,19 @@ class HttpLink:
         self._client.stay_with(cluster_id)
         self.is_new_address = is_new_address
 
+    async def _read_join_secret(self) -> str:
+        """Return no secret while the token's file hangs: a node that has joined needs none."""
+        if not callable(self._join_secret):
+            return self._join_secret
+        try:
+            async with asyncio.timeout(JOIN_FILE_S_MAX):
+                return await _JOIN_FILE_READER.run(self._join_secret)
+        except TimeoutError:
+            return ""
+
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
-        given, body = self._join_secret, node.registration(status, now_ns)
-        secret = given() if callable(given) else given
+        body = node.registration(status, now_ns)
+        secret = await self._read_join_secret()
         try:
             return await self._agents.register(body, join_secret=secret)
         except OtherClusterError as other:

@@ -3,12 +3,15 @@
 import asyncio
 import operator
 import threading
+from types import SimpleNamespace
 
 import pytest
 from blockbuster import BlockingError
 from structlog.testing import capture_logs
 
+from nodestate.agents import links
 from nodestate.agents.host import calls, folders
+from nodestate.agents.host.lifecycle import inputs
 from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.errors import RpcError
 from tests.agents.assigned import SECOND
@@ -29,6 +32,8 @@ async def test_a_new_task_says_that_it_waits_and_starts_afterwards(node):
         await node.at(50)
 
     assert node.events() == ["Disk Stalled"]
+    told = inputs.stalled(node.work.record, node.work.recorder.now())
+    assert inputs.stalled(told, node.work.recorder.now()) == told
     assert [one["event"] for one in logs].count("waiting for the disk") == 1
     assert "data directory does not answer" in node.agent.status()
     node.machine.store.hang.set(is_on=False)
@@ -105,3 +110,31 @@ async def test_a_file_that_is_used_on_the_loop_is_noticed(
         await folders.LocalFolders(tmp_path).inherit("new", "old", [])
 
     assert "on the event loop: folders.py" in blocking_calls.pop()
+
+
+async def test_cancelled_work_is_finished_and_its_caller_stays_cancelled():
+    is_back = threading.Event()
+    done = []
+    working = asyncio.create_task(WRITERS.finish(lambda: done.append(is_back.wait())))
+    loop = asyncio.get_running_loop()
+    loop.call_soon(working.cancel)
+    loop.call_soon(is_back.set)
+    await asyncio.wait([working])
+
+    assert (working.cancelled(), done) == (True, [True])
+
+
+async def test_a_node_registers_again_while_its_join_file_hangs(monkeypatch):
+    async def register(body, join_secret):
+        return join_secret
+
+    monkeypatch.setattr(links, "JOIN_FILE_S_MAX", 0.01)
+    is_back = threading.Event()
+    agents = SimpleNamespace(register=register)
+    client = SimpleNamespace(addresses=["http://a"], agents=agents, nodes=None)
+    link = links.HttpLink(client, lambda: str(is_back.wait(5)))
+    node = SimpleNamespace(registration=lambda *_: {})
+    try:
+        assert await link.register(node, "ready", 0) == ""
+    finally:
+        is_back.set()

@@ -515,7 +515,7 @@ def test_it_never_goes_back_on_a_lagging_server_and_until_outwaits_one():
         SyncClient(cluster.urls) as tool,
         tool.nodes.follow() as nodes,
     ):
-        turn_to = tool.asynchronous._calls.turn_to
+        turn_to = tool.asynchronous._calls._servers.turn_to
         nodes.until(cluster.add_node(Name="one").modify_index)
         for _ in range(20):
             turn_to(lagging)

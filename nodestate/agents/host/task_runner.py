@@ -344,9 +344,8 @@ class TaskRunner:
 
     async def _prepare(self) -> None:
         """Put in place what a new run needs, unless the start is called off."""
-        if (
-            self._recorder.is_stalled
-        ):  # wait here, where a stop can still call the start off
+        if self._recorder.is_stalled:
+            # Wait here, where a stop can still call the start off.
             await self._recorder.until_saved(unless=self._is_called_off)
             if self._is_called_off():
                 return

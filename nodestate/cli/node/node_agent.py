@@ -160,9 +160,8 @@ async def _node_agent(session: Session) -> None:
             await announce(trusted.result(), directory.node_id, agent.links, opened)
             leave = agent.is_leaving.set  # `node uninstall` asks for it
             asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, leave)
-            sys.dont_write_bytecode = (
-                True  # a late import must not write to a frozen disk
-            )
+            # A late import must not write to a frozen disk.
+            sys.dont_write_bytecode = True
             await agent.run(told_to_stop)
 
 

@@ -347,9 +347,8 @@ def _first_line() -> bytes:
 def _open(path: Path, mode: int, opened: ExitStack) -> int:
     descriptor = os.open(path, mode | os.O_NONBLOCK)
     opened.callback(os.close, descriptor)
-    if (
-        sys.platform == "linux"
-    ):  # or even a read of a FIFO may wait for the disk's journal
+    if sys.platform == "linux":
+        # With access times, even a read of a FIFO may wait for the disk's journal.
         with suppress(PermissionError):
             fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_NONBLOCK | os.O_NOATIME)
     return descriptor

@@ -131,9 +131,8 @@ class Saved(NamedTuple):
 
 def read_saved(task_directory: Path) -> Saved:
     """Return what earlier renderings have left. Blocks."""
-    name = sha256(task_directory.name.encode()).hexdigest()[
-        :16
-    ]  # its own may be too long
+    # The task's own name may be too long for a file.
+    name = sha256(task_directory.name.encode()).hexdigest()[:16]
     tree = Tree(task_directory.parent)
     path = tree.beside_secrets(f".templates-{name}.json")
     with (
