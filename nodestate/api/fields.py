@@ -50,10 +50,12 @@ _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
     "Capacity": lambda node: _amounts(totals_of(node)),
     "Conditions": lambda node: node.conditions or None,
     "DoubtedUntil": lambda node: node.doubted_until or None,
+    "External": lambda node: bool(node.external),
     "ForeignIndex": lambda node: node.foreign_index or 0,
     "Holds": lambda node: node.holds or None,
     "NodeMaxAllocs": lambda node: node.node_max_allocs or 0,
     "ShowsLife": lambda node: bool(node.shows_life),
+    "TTL": lambda node: node.ttl or 0,
 }
 
 

@@ -87,7 +87,7 @@ def node_stub(
     """Return a node's entry in the list."""
     attributes = node.attributes or {}
     return NodeStub(
-        address=_host(node.http_addr),
+        address=node.address or _host(node.http_addr),
         create_index=node.create_index,
         datacenter=node.datacenter,
         drain=node.drain,
@@ -109,6 +109,7 @@ def node_stub(
         holds=node.holds or ABSENT,
         conditions=node.conditions or ABSENT,
         doubted_until=node.doubted_until or ABSENT,
+        external=node.external or ABSENT,
     )
 
 

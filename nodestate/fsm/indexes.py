@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.tables import Index, Item, Table, sort_in_steps
+from nodestate.model.node import NodeKey
 
 K = TypeVar("K")
 M = TypeVar("M")
@@ -256,6 +257,48 @@ class Subset(Index[dict[K, None]]):
             value.pop(key, None)
 
 
+class SomeRecords(Index[dict[K, R]]):
+    """Like `Subset`, with the records: a part of a table that is read as the table is."""
+
+    def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
+        super().__init__(table)
+        self._is_member: Callable[[Any], object] = is_member
+
+    @override
+    def empty(self) -> dict[K, R]:
+        return {}
+
+    @override
+    def update(self, value: dict[K, R], key: Any, before: Any, after: Any) -> None:
+        if after is not None and self._is_member(after):
+            value[key] = after
+        else:
+            value.pop(key, None)
+
+
+class SomeSorted(Index[list[K]]):
+    """Like `Sorted`, for the records that meet a condition which no write changes."""
+
+    def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
+        super().__init__(table)
+        self._is_member: Callable[[Any], object] = is_member
+
+    @override
+    def empty(self) -> list[K]:
+        return []
+
+    @override
+    def update(self, value: list[Any], key: Any, before: Any, after: Any) -> None:
+        if before is None and self._is_member(after):
+            insort(value, key)
+        elif after is None and self._is_member(before):
+            del value[bisect_left(value, key)]
+
+    @override
+    def load(self, value: list[K], items: list[Item]) -> None:
+        value += [key for key, record in items if self._is_member(record)]
+
+
 class Grouped(Index[GroupIndex[V, K]]):
     """A table's keys, grouped by a value of their records."""
 
@@ -346,6 +389,29 @@ class Unique(Index[dict[V, K]]):
         for key, record in items:
             if value.setdefault(self._value_of(record), key) != key:
                 raise SnapshotError(self._duplicate(key, record))
+
+
+class ExternalByName(Index[dict[str, NodeKey]]):
+    """The key of each external node, by its name."""
+
+    @override
+    def empty(self) -> dict[str, NodeKey]:
+        return {}
+
+    @override
+    def update(
+        self, value: dict[str, NodeKey], key: Any, before: Any, after: Any
+    ) -> None:
+        if before is not None and before.external:
+            del value[before.name]
+        if after is not None and after.external:
+            value[after.name] = key
+
+    @override
+    def load(self, value: dict[str, NodeKey], items: list[Item]) -> None:
+        for key, node in items:
+            if node.external and value.setdefault(node.name, key) != key:
+                raise SnapshotError(f"external node {node.name!r} is there twice")
 
 
 class ByAge(Index[deque[K]]):

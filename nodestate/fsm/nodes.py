@@ -372,9 +372,10 @@ def calls_for_evaluations(before: NodeStatus, after: NodeStatus) -> bool:
 
 @evolves(NodeRegistered)
 def evolve_node_registered(state: State, event: NodeRegistered) -> None:
-    """Write the record and the digest of its secret."""
+    """Write the record and the digest of its secret; an external node has no secret."""
     state.put_at(State.nodes, event.key, event.node)
-    state.put_at(State.node_secrets, event.key, event.secret_sha256)
+    if not event.node.external:
+        state.put_at(State.node_secrets, event.key, event.secret_sha256)
 
 
 # Status

@@ -17,8 +17,11 @@ from nodestate.fsm.indexes import (
     ByAge,
     ByCreation,
     ByEnd,
+    ExternalByName,
     Grouped,
     SomeGrouped,
+    SomeRecords,
+    SomeSorted,
     Sorted,
     SortedBy,
     SortedInChunks,
@@ -185,6 +188,10 @@ class State(Tables):
 
     nodes = Table[NodeKey, Node]()
     node_keys = Sorted(nodes)
+    external_keys_by_name = ExternalByName(nodes)
+    # The nodes that are not external. Scheduling, liveness and node rules read only these.
+    ordinary_nodes = SomeRecords(nodes, lambda one: not one.external)
+    ordinary_keys = SomeSorted(nodes, lambda one: not one.external)
     draining_keys = Subset(nodes, attrgetter("drain_strategy"))
     unhealthy_keys = Subset(nodes, lambda one: one.conditions and one.is_unhealthy)
     doubted_keys = Subset(nodes, attrgetter("doubted_until"))

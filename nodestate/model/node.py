@@ -410,6 +410,12 @@ class Node(Record, frozen=True, kw_only=True):
     """Only if its agent gives signs of life, and has been told a TTL that rests on them."""
     doubted_until: Annotated[Timestamp | msgspec.UnsetType, Since(8)] = msgspec.UNSET
     """Only if the network is in doubt, and not the node: until when its work is waited for."""
+    external: Annotated[bool | msgspec.UnsetType, Since(9)] = msgspec.UNSET
+    """Only for a machine without an agent. Such a node has no secret, and gets no work."""
+    address: Annotated[str | msgspec.UnsetType, Since(9)] = msgspec.UNSET
+    """Only of an external node: its IP address or host name."""
+    ttl: Annotated[int | msgspec.UnsetType, Since(9)] = msgspec.UNSET
+    """Only of an external node: after how many ns without a heartbeat it is down."""
 
     def condition(self, name: str) -> Condition | None:
         return self.conditions.get(name) if self.conditions else None

@@ -158,6 +158,8 @@ RETURNS_VERSION: Final = 9
 A doubt lets only the deadlines of those jobs rest that have work on a doubted node."""
 WHOLE_STOPS_VERSION: Final = 9
 """The wait for a lost allocation allows for tasks that stop in turn, and holds on its own node."""
+EXTERNAL_NODES_VERSION: Final = 9
+"""Adds external nodes, and the metadata that servers keep for a node."""
 LATEST_VERSION: Final = 9
 """The newest version of the state that this code knows."""
 

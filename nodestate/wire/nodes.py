@@ -68,6 +68,7 @@ class NodeStub(Record, frozen=True, kw_only=True):
     holds: Annotated[tuple[Hold, ...], MAY_BE_ABSENT] = ()
     conditions: Annotated[dict[str, Condition] | None, MAY_BE_ABSENT] = None
     doubted_until: Annotated[Timestamp | None, MAY_BE_ABSENT] = None
+    external: Annotated[bool, MAY_BE_ABSENT] = False
 
 
 class FullNode(Node, frozen=True, kw_only=True):
