@@ -22,12 +22,16 @@ def _row_of(node: Node) -> tuple[int, int]:
     return node.create_index, node_hash
 
 
+def _is_counted(node: Node) -> bool:
+    return not (node.is_silent or node.external)
+
+
 @dataclass
 class BudgetCounts:
     """Counts of the nodes that are alive, and of the nodes that node rules hold.
 
     A node is silent if it is down or disconnected, and otherwise alive. A count that falls to 0
-    is removed from its counter.
+    is removed from its counter. External nodes are only in `nodes_with_holds`.
     """
 
     alive: list[tuple[int, int]] = field(default_factory=list)
@@ -73,10 +77,10 @@ class BudgetCounts:
             or before.name != after.name
             or before.create_index != after.create_index
         ):
-            if before is not None and not before.is_silent:
+            if before is not None and _is_counted(before):
                 _, node_hash = self.alive.pop(bisect_left(self.alive, _row_of(before)))
                 self.checksum -= node_hash
-            if after is not None and not after.is_silent:
+            if after is not None and _is_counted(after):
                 create_index, node_hash = _row_of(after)
                 insort(self.alive, (create_index, node_hash))
                 self.checksum += node_hash
@@ -92,7 +96,7 @@ class BudgetCounts:
 
         No hold is counted here: a snapshot has the cases after the nodes.
         """
-        if not node.is_silent:
+        if _is_counted(node):
             create_index, node_hash = _row_of(node)
             self.alive.append((create_index, node_hash))
             self.checksum += node_hash

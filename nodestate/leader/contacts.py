@@ -8,6 +8,8 @@ A node that is not heard passes through these steps:
 
 Being heard undoes all three. Nothing here is replicated, so a new leader gives each node a
 fresh period. No method visits all nodes: `advance` works in passes of a bounded size.
+
+External nodes have no record and no timer here.
 """
 
 import math
@@ -275,7 +277,7 @@ class Contacts:
         state = self._term.view.state()
         if self._changed.follow(state):
             # After a restore, the nodes that are gone must be forgotten too.
-            self._changed.begin_full_review([*state.nodes, *self._contacts])
+            self._changed.begin_full_review([*state.ordinary_nodes, *self._contacts])
         for _, key in self._guard.begin_retries():
             self._changed.add(key)
         self._for_each(self._review, state, self._changed.take(NODES_PER_PASS_MAX))
@@ -313,7 +315,7 @@ class Contacts:
 
     def _review(self, state: State, key: NodeKey) -> None:
         """Bring a node's record and timers in line with the state."""
-        node = state.node(key)
+        node = state.ordinary_nodes.get(key)
         if node is None:
             self.stop_timers(key)
             if key in self._contacts:
@@ -359,7 +361,7 @@ class Contacts:
 
     def _on_suspicion_timer(self, state: State, key: NodeKey) -> None:
         """Take a node for late and then suspect it, or restart its timer if it is too soon."""
-        node = state.node(key)
+        node = state.ordinary_nodes.get(key)
         if node is None:
             return
         contact = self._contacts[key]
@@ -416,7 +418,7 @@ class Contacts:
         state = self._term.view.state()
         taken = []
         for key in take_first(self._overdue, count_max):
-            node = state.node(key)
+            node = state.ordinary_nodes.get(key)
             if node is None or node.is_silent:
                 self.stop_timers(key)
                 continue
@@ -599,11 +601,12 @@ class NodesToReview(StateObserver):
     @override
     def _note(self, state: State, change: Change) -> None:
         if change.table == NODES:
-            self.add(change.key)
+            if not (change.after or change.before).external:
+                self.add(change.key)
         elif change.table == ALLOCATIONS:
             # A closed node is retired once its last allocation has ended.
             key = (change.after or change.before).node_key
-            node = state.node(key)
+            node = state.ordinary_nodes.get(key)
             if node is not None and is_closed(node):
                 self.add(key)
 

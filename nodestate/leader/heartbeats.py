@@ -145,7 +145,7 @@ class Heartbeats(LeaderService):
         if self._lags(question.key):
             return None
         self._metrics.received.add()
-        accepted = Accepted(node_count=len(state.nodes))
+        accepted = Accepted(node_count=len(state.ordinary_nodes))
         answer = self._answer(question, accepted)
         self._contacts.note_renewal(question.key)
         if question.receipt is None:
@@ -157,7 +157,7 @@ class Heartbeats(LeaderService):
         """Hear the nodes that are up, and begin a new TTL for those that have a short one."""
         self._clock.check()
         self._contacts.note_report(question.server_id)
-        nodes = self._term.view.state().nodes
+        nodes = self._term.view.state().ordinary_nodes
         counted = []
         for key in question.keys:
             node = nodes.get(key)
@@ -192,10 +192,14 @@ class Heartbeats(LeaderService):
         if question.status is NodeStatus.DISCONNECTED:
             # A simulated agent falls silent, and nobody is to wait for its TTL.
             self._contacts.silence(question.key)
-            return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
+            return HeartbeatAnswer(
+                Accepted(node_count=len(state.ordinary_nodes)), ttl_ns=0
+            )
         if question.unless_down and (node.is_silent or question.key in self._proposed):
             # Its agent must first report what has ended, or that work would run again.
-            return HeartbeatAnswer(Accepted(node_count=len(state.nodes)), ttl_ns=0)
+            return HeartbeatAnswer(
+                Accepted(node_count=len(state.ordinary_nodes)), ttl_ns=0
+            )
         return await self._write_status(question, _wanted_status(node, question.status))
 
     def start_timers(self, question: StartTimers) -> TimersAnswer | None:
@@ -265,7 +269,7 @@ class Heartbeats(LeaderService):
     ) -> tuple[int, int]:
         """Return a node's TTL and check-in time in ns: 0, and no timer, if it is down or gone."""
         self._clock.check()
-        node = self._term.view.state().node(key)
+        node = self._term.view.state().ordinary_nodes.get(key)
         if node is None or node.is_silent:
             self._contacts.stop_timers(key)
             return 0, 0
@@ -311,7 +315,7 @@ class Heartbeats(LeaderService):
 
     async def _propose_verdicts(self, keys: Sequence[NodeKey]) -> bool:
         """Judge the nodes, and propose one entry for each kind of verdict."""
-        nodes = self._term.view.state().nodes
+        nodes = self._term.view.state().ordinary_nodes
         keys = [key for key in keys if key in nodes and self._contacts.is_overdue(key)]
         covered = {
             key
@@ -376,8 +380,8 @@ class Heartbeats(LeaderService):
 
 def _has_secret(state: State, question: Heartbeat) -> bool:
     """Say whether the sender knows the node's SecretID."""
-    secret = state.node_secrets.get(question.key, b"")
-    return hmac.compare_digest(secret, question.secret_sha256)
+    secret = state.node_secrets.get(question.key)
+    return secret is not None and hmac.compare_digest(secret, question.secret_sha256)
 
 
 def _wanted_status(node: Node, asked: NodeStatus | None) -> NodeStatus:

@@ -73,7 +73,9 @@ class Periods:
         return ttl_s(up_count, self._rules, jitter=self._term.ids.jitter())
 
     def longest_ttl_s(self) -> float:
-        return ttl_s(len(self._term.view.state().nodes), self._rules, jitter=1.0)
+        return ttl_s(
+            len(self._term.view.state().ordinary_nodes), self._rules, jitter=1.0
+        )
 
     def down_after_s(self, given_ttl_s: float) -> float:
         return given_ttl_s + self._rules.grace_s
@@ -89,7 +91,7 @@ class Periods:
         return WITHOUT_SOCKET_S + LATE_S
 
     def late_after_sign_s(self) -> float:
-        return 2 * ping_interval_s(len(self._term.view.state().nodes)) + LATE_S
+        return 2 * ping_interval_s(len(self._term.view.state().ordinary_nodes)) + LATE_S
 
     def suspicion_delay_s(self, node: Node) -> float:
         """Return how long a late node is not yet suspected; 0 with the default grace.

@@ -45,7 +45,7 @@ class SearchGuard(Guard):
         errors = _ERRORS.get()
         if errors and all(
             key in errors or not (is_ready(node) and job.is_for(node))
-            for key, node in state.nodes.items()
+            for key, node in state.ordinary_nodes.items()
         ):
             return next(iter(errors.values()))
         for key, error in errors.items():
@@ -58,7 +58,7 @@ class SearchGuard(Guard):
         yield
         job_key = self._met_by.pop(key, None)
         job = None if job_key is None else state.job(job_key)
-        if job is None or key not in state.nodes:
+        if job is None or key not in state.ordinary_nodes:
             return
         try:
             for group in job.task_groups:

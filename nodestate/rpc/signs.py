@@ -90,12 +90,12 @@ class Signs:
                 break
             self._turns.popleft()
             due.append(socket)
-        interval_s = ping_interval_s(len(state.nodes))
+        interval_s = ping_interval_s(len(state.ordinary_nodes))
         if_counted = Ping(interval_s, is_counted=True).value
         if_not_counted = Ping(interval_s, is_counted=False).value
         for socket in due:
             connection = socket.connection
-            node = state.nodes.get(socket.key)
+            node = state.ordinary_nodes.get(socket.key)
             if is_cut_off:
                 connection.abort()
             if connection.closed.is_set():
