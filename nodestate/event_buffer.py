@@ -15,7 +15,13 @@ import msgspec
 
 from nodestate.fsm.drains import reason_key
 from nodestate.fsm.state import State
-from nodestate.model.command import AGENT_PREFIX, ANONYMOUS, Command, SetDrain
+from nodestate.model.command import (
+    AGENT_PREFIX,
+    ANONYMOUS,
+    Command,
+    RegisterNodes,
+    SetDrain,
+)
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
@@ -138,7 +144,8 @@ def attribution_of(state: State, command: Command) -> Attribution:
     token = state.acl_tokens.get(command.asked_by)
     name = "" if token is None else token.name
     actor, is_new = command.asked_by, state.version >= AGENT_ACTORS_VERSION
-    if is_new and command.is_of_agent and actor == ANONYMOUS:
+    is_of_tool = type(command) is RegisterNodes and command.has_external
+    if is_new and command.is_of_agent and not is_of_tool and actor == ANONYMOUS:
         # One entry may hold the registrations or the reports of many nodes.
         reports = getattr(command, "reports", [command])
         parts = getattr(command, "registrations", reports)

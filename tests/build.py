@@ -14,7 +14,7 @@ from nodestate.model.allocation import (
     AllocatedTask,
     Allocation,
 )
-from nodestate.model.command import RaiseVersion
+from nodestate.model.command import RaiseVersion, RegisterNodes, Registration
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     EphemeralDisk,
@@ -37,6 +37,7 @@ from nodestate.model.node import (
     ReservedNetworks,
     ReservedResources,
 )
+from nodestate.model.node_id import node_key
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 
@@ -86,6 +87,17 @@ def node(number=1, **fields):
         status=NodeStatus.READY,
     )
     return replace(made, **fields)
+
+
+def external_node(number=1, **fields):
+    made = node(number, name=f"machine-{number}", attributes=None, external=True)
+    return replace(made, **fields)
+
+
+def register_external(*nodes, at_ns=0):
+    """The command that registers records from `external_node`."""
+    registrations = tuple(Registration(node_key(one.id), one, b"") for one in nodes)
+    return RegisterNodes(registrations=registrations, at_ns=at_ns, seed=bytes(16))
 
 
 def node_resources(total, kind=NodeResources, **fields):
@@ -174,6 +186,11 @@ def node_body(node_id=NODE_ID, **fields):
         "Status": "ready",
     }
     return {name: value for name, value in (sent | fields).items() if value is not None}
+
+
+def external_body(name="db1", **fields):
+    """An external node as a tool sends it."""
+    return {"Name": name, "External": True, **fields}
 
 
 def job_body(id_="web", **fields):

@@ -4,11 +4,15 @@
 the request body, and return the answer or raise a refusal. An agent authenticates with its
 node's SecretID. Only the digest leaves this module: the secret is in no command, answer or
 log line.
+
+External nodes have no agent, but are registered here too, because a batch may mix both kinds.
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from http import HTTPStatus
+from itertools import compress
 from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
@@ -17,6 +21,7 @@ from msgspec.structs import replace
 from nodestate.acl.policies import READ_JOB
 from nodestate.calls.admissions import has_false_identity, with_true_identity
 from nodestate.calls.authorization import (
+    authorize,
     is_refused_early,
     make_fresh,
     may_add_nodes,
@@ -24,8 +29,10 @@ from nodestate.calls.authorization import (
 )
 from nodestate.calls.caller import Backend, Caller, ask_leader
 from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
+from nodestate.calls.external_nodes import external_registration
 from nodestate.calls.forgotten import returns_closed
 from nodestate.calls.options import ReadOptions
+from nodestate.calls.permissions import NODE_WRITE
 from nodestate.calls.problems import (
     NO_LEADER,
     OUTCOME_UNKNOWN,
@@ -36,7 +43,12 @@ from nodestate.calls.problems import (
 from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import wait_until_past
 from nodestate.config.settings import EVERYWHERE
-from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
+from nodestate.errors import (
+    NoLeaderError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+    RequestError,
+)
 from nodestate.fsm.disconnects import restore_index
 from nodestate.fsm.join_tokens import bound_pool
 from nodestate.fsm.keys import node_allocations_key
@@ -171,6 +183,28 @@ async def register(
         if caller.services.view.state().node(registration.key) is None:
             # The join token may be too new for this server, and may name the node's pool.
             await make_fresh(caller)
+    return await _register_one(caller, registration)
+
+
+async def register_external(
+    caller: Caller, sent: NodeSent, cas_index: int | None
+) -> NodeWritten:
+    """Register an external node; like `register`, but only for a caller with `node:write`."""
+    await _authorize_external(caller)
+    registration = external_registration(sent, caller.services.ids)
+    return await _register_one(caller, replace(registration, cas_index=cas_index))
+
+
+async def _authorize_external(caller: Caller) -> None:
+    """Raise unless the caller has `node:write`; no certificate or join token stands in.
+
+    The command then carries a permit, so a token that was revoked on the leader writes nothing.
+    """
+    if caller.services.config.acl_enabled:
+        await authorize(caller, NODE_WRITE)
+
+
+async def _register_one(caller: Caller, registration: Registration) -> NodeWritten:
     accepted, (ttl_ns,) = await _propose_registrations(caller, (registration,))
     (result,) = accepted.registrations
     if result.refused is not None:
@@ -184,11 +218,12 @@ async def register(
         leader_rpc_addr=caller.services.leader_address(),
         node_modify_index=result.node_modify_index,
         num_nodes=accepted.node_count,
-        scheduling_eligibility=eligibility_of(state, registration.key),
+        scheduling_eligibility=eligibility_of(state, node_key(result.node_id)),
         servers=caller.services.servers_listed(),
         node_pool=bound_pool(state, registration) or UNSET,
         cluster=_cluster(caller.services) if is_own_agent(registration.node) else UNSET,
         returns_closed=_returns_closed(state, registration.key),
+        id=result.node_id if registration.node.external else UNSET,
     )
 
 
@@ -210,14 +245,25 @@ def _cluster(services: Backend) -> ClusterListed:
     return ClusterListed(id=membership.cluster_id, addresses=tuple(addresses))
 
 
-async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegistered:
+async def register_many(
+    caller: Caller, sent: Sequence[NodeSent | NodeRegistered]
+) -> NodesRegistered:
     """Register nodes in one log entry; each is accepted or refused on its own.
 
     An invalid or refused node raises nothing: its result has the error. If no node is valid, or
     this server can refuse them all itself, no entry is written and the index is 0. The errors of
-    `Caller.propose` are raised for the whole batch.
+    `Caller.propose` are raised for the whole batch. An entry that is a result already, because
+    its node could not be read, is passed on.
     """
-    judged = [_registration_or_error(caller, node) for node in sent]
+    may_write = False
+    if any(isinstance(one, NodeSent) and one.external for one in sent):
+        with suppress(ProblemError, PermissionDeniedError):
+            await _authorize_external(caller)
+            may_write = True
+    judged = [
+        _judged(caller, one, may_write=may_write) if isinstance(one, NodeSent) else one
+        for one in sent
+    ]
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
     ttls_ns: tuple[int, ...] = ()
@@ -227,10 +273,10 @@ async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegist
     servers = caller.services.servers_listed()
     leader_address = caller.services.leader_address()
     answers = [
-        NodeRegistered(id=node.id, error=checked)
-        if isinstance(checked, str)
-        else _batch_result(node.id, *next(results), accepted, (leader_address, servers))
-        for node, checked in zip(sent, judged, strict=True)
+        _batch_result(*next(results), accepted, (leader_address, servers))
+        if isinstance(one, Registration)
+        else one
+        for one in judged
     ]
     return NodesRegistered(index=accepted.index, results=tuple(answers))
 
@@ -244,30 +290,35 @@ def _checked_registration(caller: Caller, sent: NodeSent) -> Registration:
     return registration
 
 
-def _registration_or_error(caller: Caller, sent: NodeSent) -> Registration | str:
-    """Return the registration, or why it is refused."""
+def _judged(
+    caller: Caller, sent: NodeSent, *, may_write: bool
+) -> Registration | NodeRegistered:
+    """Return the registration, or the result that says why it is refused."""
+    if sent.external and not may_write:
+        return NodeRegistered(id=sent.id, error=NOT_PERMITTED.reason)
     try:
+        if sent.external:
+            return external_registration(sent, caller.services.ids)
         return _checked_registration(caller, sent)
     except RequestError as error:
-        return str(error)
+        return NodeRegistered(id=sent.id, error=str(error))
 
 
 def _batch_result(
-    node_id: str,
     result: RegistrationResult,
     ttl_ns: int,
     accepted: Accepted,
     cluster: tuple[str, tuple[ServerListed, ...]],
 ) -> NodeRegistered:
     if result.refused is not None:
-        return NodeRegistered(id=node_id, error=result.refused.reason)
+        return NodeRegistered(id=result.node_id, error=result.refused.reason)
     leader_address, servers = cluster
     return NodeRegistered(
-        id=node_id,
+        id=result.node_id,
         eval_create_index=accepted.index if result.eval_ids else 0,
         eval_ids=result.eval_ids or None,
         heartbeat_ttl=ttl_ns,
-        index=accepted.index,
+        index=accepted.index if result.node_modify_index == accepted.index else 0,
         leader_rpc_addr=leader_address,
         node_modify_index=result.node_modify_index,
         num_nodes=accepted.node_count,
@@ -280,24 +331,23 @@ async def _propose_registrations(
 ) -> tuple[Accepted, tuple[int, ...]]:
     """Register the nodes in one log entry, and start their heartbeat timers.
 
-    Returns the outcome, and a heartbeat TTL for each registration, in order. The TTL is 0 for a
-    node that is refused or down. If all nodes can be refused here (see `is_refused_early`), no
-    entry is written, and the outcome's index is 0.
+    Returns the outcome, and a heartbeat TTL for each registration, in order. The TTL is 0 for an
+    ordinary node that is refused or down. An external node's TTL is the one that it was sent
+    with, and its registration is no heartbeat. If all nodes can be refused here (see
+    `is_refused_early`), no entry is written, and the outcome's index is 0.
     """
-    if not await may_add_nodes(caller, (one.key for one in registrations)):
-        registrations = tuple(replace(one, is_known=True) for one in registrations)
-    if caller.joins_as_agent():
-        registrations = tuple(
-            replace(one, is_agent=True, is_over_http=caller.is_over_http)
-            for one in registrations
-        )
+    may_add = await may_add_nodes(caller, (one.key for one in registrations))
+    is_agent = caller.joins_as_agent()
     registrations = tuple(
-        [await with_true_identity(caller, one) for one in registrations]
+        [
+            one
+            if one.node.external
+            else await _as_permitted(caller, one, may_add=may_add, is_agent=is_agent)
+            for one in registrations
+        ]
     )
     view = caller.services.view
     now_ns = caller.services.clock.now_ns()
-    registrations = tuple(_in_bound_pool(view.state(), one) for one in registrations)
-    registrations = tuple(_as_it_was(caller.services, one) for one in registrations)
     if await is_refused_early(
         caller, lambda state: all(_refusals(state, registrations, now_ns))
     ):
@@ -314,20 +364,33 @@ async def _propose_registrations(
         seed=caller.services.ids.new_seed(),
     )
     accepted = await _hide_existing_nodes(caller, await caller.propose(command))
-    alive = tuple(
-        registration.key
-        for registration, result in zip(
-            registrations, accepted.registrations, strict=True
-        )
-        if result.refused is None and not result.is_down
-    )
+    is_timed = [
+        not (result.refused or result.is_down or one.node.external)
+        for one, result in zip(registrations, accepted.registrations, strict=True)
+    ]
+    alive = tuple(one.key for one in compress(registrations, is_timed))
     question = StartTimers(alive, accepted.index)
     started = iter(await _start_timers(caller.services, question) if alive else ())
     ttls_ns = tuple(
-        0 if result.refused is not None or result.is_down else next(started)
-        for result in accepted.registrations
+        next(started) if has_timer else one.node.ttl or 0
+        for one, has_timer in zip(registrations, is_timed, strict=True)
     )
     return accepted, ttls_ns
+
+
+async def _as_permitted(
+    caller: Caller, registration: Registration, *, may_add: bool, is_agent: bool
+) -> Registration:
+    """Add to an ordinary node's registration what this server knows of the caller and the node."""
+    if not may_add:
+        registration = replace(registration, is_known=True)
+    if is_agent:
+        registration = replace(
+            registration, is_agent=True, is_over_http=caller.is_over_http
+        )
+    registration = await with_true_identity(caller, registration)
+    registration = _in_bound_pool(caller.services.view.state(), registration)
+    return _as_it_was(caller.services, registration)
 
 
 def _in_bound_pool(state: State, registration: Registration) -> Registration:
@@ -365,7 +428,11 @@ def _as_it_was(services: Backend, registration: Registration) -> Registration:
 def _refusals(
     state: State, registrations: Sequence[Registration], now_ns: int
 ) -> list[Refused | None]:
-    return [refuse_registration(state, one, now_ns) for one in registrations]
+    """Return the refusals of ordinary nodes; only the state machine refuses an external one."""
+    return [
+        None if one.node.external else refuse_registration(state, one, now_ns)
+        for one in registrations
+    ]
 
 
 async def _hide_existing_nodes(caller: Caller, accepted: Accepted) -> Accepted:

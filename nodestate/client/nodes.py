@@ -16,6 +16,7 @@ from nodestate.client.reads import NOW, ListOptions, Query, Reading, Watch, writ
 from nodestate.client.times import Time, in_nanoseconds, time_text, with_plain_times
 from nodestate.client.transport import Part, Transport
 from nodestate.errors import RequestError, ResponseError
+from nodestate.model.decoding import value_at
 from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
 from nodestate.model.start_first import OLD_SERVERS
@@ -25,6 +26,7 @@ from nodestate.wire.nodes import (
     DrainShown,
     DrainSpec,
     GivenUp,
+    NodeRegistered,
     NodesRegistered,
     NodeStub,
     NodeWritten,
@@ -97,6 +99,13 @@ def read_of_node(
         return read(await find_node_id(calls, node, query))
 
     return calls.read_later(prepare, query)
+
+
+def _as_external(node: Mapping[str, object]) -> dict[str, object]:
+    if value_at(node, "SecretID"):
+        # The servers would register a whole node with a secret as an ordinary one.
+        raise RequestError("an external node has no SecretID")
+    return {**with_plain_times(node), "External": True}
 
 
 class NodeChangedError(ResponseError):
@@ -235,6 +244,31 @@ class Nodes(Part):
             timeout_s=PREVIEW_TIMEOUT_S,
         )
         return reply.decoded(PreviewShown)
+
+    async def register_external(
+        self,
+        node: Mapping[str, object],
+        *,
+        cas: int | None = None,
+        idempotency_key: str = "",
+    ) -> NodeRegistered:
+        """Add or update a machine without an agent, such as `{"Name": "db1", "TTL": "5m"}`.
+
+        With `cas=0` the node must be new. A `cas` that fails raises `NodeChangedError`.
+        """
+        body = {"Node": _as_external(node)}
+        written = await self._change(
+            "PUT", path_of("nodes"), body, cas, idempotency_key
+        )
+        return NodeRegistered(**msgspec.structs.asdict(written))
+
+    async def register_external_batch(
+        self, nodes: Sequence[Mapping[str, object]], *, idempotency_key: str = ""
+    ) -> NodesRegistered:
+        """Register up to 500 external nodes at once; check the `error` of each result."""
+        return await Agents(self._calls).register_batch(
+            [_as_external(node) for node in nodes], idempotency_key=idempotency_key
+        )
 
     async def set_eligibility(
         self,

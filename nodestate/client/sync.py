@@ -469,6 +469,8 @@ class SyncNodes(_SyncPart):
     drain = _blocking(Nodes.drain)
     drain_view = SyncRead(Nodes.drain_view)
     preview = _blocking(Nodes.preview)
+    register_external = _blocking(Nodes.register_external)
+    register_external_batch = _blocking(Nodes.register_external_batch)
     set_eligibility = _blocking(Nodes.set_eligibility)
     hold = _blocking(Nodes.hold)
     release_hold = _blocking(Nodes.release_hold)

@@ -37,6 +37,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     variables,
 )
 from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.external_nodes import decide_register_external, registered_key
 from nodestate.fsm.keys import WatchKey, evaluation_allocations_key, keys_of
 from nodestate.fsm.rules import DECIDE, EVOLVE, Decision
 from nodestate.fsm.sharing import share_placed
@@ -210,6 +211,9 @@ def _decide_registrations(
     """
     cause = Cause(index, command.at_ns, command.seed)
     for registration in command.registrations:
+        if registration.node.external:
+            yield registration, decide_register_external(state, registration, cause)
+            continue
         decided = nodes.decide_register(state, registration, cause)
         if not isinstance(decided, Refused):
             decided = _with_consequences(state, index, command.at_ns, decided)
@@ -285,16 +289,17 @@ def _apply_registrations(state: State, index: int, command: RegisterNodes) -> Ap
     events: list[Event] = []
     keys: list[WatchKey] = []
     for registration, decided in _decide_registrations(state, index, command):
-        node = registration.node
         if isinstance(decided, Refused):
-            results.append(RegistrationResult(node_id=node.id, refused=decided))
+            sent_id = "" if registration.is_by_name else registration.node.id
+            results.append(RegistrationResult(node_id=sent_id, refused=decided))
             continue
         keys += _evolve(state, index, decided)
         events += decided
+        node = state.nodes[registered_key(state, registration)]
         results.append(
             RegistrationResult(
                 node_id=node.id,
-                node_modify_index=index,
+                node_modify_index=node.modify_index,
                 eval_ids=_eval_ids(decided),
                 is_down=node.status is NodeStatus.DOWN,
             )

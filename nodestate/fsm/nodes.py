@@ -98,6 +98,10 @@ UNKNOWN_NODE: Final = Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
 WRONG_SECRET: Final = Refused(RefusalCode.FORBIDDEN, NODE_SECRET_MISMATCH)
 NOT_PERMITTED: Final = Refused(RefusalCode.FORBIDDEN, PERMISSION_DENIED)
 SECRET_MISMATCH: Final = Refused(RefusalCode.FORBIDDEN, REGISTER_SECRET_MISMATCH)
+OTHER_KIND: Final = Refused(
+    RefusalCode.CONFLICT,
+    "a node cannot change between External and not: purge it first",
+)
 
 
 def add_node_events(node: Node, *events: NodeEvent) -> tuple[NodeEvent, ...]:
@@ -194,7 +198,7 @@ def decide_register(
     known = state.node(key)
     sent = canonical(registration.node)
     if known is None:
-        node = _first_registered(sent, cause)
+        node = first_registered(sent, cause)
         if state.version >= RETURNS_VERSION:
             node = _with_why_closed(node, cause)
         needs_evaluations = calls_for_evaluations(NodeStatus.INITIALIZING, node.status)
@@ -252,7 +256,13 @@ def refuse_registration(
     A join token that is sent is not checked if the node exists and shows its own secret. So a
     retry or a restart neither uses the token again, nor fails because the token has expired.
     """
-    is_new = state.node(registration.key) is None
+    known = state.node(registration.key)
+    if known is not None and known.external:
+        # Whoever may add no node gets the same answer as for an unknown node.
+        if registration.join_sha256:
+            return refuse_join(state, registration, at_ns)
+        return NOT_PERMITTED if registration.is_known else OTHER_KIND
+    is_new = known is None
     secret = state.node_secrets.get(registration.key)
     has_other_secret = secret and not compare_digest(secret, registration.secret_sha256)
     if registration.join_sha256 and (is_new or has_other_secret):
@@ -265,7 +275,8 @@ def refuse_registration(
     return refuse_other_pool(state, registration)
 
 
-def _first_registered(sent: Node, cause: Cause) -> Node:
+def first_registered(sent: Node, cause: Cause) -> Node:
+    """Return the record of a new node."""
     at_s = cause.at_ns // NANOSECONDS
     return replace(
         sent,
@@ -542,9 +553,11 @@ def decide_emit_events(
 
 def refuse_agent(state: State, key: NodeKey, secret_sha256: bytes) -> Refused | None:
     """Refuse an agent's command if the node is unknown, or the secret is not the node's."""
-    if state.node(key) is None:
+    node = state.node(key)
+    if node is None:
         return UNKNOWN_NODE
-    if not compare_digest(state.node_secrets.get(key, b""), secret_sha256):
+    secret = state.node_secrets.get(key, b"")
+    if node.external or not compare_digest(secret, secret_sha256):
         return WRONG_SECRET
     return None
 

@@ -36,6 +36,7 @@ from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     DIGEST_BOOTSTRAP_VERSION,
     ERASURES_VERSION,
+    EXTERNAL_NODES_VERSION,
     HISTORY_VERSION,
     HOLDS_VERSION,
     JOB_KINDS_VERSION,
@@ -108,7 +109,8 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """One node as its agent sent it, validated, with its computed class.
 
     `secret_sha256` is the digest of the SecretID, which never enters the log. With
-    `is_known` the caller may only register an existing node again.
+    `is_known` the caller may only register an existing node again. An external node has
+    no agent, and its digest is empty.
     """
 
     key: NodeKey
@@ -123,6 +125,10 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The digest of a join token's secret, with which a node may be new in spite of `is_known`."""
     is_over_http: Annotated[bool, Since(7, is_optional=True)] = False
     """With `is_agent`: the caller came to the HTTP port."""
+    is_by_name: Annotated[bool, Since(9)] = False
+    """An external node came without an ID: `key` counts only if its name is new."""
+    cas_index: Annotated[int | None, Since(9)] = None
+    """Refuse an external node unless this is its `modify_index`, or 0 and the node is new."""
 
 
 class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
@@ -135,6 +141,17 @@ class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
 
     registrations: tuple[Registration, ...]
     seed: bytes
+
+    @property
+    def has_external(self) -> bool:
+        return any(one.node.external for one in self.registrations)
+
+    @property
+    @override
+    def version_needed(self) -> int:
+        # If `external` were dropped, as an agent's newer fields are, the result would be an
+        # ordinary node without a secret.
+        return EXTERNAL_NODES_VERSION if self.has_external else self.since
 
 
 class AdmitAgents(_Command, frozen=True, kw_only=True, tag="node.admit"):

@@ -60,11 +60,16 @@ class Handwritten(Record, frozen=True, kw_only=True):
     lenient_keys: ClassVar[tuple[str, ...]] = ()
 
 
-def fit(value: Any, kind: type[T]) -> T:
-    """Convert parsed JSON into a struct, or raise `RequestError`; `null` counts as `{}`."""
+def fit(value: Any, kind: type[T], where: str = "") -> T:
+    """Convert parsed JSON into a struct, or raise `RequestError`; `null` counts as `{}`.
+
+    `where` is the path of a value that is only a part of the body.
+    """
     try:
         fitted: T = _plan(kind)({} if value is None else value)
     except MisfitError as misfit:
+        if where:
+            misfit.path.append(where)
         raise RequestError(
             misfit_text(misfit.where(), misfit.found, misfit.expected)
         ) from None

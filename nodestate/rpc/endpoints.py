@@ -39,6 +39,7 @@ from nodestate.calls.permissions import (
     check_variable,
 )
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
+from nodestate.calls.sent_nodes import read_ordinary_node
 from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import (
     wait_for_news,
@@ -74,7 +75,7 @@ from nodestate.model.command import (
     SetEligibility,
     SetForeignIndex,
 )
-from nodestate.model.decoding import fit
+from nodestate.model.decoding import fit, value_at
 from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
@@ -104,7 +105,6 @@ from nodestate.wire.nodes import (
     HeartbeatSent,
     NodeSent,
     NodeWritten,
-    RegistrationSent,
     ServerListed,
 )
 from nodestate.wire.variables import VariableStub, variable_shown, variable_stub
@@ -160,7 +160,9 @@ async def list_peers(call: RpcCall) -> list[str]:
 
 
 async def register(call: RpcCall) -> Message:
-    sent, cut = fit(call.body, RegistrationSent).node, {}
+    fields = value_at(call.body, "Node")
+    sent = None if fields is None else read_ordinary_node(fields)
+    cut = {}
     is_restart = sent is not None and sent.status == NodeStatus.INITIALIZING
     if sent is not None and sent.id:
         call.id_text = sent.id
@@ -169,7 +171,7 @@ async def register(call: RpcCall) -> Message:
         if known is not None and known.status is NodeStatus.READY:
             # A restarted agent says `initializing`, but its tasks have run all the time.
             sent = replace(sent, status=known.status.value)
-        sent = _with_revision(sent, call.body.get("Node"))
+        sent = _with_revision(sent, fields)
         if call.was_cut:
             cut = {"reason": CUT_WHILE_READ}
         try:

@@ -263,9 +263,14 @@ class Cluster(HttpFaults):
             cluster.add_node(Name="web1", Datacenter="dc2", Meta={"rack": "r1"})
 
         The node has no agent, so it never changes by itself. For nodes that run jobs,
-        use `run_agents`.
+        use `run_agents`. With `External=True` it is an external node, which needs a `Name`;
+        the same name again updates that node.
         """
         expect_fields(fields)
+        if fields.get("External"):
+            return self.client.nodes.read(
+                self.client.nodes.register_external(fields).id
+            )
         seed = f"added {len(self._secrets)}{self._salt}"
         address = self._reserve_addresses(_Fleet(str(fields.get("ID", seed)), 1))
         spec = FleetSpec(node_count=1, seed=seed, first_address=address)

@@ -118,6 +118,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     `HasShutdownHold`, and `HasTwin` if the receipts prove that the node has a second agent.
     With `CheckInTTL`, signs of life can stand in for heartbeats for that long.
     `ReturnsClosed` tells that agent to register as ineligible if the servers forget the node.
+    The registration of an external node has its `ID`.
     """
 
     eval_create_index: int = 0
@@ -141,6 +142,7 @@ class NodeWritten(Record, frozen=True, kw_only=True):
     has_twin: bool | msgspec.UnsetType = msgspec.UNSET
     check_in_ttl: int | msgspec.UnsetType = msgspec.UNSET
     returns_closed: bool | msgspec.UnsetType = msgspec.UNSET
+    id: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):
@@ -334,7 +336,11 @@ class EventsSent(Record, frozen=True, kw_only=True):
 
 
 class NodeSent(Record, frozen=True, kw_only=True):
-    """A node as its agent registers it, without the fields that only servers set."""
+    """A node as it is registered, without the fields that only servers set.
+
+    An `External` node needs only a `Name`, and has no `SecretID`. Only such a node takes an
+    `Address`, and a `TTL` in ns or as a text such as `5m`.
+    """
 
     id: str = ""
     secret_id: str = ""
@@ -361,6 +367,9 @@ class NodeSent(Record, frozen=True, kw_only=True):
     scheduling_eligibility: str = ""
     drain: bool = False
     drain_strategy: DrainStrategy | None = None
+    external: bool = False
+    address: str = ""
+    ttl: Any = 0
 
 
 class RegistrationSent(Record, frozen=True, kw_only=True):

@@ -7,6 +7,8 @@ from typing import Final
 from aiohttp import web
 
 from nodestate.api.call import HttpCall, begin_read, index_line
+from nodestate.api.endpoints.nodes import unless_changed
+from nodestate.api.endpoints.registrations import register_nodes
 from nodestate.api.replies import NO_STORE, Reply, UpgradeReply
 from nodestate.api.request import check_region
 from nodestate.api.route import (
@@ -28,7 +30,6 @@ from nodestate.calls.problems import ProblemError, refused, too_large
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.model.decoding import list_at
-from nodestate.tls.contexts import Holder
 from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from nodestate.wire.nodes import (
     EventsEmitted,
@@ -44,42 +45,6 @@ from nodestate.wire.work import AllocationsReported, ReportSent
 
 CLOSE_S_MAX: Final = 0.5
 EVENTS_PER_CALL_MAX: Final = 1000
-
-
-async def register_nodes(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/nodes`: register one node, or a batch with a result for each node."""
-    config = call.services.config
-    body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-
-    def check_count(value: object) -> None:
-        if len(list_at(value, "Nodes")) > config.batch_nodes_max:
-            raise too_large(
-                "the number of Nodes", "batch_nodes_max", config.batch_nodes_max
-            )
-
-    sent = call.parsed(body, RegistrationSent, check_count)
-    if sent.nodes is None and len(body) > config.body_bytes_max:
-        raise too_large(
-            "the length of the body in bytes", "body_bytes_max", config.body_bytes_max
-        )
-    await call.prepare_write()
-    if config.acl_enabled and call.certificate_holder() is Holder.UNNAMED:
-        call.services.logger.warning(
-            "a certificate without an agent's name may register nodes",
-            source=call.address(),
-            expected=f"client.{config.region}.nodestate",
-        )
-    if sent.nodes is None:
-        written = await agent_calls.register(
-            call, sent.node, join_secret=sent.join_secret
-        )
-        return call.json(written, headers=index_line(written.index))
-    if sent.node is not None:
-        raise RequestError("the body has both Node and Nodes")
-    if sent.join_secret:
-        raise RequestError("JoinSecret is for one Node, not for Nodes")
-    answer = await agent_calls.register_many(call, sent.nodes)
-    return call.json(answer, headers=index_line(answer.index))
 
 
 async def heartbeat_node(call: HttpCall) -> Reply:
@@ -165,10 +130,12 @@ ROUTES: Final = (
         "nodes.register",
         register_nodes,
         NODE_SECRET,
-        write_of(
-            "Register a node, or a batch with a result for each node",
-            (NodeWritten, NodesRegistered),
-            body=RegistrationSent,
+        unless_changed(
+            write_of(
+                "Register a node, or a batch with a result for each node",
+                (NodeWritten, NodesRegistered),
+                body=RegistrationSent,
+            )
         ),
     ),
     Route(

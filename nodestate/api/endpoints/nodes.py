@@ -348,6 +348,11 @@ def _conflict(call: HttpCall, error: ProblemError) -> Reply:
     node = call.services.view.state().node(call.node_key())
     if error.problem.text != NODE_CHANGED or node is None:
         raise error
+    return changed_node_reply(call, node)
+
+
+def changed_node_reply(call: HttpCall, node: Node) -> Reply:
+    """Return the 409 for a write whose `cas` is not the `ModifyIndex` of this node."""
     headers = index_line(node.modify_index) + b"X-Nodestate-Outcome: none\r\n"
     return call.encoded(encode_node(node), headers=headers, status=409)
 

@@ -1,12 +1,13 @@
 """`node status`, `eligibility`, `evaluate`, `purge`, `register`, `heartbeat`."""
 
 import platform
+from collections import Counter
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
-from nodestate.cli.flags import Flag, key_values, switch
+from nodestate.cli.flags import Flag, duration, key_values, switch
 from nodestate.cli.job.work import allocation_table
 from nodestate.cli.lookup import find_node, newest_first, own_node_id
 from nodestate.cli.node.conditions import condition_table, troubles_of
@@ -19,6 +20,7 @@ from nodestate.cli.node.node_choice import (
     check_choice,
     choose_nodes,
 )
+from nodestate.cli.node.node_files import read_nodes
 from nodestate.cli.node.own_node import SELF_FLAGS, use_own_node
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.cli.terminal import (
@@ -32,8 +34,10 @@ from nodestate.cli.terminal import (
 )
 from nodestate.cli.watching import next_index, watch
 from nodestate.client import Client, Read
+from nodestate.errors import NodestateError
 from nodestate.model.allocation import CLIENT_TERMINAL
 from nodestate.model.conditions import SUBSYSTEM
+from nodestate.model.decoding import value_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
     ELIGIBLE,
@@ -45,8 +49,7 @@ from nodestate.model.node import (
     NodeStatus,
     ReservedResources,
 )
-from nodestate.model.text import format_duration
-from nodestate.texts import decode_json
+from nodestate.model.text import format_duration, quoted
 from nodestate.wire.nodes import NodeRegistered, NodeStub, NodeWritten
 from nodestate.wire.work import Allocation
 
@@ -146,6 +149,8 @@ async def _rows(
     header += ["Unhealthy"] if is_any_unhealthy else []
     is_any_doubted = any(map(_waited_until, stubs))
     header += ["Waited For Until"] if is_any_doubted else []
+    is_any_external = any(stub.external for stub in stubs)
+    header += ["External"] if is_any_external else []
     rows = [header]
     for stub in stubs:
         row = [short_id(stub.id, verbose=args.verbose), stub.node_pool]
@@ -160,6 +165,7 @@ async def _rows(
         row += [",".join(one.owner for one in stub.holds)] if is_any_held else []
         row += [troubles_of(stub)] if is_any_unhealthy else []
         row += [_waited_until(stub)] if is_any_doubted else []
+        row += [yes_no(stub.external)] if is_any_external else []
         rows.append(row)
     return rows
 
@@ -208,18 +214,21 @@ async def _show_node(session: Session, client: Client, named: str | None) -> int
         console.heading("Conditions")
         console.output(condition_table(node.conditions))
     if not args.short:
-        if args.verbose:
+        if args.verbose and not node.external:
             _show_volumes_and_drivers(session, node)
         console.heading("Node Events")
         console.output(_event_table(node.events, verbose=args.verbose))
-        console.heading("Allocated Resources")
-        console.output(_resource_table(node, allocations))
-        show_devices(session, node, allocations)
-    console.heading("Allocations")
-    console.output(allocation_table(session, allocations))
+    if not node.external:
+        if not args.short:
+            console.heading("Allocated Resources")
+            console.output(_resource_table(node, allocations))
+            show_devices(session, node, allocations)
+        console.heading("Allocations")
+        console.output(allocation_table(session, allocations))
     if args.verbose:
         console.heading("Attributes")
         console.output(pairs(sorted((node.attributes or {}).items())))
+    if args.verbose or (node.external and node.meta and not args.short):
         console.heading("Meta")
         console.output(pairs(sorted((node.meta or {}).items())))
     return 0
@@ -245,7 +254,11 @@ def _basics(session: Session, node: Node) -> list[tuple[str, str]]:
         rows.append(("Status Description", node.status_description))
     if until := _waited_until(node):
         rows.append(("Waited For Until", f"{until}; {_GIVE_UP}"))
-    if session.args.short:
+    if node.external:
+        rows.append(("External", "true"))
+        rows.append(("Address", node.address or ""))
+        rows.append(("TTL", format_duration(node.ttl) if node.ttl else ""))
+    elif session.args.short:
         rows.append(("Host Volumes", ",".join(sorted(node.host_volumes or {}))))
         rows.append(("Drivers", ",".join(_detected_by_attribute(node))))
     elif not session.args.verbose:
@@ -367,6 +380,7 @@ def _resource_table(node: Node, allocations: list[Allocation]) -> str:
 
 SECRET_ID_VARIABLE = "NODESTATE_SECRET_ID"  # noqa: S105  a name
 _REGISTERING = "Error registering node"
+_BATCH_NODES: Final = 500  # the default of the servers' `batch_nodes_max`
 
 
 _SECRET_ID_FLAGS: Final = [
@@ -385,12 +399,21 @@ _SECRET_ID_FLAGS: Final = [
     does="write",
     flags=[
         Flag("file", "<path>", "JSON of a node, or of many; - reads standard input"),
+        switch("external", "a machine without an agent; its name again updates it"),
+        Flag("node-address", "<host>", "an external node's IP address or host name"),
+        duration("ttl", "an external node is down after so long without a heartbeat"),
+        Flag(
+            "cas",
+            "<index>",
+            "only if the external node has this ModifyIndex; 0: is new",
+            kind=int,
+        ),
         Flag("id", "<uuid>", "the node's id; a new one if unset"),
         Flag("name", "<name>", "its name; this machine's if unset"),
         Flag("datacenter", "<name>", "its datacenter", default="dc1"),
         Flag("class", "<name>", "its class", default=""),
         Flag("node-pool", "<name>", "its pool", default=""),
-        Flag("status", "<initializing|ready|down>", "its status", default="ready"),
+        Flag("status", "<initializing|ready|down>", "its status; ready if unset"),
         Flag("http-addr", "<host:port>", "where its agent is reached", default=""),
         key_values(
             "attribute", "its attributes; this machine's kernel and CPU if unset"
@@ -405,40 +428,101 @@ _SECRET_ID_FLAGS: Final = [
     failing=_REGISTERING,
 )
 async def _register(session: Session, client: Client) -> int:
-    """Register a node as its agent would; without flags, this machine."""
+    """Register an external node, or a node as its agent would; without flags, this machine."""
     nodes, is_batch = _nodes_to_register(session)
     secret_id = _given_secret_id(session)
     generated = [_ensure_secret(session, node, secret_id) for node in nodes]
-    if is_batch:
-        batch = await client.agents.register_batch(nodes)
-        results = list(batch.results)
-    else:
-        written = await client.agents.register(nodes[0])
-        results = [_as_result(written, nodes[0])]
-    if session.args.json:
-        session.console.output(_register_json(results, generated, is_batch=is_batch))
-    else:
-        for result, secret_id in zip(results, generated, strict=True):
-            _report_registration(session, result, secret_id)
+    results: list[NodeRegistered] = []
+    try:
+        if is_batch:
+            for start in range(0, len(nodes), _BATCH_NODES):
+                batch = nodes[start : start + _BATCH_NODES]
+                results += (await client.agents.register_batch(batch)).results
+        elif session.args.cas is not None:
+            results = [
+                await client.nodes.register_external(nodes[0], cas=session.args.cas)
+            ]
+        else:
+            results = [_as_result(await client.agents.register(nodes[0]), nodes[0])]
+    finally:
+        # If a later batch fails, the secrets of the earlier ones must still be shown.
+        if not session.args.json:
+            for node, result, secret_id in zip(nodes, results, generated, strict=False):
+                _report_registration(session, node, result, secret_id)
+        elif results:
+            session.console.output(
+                _register_json(results, generated, is_batch=is_batch)
+            )
+    names = {
+        value_at(node, "Name")
+        for node, result in zip(nodes, results, strict=True)
+        if not result.error
+    }
+    await _warn_of_shared_names(session, client, names)
     return 1 if any(result.error for result in results) else 0
 
 
 def _nodes_to_register(session: Session) -> tuple[list[dict[str, Any]], bool]:
-    """Return the nodes, and whether they are to go in one batch."""
-    path = session.args.file
-    if path is None:
+    """Return the nodes, and whether they are to go in batches."""
+    args = session.args
+    if args.external:
+        return _external_nodes(session)
+    if args.node_address or args.ttl or args.cas is not None:
+        raise session.refuse("-node-address, -ttl and -cas need -external")
+    if args.file is None:
         return [_node_from_flags(session)], False
-    with failing("Error reading nodes"):
-        document = decode_json(session.read_text(path), path)
-    if isinstance(document, dict):
-        document = document.get("Node", document.get("Nodes", document))
-    is_batch = isinstance(document, list)
-    nodes = document if is_batch else [document]
-    if not nodes or not all(isinstance(node, dict) for node in nodes):
+    return read_nodes(session, args.file)
+
+
+def _external_nodes(session: Session) -> tuple[list[dict[str, Any]], bool]:
+    """Return the external nodes; the flags fill in the keys that a file's nodes lack."""
+    args = session.args
+    if args.secret_id or args.secret_id_file:
+        raise session.refuse("An external node has no secret")
+    if args.file is None and not args.name:
+        raise session.refuse("-external needs -name or -file")
+    nodes, is_batch = (
+        ([{}], False) if args.file is None else read_nodes(session, args.file)
+    )
+    if is_batch and (args.id or args.name or args.node_address or args.cas is not None):
+        raise session.refuse("-id, -name, -node-address and -cas are for one node")
+    if any(value_at(node, "SecretID") for node in nodes):
         raise CommandError(
-            f"Error reading nodes: {path}: expected the object of a node, or a list of them"
+            f"Error reading nodes: {args.file}: an external node has no SecretID"
         )
-    return nodes, is_batch
+    flags = _node_from_flags(session) | {
+        "ID": args.id,
+        "Name": args.name,
+        "Address": args.node_address,
+        "TTL": args.ttl,
+        "Status": args.status,
+        "Attributes": dict(args.attribute),
+        "Resources": None,
+    }
+    if not (args.cpu or args.memory or args.disk):
+        del flags["NodeResources"]
+    given = {key: value for key, value in flags.items() if value}
+    return [given | node | {"External": True} for node in nodes], is_batch
+
+
+async def _warn_of_shared_names(
+    session: Session, client: Client, names: set[str]
+) -> None:
+    if not names:
+        return
+    first, *others = names
+    wanted = "" if others else f"Name == {msgspec.json.encode(first).decode()}"
+    try:
+        stubs = await client.nodes.list(filter=wanted)
+    except NodestateError:
+        return  # the nodes are registered, and their caller need not have `node:read`
+    counts = Counter(stub.name for stub in stubs if stub.name in names)
+    for name, count in sorted(counts.items()):
+        if count > 1:
+            session.console.error(
+                f"Warning: {count} nodes are named {quoted(name)}. "
+                "Only an external node is updated by its name; others need -id and their secret"
+            )
 
 
 def _node_from_flags(session: Session) -> dict[str, Any]:
@@ -449,7 +533,7 @@ def _node_from_flags(session: Session) -> dict[str, Any]:
         "Datacenter": args.datacenter,
         "NodeClass": vars(args)["class"],
         "NodePool": args.node_pool,
-        "Status": args.status,
+        "Status": "ready" if args.status is None else args.status,
         "HTTPAddr": args.http_addr,
         "Attributes": dict(args.attribute) or _this_machine(),
         "Meta": dict(args.meta),
@@ -475,8 +559,14 @@ def _this_machine() -> dict[str, str]:
     }
 
 
+def _is_external(node: dict[str, Any]) -> bool:
+    return value_at(node, "External") is True and not value_at(node, "SecretID")
+
+
 def _ensure_secret(session: Session, node: dict[str, Any], secret_id: str) -> str:
     """Set the node's secret; return it only if it was generated here."""
+    if _is_external(node):
+        return ""
     if secret_id:
         node["SecretID"] = secret_id
     elif not node.get("SecretID"):
@@ -497,24 +587,32 @@ def _given_secret_id(session: Session) -> str:
 
 def _as_result(written: NodeWritten, node: dict[str, Any]) -> NodeRegistered:
     fields = {name: getattr(written, name) for name in written.__struct_fields__}
-    return NodeRegistered(**fields, id=str(node.get("ID", "")))
+    fields["id"] = written.id or str(node.get("ID", ""))
+    return NodeRegistered(**fields)
 
 
 def _register_json(
     results: list[NodeRegistered], generated: list[str], *, is_batch: bool
 ) -> str:
     shown = []
-    for result, secret_id in zip(results, generated, strict=True):
+    for result, secret_id in zip(results, generated, strict=False):
         answer = msgspec.json.decode(encode_json(result))
         shown.append({**answer, "SecretID": secret_id} if secret_id else answer)
     return as_json(msgspec.json.encode(shown if is_batch else shown[0]))
 
 
 def _report_registration(
-    session: Session, result: NodeRegistered, secret_id: str
+    session: Session, node: dict[str, Any], result: NodeRegistered, secret_id: str
 ) -> None:
+    name = str(value_at(node, "Name") or "")
     if result.error:
-        session.console.error(f'Node "{result.id}" refused: {result.error}')
+        session.console.error(
+            f"Node {quoted(result.id or name)} refused: {result.error}"
+        )
+        return
+    if _is_external(node):
+        outcome = "registered" if result.index else "unchanged"
+        session.console.output(f'Node "{result.id}" {outcome}: {name}')
         return
     session.console.output(f'Node "{result.id}" registered')
     if secret_id:

@@ -1,0 +1,158 @@
+"""`PUT /v1/nodes`: registers one node, or a batch with a result for each node."""
+
+from typing import Any
+
+from nodestate.api.call import HttpCall, index_line, no_effect
+from nodestate.api.endpoints.nodes import changed_node_reply
+from nodestate.api.ignored import WARNINGS_MAX
+from nodestate.api.replies import Reply
+from nodestate.api.request import parse_body, read_cas
+from nodestate.calls import agents as agent_calls
+from nodestate.calls.problems import ProblemError, too_large
+from nodestate.calls.sent_nodes import read_node, unused_node_keys
+from nodestate.errors import RequestError
+from nodestate.model.decoding import fit, list_at, unused_keys, value_at
+from nodestate.model.node_id import node_key
+from nodestate.model.outcome import NODE_CHANGED
+from nodestate.tls.contexts import Holder
+from nodestate.wire.nodes import NodeRegistered, NodeSent, RegistrationSent
+
+
+async def register_nodes(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/nodes`."""
+    config = call.services.config
+    body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
+    value = parse_body(body)
+    batch = list_at(value, "Nodes")
+    if len(batch) > config.batch_nodes_max:
+        raise too_large(
+            "the number of Nodes", "batch_nodes_max", config.batch_nodes_max
+        )
+    outline = fit(_with_nodes_emptied(value), RegistrationSent)
+    for path in unused_keys(value, RegistrationSent):
+        call.warn(no_effect("field", path))
+    if outline.nodes is None and len(body) > config.body_bytes_max:
+        raise too_large(
+            "the length of the body in bytes", "body_bytes_max", config.body_bytes_max
+        )
+    sent = None
+    hints = []
+    if outline.node is not None:
+        single = value_at(value, "Node")
+        hints = _warn_of_keys(call, "Node", [single])
+        sent = read_node(single)
+    await call.prepare_write()
+    if config.acl_enabled and call.certificate_holder() is Holder.UNNAMED:
+        call.services.logger.warning(
+            "a certificate without an agent's name may register nodes",
+            source=call.address(),
+            expected=f"client.{config.region}.nodestate",
+        )
+    if outline.nodes is not None:
+        if sent is not None:
+            raise RequestError("the body has both Node and Nodes")
+        if outline.join_secret:
+            raise RequestError("JoinSecret is for one Node, not for Nodes")
+        return await _register_batch(call, batch)
+    if sent is not None and sent.external:
+        if outline.join_secret:
+            call.warn(no_effect("field", "JoinSecret"))
+        return await _register_external(call, sent)
+    _warn_of_cas(call)
+    try:
+        written = await agent_calls.register(
+            call, sent, join_secret=outline.join_secret
+        )
+    except RequestError as error:
+        if sent is None or sent.id:
+            raise
+        # An error has no warnings, but a misspelt `External` may be why an ID is missing.
+        raise RequestError("; ".join([str(error), *hints[:WARNINGS_MAX]])) from None
+    return call.json(written, headers=index_line(written.index))
+
+
+def _with_nodes_emptied(value: Any) -> Any:
+    """Return a body with its objects and lists emptied: each node is converted on its own."""
+    if not isinstance(value, dict):
+        return value
+    return {
+        key: type(part)() if isinstance(part, dict | list) else part
+        for key, part in value.items()
+    }
+
+
+async def _register_external(call: HttpCall, sent: NodeSent) -> Reply:
+    try:
+        written = await agent_calls.register_external(call, sent, read_cas(call.query))
+    except ProblemError as error:
+        if error.problem.text != NODE_CHANGED:
+            raise
+        state = call.services.view.state()
+        key = (
+            node_key(sent.id) if sent.id else state.external_keys_by_name.get(sent.name)
+        )
+        if key is None or key not in state.nodes:
+            raise
+        return changed_node_reply(call, state.nodes[key])
+    _warn_of_kept_fields(call, "Node", [sent])
+    return call.json(written, headers=index_line(written.index))
+
+
+async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
+    _warn_of_cas(call)
+    _warn_of_keys(call, "Nodes", batch)
+    entries = [_read_entry(call, value, number) for number, value in enumerate(batch)]
+    answer = await agent_calls.register_many(call, entries)
+    accepted = [
+        entry
+        for entry, result in zip(entries, answer.results, strict=True)
+        if isinstance(entry, NodeSent) and entry.external and not result.error
+    ]
+    _warn_of_kept_fields(call, "Nodes", accepted)
+    return call.json(answer, headers=index_line(answer.index))
+
+
+def _read_entry(call: HttpCall, value: Any, number: int) -> NodeSent | NodeRegistered:
+    """Return a node of a batch, or the result that refuses it."""
+    try:
+        sent = read_node(value, f"Nodes[{number}]")
+    except RequestError as error:
+        node_id = value_at(value, "ID") if isinstance(value, dict) else ""
+        return NodeRegistered(
+            id=node_id if isinstance(node_id, str) else "", error=str(error)
+        )
+    if sent.external and call.query.get("cas"):
+        return NodeRegistered(id=sent.id, error="cas is for one Node, not for Nodes")
+    return sent
+
+
+def _warn_of_cas(call: HttpCall) -> None:
+    if call.query.get("cas"):
+        call.warn(no_effect("parameter", "cas"))
+
+
+def _warn_of_keys(call: HttpCall, where: str, values: list[Any]) -> list[str]:
+    """Warn of the nodes' unused keys, and return the warnings that have a hint."""
+    hinted = []
+    for key, hint in unused_node_keys(values):
+        warning = no_effect("field", f"{where}.{key}")
+        if hint:
+            warning += f": {hint}"
+            hinted.append(warning)
+        call.warn(warning)
+    return hinted
+
+
+def _warn_of_kept_fields(call: HttpCall, where: str, accepted: list[NodeSent]) -> None:
+    """Warn if an external node has kept another status or eligibility than was sent."""
+    state = call.services.view.state()
+    kept = set()
+    for sent in accepted:
+        if key := state.external_keys_by_name.get(sent.name):
+            node = state.nodes[key]
+            if sent.status not in {"", node.status}:
+                kept.add("Status")
+            if sent.scheduling_eligibility not in {"", node.scheduling_eligibility}:
+                kept.add("SchedulingEligibility")
+    for name in sorted(kept):
+        call.warn(f"{no_effect('field', f'{where}.{name}')}: it is only for a new node")

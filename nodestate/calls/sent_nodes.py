@@ -1,0 +1,87 @@
+"""Reads the nodes of a registration from parsed JSON, and finds the keys that have no effect.
+
+Releases ignored `External`, `Address` and `TTL`. A node that a release accepted therefore stays
+an ordinary node, whatever those keys hold.
+"""
+
+from collections.abc import Iterable, Iterator
+from difflib import get_close_matches
+from typing import Any, Final
+
+from nodestate.model.decoding import (
+    KEY_CHARACTERS_MAX,
+    UNKNOWN_KEYS_MAX,
+    fit,
+    keys_of,
+)
+from nodestate.wire.nodes import FullNode, NodeSent, NodeStub
+
+_REQUIRED_OF_ORDINARY: Final = ("id", "secretid", "name", "datacenter", "attributes")
+_ONLY_EXTERNAL: Final = frozenset({"external", "address", "ttl"})
+_ONLY_ORDINARY: Final = frozenset(
+    {"httpaddr", "tlsenabled", "drivers", "hostvolumes", "hostnetworks", "cgroupparent"}
+    | {"nodemaxallocs", "drain", "drainstrategy", "statusdescription"}
+)
+_KNOWN: Final = frozenset({*keys_of(FullNode), *keys_of(NodeStub)})
+"""Includes the keys that servers set: clients send back a record that they have read."""
+_MEANT: Final = {
+    **{lower: key.name for lower, key in keys_of(NodeSent).items()},
+    # What other inventories call these keys.
+    **dict.fromkeys(("labels", "tags", "metadata", "nodemeta"), "Meta"),
+    **dict.fromkeys(("ip", "host"), "Address"),
+    **dict.fromkeys(("node", "hostname"), "Name"),
+    "dc": "Datacenter",
+}
+
+
+def _is_external(value: Any) -> bool:
+    """Say whether a node is meant as external, even if its `External` has the wrong type."""
+    if not isinstance(value, dict):
+        return False
+    given = {key.lower(): part for key, part in value.items() if part is not None}
+    is_whole = all(map(given.get, _REQUIRED_OF_ORDINARY))
+    return given.get("external", False) is not False and not is_whole
+
+
+def read_node(value: Any, where: str = "Node") -> NodeSent:
+    """Convert a node of either kind, or raise `RequestError`."""
+    if _is_external(value):
+        return fit(value, NodeSent, where)
+    return read_ordinary_node(value, where)
+
+
+def read_ordinary_node(value: Any, where: str = "Node") -> NodeSent:
+    """Convert a node without the keys of external nodes, or raise `RequestError`."""
+    if isinstance(value, dict):
+        value = {
+            key: part
+            for key, part in value.items()
+            if key.lower() not in _ONLY_EXTERNAL
+        }
+    return fit(value, NodeSent, where)
+
+
+def unused_node_keys(values: Iterable[Any]) -> Iterator[tuple[str, str]]:
+    """Yield each key that has a value but no effect, once for all nodes, with a hint or ""."""
+    seen: set[str] = set()
+    for value in values:
+        if not isinstance(value, dict):
+            continue
+        of_other_kind = _ONLY_ORDINARY if _is_external(value) else _ONLY_EXTERNAL
+        for key, part in value.items():
+            lower = key.lower()
+            is_unused = lower in of_other_kind or lower not in _KNOWN
+            if part and is_unused and lower not in seen:
+                yield key, _hint(lower)
+                seen.add(lower)
+                if len(seen) == UNKNOWN_KEYS_MAX:
+                    return
+
+
+def _hint(lower: str) -> str:
+    if lower in _ONLY_EXTERNAL:
+        return 'it needs "External": true, and no SecretID'
+    if lower in _ONLY_ORDINARY:
+        return "an external node is registered without it"
+    similar = get_close_matches(lower[:KEY_CHARACTERS_MAX], _MEANT, n=1)
+    return f'did you mean "{_MEANT[similar[0]]}"?' if similar else ""

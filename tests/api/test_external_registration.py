@@ -1,0 +1,283 @@
+"""Registering external nodes, who may write to them, and a registration's warnings."""
+
+import asyncio
+
+import pytest
+
+from nodestate.api.call import HttpCall
+from nodestate.event_buffer import attribution_of
+from nodestate.fsm.machine import check
+from nodestate.model.outcome import NOT_YET
+from nodestate.tls.contexts import Holder
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.api.guarding import (
+    DENIED,
+    KINDS,
+    NEW_NODE,
+    WRITER,
+    put_while,
+    registration,
+    told,
+)
+from tests.build import SECOND_NS, external_body, new_state, node_body
+from tests.fsm.acls import delete_tokens, uuid
+
+NODES = "/v1/nodes"
+
+
+async def register(api, query="", **fields):
+    return await api.put(NODES + query, {"Node": external_body(**fields)})
+
+
+def warning(answer):
+    return answer.headers.get("x-nodestate-warning", "")
+
+
+def errors(answer):
+    return [one["Error"] for one in answer.json["Results"]]
+
+
+async def test_a_name_is_enough_and_two_tools_make_one_node(api):
+    one, other = await asyncio.gather(register(api), register(api))
+
+    node = await api.read(one.json["ID"])
+    assert (await api.get(NODES)).each("ID") == [other.json["ID"]]
+    assert (node["External"], node["Status"], node["Datacenter"]) == (
+        True,
+        "ready",
+        "dc1",
+    )
+    assert not api.replica.state().node_secrets
+
+
+async def test_an_update_keeps_what_the_servers_own(api):
+    await register(api, ID=NODE_ID, Status="down", Address="::1", Meta={"a": "1"})
+    await api.put(f"{NODE_PATH}/hold/me", {})
+    before = await api.read()
+
+    answer = await register(
+        api, Status="ready", TTL="5m", Address="db1.example", Meta={"a": "1"}
+    )
+
+    changed = {
+        "TTL": 300 * SECOND_NS,
+        "Address": "db1.example",
+        "ModifyIndex": answer.index,
+    }
+    assert await api.read() == before | changed
+    assert answer.json["HeartbeatTTL"] == changed["TTL"]
+    assert "Node.Status" in warning(answer)
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"TTL": "1m", "NodeResources": {"Cpu": {"CpuShares": 9}}}]
+)
+async def test_a_record_that_is_sent_back_changes_nothing(api, fields):
+    first = await register(api, ID=NODE_ID, **fields)
+
+    again = await api.put(NODES, {"Node": await api.read()})
+
+    assert (again.json["Index"], again.json["NodeModifyIndex"]) == (0, first.index)
+    assert (await api.get(NODES)).index == first.index
+    assert not warning(again)
+
+
+async def test_an_id_renames_a_node_but_takes_no_other_nodes_name(api):
+    await register(api, ID=NODE_ID)
+    assert (await register(api, ID=OTHER_ID)).status == 409
+    await register(api, ID=NODE_ID, Name="db2")
+    assert (await register(api, ID=OTHER_ID)).status == 200
+    assert (await register(api, ID=NODE_ID)).status == 409
+    assert (await register(api, Name="db2")).json["ID"] == NODE_ID
+
+
+async def test_cas_counts_for_one_external_node(api):
+    assert (await register(api, "?cas=7")).status == 409
+    first = await register(api, "?cas=0")
+    missed = await register(api, "?cas=0")
+    assert (missed.status, missed.json["ModifyIndex"]) == (409, first.index)
+    assert (await register(api, f"?cas={first.index}", TTL="1m")).index > first.index
+    batch = await api.put(f"{NODES}?cas=0", {"Nodes": [external_body(), node_body()]})
+    assert errors(batch) == ["cas is for one Node, not for Nodes", ""]
+    assert "cas" in warning(await api.put(f"{NODES}?cas=x", {"Node": node_body()}))
+
+
+async def test_a_node_changes_its_kind_only_after_a_purge(api):
+    await api.register()
+    assert (await register(api, ID=NODE_ID)).status == 409
+    await api.put(f"{NODE_PATH}/purge")
+    assert (await register(api, ID=NODE_ID)).status == 200
+    assert (await api.put(NODES, {"Node": node_body()})).status == 409
+    await api.put(f"{NODE_PATH}/purge")
+    await api.register()
+
+
+WRONG = {
+    "Name": ["", 5, "a\nb", "a\x1b", "a\u202e", " a", "a" * 257],
+    "Address": ["a:22", "-oX", "a b", "a\n", "10.0.0.256", "::1%$(x)", "[::1]", 5],
+    "TTL": [60, -1, "60", "soon", True, 1.5, [], 1 << 70, "9000h"],
+    "External": ["true", 1],
+    "ID": ["db1", "a" * 36],
+    "SecretID": [SECRET],
+    "Status": ["initializing"],
+    "SchedulingEligibility": ["no"],
+    "NodePool": ["all", "a b"],
+    "Datacenter": ["a\0"],
+    "NodeClass": ["a\r"],
+    "Meta": [{"a": 1}, []],
+}
+
+
+async def test_a_wrong_value_is_named_and_harms_no_other_entry(api):
+    wrong = [(key, external_body(**{key: one})) for key in WRONG for one in WRONG[key]]
+    for key, node in wrong:
+        answer = await api.put(NODES, {"Node": node})
+        assert (answer.status, f"Node.{key}" in answer.text) == (400, True), node
+    assert not api.replica.state().nodes
+
+    nodes = [external_body("good"), node_body(), 5, None, *(node for _, node in wrong)]
+    found = errors(await api.put(NODES, {"Nodes": nodes}))
+
+    assert found[:2] == ["", ""]
+    assert all(found[2:])
+    assert sorted((await api.get(NODES)).each("Name")) == ["alpha", "good"]
+
+
+async def test_a_batch_says_which_nodes_have_changed(api):
+    answer = await api.put(NODES, {"Nodes": [external_body(), external_body()]})
+
+    first, second = answer.json["Results"]
+    assert first["ID"] == second["ID"]
+    again = await api.put(NODES, {"Nodes": [external_body(), external_body("db2")]})
+    assert [one["Index"] for one in again.json["Results"]] == [0, again.index]
+
+
+async def test_an_external_node_waits_until_all_servers_are_upgraded(api):
+    await api.register()
+    await api.put(NODES, {"Nodes": [node_body(), external_body()]})
+    ordinary, mixed = api.proposer.commands[-2:]
+
+    assert check(new_state(version=8), ordinary) is None
+    assert check(new_state(version=8), mixed).reason == NOT_YET
+    assert check(new_state(version=9), mixed) is None
+
+
+# Warnings
+
+
+@pytest.mark.parametrize("key", ["External", "Address", "TTL"])
+async def test_a_node_that_a_release_accepted_stays_ordinary(api, key):
+    for value in (True, "x" * 20_000, 1.5, [1], {"a": 1}):
+        assert f"Node.{key}" in warning(await api.register(**{key: value}))
+        assert key not in await api.read()
+    assert not warning(await api.register(**await api.read() | {"SecretID": SECRET}))
+
+
+async def test_an_unknown_key_gets_the_nearest_right_one(api):
+    for key, meant in {"Mtea": "Meta", "Tags": "Meta", "Class": "NodeClass"}.items():
+        assert warning(await api.register(**{key: "x"})).endswith(f'mean "{meant}"?')
+    assert warning(await register(api, **{"ü\r\n": 1})).endswith("no effect here")
+    assert "Node.HTTPAddr" in warning(await register(api, HTTPAddr="a:1"))
+    misspelt = await api.put(NODES, {"Node": {"Name": "a", "Extrenal": True}})
+    assert misspelt.text.endswith('did you mean "External"?')
+
+
+# Permission
+
+
+@pytest.mark.parametrize("holder", list(Holder))
+async def test_only_node_write_registers_and_strangers_learn_no_name(
+    guarded, monkeypatch, holder
+):
+    await guarded.put(NODES, WRITER, {"Node": external_body()})
+    monkeypatch.setattr(HttpCall, "certificate_holder", lambda _: holder)
+    before = dict(guarded.api.replica.state().nodes)
+    nodes = [external_body(TTL="1m"), external_body("new")]
+
+    for kind in KINDS.keys() - {"write", "management"}:
+        known, new = [
+            await guarded.put(
+                f"{NODES}?cas=0", KINDS[kind], {"Node": node, "JoinSecret": SECRET}
+            )
+            for node in nodes
+        ]
+        assert told(known) == told(new) == (403, new.text)
+        assert (
+            errors(await guarded.put(NODES, KINDS[kind], {"Nodes": nodes}))
+            == [DENIED[1]] * 2
+        )
+    assert guarded.api.replica.state().nodes == before
+
+
+@pytest.mark.parametrize(
+    "body", [{"Node": external_body()}, {"Nodes": [external_body()]}]
+)
+async def test_a_token_that_was_revoked_elsewhere_registers_nothing(
+    guarded, monkeypatch, body
+):
+    monkeypatch.setattr(HttpCall, "certificate_holder", lambda _: Holder.AGENT)
+
+    answer = await put_while(
+        guarded, WRITER, delete_tokens(uuid(5)), path=NODES, body=body
+    )
+
+    assert answer.status == 403
+    assert not guarded.api.replica.state().external_keys_by_name
+
+
+def agent_calls(node_id, secret):
+    path, shown = f"/v1/node/{node_id}", {"SecretID": secret}
+    report = {"ID": UNKNOWN_ID, "ClientStatus": "running"}
+    return [
+        ("PUT", NODES, registration(node_id, secret)),
+        ("PUT", NODES, registration(node_id, secret) | {"JoinSecret": SECRET}),
+        ("PUT", f"{path}/heartbeat", shown | {"Status": "down"}),
+        ("PUT", f"{path}/events", shown | {"NodeEvents": [{"Message": "x"}]}),
+        ("PUT", f"{path}/allocations", shown | {"Alloc": [report]}),
+        ("PUT", f"{path}/task-tokens", shown | {"AllocID": UNKNOWN_ID}),
+        ("PUT", f"{path}/shutdown", shown | {"Deadline": SECOND_NS}),
+        ("GET", f"{path}/connect", None),
+    ]
+
+
+@pytest.mark.parametrize("secret", ["", SECRET])
+async def test_nothing_acts_as_the_agent_without_acls(api, secret):
+    await register(api, ID=NODE_ID)
+    before = await api.read()
+
+    for method, path, body in agent_calls(NODE_ID, secret):
+        answer = await api.ask(method, path, body, {"X-Nomad-Token": secret})
+        assert answer.status in {400, 403, 409}, path
+    assert await api.read() == before
+
+
+async def test_to_a_stranger_an_external_node_is_like_an_unknown_one(guarded):
+    await guarded.put(NODES, WRITER, {"Node": external_body(ID=NEW_NODE)})
+
+    async def answers(node_id):
+        calls = agent_calls(node_id, SECRET)
+        return [
+            told(await guarded.ask(method, path, "", body))
+            for method, path, body in calls
+        ]
+
+    assert await answers(NEW_NODE) == await answers(UNKNOWN_ID)
+    for part, body in (
+        ("condition/disk", {"Healthy": False}),
+        ("drain", {"DrainSpec": {}}),
+    ):
+        for secret in ("", SECRET):
+            assert (
+                await guarded.put(f"/v1/node/{NEW_NODE}/{part}", secret, body)
+            ).status == 403
+
+
+async def test_the_token_is_credited_and_never_an_agent(api, guarded):
+    await register(api)
+    await guarded.put(
+        NODES, WRITER, {"Node": external_body()}, X_Nodestate_Reason="new"
+    )
+
+    for one, expected in ((api, ("anonymous", "")), (guarded.api, (uuid(5), "new"))):
+        found = attribution_of(one.replica.state(), one.proposer.commands[-1])
+        assert (found.asked_by, found.reason) == expected
