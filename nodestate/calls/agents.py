@@ -622,7 +622,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         index=accepted.index if accepted.node_modify_index else 0,
         leader_rpc_addr=services.leader_address(),
         node_modify_index=accepted.node_modify_index,
-        num_nodes=len(state.nodes),
+        num_nodes=len(state.ordinary_nodes),
         scheduling_eligibility=eligibility_of(state, question.key),
         servers=services.servers_listed(),
         register_again=register_again or UNSET,

@@ -65,11 +65,11 @@ def _opened(node: Node) -> Node:
 def matching_keys(state: State, rule: NodeRule) -> Steps[Collection[NodeKey]]:
     """Return the keys of the nodes that a rule applies to, working in steps.
 
-    These are all nodes if the rule has no filter, else those that `RuleFilter.matches` accepts.
+    These are the ordinary nodes that `RuleFilter.matches` accepts, and never an external one.
     An invalid filter raises `RequestError`. The first step copies the table of nodes, so later
     changes do not affect the result.
     """
-    nodes = state.nodes.copy()
+    nodes = state.ordinary_nodes.copy()
     wanted = RuleFilter(rule)
     if not rule.filter:
         return nodes.keys()

@@ -888,9 +888,9 @@ def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
 
     The node must exist, be unchanged since the leader saw it, be down, and have no live
     allocation. It is kept if it has a hold other than a shutdown's (`is_pinned`), or if its work
-    is still waited for (`doubted_until`).
+    is still waited for (`doubted_until`). An external node is always kept.
     """
-    node = state.node(seen.key)
+    node = state.ordinary_nodes.get(seen.key)
     return (
         node is not None
         and node.modify_index == seen.modify_index

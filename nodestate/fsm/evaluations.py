@@ -55,8 +55,10 @@ def decide_node_evaluations(
 
     Those are the jobs with an unfinished allocation on the node, and the system jobs that are
     not stopped and want the node's pool and datacenter. A job is left out if this entry has
-    already stored its evaluation for this node.
+    already stored its evaluation for this node. An external node affects no job.
     """
+    if node.external:
+        return []
     if not state.system_job_keys and not state.allocations_by_node.count(key):
         return []
     wanted: dict[JobKey, tuple[JobType, int]] = {}

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.tables import Index, Item, Table, sort_in_steps
-from nodestate.model.node import NodeKey
+from nodestate.model.node import NodeKey, NodeStatus
 
 K = TypeVar("K")
 M = TypeVar("M")
@@ -412,6 +412,23 @@ class ExternalByName(Index[dict[str, NodeKey]]):
         for key, node in items:
             if node.external and value.setdefault(node.name, key) != key:
                 raise SnapshotError(f"external node {node.name!r} is there twice")
+
+
+class ExternalByStatus(Index[dict[NodeStatus, int]]):
+    """How many external nodes have each status."""
+
+    @override
+    def empty(self) -> dict[NodeStatus, int]:
+        return dict.fromkeys(NodeStatus, 0)
+
+    @override
+    def update(
+        self, value: dict[NodeStatus, int], key: Any, before: Any, after: Any
+    ) -> None:
+        if before is not None and before.external:
+            value[before.status] -= 1
+        if after is not None and after.external:
+            value[after.status] += 1
 
 
 class ByAge(Index[deque[K]]):

@@ -56,7 +56,7 @@ def decide_suspect(state: State, command: SuspectNodes, index: int) -> list[Even
     last_cut_off = _last_cut_off(state) if state.version < RETURNS_VERSION else None
     decided: list[Event] = []
     for key, is_unreachable in wanted.items():
-        node = state.node(key)
+        node = state.ordinary_nodes.get(key)
         if node is None or node.is_silent or node.is_unreachable == is_unreachable:
             continue
         if not takes_verdict(state, node):

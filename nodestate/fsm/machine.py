@@ -273,13 +273,15 @@ def _apply_command(
     if not isinstance(decided, Decision):  # the single event of one node
         state.indexes[NODES] = index
         EVOLVE[type(decided)](state, decided)
-        node_count = len(state.nodes)
+        node_count = len(state.ordinary_nodes)
         outcome = Accepted(index=index, node_modify_index=index, node_count=node_count)
         return Applied(outcome, (decided,), keys_of(decided))
     if decided.is_silent:
         for event in decided.events:
             EVOLVE[type(event)](state, event)
-        return Applied(Accepted(index=index, node_count=len(state.nodes)), (), ())
+        return Applied(
+            Accepted(index=index, node_count=len(state.ordinary_nodes)), (), ()
+        )
     return _accepted(state, index, decided, _evolve(state, index, decided.events))
 
 
@@ -315,7 +317,7 @@ def _apply_restoring(state: State, index: int, command: Restoring) -> Applied:
         refused = restores.evolve_step(state, command, index)
     if refused is not None:
         return Applied(refused, (), ())
-    outcome = Accepted(index=index, node_count=len(state.nodes))
+    outcome = Accepted(index=index, node_count=len(state.ordinary_nodes))
     if isinstance(command, FinishRestore):
         return Applied(outcome, (StateRestored(command.restore_id),), (EVERYTHING,))
     return Applied(outcome, (), ())
@@ -359,7 +361,7 @@ def _accepted(
         index=index if events else 0,
         node_modify_index=index if (NODES,) in keys else 0,
         eval_ids=_eval_ids(events),
-        node_count=len(state.nodes),
+        node_count=len(state.ordinary_nodes),
     )
     return Applied(outcome, events, tuple(dict.fromkeys(keys)))
 

@@ -181,7 +181,7 @@ def decide_take_rule_step(
     if rule is None or rule.modify_index != command.rule_index:
         return CHANGED
     case = state.rule_cases.get(case_key(rule.name, command.key))
-    node = state.node(command.key)
+    node = state.ordinary_nodes.get(command.key)
     is_closed = is_held(state, case)
     if command.step is Step.FORGET:
         return OUTDATED if case is None or is_closed else [RuleCaseRemoved(case)]

@@ -327,9 +327,10 @@ class _Check:
         """Return why the node cannot take its parts, `""` if it can.
 
         Stops and annotations alone are always taken, even if the node is gone. Only a placement
-        needs a node that is ready, eligible, not draining and not suspected.
+        needs a node that is ready, eligible, not draining and not suspected. To a plan, an
+        external node is no node.
         """
-        node = self._state.node(key)
+        node = self._state.ordinary_nodes.get(key)
         kinds = set(map(type, parts))
         is_placed_on = Placement in kinds
         if not is_placed_on and InPlaceUpdate not in kinds:

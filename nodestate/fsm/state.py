@@ -18,6 +18,7 @@ from nodestate.fsm.indexes import (
     ByCreation,
     ByEnd,
     ExternalByName,
+    ExternalByStatus,
     Grouped,
     SomeGrouped,
     SomeRecords,
@@ -193,7 +194,14 @@ class State(Tables):
     ordinary_nodes = SomeRecords(nodes, lambda one: not one.external)
     ordinary_keys = SomeSorted(nodes, lambda one: not one.external)
     draining_keys = Subset(nodes, attrgetter("drain_strategy"))
-    unhealthy_keys = Subset(nodes, lambda one: one.conditions and one.is_unhealthy)
+    unhealthy_keys = Subset(
+        nodes, lambda one: one.conditions and not one.external and one.is_unhealthy
+    )
+    unhealthy_external_keys = Subset(
+        nodes, lambda one: one.external and one.is_unhealthy
+    )
+    external_counts = ExternalByStatus(nodes)
+    described_keys = Subset(nodes, attrgetter("status_description"))
     doubted_keys = Subset(nodes, attrgetter("doubted_until"))
     returned_keys = Subset(nodes, lambda one: one.doubted_until and not one.is_silent)
     condition_ends = ByEnd(nodes, _first_condition_end)

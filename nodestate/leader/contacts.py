@@ -23,7 +23,7 @@ import msgspec
 from sortedcontainers import SortedList
 from typing_extensions import override
 
-from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.jobspec.agent_support import runs_real_tasks
 from nodestate.leader.periods import LATE_S, MOVE_S, Periods
@@ -44,7 +44,7 @@ from nodestate.planning.doubts import (
     judge,
 )
 from nodestate.planning.guard import of_node
-from nodestate.planning.observers import StateObserver
+from nodestate.planning.observers import StateObserver, is_of_ordinary_node
 from nodestate.ports import OUTAGE_S_MIN
 
 TIMERS: Final = "timers"
@@ -600,9 +600,8 @@ class NodesToReview(StateObserver):
 
     @override
     def _note(self, state: State, change: Change) -> None:
-        if change.table == NODES:
-            if not (change.after or change.before).external:
-                self.add(change.key)
+        if is_of_ordinary_node(change):
+            self.add(change.key)
         elif change.table == ALLOCATIONS:
             # A closed node is retired once its last allocation has ended.
             key = (change.after or change.before).node_key

@@ -28,7 +28,7 @@ from nodestate.planning.node_rules import (
     standing_command,
     step_command,
 )
-from nodestate.planning.observers import StateObserver
+from nodestate.planning.observers import StateObserver, is_of_ordinary_node
 from nodestate.planning.steps import Steps
 from nodestate.query.filters import records_per_step
 
@@ -82,7 +82,7 @@ class _NodeMemory(StateObserver):
         table, key, before, after = change
         if table == RULES and after is None:
             self._matches.pop(key, None)
-        if table != NODES:
+        if not is_of_ordinary_node(change):
             return
         self._changed.add(key)
         if before is None or (after and after.conditions is before.conditions):
@@ -153,7 +153,7 @@ class _NodeMemory(StateObserver):
         for name, matches in list(self._matches.items()):
             matches.changed |= changed
             # The keys of purged nodes pile up while a rule's filter is not run.
-            if len(matches.changed) > 2 * len(state.nodes):
+            if len(matches.changed) > 2 * len(state.ordinary_nodes):
                 del self._matches[name]
 
 

@@ -63,7 +63,7 @@ from nodestate.planning.scheduling import (
     with_result_of,
 )
 from nodestate.planning.steps import filtered, ordered
-from nodestate.planning.vacancies import Endings, find_vacancies
+from nodestate.planning.vacancies import Endings, OrdinaryWrites, find_vacancies
 from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
 
@@ -155,6 +155,7 @@ class Scheduler(LeaderService):
         self._system_first_from_s = -math.inf
         self._views = JobViews(self._guard)
         self._rosters = Rosters(self._guard)
+        self._node_writes = OrdinaryWrites(self._guard)
         self._endings = Endings(self._guard)
         self._ended_waits = EndedWaits(self._guard)
         self._suspects = SearchGuard(self._guard)
@@ -173,6 +174,7 @@ class Scheduler(LeaderService):
     def clean_up(self) -> None:
         self._rosters.close()
         self._endings.close()
+        self._node_writes.close()
         self._ended_waits.close()
 
     @override
@@ -336,17 +338,19 @@ class Scheduler(LeaderService):
         if now_s >= self._retry_at_s:
             self._retry_at_s = math.inf
             self._enqueue_all(self._blocked.unblock_failed(is_early=True))
-        index = max(map(state.table_index, (NODES, ALLOCATIONS, SETTINGS)))
+        nodes_index = self._node_writes.last_index(state)
+        settings_index = state.table_index(SETTINGS)
+        index = max(nodes_index, settings_index, state.table_index(ALLOCATIONS))
         if not len(self._blocked) or index <= self._room_index:
             return
         # Set before the search, so that `_block` can lower it meanwhile.
         self._room_index = index
         # Nodes come to fit without a change of their own: when the last node with Consul
         # goes, and when the state's version is raised to one with devices.
-        for reason, table in ((MISSING_CONSUL, NODES), (MISSING_DEVICES, SETTINGS)):
-            self._enqueue_all(
-                self._blocked.unblock_kept_off(reason, state.table_index(table))
-            )
+        self._enqueue_all(self._blocked.unblock_kept_off(MISSING_CONSUL, nodes_index))
+        self._enqueue_all(
+            self._blocked.unblock_kept_off(MISSING_DEVICES, settings_index)
+        )
         seen_index = self._blocked.seen_index()
         work = find_vacancies(state, seen_index, self._endings)
         vacancies = await in_slices(work, self._term.clock)

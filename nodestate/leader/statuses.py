@@ -85,9 +85,9 @@ class StatusWriter(LeaderService):
         term = self._term
         state = term.view.state()
         generation = state.generation
-        for table in JOBS, NODES:
+        for table, keys in (JOBS, state.jobs), (NODES, state.described_keys):
             records = getattr(state, table)
-            work = filtered(partial(_is_described, records), list(records))
+            work = filtered(partial(_is_described, records), list(keys))
             for key in await in_slices(work, term.clock):
                 record = records.get(key)
                 if record is None:

@@ -74,7 +74,7 @@ class SymptomWatcher(LeaderService):
             due |= self._open
             self._review_s = clock.monotonic_s() + REVIEW_S
         if has_started_anew:
-            keys = state.node_keys.copy()
+            keys = state.ordinary_keys.copy()
         else:
             keys = yield from ordered(list(due), str)
         found = yield from diagnose(state, keys, clock.now_ns(), self._guard)

@@ -79,7 +79,8 @@ async def _until_ready(cluster: LocalCluster, agent: ServerProcess, name: str) -
                 raise ClusterError(describe_exit(agent))
             with suppress(NodestateError):
                 for node in await client.nodes.list():
-                    if (node.name, node.status) == (name, NodeStatus.READY):
+                    is_own = node.name == name and not node.external
+                    if is_own and node.status == NodeStatus.READY:
                         return
             await asyncio.sleep(POLL_S)
     raise ClusterError(f"node {name} is not ready; its log ends:\n{agent.log_tail()}")

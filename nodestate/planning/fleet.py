@@ -40,6 +40,7 @@ def is_ready(node: Node) -> bool:
         node.status is NodeStatus.READY
         and node.scheduling_eligibility == ELIGIBLE
         and not node.is_draining
+        and not node.external
     )
 
 
@@ -71,10 +72,10 @@ class _Partition(Generic[L, T]):
         index, old = state.table_index(NODES), self._latest
         if old is not None and old.nodes_index == index:
             return old
-        nodes = state.nodes.copy()
+        nodes = state.ordinary_nodes.copy()
         labels, keys = (old.labels, old.keys) if old else ({}, {})
         moved: list[tuple[NodeKey, L | None]] = []
-        changed = state.node_keys
+        changed = state.ordinary_keys
         if old is not None:
             changed = yield from _changed_keys(old.nodes, nodes)
         for number, key in enumerate(changed, 1):

@@ -122,7 +122,7 @@ class _GarbageBatch:
         yield from visit(EVALUATIONS, state.evaluations, take)
         # Each one may have all allocations of its job looked at.
         yield from visit(DEPLOYMENTS, state.deployment_ids, self._take_deployment, 1)
-        yield from visit(NODES, state.node_keys, self._take_node)
+        yield from visit(NODES, state.ordinary_keys, self._take_node)
 
     def _visit(
         self,

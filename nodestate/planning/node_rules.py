@@ -127,10 +127,12 @@ def of_case(rule: NodeRule, key: NodeKey) -> Subject:
 def pinned(state: State) -> State:
     """Return a state for `judge_rule` whose nodes and cases stay as they are now.
 
+    It has no external nodes, since no rule applies to them.
+
     The rest stays live: trying a dispatch reads the jobs, which are too many to copy each pass.
     """
     view = copy(state)
-    view.nodes = state.nodes.copy()
+    view.nodes = view.ordinary_nodes = state.ordinary_nodes.copy()
     view.unhealthy_keys = state.unhealthy_keys.copy()
     view.budget_counts = state.budget_counts.copy()
     view.rule_cases = state.rule_cases.copy()

@@ -2,9 +2,14 @@
 
 from abc import ABC, abstractmethod
 
-from nodestate.fsm.state import State
+from nodestate.fsm.state import NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.planning.guard import UNGUARDED, Guard
+
+
+def is_of_ordinary_node(change: Change) -> bool:
+    """Say whether the change adds, writes or removes a node that is not external."""
+    return change.table == NODES and not (change.after or change.before).external
 
 
 class StateObserver(ABC):

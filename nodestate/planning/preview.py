@@ -463,7 +463,7 @@ class Rehearsal:
                 yield AgentReport(one.node_key, secret, (news,))
 
     def _news_of(self, one: Allocation) -> ReportedAllocation | None:
-        node = self._state.node(one.node_key)
+        node = self._state.ordinary_nodes.get(one.node_key)
         if node is None or node.is_silent or one.is_client_terminal:
             return None
         if one.is_server_terminal:
@@ -499,8 +499,15 @@ def preview_in_turns(
     prospects: list[Prospect] = []
     existing = state.allocations
     size = parallel
-    while keys and work_max > 0:
-        turn, copy = keys[:size], private_copy(state)
+    start = 0
+    while start < len(keys) and work_max > 0:
+        turn = keys[start : start + size]
+        if all(state.nodes[key].external for key in turn):
+            # They have no work, so their turn is not worth a copy of the tables.
+            start, size = start + size, parallel
+            yield
+            continue
+        copy = private_copy(state)
         rehearsal = Rehearsal(copy, index, now_ns, node_order)
         yield from rehearsal.ask_about(turn)
         reopened = [key for key in turn if is_ready(state.nodes[key])]
@@ -516,7 +523,8 @@ def preview_in_turns(
             for one in found.prospects
             if one.fate is Fate.NO_ROOM or one.allocation.id in existing
         )
-        state, index, keys, size = copy, rehearsal.index, keys[size:], parallel
+        state, index = copy, rehearsal.index
+        start, size = start + size, parallel
     return (yield from _summed_up(Preview(prospects, work_max > 0, verdicts)))
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from typing_extensions import override
 
 from nodestate.fsm.nodes import CLUSTER, HEARTBEAT_MISSED
-from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, FAILED, RUNNING, Allocation
 from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
@@ -20,7 +20,7 @@ from nodestate.model.job import JobVersionKey
 from nodestate.model.node import CONDITIONS_MAX, ConditionStatus, Node, NodeKey
 from nodestate.model.text import NANOSECONDS, NO_TIME
 from nodestate.planning.guard import UNGUARDED, Guard, of_node
-from nodestate.planning.observers import StateObserver
+from nodestate.planning.observers import StateObserver, is_of_ordinary_node
 from nodestate.planning.steps import STEP_RECORDS, Steps
 
 FLAPPING: Final = "flapping"
@@ -73,7 +73,7 @@ class ChangedNodes(StateObserver):
 
     @override
     def _note(self, state: State, change: Change) -> None:
-        if change.table == NODES:
+        if is_of_ordinary_node(change):
             self.keys.add(change.key)
         elif change.table == ALLOCATIONS:
             after = change.after
@@ -87,7 +87,7 @@ def diagnose(
     """Examine nodes; one that needs neither a write nor another look is left out."""
     examination, found = _Examination(state, now_ns), {}
     for number, key in enumerate(keys, 1):
-        node = state.node(key)
+        node = state.ordinary_nodes.get(key)
         if node is not None and not guard.skips(of_node(key)):
             with guard.around(of_node(key)):
                 diagnosis = yield from examination.of(key, node)
@@ -157,7 +157,7 @@ class _Examination:
         # By minute, how many nodes missed a heartbeat at most `OUTAGE_MINUTES` from it.
         counts: Counter[int] = Counter()
         fleet_size = 0
-        for number, node in enumerate(list(self._state.nodes.values()), 1):
+        for number, node in enumerate(list(self._state.ordinary_nodes.values()), 1):
             misses = self._misses(node)
             if misses or not node.is_silent:
                 fleet_size += 1

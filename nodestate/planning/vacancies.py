@@ -12,7 +12,7 @@ from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, FAILED, Allocation
 from nodestate.model.node import NodeKey
 from nodestate.planning.fleet import is_ready
-from nodestate.planning.observers import StateObserver
+from nodestate.planning.observers import StateObserver, is_of_ordinary_node
 from nodestate.planning.steps import STEP_RECORDS, Steps
 
 _ENDED: Final = frozenset({COMPLETE, FAILED})
@@ -48,10 +48,29 @@ class Endings(StateObserver):
             self.indexes[key] = max(self.indexes.get(key, 0), allocation.modify_index)
 
     def scan(self, state: State) -> Steps[None]:
-        for key in list(state.nodes):
+        for key in list(state.ordinary_nodes):
             yield
             for id_ in state.allocations_by_node.group(key):
                 self._take(state.allocations[id_])
+
+
+class OrdinaryWrites(StateObserver):
+    """The index of the table of nodes, without the writes to external nodes."""
+
+    def last_index(self, state: State) -> int:
+        """Return the index; that of the whole table stands in for the writes before the first call."""
+        if self.follow(state):
+            self._index = state.table_index(NODES)
+        return self._index
+
+    @override
+    def _forget(self) -> None:
+        self._index = 0
+
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        if is_of_ordinary_node(change):
+            self._index = state.table_index(NODES)
 
 
 def find_vacancies(
@@ -65,7 +84,7 @@ def find_vacancies(
         endings = endings or Endings()
         yield from endings.scan(state)
     by_node_id: dict[str, int] = {}
-    for count, key in enumerate(list(state.nodes), 1):
+    for count, key in enumerate(list(state.ordinary_nodes), 1):
         if count % STEP_RECORDS == 0:
             yield
         node = state.node(key)

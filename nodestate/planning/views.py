@@ -22,7 +22,7 @@ from nodestate.planning.guard import UNGUARDED, Guard
 
 
 class _Nodes(NamedTuple):
-    """A copy of the node table, shared by views until a node changes."""
+    """A copy of the ordinary nodes, shared by views until a node changes."""
 
     modify_index: int
     records: dict[NodeKey, Node]
@@ -35,14 +35,16 @@ class _Nodes(NamedTuple):
 class JobView(State):
     """What planning one job reads of the state, as it was when the view was opened.
 
-    It has the nodes, the allocations by id and by node, the settings, and the job's parent,
-    versions, deployments and open evaluations. Anything else raises `AttributeError`.
+    It has the ordinary nodes, the allocations by id and by node, the settings, and the job's
+    parent, versions, deployments and open evaluations. Anything else raises `AttributeError`.
     """
 
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
         self.indexes = state.indexes.copy()
         self.on_change = []
         _, self.nodes, self.node_keys, self.draining_keys, self.silences = nodes
+        self.ordinary_nodes = self.nodes
+        self.ordinary_keys = self.node_keys
         self.settings = state.settings.copy()
         self.node_pools = state.node_pools.copy()
         job = state.job(key)
@@ -129,9 +131,11 @@ class JobViews:
         """Return a view that is valid inside the `with` block."""
         index = state.table_index(NODES)
         if self._nodes is None or self._nodes.modify_index != index:
-            keys, draining = list(state.node_keys), state.draining_keys.copy()
+            keys, draining = list(state.ordinary_keys), state.draining_keys.copy()
             silences = state.silences.copy()
-            self._nodes = _Nodes(index, state.nodes.copy(), keys, draining, silences)
+            self._nodes = _Nodes(
+                index, state.ordinary_nodes.copy(), keys, draining, silences
+            )
         view = JobView(state, key, self._nodes)
 
         def observe(change: Change) -> None:

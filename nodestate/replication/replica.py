@@ -560,7 +560,9 @@ class Replica:
     def _record_election(self, index: int, leader_id: str, encoded: bytes) -> None:
         at_ns = entries.time_of(encoded)
         # No leader came before a new cluster's first one either, but no node has missed it.
-        ends_outage = entries.has_ended_outage(encoded) and bool(self._state.nodes)
+        ends_outage = entries.has_ended_outage(encoded) and bool(
+            self._state.ordinary_nodes
+        )
         self._last_outage.note_election(at_ns, ends_outage=ends_outage)
         if self._history is not None and self._journal is not None:
             changes = leader_change(leader_id, self._journal.term_at(index))

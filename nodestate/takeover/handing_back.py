@@ -96,7 +96,9 @@ class HandBack:
         if latest.report.source != NODESTATE:
             raise SnapshotError("the latest snapshot is one of Nomad: give nodestate's")
         state, highest_index = latest.state, self._archive.index
-        if any(ADOPTED in (one.attributes or ()) for one in state.nodes.values()):
+        if any(
+            ADOPTED in (one.attributes or ()) for one in state.ordinary_nodes.values()
+        ):
             raise SnapshotError("the latest snapshot is one of a rehearsal")
         new = {one.id for one in state.allocations.values() if not one.is_terminal}
         for kind, encoded in self._archive.records():

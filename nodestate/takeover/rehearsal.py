@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from nodestate.agents.identities import adopted_secret
@@ -86,6 +86,7 @@ def read_rehearsal(
     variables = list(state.variables.values())
     _remove_secrets(state)
     _mark_for_adoption(state, secret)
+    _remove_ttls(state)
     emptied = ((replace(one, lock=None), PLACEHOLDER) for one in variables)
     root_keys = put_encrypted(state, emptied, read.index, SystemClock().now_ns())
     if has_acls:
@@ -123,7 +124,10 @@ def reserve_addresses(state: State) -> None:
     tables: list[Table[Any, Any]] = [State.nodes, State.allocations, State.services]
     for table in tables:
         for key, record in list(getattr(state, table.name).items()):
-            state.put_at(table, key, changed(record))
+            written = changed(record)
+            if table is State.nodes and record.external:
+                written = replace(written, name=record.name)  # it must stay unique
+            state.put_at(table, key, written)
 
 
 def _remove_secrets(state: State) -> None:
@@ -143,7 +147,7 @@ def _remove_secrets(state: State) -> None:
 
 
 def _mark_for_adoption(state: State, secret: Secret) -> None:
-    for key, node in list(state.nodes.items()):
+    for key, node in list(state.ordinary_nodes.items()):
         attributes = dict(sorted({**(node.attributes or {}), ADOPTED: "true"}.items()))
         # Nomad's command line and Go package ask a node at `HTTPAddr` before they ask a
         # server: `nomad alloc exec` would run its command in the real task.
@@ -152,6 +156,13 @@ def _mark_for_adoption(state: State, secret: Secret) -> None:
         )
         digest = secret_digest(adopted_secret(secret.reveal(), node.id))
         state.put_at(State.node_secrets, key, digest)
+
+
+def _remove_ttls(state: State) -> None:
+    """Let external nodes keep their status: no prober sends heartbeats to a rehearsal."""
+    for key, node in list(state.nodes.items()):
+        if node.ttl:
+            state.put_at(State.nodes, key, replace(node, ttl=UNSET))
 
 
 def _add_token(state: State, secret: Secret, index: int) -> None:

@@ -303,7 +303,7 @@ def with_settings(report: Report, state: State, config: ServerConfig) -> Report:
     losses = Findings()
     if state.acl_tokens and not config.acl_enabled:
         losses.add("access control", "the cluster has tokens, but acl_enabled is off")
-    for node in state.nodes.values() if not config.rpc else ():
+    for node in state.ordinary_nodes.values() if not config.rpc else ():
         if is_nomad_agent(node) and not node.is_silent:
             losses.add(
                 "nodes", "their agents cannot connect: rpc is not set", node.name

@@ -164,7 +164,7 @@ async def _write(disk: SystemDisk, config: ServerConfig, imported: Imported) -> 
         cluster_id=own.cluster_id,
     )
     # Agents may have to be told the new addresses, so the first leader gives them minutes.
-    for key, node in list(imported.state.nodes.items()):
+    for key, node in list(imported.state.ordinary_nodes.items()):
         imported.state.put_at(State.nodes, key, replace(node, shows_life=UNSET))
     await SnapshotStore(disk, clock).write(meta, imported.state)
     if imported.root_keys:

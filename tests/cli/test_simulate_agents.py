@@ -131,6 +131,7 @@ async def test_the_command_that_is_printed_at_the_end_purges_the_nodes(cluster):
 async def test_joining_real_nodes_gets_a_warning(cluster, pool, said):
     (simulated,) = identities(FleetSpec(node_count=1))
     cluster.others = [
+        {"ID": "0", "Name": "a switch", "Status": "ready", "External": True},
         {"ID": "1", "Name": "one", "NodePool": "default", "Status": "ready"},
         {"ID": "2", "Name": "two", "NodePool": "default", "Status": "ready"},
         {"ID": "3", "Name": "gone", "NodePool": "default", "Status": "down"},

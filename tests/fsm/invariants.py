@@ -123,13 +123,13 @@ def _check_tables(state):
     assert state.evaluation_creations == sorted(
         (one.create_index, one.id) for one in state.evaluations.values()
     )
-    assert state.node_secrets.keys() == state.nodes.keys()
+    assert state.node_secrets.keys() == state.ordinary_nodes.keys()
     assert state.draining_nodes() == [
         (key, state.nodes[key])
         for key in state.node_keys
         if state.nodes[key].is_draining
     ]
-    assert set(state.unhealthy_keys) == {
+    assert {*state.unhealthy_keys, *state.unhealthy_external_keys} == {
         key for key, node in state.nodes.items() if node.is_unhealthy
     }
     assert {one.rule for one in state.rule_cases.values()} <= state.node_rules.keys()

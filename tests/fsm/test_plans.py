@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.plans import DRAINING, NO_NODE, NOT_ELIGIBLE, NOT_READY
+from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     Allocation,
     AllocMetric,
@@ -417,6 +418,17 @@ def test_a_node_that_is_not_ready_takes_nothing(log, command, reason):
     assert "a-2" not in log.state.allocations
     assert log.alloc("a-1").desired_status == "run"
     assert log.alloc("a-3").node_key == N2
+
+
+def test_an_external_node_takes_nothing(log):
+    external = replace(log.state.nodes[N1], external=True)
+    log.accept(purge(N1))
+    log.state.put_at(State.nodes, N1, external)
+
+    (found,) = rejected(log, placement("a-1"))
+
+    assert found == RejectedNode(N1, NO_NODE)
+    assert not log.state.allocations
 
 
 @pytest.mark.row("PL11")

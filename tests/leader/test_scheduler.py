@@ -143,6 +143,20 @@ async def test_work_waits_for_consul_only_while_a_node_has_it(office, kind, is_p
     assert len(office.on(1)) == 1
 
 
+async def test_an_external_node_wakes_no_blocked_evaluation(office):
+    office.add(*fit.nodes(fit.NOMAD, fit.CONSUL)).set_eligibility(2, "ineligible")
+    office.register(fit.job({}, **fit.SERVICE))
+    await office.run(1)
+    blocked = office.only("blocked")
+    proposed_count = len(office.world.proposer.commands)
+
+    office.add(roomy(3, external=True))
+    await office.run(1)
+
+    assert office.only("blocked") == blocked
+    assert len(office.world.proposer.commands) == proposed_count
+
+
 async def test_work_that_waits_for_devices_is_placed_once_the_state_has_them(office):
     set_version(office.state, 5)
     office.add(devices.machine()).register(devices.job())

@@ -10,6 +10,7 @@ from nodestate.model.secrets import holds_secrets
 from nodestate.takeover import rehearsal
 from nodestate.takeover.reading import read_snapshot
 from nodestate.takeover.rehearsal import PLACEHOLDER, read_rehearsal
+from tests import build
 from tests.local.fleets import (
     KEPT,
     OF_NOMAD,
@@ -127,3 +128,19 @@ def test_the_only_token_is_a_new_one(has_acls):
         assert state.acl_bootstrap
     else:
         assert (made.token, state.acl_tokens) == ("", {})
+
+
+def test_an_external_node_gets_no_agent_and_needs_no_heartbeat(monkeypatch):
+    read = read_snapshot(OF_NOMAD)
+    switch = build.node(9, name="10.0.0.9", external=True, address="10.0.0.9")
+    read.state.put_at(State.nodes, build.key(9), replace(switch, ttl=10**10))
+    monkeypatch.setattr(rehearsal, "read_snapshot", lambda *_, **__: read)
+
+    state = read_rehearsal(OF_NOMAD).imported.state
+
+    assert state.nodes[build.key(9)] == switch
+    assert build.key(9) not in state.node_secrets
+    rehearsal.reserve_addresses(state)
+    assert state.nodes[state.external_keys_by_name[switch.name]].address.startswith(
+        "198.19."
+    )

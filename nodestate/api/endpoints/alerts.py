@@ -6,7 +6,7 @@ only skipped, and all else is safe to repeat.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Final
 
@@ -18,7 +18,7 @@ from nodestate.api.shapes import encode
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_WRITE
 from nodestate.calls.problems import OUTCOME_UNKNOWN, ProblemError
-from nodestate.clock import Pace
+from nodestate.clock import Pace, in_slices
 from nodestate.errors import NodestateError, OutcomeUnknownError, RequestError
 from nodestate.fsm.conditions import TOO_MANY, decide_set_conditions, is_overruled
 from nodestate.fsm.nodes import UNKNOWN_NODE
@@ -37,6 +37,7 @@ from nodestate.model.node import NodeKey
 from nodestate.model.node_id import typed_digits
 from nodestate.model.outcome import Refused
 from nodestate.model.text import SHOWN_MAX, excerpt
+from nodestate.planning.steps import RUN_RECORDS, Steps
 from nodestate.wire.alerts import AlertSent, AlertSkipped, AlertsSent, AlertsTaken
 
 VERSION: Final = "4"
@@ -55,49 +56,66 @@ Alerts = dict[str, str | None]
 
 
 def _readings(text: str) -> tuple[str, ...]:
-    """Return the ids or names that a label's value may stand for."""
+    """Return the ids, names or addresses that a label's value may stand for."""
     host, colon, port = text.rpartition(":")
     return (text, host.strip("[]")) if colon and port.isdigit() else (text,)
 
 
 class _Nodes:
-    """Finds the nodes for some values of the label, in one pass over all nodes."""
+    """Finds the nodes for the values of the label that were passed to `search`."""
 
-    def __init__(self, state: State, texts: Iterable[str]) -> None:
+    def __init__(self, state: State) -> None:
         self._state = state
-        names = {one for text in texts for one in _readings(text)}
         self._by_name: dict[str, list[NodeKey]] = defaultdict(list)
-        for key, node in state.nodes.items():
-            if node.name in names:
-                self._by_name[node.name].append(key)
+        self._by_address: dict[str, list[NodeKey]] = defaultdict(list)
 
-    def named(self, text: str) -> list[NodeKey]:
+    def search(self, texts: Iterable[str]) -> Steps[None]:
+        """Look for all values in one pass over the nodes."""
+        wanted = {one for text in texts for one in _readings(text)}
+        for number, (key, node) in enumerate(self._state.nodes.copy().items(), 1):
+            if node.name in wanted and not node.external:
+                self._by_name[node.name].append(key)
+            elif node.address and node.address in wanted:
+                self._by_address[node.address].append(key)
+            if number % RUN_RECORDS == 0:
+                yield
+
+    def for_firing(self, text: str) -> list[NodeKey]:
+        """Return the best matches; an external node takes no alert from an ordinary one."""
+        keys = next(filter(None, self._matches(text)), [])
+        # A reinstalled machine has a new id, and its old node is silent.
+        nodes = ((key, self._state.ordinary_nodes.get(key)) for key in keys)
+        return [key for key, node in nodes if node and not node.is_silent] or keys
+
+    def for_resolved(self, text: str) -> list[NodeKey]:
+        """Return all matches: a better one may have come since the alert fired."""
+        return [key for keys in self._matches(text) for key in keys]
+
+    def _matches(self, text: str) -> Iterator[list[NodeKey]]:
+        """Yield the nodes for each way to read the value, the best way first."""
+        state = self._state
         for one in _readings(text):
             key = NodeKey(typed_digits(one) or "")
-            if key in self._state.nodes:
-                return [key]
-            if one in self._by_name:
-                return self._by_name[one]
-        return []
-
-    def living(self, keys: list[NodeKey]) -> list[NodeKey]:
-        """Return those that are heard from, if any: a reinstalled machine has a new id."""
-        nodes = ((key, self._state.node(key)) for key in keys)
-        return [key for key, node in nodes if node and not node.is_silent] or keys
+            if key in state.nodes:
+                yield [key]
+            yield self._by_name.get(one, [])
+        for one in _readings(text):
+            if one in state.external_keys_by_name:
+                yield [state.external_keys_by_name[one]]
+            yield self._by_address.get(one, [])
 
 
 class _Notification:
     """One request's alerts, by node and condition, and those that are skipped."""
 
-    def __init__(self, call: HttpCall, sent: AlertsSent) -> None:
+    def __init__(self, call: HttpCall, sent: AlertsSent, nodes: _Nodes) -> None:
         self._call = call
         # Alertmanagers of two sites have the same keys for groups with different alerts.
         group = sent.external_url, sent.receiver, sent.group_key
         self._group = _hash(group) if sent.group_key else ""
         self._unresolved: set[str] = set()
         self._label = call.services.config.alertmanager_node_label
-        texts = {(one.labels or {}).get(self._label, "") for one in sent.alerts or ()}
-        self._nodes = _Nodes(call.services.view.state(), texts)
+        self._nodes = nodes
         self.alerts: dict[tuple[NodeKey, str], Alerts] = defaultdict(dict)
         self.skipped: list[AlertSkipped] = []
         self._named_as: dict[NodeKey, str] = {}
@@ -109,9 +127,10 @@ class _Notification:
             self._unresolved.add(alert_key)
         name = labels.get(CONDITION_LABEL) or labels.get("alertname", "")
         name, node = as_condition_name(name), labels.get(self._label, "")
-        keys = self._nodes.named(node)
         if alert.status == FIRING:
-            keys = self._nodes.living(keys)
+            keys = self._nodes.for_firing(node)
+        else:
+            keys = self._nodes.for_resolved(node)
         if alert.status not in {FIRING, RESOLVED}:
             self._skip(name, node, "its status is neither firing nor resolved")
         elif not is_condition_name(name):
@@ -123,7 +142,6 @@ class _Notification:
         elif len(keys) > 1 and alert.status == FIRING:
             self._skip(name, node, f"{len(keys)} nodes have this name")
         else:
-            # A namesake may have come since it fired: it ends on the node that has it.
             message = _message(alert) if alert.status == FIRING else None
             for key in keys:
                 self.alerts[key, name][alert_key] = message
@@ -208,13 +226,18 @@ async def take_alerts(call: HttpCall) -> Reply:
     await make_fresh(call)
     call.permit_again()
     await call.require_version(SetConditions.since)
-    notification, pace = _Notification(call, sent), Pace(services.clock)
+    label = config.alertmanager_node_label
+    texts = {(one.labels or {}).get(label, "") for one in sent.alerts or ()}
+    nodes = _Nodes(services.view.state())
+    await in_slices(nodes.search(texts), services.clock)
+    notification, pace = _Notification(call, sent, nodes), Pace(services.clock)
     for alert in sent.alerts or ():
         notification.add(alert)
         await pace.pause_if_due()
     if sent.alerts and sent.group_key and not sent.truncated_alerts:
         # The end of an alert that `max_alerts` cut off, or that is silenced, is never sent.
-        for key in sorted(services.view.state().unhealthy_keys):
+        state = services.view.state()
+        for key in sorted([*state.unhealthy_keys, *state.unhealthy_external_keys]):
             notification.end_missing(key)
             await pace.pause_if_due()
     if any(name == UNREACHABLE for _, name in notification.alerts):

@@ -554,7 +554,9 @@ async def submitted_job(
         raise RequestError(other_job)
     if job.region != call.services.config.region:
         raise RequestError(NO_SUCH_REGION)
-    if reason := submission.faults(call.services.view.state().nodes.values()).text:
+    if reason := submission.faults(
+        call.services.view.state().ordinary_nodes.values()
+    ).text:
         raise RequestError(reason)
     submission = await _with_launch_warning(call, submission)
     if (earlier := without_later_fields(job)) != job:
@@ -592,7 +594,7 @@ async def _job_in_namespace(
         sent,
         namespace=namespace,
         region=call.services.config.region,
-        nodes=state.nodes.values(),
+        nodes=state.ordinary_nodes.values(),
         has_acls=call.services.config.acl_enabled,
         oversubscribes=state.scheduler.memory_oversubscription_enabled,
         needs_id=needs_id,
@@ -675,7 +677,7 @@ async def validate_job(call: HttpCall) -> Reply:
     request.check_region(call.query, call.services.config)
     submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
     state = call.services.view.state()
-    reasons, text = submission.faults(state.nodes.values())
+    reasons, text = submission.faults(state.ordinary_nodes.values())
     may_create = not call.services.config.namespaces_required
     fault = namespace_fault(state, submission.job, may_create=may_create)
     if isinstance(place_in_pool(state, submission.job), Refused):

@@ -274,7 +274,7 @@ async def look_up_services(call: HttpCall) -> Reply:
 
     async def make() -> tuple[bytes, Body]:
         found = await lookups.encoded_names(call.services, changed)
-        count = len(call.services.view.state().nodes)
+        count = len(call.services.view.state().ordinary_nodes)
         return b"", Body(encode({"Index": index, "Names": found, "NodeCount": count}))
 
     asked = (NamesFound, *changed)  # a change wakes many nodes with the same answer

@@ -28,7 +28,10 @@ async def node_shortage(client: Client, job: Job | None) -> str:
         return ""
 
 
-def _shortage(job: Job, nodes: Sequence[NodeStub]) -> str:
+def _shortage(job: Job, listed: Sequence[NodeStub]) -> str:
+    nodes = [one for one in listed if not one.external]
+    if listed and not nodes:
+        return "The cluster has only external nodes, which take no work"
     if not nodes:
         return "The cluster has no nodes"
     start = f'Pool "{job.node_pool}" has no nodes'

@@ -28,7 +28,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import shell_quoted
 from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.jobspec.agent_support import ADOPTED, is_simulated
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import DEFAULT_POOL, Node, NodeStatus
@@ -209,7 +209,10 @@ async def _warn_of_real_nodes(session: Session) -> None:
     pool = session.args.node_pool or DEFAULT_POOL
     try:
         async with session.client() as client:
-            entries = await client.nodes.list_fields(*_TELLING_FIELDS)
+            try:
+                entries = await client.nodes.list_fields(*_TELLING_FIELDS, "External")
+            except ResponseError:  # an older server refuses the unknown field
+                entries = await client.nodes.list_fields(*_TELLING_FIELDS)
     except NodestateError:
         return  # the token may register nodes without reading them
     names = sorted(
@@ -217,7 +220,7 @@ async def _warn_of_real_nodes(session: Session) -> None:
         for node in msgspec.convert(entries, list[Node])
         if (node.node_pool or DEFAULT_POOL) == pool
         and node.status != NodeStatus.DOWN
-        and not is_simulated(node)
+        and not (node.external or is_simulated(node))
     )
     if names:
         more = f" and {len(names) - 1} more" if names[1:] else ""

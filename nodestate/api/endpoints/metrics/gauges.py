@@ -231,6 +231,7 @@ NODE_GAUGES: Final = {
     "nodestate_nodes_unreachable": "Nodes with this status that no server hears.",
     "nodestate_nodes_in_doubt": "Nodes with this status whose silence is blamed on the network.",
     "nodestate_nodes_ineligible": "Nodes with this status that are closed to new work.",
+    "nodestate_external_nodes": "External nodes with this status; no other gauge counts them.",
 }
 CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
 NAMES_MAX: Final = 64
@@ -249,7 +250,7 @@ def node_gauges(state: State) -> Steps[GaugeTable]:
     unreachable: Counter[NodeStatus] = Counter()
     doubted: Counter[NodeStatus] = Counter()
     closed: Counter[NodeStatus] = Counter()
-    for step, node in enumerate([*state.nodes.values()], 1):
+    for step, node in enumerate([*state.ordinary_nodes.values()], 1):
         total[node.status] += 1
         if node.is_unreachable:
             unreachable[node.status] += 1
@@ -262,14 +263,14 @@ def node_gauges(state: State) -> Steps[GaugeTable]:
     table = gauge_table(*NODE_GAUGES)
     for status in NodeStatus:
         values = total[status], unreachable[status], doubted[status], closed[status]
-        table.add(values, status=status.value)
+        table.add([*values, state.external_counts[status]], status=status.value)
     return table
 
 
 def condition_gauges(state: State) -> Steps[GaugeTable]:
     """Return the series; the state may change whenever this yields."""
     counts: dict[str, Counter[ConditionStatus]] = defaultdict(Counter)
-    for step, node in enumerate([*state.nodes.values()], 1):
+    for step, node in enumerate([*state.ordinary_nodes.values()], 1):
         for name, condition in (node.conditions or {}).items():
             counts[name][condition.status] += 1
         if step % STEP_NODES == 0:

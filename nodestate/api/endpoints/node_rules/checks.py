@@ -199,7 +199,9 @@ def condition_names(node: Node) -> list[str]:
 
 def condition_warning(state: State, name: str) -> str:
     """Return a warning if a condition is neither reported nor built in, else `""`."""
-    names = BUILT_IN_CONDITIONS.union(*map(condition_names, state.nodes.values()))
+    names = BUILT_IN_CONDITIONS.union(
+        *map(condition_names, state.ordinary_nodes.values())
+    )
     if name in names:
         return ""
     text = f'no node reports the condition "{name}" so far'

@@ -103,7 +103,7 @@ class _Change(NamedTuple):
 
 
 def _seen(rule: NodeRule, wanted: RuleFilter, node: Node | None) -> _Seen | None:
-    if node is None:
+    if node is None or node.external:
         return None
     if condition := node.condition(rule.condition):
         is_ill = condition.status is ConditionStatus.UNHEALTHY
@@ -147,7 +147,8 @@ async def try_rule(
     pace, wanted = Pace(clock), RuleFilter(rule)
     nodes: dict[NodeKey, _Seen | None] = {}
     for key, node in (await timeline.records_at(NODES, timeline.index)).items():
-        nodes[key] = _seen(rule, wanted, node)
+        if not node.external:
+            nodes[key] = _seen(rule, wanted, node)
         await pace.pause_if_due()
     changes: list[_Change] = []
     end_s, last_index = clock.monotonic_s() + TRIAL_S_MAX, 0
