@@ -87,7 +87,7 @@ def node_stub(
     """Return a node's entry in the list."""
     attributes = node.attributes or {}
     return NodeStub(
-        address=node.address or _host(node.http_addr),
+        address=node.host,
         create_index=node.create_index,
         datacenter=node.datacenter,
         drain=node.drain,
@@ -111,13 +111,3 @@ def node_stub(
         doubted_until=node.doubted_until or ABSENT,
         external=node.external or ABSENT,
     )
-
-
-def _host(http_addr: str) -> str:
-    """Return the host of `host:port`, IPv6 without brackets; "" if the address is malformed."""
-    host, colon, _ = http_addr.rpartition(":")
-    if not colon:
-        return ""
-    if host.startswith("[") and host.endswith("]"):
-        return host[1:-1]
-    return "" if ":" in host else host

@@ -417,6 +417,19 @@ class Node(Record, frozen=True, kw_only=True):
     ttl: Annotated[int | msgspec.UnsetType, Since(9)] = msgspec.UNSET
     """Only of an external node: after how many ns without a heartbeat it is down."""
 
+    @property
+    def host(self) -> str:
+        """Return the `Address` of lists and filters: its own, or the host of `http_addr`.
+
+        IPv6 comes without brackets, and a malformed `http_addr` gives "".
+        """
+        if self.address:
+            return self.address
+        host = self.http_addr.rpartition(":")[0]
+        if host.startswith("[") and host.endswith("]"):
+            return host[1:-1]
+        return "" if ":" in host else host
+
     def condition(self, name: str) -> Condition | None:
         return self.conditions.get(name) if self.conditions else None
 

@@ -118,11 +118,21 @@ def _type_of(record: type[msgspec.Struct]) -> inspect.Type:
     return inspect.type_info(record)
 
 
+_AS_LISTED: Final[Mapping[str, _Step]] = {
+    "Address": lambda node: node.host,
+    "External": lambda node: bool(node.external),
+    "TTL": lambda node: node.ttl or 0,
+}
+"""The keys that only an external node stores, but that a list can show of every node."""
+
+
 def _follow(found: inspect.Type, part: str, where: str) -> tuple[inspect.Type, _Step]:
     if isinstance(found, inspect.StructType):
         field = _fields(found.cls).get(part)
         if field is None:
             raise RequestError(_unknown_field(found.cls, part, where))
+        if issubclass(found.cls, Node) and part in _AS_LISTED:
+            return field.type, _AS_LISTED[part]
         return field.type, _field_step(field)
     if isinstance(found, inspect.DictType):
         return found.value_type, _key_step(part)

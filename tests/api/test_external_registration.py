@@ -162,6 +162,30 @@ async def test_an_external_node_waits_until_all_servers_are_upgraded(api):
     assert check(new_state(version=9), mixed) is None
 
 
+async def test_filters_and_fields_are_right_for_both_kinds(api):
+    await api.register(HTTPAddr="192.0.2.1:4646")
+    await register(api, Address="192.0.2.2", TTL="1s")
+
+    for name, filters in {
+        "alpha": (
+            "External==false",
+            "External!=true",
+            'Address=="192.0.2.1"',
+            "TTL==0",
+        ),
+        "db1": ("External==true", "External!=false", 'Address=="192.0.2.2"', "TTL!=0"),
+    }.items():
+        for text in filters:
+            assert (await api.get(f"{NODES}?filter={text}")).each("Name") == [name], (
+                text
+            )
+    listed = (await api.get(f"{NODES}?fields=External,Address,TTL")).json
+    assert {(one["External"], one["Address"], one["TTL"]) for one in listed} == {
+        (False, "192.0.2.1", 0),
+        (True, "192.0.2.2", SECOND_NS),
+    }
+
+
 # Warnings
 
 
