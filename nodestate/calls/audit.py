@@ -147,7 +147,7 @@ class Audit(Enum):
     WRITES = "writes"
     """Writes are audited, and are refused while an enforced log cannot be written."""
     HARMLESS = "harmless"
-    """A write method that changes nothing: audited, but served even if the log fails."""
+    """Audited, but served even if the log fails: a dry run, or a prober's heartbeats."""
     ROUTINE = "routine"
     """Not audited: agents call all the time, and a full disk must not take their nodes down."""
     SECRETS = "secrets"

@@ -25,6 +25,7 @@ from nodestate.wire.nodes import (
     REQUIRE_LEADER_HEADER,
     DrainShown,
     DrainSpec,
+    ExternalHeard,
     GivenUp,
     NodeRegistered,
     NodesRegistered,
@@ -362,6 +363,16 @@ class Nodes(Part):
         """
         path = await self._path(node_id, "evaluate")
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
+
+    async def heartbeat_external(
+        self, ready: Sequence[str] = (), down: Sequence[str] = ()
+    ) -> ExternalHeard:
+        """Keep external nodes alive, or report them down, by their names or full ids.
+
+        A wrong entry raises nothing, and harms no other: see the answer's `unknown` and `errors`.
+        """
+        body = {"Ready": ready, "Down": down}
+        return await self._calls.question("/v1/nodes/heartbeat", body, ExternalHeard)
 
     async def give_up(self, node_ids: Sequence[str] | None = None) -> GivenUp:
         """Stop waiting for silent nodes that are in doubt: those with these full ids, or all.

@@ -478,6 +478,7 @@ class SyncNodes(_SyncPart):
     set_condition = _blocking(Nodes.set_condition)
     clear_condition = _blocking(Nodes.clear_condition)
     evaluate = _blocking(Nodes.evaluate)
+    heartbeat_external = _blocking(Nodes.heartbeat_external)
     give_up = _blocking(Nodes.give_up)
     purge = _blocking(Nodes.purge)
 

@@ -19,6 +19,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     deployments,
     drains,
     erasures,
+    external_heartbeats,
     foreign_agents,
     holds,
     liveness,

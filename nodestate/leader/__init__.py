@@ -6,6 +6,7 @@ term ends. `term` has the loop that each service runs; one turn of that loop is 
 - `contacts` remembers when each node was heard, and runs the `timers` for the `periods` that a
   node may be silent. `suspicion` then marks the node unreachable, and `heartbeats` marks it down
   or doubted. `doubts` ends the wait for doubted nodes.
+- `external_heartbeats` runs the timers of external nodes, apart from all that.
 - `drainer` migrates allocations and completes drains.
 - `deployments` advances or fails deployments.
 - `launcher` creates the children of periodic jobs.

@@ -77,8 +77,8 @@ class Heartbeats(LeaderService):
         super().__init__(term)
         self._metrics = metrics
         self._periods = Periods(term)
-        self._clock = TimerClock(term, metrics.standstills)
-        self._contacts = Contacts(term, self._periods, self._clock, self._on_suspicion)
+        self.clock = TimerClock(term, metrics.standstills)
+        self._contacts = Contacts(term, self._periods, self.clock, self._on_suspicion)
         self.suspicion = Suspicion(term, self._contacts.is_suspected)
         self.doubts = Doubts(term)
         self._proposed: dict[NodeKey, None] = {}
@@ -111,7 +111,7 @@ class Heartbeats(LeaderService):
         """Advance the timers on every tick, and without a rest while more wait."""
         try:
             while True:
-                self._clock.check()
+                self.clock.check()
                 has_more = self._contacts.advance()
                 self._term.guard(TIMERS).note_pass()
                 if self._contacts.has_overdue():
@@ -155,7 +155,7 @@ class Heartbeats(LeaderService):
 
     def count_signs(self, question: SignsOfLife) -> SignsAnswer:
         """Hear the nodes that are up, and begin a new TTL for those that have a short one."""
-        self._clock.check()
+        self.clock.check()
         self._contacts.note_report(question.server_id)
         nodes = self._term.view.state().ordinary_nodes
         counted = []
@@ -181,7 +181,7 @@ class Heartbeats(LeaderService):
         renewed = self.renew(question)
         if renewed is not None:
             return renewed
-        self._clock.check()
+        self.clock.check()
         self._metrics.received.add()
         state = self._term.view.state()
         node = state.node(question.key)
@@ -268,7 +268,7 @@ class Heartbeats(LeaderService):
         self, key: NodeKey, beat: Heartbeat | None = None
     ) -> tuple[int, int]:
         """Return a node's TTL and check-in time in ns: 0, and no timer, if it is down or gone."""
-        self._clock.check()
+        self.clock.check()
         node = self._term.view.state().ordinary_nodes.get(key)
         if node is None or node.is_silent:
             self._contacts.stop_timers(key)
@@ -286,7 +286,7 @@ class Heartbeats(LeaderService):
     async def look(self) -> float | None:
         """Mark a batch of overdue nodes down."""
         # The process may have been paused since their timers fired.
-        self._clock.check()
+        self.clock.check()
         self._contacts.retry(key for _, key in self._retried)
         batch = self._take_batch()
         if batch:

@@ -14,6 +14,7 @@ from nodestate.leader.conditions import ConditionExpiry
 from nodestate.leader.contacts import TIMERS
 from nodestate.leader.deployments import DeploymentWatcher
 from nodestate.leader.drainer import Drainer, DrainMetrics
+from nodestate.leader.external_heartbeats import ExternalHeartbeats
 from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
 from nodestate.leader.holds import HoldExpiry
 from nodestate.leader.housekeeping import (
@@ -42,6 +43,7 @@ from nodestate.model.node_rule import Standing
 from nodestate.model.outcome import (
     Answer,
     CollectNow,
+    HearExternal,
     Heartbeat,
     NotAnswered,
     Question,
@@ -101,6 +103,7 @@ class LeaderServices:
         self._logger = logger
         self._term: LeaderTerm | None = None
         self._heartbeats: Heartbeats | None = None
+        self._external: ExternalHeartbeats | None = None
         self._is_changed = asyncio.Event()
         self._collector: GarbageCollector | None = None
         self._scheduler: Scheduler | None = None
@@ -190,7 +193,8 @@ class LeaderServices:
             return NotAnswered(f"no such question: {error}", may_apply=False)
         heartbeats = self._heartbeats
         collector = self._collector
-        if heartbeats is None or collector is None or not self._is_term_on():
+        external = self._external
+        if not (heartbeats and collector and external and self._is_term_on()):
             return NotAnswered(NOT_LEADER, may_apply=False)
         match asked:
             case Heartbeat():
@@ -199,6 +203,8 @@ class LeaderServices:
                 return await heartbeats.start_timers_later(asked)
             case SignsOfLife():
                 return heartbeats.count_signs(asked)
+            case HearExternal():
+                return await external.hear(asked)
             case CollectNow():
                 return await collector.collect_now(asked)
             case ReadResetFile():
@@ -224,6 +230,7 @@ class LeaderServices:
             longest_term_since_outage_s=self._leadership.longest_term_since_outage_s(),
         )
         heartbeats = self._heartbeats = Heartbeats(term, self._heartbeat_metrics)
+        external = self._external = ExternalHeartbeats(term, heartbeats.clock)
         scheduler = self._scheduler = Scheduler(term, self._scheduler_metrics)
         collector = self._collector = GarbageCollector(term, self._garbage_metrics)
         rule_drains = RuleDrains(term)
@@ -231,6 +238,7 @@ class LeaderServices:
             heartbeats,
             heartbeats.suspicion,
             heartbeats.doubts,
+            external,
             Drainer(term, self._drain_metrics),
             HoldExpiry(term),
             RuleKeeper(term, rule_drains),
@@ -270,6 +278,7 @@ class LeaderServices:
                     task.cancel()
         finally:
             self._term = self._heartbeats = self._scheduler = self._collector = None
+            self._external = None
         term.logger.info("leader services stopped")
 
     def _is_term_on(self) -> bool:

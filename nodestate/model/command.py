@@ -224,6 +224,28 @@ class EndDoubt(_Command, frozen=True, kw_only=True, tag="node.end_doubt"):
     seed: bytes
 
 
+class ReportExternalNodes(
+    _Command, frozen=True, kw_only=True, tag="node.report_external"
+):
+    """Make external nodes ready, or down; any other node is skipped."""
+
+    since: ClassVar[int] = EXTERNAL_NODES_VERSION
+
+    keys: tuple[NodeKey, ...]
+    is_down: bool = False
+
+
+class MissExternalHeartbeats(
+    _Command, frozen=True, kw_only=True, tag="node.miss_external"
+):
+    """Mark external nodes down whose TTL has passed without a heartbeat."""
+
+    since: ClassVar[int] = EXTERNAL_NODES_VERSION
+
+    nodes: dict[NodeKey, tuple[int, int]]
+    """The `create_index` and the TTL that each node had when its timer ran out."""
+
+
 class EmitNodeEvents(_Command, frozen=True, kw_only=True, tag="node.events"):
     """Add node events that its agent reports."""
 
@@ -1129,6 +1151,8 @@ Command = (
     | MissHeartbeats
     | SuspectNodes
     | EndDoubt
+    | ReportExternalNodes
+    | MissExternalHeartbeats
     | EmitNodeEvents
     | SetForeignIndex
     | SetDrain

@@ -350,7 +350,7 @@ def _plan_list(info: inspect.ListType | inspect.VarTupleType) -> _Fit:
     def fit_list(value: Any) -> Any:
         if not isinstance(value, list):
             raise _unfit(value, "a list")
-        if plan is _fit_text and _are_texts(value):
+        if plan in {_fit_text, _fit_anything} and _are_texts(value):
             return value if is_list else tuple(value)
         parts = [
             zero() if part is None else within(position, plan, part)
@@ -383,6 +383,8 @@ def _zero_of(info: inspect.Type) -> Callable[[], Any]:
             return str
         case inspect.IntType():
             return int
+        case inspect.AnyType():
+            return type(None)
         case _:
             raise AssertionError(f"no zero value for {info}")
 

@@ -115,7 +115,7 @@ class Accepted(
     `node_count` is the number of registered nodes after the entry. Evaluations are made
     by the entry itself, so `eval_create_index` is `index` wherever there are any.
     `job_modify_index` is that of the job that was asked about, 0 if there is none.
-    `written_ids` name the tokens or roles that were written, a job's new namespace or a
+    `written_ids` name the tokens, roles or nodes that were written, a job's new namespace or a
     dispatched job: records and secrets are in no outcome, which is kept for a long time.
     `is_replayed` says that the entry was not applied: this is what was told to an earlier
     one with the same idempotency key.
@@ -251,6 +251,12 @@ class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
     """Of their registration; servers of earlier releases do not send it."""
 
 
+class HearExternal(msgspec.Struct, frozen=True, gc=False, tag="hear_external"):
+    """A prober says that these external nodes live."""
+
+    keys: tuple[NodeKey, ...]
+
+
 class CollectNow(msgspec.Struct, frozen=True, gc=False, tag="collect_now"):
     """Run garbage collection now, regardless of age."""
 
@@ -267,7 +273,13 @@ class ReadTroubles(msgspec.Struct, frozen=True, gc=False, tag="read_troubles"):
 
 
 Question = (
-    Heartbeat | SignsOfLife | StartTimers | CollectNow | ReadResetFile | ReadTroubles
+    Heartbeat
+    | SignsOfLife
+    | StartTimers
+    | HearExternal
+    | CollectNow
+    | ReadResetFile
+    | ReadTroubles
 )
 
 
@@ -291,6 +303,12 @@ class TimersAnswer(msgspec.Struct, frozen=True, gc=False, tag="timers"):
     """The TTL of each node asked for, in order; 0 for one that is down or gone."""
 
     ttls_ns: tuple[int, ...]
+
+
+class ExternalAnswer(msgspec.Struct, frozen=True, gc=False, tag="external"):
+    """Of the external nodes that were heard, those that are down or are being marked down."""
+
+    down: tuple[NodeKey, ...]
 
 
 class CollectedAnswer(msgspec.Struct, frozen=True, gc=False, tag="collected"):
@@ -330,6 +348,7 @@ Answer = (
     HeartbeatAnswer
     | SignsAnswer
     | TimersAnswer
+    | ExternalAnswer
     | CollectedAnswer
     | NotAnswered
     | ResetFileAnswer

@@ -286,10 +286,20 @@ class Cluster(HttpFaults):
         return self.client.nodes.read(node_id)
 
     def set_status(self, node_id: str, status: str) -> None:
-        """Set a node from `add_node`, by id or name, to `ready`, `down` or `initializing`."""
-        if node_id not in self._secrets:
-            with suppress(ResponseError):
-                node_id = self.client.nodes.read(node_id).id
+        """Set a node from `add_node`, by id or name, to `ready`, `down` or `initializing`.
+
+        An external node can be set to `ready`, which is a heartbeat, or to `down`.
+        """
+        node = None
+        with suppress(ResponseError):
+            if node_id not in self._secrets:
+                node = self.client.nodes.read(node_id)
+                node_id = node.id
+        if node is not None and node.external:
+            if status not in {"ready", "down"}:
+                raise ValueError(f"an external node is ready or down, not {status}")
+            self.client.nodes.heartbeat_external(**{status: [node_id]})
+            return
         if node_id not in self._secrets:
             raise KeyError(f"{node_id} is not the ID of a node from add_node")
         self.client.agents.heartbeat(node_id, self._secrets[node_id], status)

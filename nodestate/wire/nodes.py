@@ -281,6 +281,27 @@ class GivenUp(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
+class ExternalHeartbeatsSent(Handwritten, frozen=True, kw_only=True):
+    """Names or ids of external nodes, as strings; any other entry is listed in `Errors`."""
+
+    decisive_key: ClassVar[str] = "Ready"
+
+    ready: tuple[Any, ...] | None = None
+    down: tuple[Any, ...] | None = None
+
+
+class ExternalHeard(Record, frozen=True, kw_only=True):
+    """The entries that changed a status, named no external node, or were refused, and why.
+
+    `Index` is 0 if nothing changed.
+    """
+
+    index: int = 0
+    changed: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    errors: dict[str, str] = msgspec.field(default_factory=dict)
+
+
 class AnythingSent(Record, frozen=True, kw_only=True):
     """An object whose content is ignored; only its presence is checked."""
 

@@ -324,6 +324,7 @@ def particular_requests(state, allocation):
         Asked("client.fs", f"logs/{allocation}", query={"type": "stdout"}, without=("type",)),
         Asked("client.metadata_apply", body={"NodeID": NODE_ID, "Meta": {"a": "b"}}),
         Asked("nodes.give_up", body={"NodeIDs": [NODE_ID]}),
+        Asked("nodes.heartbeat", body={"Ready": ["nobody"], "Down": [NODE_ID]}),
         Asked("system.gc"),
         Asked("system.reconcile_summaries"),
         Asked("job.deregister", "web"),

@@ -82,6 +82,7 @@ NOT_LOGGED = {
     "node.heartbeat",
     "nodes.alerts",
     "nodes.give_up",
+    "nodes.heartbeat",
     "node_rule.test",
     "nodes.preview",
     "operator.add_peer",

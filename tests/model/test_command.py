@@ -168,6 +168,8 @@ COMMANDS = {
     ),
     "node.suspect": c.SuspectNodes(at_ns=1, keys=(KEY,), seed=b"s" * 16),
     "node.end_doubt": c.EndDoubt(at_ns=1, keys=(KEY,), seed=b"s" * 16),
+    "node.report_external": c.ReportExternalNodes(at_ns=1, keys=(KEY,), is_down=True),
+    "node.miss_external": c.MissExternalHeartbeats(at_ns=1, nodes={KEY: (1, 2)}),
     "node.expire_conditions": c.ExpireConditions(at_ns=1, keys=(KEY,)),
     "node_rule.upsert": c.UpsertNodeRule(at_ns=1, rule=NodeRule(name="r")),
     "node_rule.delete": c.DeleteNodeRule(at_ns=1, name="r", seed=b""),

@@ -12,6 +12,7 @@ from nodestate.cli.job.work import allocation_table
 from nodestate.cli.lookup import find_node, newest_first, own_node_id
 from nodestate.cli.node.conditions import condition_table, troubles_of
 from nodestate.cli.node.devices import show_devices
+from nodestate.cli.node.external_heartbeats import heartbeat_external
 from nodestate.cli.node.holds import hold_table
 from nodestate.cli.node.node_choice import (
     CHOICE_FLAGS,
@@ -629,12 +630,31 @@ def _report_registration(
     flags=[
         *_SECRET_ID_FLAGS,
         Flag("status", "<initializing|ready|down>", "its status", default="ready"),
+        switch(
+            "external",
+            "for external nodes, by name or id; - reads one from each line of standard input",
+        ),
+        switch("down", "with -external: report the nodes down"),
+        Flag(
+            "m",
+            "<text>",
+            "with -external: why, for the history",
+            stored_as="history_reason",
+        ),
         switch("json", "write the server's answer"),
     ],
     failing="Error sending heartbeat",
 )
-async def _heartbeat(session: Session, client: Client, node: str) -> None:
-    """Send a heartbeat for a node, named by its full id."""
+async def _heartbeat(session: Session, client: Client, *nodes: NodeName) -> None:
+    """Send a heartbeat for a node, named by its full id, or for many external nodes."""
+    if session.args.external:
+        await heartbeat_external(session, client, nodes)
+        return
+    if session.args.down or session.args.history_reason:
+        raise session.refuse("-down and -m need -external")
+    if len(nodes) != 1:
+        raise session.refuse("This command takes one argument: <node>")
+    (node,) = nodes
     secret_id = _given_secret_id(session)
     if not secret_id:
         raise session.refuse(

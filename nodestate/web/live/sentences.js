@@ -183,7 +183,7 @@ function describe(raw, { Operation: operation, Reason: reason, formerLeader }) {
     /** What several records of one line have in common: a task group, a parent job. */
     group: /^(.*)(\[\d+]$|\/(periodic|dispatch)-)/.exec(name)?.[1] ?? "",
   };
-  if (operation === "node.miss_heartbeat") change.why ||= "no heartbeat in time";
+  if (operation?.startsWith("node.miss_")) change.why ||= "no heartbeat in time";
   if (operation === "node.end_holds") change.why = "the hold's time was over";
   if (verb === "changed") {
     const words = conditionWords(fields) || nodeWords(raw.Fields, operation);

@@ -1,0 +1,199 @@
+"""The request that keeps many external nodes alive, or reports them down.
+
+The asked server finds the nodes, and tells the leader's timers which are alive. The server then
+proposes only the changes, as any write of its caller: with the token's permit, and the reason.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from nodestate.api.call import HttpCall, index_line
+from nodestate.api.replies import Reply
+from nodestate.api.route import WRITES, Route, write_of
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import make_fresh
+from nodestate.calls.caller import ask_leader
+from nodestate.calls.permissions import NODE_WRITE
+from nodestate.calls.problems import NO_LEADER, ProblemError, too_large
+from nodestate.clock import give_way, in_slices
+from nodestate.errors import (
+    NoLeaderError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+)
+from nodestate.fsm.state import State
+from nodestate.model.command import ReportExternalNodes
+from nodestate.model.decoding import list_at
+from nodestate.model.node import NodeKey
+from nodestate.model.node_id import ID_LENGTH
+from nodestate.model.outcome import ExternalAnswer, HearExternal
+from nodestate.model.versions import EXTERNAL_NODES_VERSION
+from nodestate.planning.drains import in_batches
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered
+from nodestate.wire.nodes import ExternalHeard, ExternalHeartbeatsSent
+
+ENTRIES_PER_CALL_MAX: Final = 200_000
+NODES_PER_QUESTION_MAX: Final = 2048
+NODES_PER_COMMAND_MAX: Final = 256
+QUESTION_S_MAX: Final = 2.0
+"""After this long without an answer the question is sent again, perhaps to a new leader."""
+NOT_A_TEXT: Final = "an entry must be a name or an id, as a string"
+IN_BOTH: Final = "the node is in both Ready and Down"
+PARTLY_WRITTEN: Final = (
+    "outcome unknown: only some of the nodes were written; send the request again"
+)
+
+
+@dataclass
+class _Entries:
+    """A request's entries, each once: `ready` and `down` have the key of each entry's node."""
+
+    ready: dict[str, NodeKey] = field(default_factory=dict)
+    down: dict[str, NodeKey] = field(default_factory=dict)
+    unknown: dict[str, None] = field(default_factory=dict)
+    errors: dict[str, str] = field(default_factory=dict)
+
+
+async def heartbeat_external_nodes(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/nodes/heartbeat`. A repeat is a new heartbeat, whatever its key."""
+    services = call.services
+    limit = services.config.batch_body_bytes_max
+    body = await call.body_within("batch_body_bytes_max", limit)
+    sent = call.parsed(body, ExternalHeartbeatsSent, _check_count)
+    await call.prepare_write()
+    # Another server may just have registered a node, or revoked the token.
+    await make_fresh(call)
+    call.permit_again()
+    await call.require_version(EXTERNAL_NODES_VERSION)
+    state = services.view.state()
+    entries = await in_slices(_find_nodes(state, sent), services.clock)
+
+    # All nodes are heard before any is written, so that no timer runs out behind the writes.
+    returned: list[NodeKey] = []
+    for batch in in_batches(entries.ready.values(), NODES_PER_QUESTION_MAX):
+        returned += await _tell_leader(call, batch)
+        await give_way(services.clock)
+    finding = filtered(
+        lambda key: key in state.nodes and not state.nodes[key].is_silent,
+        list(entries.down.values()),
+    )
+    fallen = await in_slices(finding, services.clock)
+    index, changed = await _write_changes(call, returned, fallen)
+
+    answer = ExternalHeard(
+        index=index,
+        changed=await in_slices(_entries_of(changed, entries), services.clock),
+        unknown=tuple(entries.unknown),
+        errors=entries.errors,
+    )
+    return call.json(answer, headers=index_line(index))
+
+
+def _check_count(body: object) -> None:
+    if len(list_at(body, "Ready")) + len(list_at(body, "Down")) > ENTRIES_PER_CALL_MAX:
+        raise too_large(
+            "the length of Ready and Down", "heartbeats per call", ENTRIES_PER_CALL_MAX
+        )
+
+
+def _find_nodes(state: State, sent: ExternalHeartbeatsSent) -> Steps[_Entries]:
+    entries = _Entries()
+    first_list: dict[NodeKey, str] = {}
+    in_both: set[NodeKey] = set()
+    lists = (("Ready", sent.ready, entries.ready), ("Down", sent.down, entries.down))
+    for list_name, listed, found in lists:
+        for number, entry in enumerate(listed or ()):
+            if number % STEP_RECORDS == 0:
+                yield
+            if not isinstance(entry, str):
+                entries.errors[f"{list_name}[{number}]"] = NOT_A_TEXT
+                continue
+            key = _external_key(state, entry)
+            if key is None:
+                entries.unknown[entry] = None
+                continue
+            found[entry] = key
+            if first_list.setdefault(key, list_name) != list_name:
+                in_both.add(key)
+    for entry in (yield from _entries_of(in_both, entries)):
+        entries.errors[entry] = IN_BOTH
+        entries.ready.pop(entry, None)
+        entries.down.pop(entry, None)
+    return entries
+
+
+def _external_key(state: State, entry: str) -> NodeKey | None:
+    """Return the key of the external node with this id, or else with this name."""
+    if len(entry) == ID_LENGTH:
+        key = NodeKey(entry.replace("-", "").lower())
+        if key in state.nodes and state.nodes[key].external:
+            return key
+    return state.external_keys_by_name.get(entry)
+
+
+def _entries_of(keys: set[NodeKey], entries: _Entries) -> Steps[tuple[str, ...]]:
+    """Return the entries that name these nodes, in the order in which they were sent."""
+    if not keys:
+        return ()
+    found = entries.ready | entries.down
+    named = yield from filtered(lambda entry: found[entry] in keys, list(found))
+    return tuple(named)
+
+
+async def _tell_leader(
+    call: HttpCall, keys: tuple[NodeKey, ...]
+) -> tuple[NodeKey, ...]:
+    """Begin a new TTL for the nodes; return those that are down, or are being marked down."""
+    call.restart_clock()
+    while True:
+        deadline_s = min(call.remaining_s(), QUESTION_S_MAX)
+        try:
+            answer = await ask_leader(
+                call.services, HearExternal(keys), deadline_s=deadline_s
+            )
+        except (NoLeaderError, OutcomeUnknownError):  # the question writes nothing
+            answer = None
+        if isinstance(answer, ExternalAnswer):
+            return answer.down
+        if call.is_out_of_time():
+            raise NoLeaderError(NO_LEADER)
+        await call.pause()
+
+
+async def _write_changes(
+    call: HttpCall, ready: Sequence[NodeKey], down: Sequence[NodeKey]
+) -> tuple[int, set[NodeKey]]:
+    """Propose the new statuses; return the index of the last change, and the changed nodes."""
+    index = 0
+    changed: set[NodeKey] = set()
+    for keys, is_down in ((ready, False), (down, True)):
+        for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
+            at_ns = call.services.clock.now_ns()
+            command = ReportExternalNodes(at_ns=at_ns, keys=batch, is_down=is_down)
+            try:
+                accepted = await call.propose_without_key(command)
+            except (NoLeaderError, PermissionDeniedError, ProblemError) as error:
+                if changed:  # these errors would say that nothing was changed
+                    raise OutcomeUnknownError(PARTLY_WRITTEN) from error
+                raise
+            index = max(index, accepted.index)
+            changed.update(map(NodeKey, accepted.written_ids))
+    return index, changed
+
+
+ROUTES: Final = (
+    Route(
+        WRITES,
+        "/v1/nodes/heartbeat",
+        "nodes.heartbeat",
+        heartbeat_external_nodes,
+        NODE_WRITE,
+        write_of(
+            "Keep external nodes alive, or report them down",
+            ExternalHeard,
+            body=ExternalHeartbeatsSent,
+        ),
+        audit=Audit.HARMLESS,
+    ),
+)

@@ -1,0 +1,52 @@
+"""`node heartbeat -external`: keep machines without an agent alive, or report them down."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from nodestate.cli.session import STANDARD_INPUT, CommandError, Session
+from nodestate.client import Client
+from nodestate.texts import decode_text
+from nodestate.wire.nodes import ExternalHeard
+
+NAMES_BYTES_MAX: Final = 64 << 20
+NODES_PER_REQUEST_MAX: Final = 5000
+"""Few enough to fit in a body, and to be answered in time if every node changes."""
+
+
+async def heartbeat_external(
+    session: Session, client: Client, arguments: Sequence[str]
+) -> None:
+    """Print only changes, so that cron stays quiet; fail at the end if a node is unknown."""
+    if not arguments:
+        raise session.refuse("-external takes names or ids, or - to read them")
+    is_down = session.args.down or session.args.status == "down"
+    if session.args.status not in {"ready", "down"}:
+        raise session.refuse("An external node is either ready or down")
+    names = [one for one in arguments if one != STANDARD_INPUT]
+    if STANDARD_INPUT in arguments:
+        content = session.read_bytes(STANDARD_INPUT, NAMES_BYTES_MAX + 1)
+        if content.strip():  # a prober may have found no machine
+            text = decode_text(content, "standard input", bytes_max=NAMES_BYTES_MAX)
+            names += filter(None, map(str.strip, text.split("\n")))
+
+    answers = []
+    for start in range(0, len(names), NODES_PER_REQUEST_MAX):
+        batch = names[start : start + NODES_PER_REQUEST_MAX]
+        if is_down:
+            answers.append(await client.nodes.heartbeat_external(down=batch))
+        else:
+            answers.append(await client.nodes.heartbeat_external(ready=batch))
+    # Texts in one list cause no `Errors`.
+    heard = ExternalHeard(
+        index=max((one.index for one in answers), default=0),
+        changed=tuple(name for one in answers for name in one.changed),
+        unknown=tuple(name for one in answers for name in one.unknown),
+    )
+
+    if not session.wrote_json(heard):
+        status = "down" if is_down else "ready"
+        for name in heard.changed:
+            session.console.output(f'Node "{name}" is now {status}')
+    if heard.unknown:
+        lines = (f'No external node has the name or id "{x}"' for x in heard.unknown)
+        raise CommandError("\n".join(lines))

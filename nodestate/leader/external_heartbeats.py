@@ -1,0 +1,179 @@
+"""Marks an external node down when its TTL and the grace have passed without a heartbeat.
+
+The timers follow the state: each ready node with a TTL has one. A heartbeat only notes its time,
+and a timer that then fires too soon is started again. These times are in no log, so an election,
+a restore or a pause of this process gives every node its whole TTL again.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from typing_extensions import override
+
+from nodestate.clock import give_way
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.state import NODES, SETTINGS, State
+from nodestate.fsm.tables import Change
+from nodestate.leader.term import IDLE_S_MAX, LeaderService, LeaderTerm
+from nodestate.leader.timers import TICK_S, NodeTimers, TimerClock
+from nodestate.model.command import SERVER, MissExternalHeartbeats
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.outcome import (
+    Accepted,
+    ExternalAnswer,
+    HearExternal,
+    NotAnswered,
+)
+from nodestate.model.text import NANOSECONDS
+from nodestate.planning.guard import of_node
+
+NODES_PER_PASS_MAX: Final = 256
+"""Also the most nodes that one entry of the log marks down."""
+
+
+class ExternalHeartbeats(LeaderService):
+    """The timers of external nodes in one term. `Heartbeats` keeps `clock` ticking."""
+
+    name = "external_heartbeats"
+    # A restore wakes the watchers of any table. Changes of nodes arrive in `_note`.
+    tables: tuple[str, ...] = (SETTINGS,)
+
+    def __init__(self, term: LeaderTerm, clock: TimerClock) -> None:
+        super().__init__(term)
+        self._clock = clock
+        self._followed: State | None = None
+        self._generation: int | None = None
+        self._followed_since_s = clock.now_s
+        self._timers = NodeTimers(clock.now_s)
+        self._heard_s: dict[NodeKey, float] = {}
+        self._unvisited: list[NodeKey] = []
+        """Nodes that may lack their timer."""
+        self._going_down: frozenset[NodeKey] = frozenset()
+        """The nodes in a `MissExternalHeartbeats` whose outcome is not known yet."""
+
+    async def hear(self, question: HearExternal) -> ExternalAnswer | NotAnswered:
+        """Begin a new TTL for these nodes, and return those that must be written ready."""
+        # A deposed leader must not answer: the timers of its successor would run on.
+        failure = await self._term.catch_up()
+        if failure is not None:
+            return failure
+        self._clock.check()
+        nodes = self._term.view.state().nodes
+        down = []
+        for key in question.keys:
+            node = nodes.get(key)
+            if _running_ttl_ns(node):
+                self._heard_s[key] = self._clock.now_s
+            if key in self._going_down or (node is not None and node.is_silent):
+                down.append(key)
+        return ExternalAnswer(tuple(down))
+
+    @override
+    async def look(self) -> float | None:
+        state = self._term.view.state()
+        self._clock.check()
+        if state.generation != self._generation:
+            self._follow(state)
+        self._unvisited += [key for _, key in self._retried]
+        keys = self._timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
+        while self._unvisited and len(keys) < NODES_PER_PASS_MAX:
+            keys.append(self._unvisited.pop())
+        try:
+            await self._guard.each(keys, of_node, self._visit)
+        except (NoLeaderError, OutcomeUnknownError) as error:
+            self._logger.warning("missed heartbeats not written", error=str(error))
+            self._unvisited += keys
+            return None
+        self._guard.end_retries()
+        if len(keys) == NODES_PER_PASS_MAX:
+            await give_way(self._term.clock)
+            return 0.0
+        return TICK_S if self._timers else IDLE_S_MAX
+
+    @override
+    def clean_up(self) -> None:
+        if self._followed is not None:
+            self._followed.on_change.remove(self._note)
+        self._followed = None
+        self._generation = None
+
+    def _follow(self, state: State) -> None:
+        """Forget all timers, and begin a TTL for each node of this state."""
+        self.clean_up()
+        state.on_change.append(self._note)
+        self._followed = state
+        self._generation = state.generation
+        self._followed_since_s = self._clock.now_s
+        self._timers = NodeTimers(self._clock.now_s)
+        self._heard_s = {}
+        self._unvisited = list(state.external_keys_by_name.values())
+
+    def _note(self, change: Change) -> None:
+        """Start, move or stop a node's timer. This runs while an entry is applied."""
+        if change.table != NODES:
+            return
+        old_ttl_ns = _running_ttl_ns(change.before)
+        ttl_ns = _running_ttl_ns(change.after)
+        if ttl_ns == old_ttl_ns:
+            return
+        if not ttl_ns:
+            self._timers.stop(change.key)
+            self._heard_s.pop(change.key, None)
+            return
+        if not old_ttl_ns:
+            self._clock.check()
+            self._heard_s[change.key] = self._clock.now_s
+        if not self._timers:
+            self.wake()
+        self._timers.start(change.key, self._due_s(change.key, ttl_ns))
+
+    def _due_s(self, key: NodeKey, ttl_ns: int) -> float:
+        heard_s = self._heard_s.get(key, self._followed_since_s)
+        began_s = max(heard_s, self._clock.resumed_s)
+        return began_s + ttl_ns / NANOSECONDS + self._term.config.heartbeat_grace_s
+
+    async def _visit(self, keys: Sequence[NodeKey]) -> bool:
+        """Mark those of the nodes down that are overdue, and start the timers of the others."""
+        nodes = self._term.view.state().nodes
+        overdue = {}
+        for key in keys:
+            ttl_ns = _running_ttl_ns(nodes.get(key))
+            if not ttl_ns or self._guard.skips(of_node(key)):
+                continue
+            due_s = self._due_s(key, ttl_ns)
+            if due_s > self._clock.now_s:
+                self._timers.start(key, due_s)
+            else:
+                overdue[key] = (nodes[key].create_index, ttl_ns)
+        # After an unknown outcome even an empty entry is of use: once it is applied, no earlier
+        # entry is under way, and heartbeats need no write any more.
+        if overdue or self._going_down:
+            await self._mark_down(overdue)
+        return True
+
+    async def _mark_down(self, overdue: dict[NodeKey, tuple[int, int]]) -> None:
+        at_ns = self._term.clock.now_ns()
+        command = MissExternalHeartbeats(at_ns=at_ns, asked_by=SERVER, nodes=overdue)
+        earlier = self._going_down
+        self._going_down = earlier.union(overdue)
+        try:
+            outcome = await self._term.propose(command)
+        except OutcomeUnknownError:
+            raise
+        except Exception:  # nothing has entered the log
+            self._going_down = earlier
+            raise
+        self._going_down = frozenset()
+        if isinstance(outcome, Accepted) and outcome.index:
+            self._logger.warning(
+                "heartbeats of external nodes missed",
+                index=outcome.index,
+                node_count=len(overdue),
+            )
+
+
+def _running_ttl_ns(node: Node | None) -> int:
+    """Return the TTL of a node that needs a timer, and 0 for any other."""
+    if node is None or not node.ttl or node.is_silent:
+        return 0
+    return node.ttl
