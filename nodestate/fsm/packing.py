@@ -86,6 +86,8 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     reserved: _Ref
     node_resources: _Ref
     reserved_resources: _Ref
+    address: str | msgspec.UnsetType = msgspec.UNSET
+    """Written only for an external node, so the bytes of other nodes are as in each release."""
 
 
 class _NodesPiece(msgspec.Struct, array_like=True, gc=False):
@@ -173,7 +175,7 @@ class NodePacker:
         attributes, unique = self._attributes(node.attributes)
         drivers, driver_times = self._drivers(node.drivers)
         resources, networks = self._resources(node.node_resources)
-        return (
+        fields = (
             key,
             node.id,
             node.name,
@@ -200,6 +202,7 @@ class NodePacker:
             resources,
             self._plain("reserved", node.reserved_resources),
         )
+        return fields if node.address is msgspec.UNSET else (*fields, node.address)
 
     def _attributes(
         self, attributes: dict[str, str] | None
@@ -341,6 +344,7 @@ class NodeUnpacker:
             id=packed.id,
             name=packed.name,
             http_addr=packed.http_addr,
+            address=packed.address,
             attributes=_joined(texts[packed.attributes], packed.unique),
             meta=texts[packed.meta],
             links=texts[packed.links],

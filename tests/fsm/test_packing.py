@@ -88,6 +88,19 @@ def alike(number):
     )  # fmt: skip
 
 
+def test_external_nodes_with_different_addresses_share_a_frame():
+    items = [
+        (
+            key(n),
+            canonical(node(external=True, node_class="switch", address=f"10.0.0.{n}")),
+        )
+        for n in (1, 2)
+    ]
+
+    assert NodePacker().encode(items).count(b"switch") == 1
+    assert through(items) == [items]
+
+
 def test_what_nodes_have_in_common_is_written_once_and_shared():
     packer = NodePacker()
     first = packer.encode([(key(1), alike(1))])
