@@ -17,6 +17,7 @@ from cluster.bench import (
     history,
     idle_tasks,
     importing,
+    inventory,
     liveness,
     moves,
     names,
@@ -70,8 +71,8 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "moves": moves.measure_moves,
 }
 PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers")
-ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
-BOXED_PARTS: Final = ("names", "moves")
+ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS, "inventory")
+BOXED_PARTS: Final = ("names", "moves", "inventory")
 """The parts that need Consul, and root for the box."""
 DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one not in BOXED_PARTS)
 COMPARABLE: Final = ("loads", *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
@@ -108,6 +109,7 @@ parts (their modules in cluster/bench have the method):
   dispatch    what one more child costs a real agent that has run thousands
   fleet       5,000 connected agents at rest, in a failover, and reconnecting
   moves       the gap when an only instance moves; needs root and Consul, only if named
+  inventory   100,000 external nodes through elections; needs root and Consul, only if named
 """
 
 
@@ -123,7 +125,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
         nargs="+",
         choices=ALL_PARTS,
         metavar="PART",
-        help="these parts; default: all but names and moves",
+        help="these parts; default: all but names, moves and inventory",
     )
 
     meaning = f"of the parts {', '.join(COMPARABLE)}, turn about; by default of loads"
@@ -152,7 +154,8 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     )
     meaning = (
         f"sizes of the fleet in liveness (default: {_listed(liveness.FULL.nodes)}), "
-        f"handovers ({_listed(handovers.FULL.nodes)}) "
+        f"handovers ({_listed(handovers.FULL.nodes)}), "
+        f"inventory ({inventory.FULL.nodes}) "
         f"and watchers ({_listed(node_watchers.FULL.nodes)})"
     )
     add("--nodes", type=count, nargs="+", metavar="N", help=meaning)
@@ -244,6 +247,8 @@ def _measure(
         liveness.measure_liveness(report, sides, _liveness_plan(options))
     elif part == "handovers":
         _measure_handovers(report, sides, options)
+    elif part == "inventory":
+        _measure_inventory(report, options)
     elif part in PARTS_IN_ROUNDS:
         starts = options.starts or (1 if options.quick else ROUNDS)
         rounds = Rounds(sides, starts, options.limit, options.quick)
@@ -272,6 +277,12 @@ def _measure_handovers(
     )
     rounds = Rounds(sides, options.starts or 1, options.limit, options.quick)
     handovers.measure_handovers(report, rounds, sizes)
+
+
+def _measure_inventory(report: Report, options: argparse.Namespace) -> None:
+    sizes = inventory.QUICK if options.quick else inventory.FULL
+    for nodes in options.nodes or [sizes.nodes]:
+        inventory.measure_inventory(report, sizes._replace(nodes=nodes))
 
 
 def _measure_watchers(

@@ -626,6 +626,24 @@ def test_the_gap_of_a_move_is_measured(tmp_path):
 
 
 @pytest.mark.slow
+def test_an_inventory_is_measured_beside_consul(tmp_path):
+    if not consul.CONSUL.exists():
+        pytest.skip(consul.NEEDS_CONSUL)
+    if missing := nomad.missing_for_box(needs_nomad=False):
+        pytest.skip(missing)
+    path = tmp_path / "figures.json"
+    flags = "-m cluster bench --quick --only inventory --nodes 100 --json"
+
+    subprocess.run([sys.executable, *flags.split(), path], cwd=nomad.ROOT, check=True)
+
+    figures = json.loads(path.read_bytes())["figures"]
+    found = {one["name"]: one["value"] for one in figures}
+    assert found.keys() >= {"inventory_register_ratio", "inventory_memory_growth"}
+    assert found["inventory_100_wronged"] == 0
+    assert found["inventory_100_late"] > 0
+
+
+@pytest.mark.slow
 def test_handovers_are_measured(measure):
     sizes = handovers.Sizes(nodes=(20,), busy_loops=0, term_s=0.3)
 

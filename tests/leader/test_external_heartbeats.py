@@ -1,6 +1,5 @@
 """The timers of external nodes follow the state, and never mark a node down that was heard."""
 
-
 import pytest
 from msgspec import UNSET
 
