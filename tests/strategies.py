@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from nodestate.model.command import (
+    ApplyNodeMeta,
     Census,
     CompletedDrain,
     CompleteDrains,
@@ -264,6 +265,12 @@ rule_commands = st.one_of(
         key=keys,
         reports=st.lists(reports, max_size=2).map(tuple),
         secret_sha256=optional(secrets),
+    ),
+    command(
+        ApplyNodeMeta,
+        key=keys,
+        meta=st.dictionaries(words, optional(words), max_size=2),
+        seed=seeds,
     ),
     command(ExpireConditions, keys=st.lists(keys, max_size=3).map(tuple)),
     command(

@@ -9,9 +9,8 @@ import msgspec
 from nodestate.agents.fleet import in_turns
 from nodestate.agents.identities import Adoption, FleetSpec, Identity, adopted_secret
 from nodestate.client import Client, Query
-from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.encoding import encode_json
-from nodestate.model.node import Node
+from nodestate.model.node import ADOPTED, Node
 from nodestate.model.service import ServiceInstance
 from nodestate.wire.nodes import NodeSent
 

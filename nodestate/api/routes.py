@@ -27,6 +27,7 @@ from nodestate.api.endpoints import (
     jobs,
     join_tokens,
     namespaces,
+    node_meta,
     node_pools,
     nodes,
     one_time_tokens,
@@ -102,6 +103,7 @@ _DECLARED: Final = (
     *status.ROUTES,
     *metrics.ROUTES,
     *doctor.ROUTES,
+    *node_meta.ROUTES,
     *agent_proxy.ROUTES,
     *unsupported.ROUTES,
     Route(

@@ -76,6 +76,8 @@ NODES: Final = View[Node](
         "Node",
         {
             events.NodeRegistered: "NodeRegistration",
+            # The type that the change has if a real agent makes it, and registers again.
+            events.NodeMetaUpdated: "NodeRegistration",
             events.NodePurged: "NodeDeregistration",
             events.NodeEligibilityUpdated: "NodeEligibility",
             events.NodeDrainUpdated: "NodeDrain",

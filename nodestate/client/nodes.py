@@ -466,11 +466,17 @@ class Nodes(Part):
             key=key,
             answers=frozenset({200} if cas is None else {200, 409}),
         )
-        if reply.status != 409:
-            return reply.decoded(NodeWritten)
-        if not reply.body.startswith(b"{"):
-            raise reply.error()
-        raise NodeChangedError(reply.decoded(Node))
+        raise_conflict(reply)
+        return reply.decoded(NodeWritten)
+
+
+def raise_conflict(reply: Reply) -> None:
+    """Raise the error of a 409: `NodeChangedError` if the answer is the node."""
+    if reply.status != 409:
+        return
+    if not reply.body.startswith(b"{"):
+        raise reply.error()
+    raise NodeChangedError(reply.decoded(Node))
 
 
 async def require_order(nodes: Nodes, node_id: str, spec: DrainSpec | None) -> None:

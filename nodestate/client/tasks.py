@@ -11,10 +11,10 @@ import aiohttp
 import msgspec
 
 from nodestate.client.messages import Repeat, Request, path_of
-from nodestate.client.nodes import find_node_id
-from nodestate.client.reads import written_out
+from nodestate.client.nodes import Nodes, find_node_id, raise_conflict
+from nodestate.client.reads import Query, written_out
 from nodestate.client.transport import Part
-from nodestate.errors import OutcomeUnknownError, ResponseError
+from nodestate.errors import OutcomeUnknownError, RequestError, ResponseError
 from nodestate.wire.agent_proxy import (
     AllocationStats,
     CheckResult,
@@ -23,7 +23,6 @@ from nodestate.wire.agent_proxy import (
     FileInfo,
     Frame,
     HostStats,
-    MetadataSent,
     NodeMetadata,
     RestartSent,
     SignalSent,
@@ -116,23 +115,38 @@ class Tasks(Part):
         return await self._ask(HostStats, "stats", node_id=node_id)
 
     async def node_meta(self, node_id: str) -> NodeMetadata:
-        """Return the metadata that a node's agent has now, given the node's id or name."""
+        """Return a node's metadata, given its id or name; a real agent is asked itself."""
         node_id = await find_node_id(self._calls, node_id)
         return await self._ask(NodeMetadata, "metadata", node_id=node_id)
 
     async def apply_node_meta(
-        self, node_id: str, meta: Mapping[str, str | None]
+        self,
+        node_id: str,
+        meta: Mapping[str, str | None],
+        *,
+        reason: str = "",
+        cas: int | None = None,
+        idempotency_key: str = "",
     ) -> NodeMetadata:
-        """Set keys of a node's metadata on its agent; a value of `None` removes the key.
+        """Set keys of a node's metadata, and keep the others; a value of `None` removes the key.
 
-        The node's record on the servers shows the change a little later.
+        A real agent keeps its node's metadata itself. The node's record then shows the change a
+        little later, no reason is kept, and `cas` or `idempotency_key` raises `RequestError`.
         """
-        node_id = await find_node_id(self._calls, node_id)
+        node = await Nodes(self._calls).read(node_id, Query(consistent=True))
+        if node.has_real_agent and (cas is not None or idempotency_key):
+            raise RequestError(
+                "the node's agent keeps its metadata, and takes no cas or idempotency key"
+            )
         reply = await self._calls.change(
             path_of("client", "metadata"),
-            MetadataSent(node_id=node_id, meta=dict(meta)),
-            repeat=Repeat.NEVER,
+            {"NodeID": node.id, "Meta": dict(meta), **written_out(Reason=reason)},
+            parameters={} if cas is None else {"cas": str(cas)},
+            repeat=Repeat.NEVER if node.has_real_agent else Repeat.KEYED,
+            key=idempotency_key,
+            answers=frozenset({200, 409}),
         )
+        raise_conflict(reply)
         return reply.decoded(NodeMetadata)
 
     async def restart(

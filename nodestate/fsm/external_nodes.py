@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.applied_meta import decide_keep_applied
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.node_form import canonical
 from nodestate.fsm.node_pools import decide_pool_of_node
@@ -44,14 +45,19 @@ def decide_register_external(
     modify_index = 0 if known is None else known.modify_index
     if registration.cas_index not in {None, modify_index}:
         return Refused(RefusalCode.CONFLICT, NODE_CHANGED)
+    kept = decide_keep_applied(state, key, sent)
+    if isinstance(kept, Refused):
+        return kept
+    sent, meta_events = kept
     node = first_registered(sent, cause) if known is None else _updated(known, sent)
     if node == known:
-        return []
+        return meta_events
     node = replace(node, modify_index=cause.entry_index)
     previous = None if known is None else availability(known)
     return [
         NodeRegistered(key, node, b"", previous=previous),
         *decide_pool_of_node(state, node, cause.entry_index),
+        *meta_events,
     ]
 
 

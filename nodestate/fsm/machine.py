@@ -24,6 +24,7 @@ from nodestate.fsm import (  # noqa: F401  importing fills `DECIDE` and `EVOLVE`
     holds,
     liveness,
     locks,
+    node_meta,
     node_pools,
     node_rules,
     nodes,

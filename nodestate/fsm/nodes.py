@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.fsm.admissions import decide_admit
+from nodestate.fsm.applied_meta import decide_keep_applied
 from nodestate.fsm.disconnects import decide_register_again, decide_silence
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.join_tokens import decide_join, refuse_join, refuse_other_pool
@@ -42,6 +43,7 @@ from nodestate.model.event import (
     NodeDrainUpdated,
     NodeEligibilityUpdated,
     NodeEventsAdded,
+    NodeMetaUpdated,
     NodeRegistered,
     NodeStatusUpdated,
 )
@@ -196,7 +198,10 @@ def decide_register(
         return refused
     key = registration.key
     known = state.node(key)
-    sent = canonical(registration.node)
+    kept = decide_keep_applied(state, key, canonical(registration.node))
+    if isinstance(kept, Refused):
+        return kept
+    sent, meta_events = kept
     if known is None:
         node = first_registered(sent, cause)
         if state.version >= RETURNS_VERSION:
@@ -214,6 +219,7 @@ def decide_register(
     events: list[Event] = [
         NodeRegistered(key, node, registration.secret_sha256, previous=previous),
         *decide_pool_of_node(state, node, cause.entry_index),
+        *meta_events,
     ]
     if known is None and registration.join_sha256:
         events += decide_join(state, registration, cause.entry_index)
@@ -647,6 +653,7 @@ def decide_evaluate(
     NodeDrainUpdated,
     NodeEligibilityUpdated,
     NodeConditionsUpdated,
+    NodeMetaUpdated,
 )
 def evolve_node_written(state: State, event: NodeChanged) -> None:
     state.put_at(State.nodes, event.key, event.node)

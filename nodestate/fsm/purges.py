@@ -52,8 +52,9 @@ def decide_purge(
 
 @evolves(NodePurged)
 def evolve_node_purged(state: State, event: NodePurged) -> None:
-    """Remove the node with its secret, admission and silence. Only the table index of `nodes` moves."""
+    """Remove the node with its rows in other tables. Only the table index of `nodes` moves."""
     state.remove(State.nodes, event.key)
     state.remove(State.node_secrets, event.key)
     state.remove(State.admissions, event.key)
     state.remove(State.silences, event.key)
+    state.remove(State.applied_meta, event.key)

@@ -61,6 +61,7 @@ from nodestate.model.job import (
 from nodestate.model.join_token import JoinToken
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
+from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import OVERALL, NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance
@@ -127,6 +128,11 @@ def _check_task_tokens(state: "State", allocation_id: str, _: object) -> None:
 def _check_admission(state: "State", key: NodeKey, _: Admission) -> None:
     if key not in state.node_secrets:
         raise SnapshotError(f"there is no node {key}, but its admission")
+
+
+def _check_applied_meta(state: "State", key: NodeKey, _: AppliedMeta) -> None:
+    if key not in state.nodes:
+        raise SnapshotError(f"there is no node {key}, but its applied metadata")
 
 
 def _check_silence(state: "State", key: NodeKey, _: Silence) -> None:
@@ -376,6 +382,8 @@ class State(Tables):
     )
 
     silences = Table[NodeKey, Silence](since=9, has_index=False, check=_check_silence)
+
+    applied_meta = Table[NodeKey, AppliedMeta](since=9, check=_check_applied_meta)
 
     def __init__(self) -> None:
         super().__init__()

@@ -28,8 +28,6 @@ from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import REVISION, Node
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 
-ADOPTED: Final = "unique.nodestate.adopted"
-"""The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
 AGENT_USER: Final = "nodestate.user"
 MAX_KILL_TIMEOUT: Final = "nodestate.max_kill_timeout"
 """Both are attributes of our own agent's node, which 0.3.0 and older lack."""
@@ -65,11 +63,8 @@ def is_nomad_agent(node: Node) -> bool:
 
 
 def is_simulated(node: Node) -> bool:
-    """Say whether a simulated agent runs the node; our own agent advertises no address."""
-    attributes = node.attributes or ()
-    return ADOPTED in attributes or (
-        "nodestate.version" in attributes and "nomad.advertise.address" in attributes
-    )
+    """Say whether a simulated agent runs the node."""
+    return node.has_simulated_agent
 
 
 def is_own_agent(node: Node) -> bool:
@@ -78,7 +73,7 @@ def is_own_agent(node: Node) -> bool:
 
 
 def runs_real_tasks(node: Node) -> bool:
-    return (is_nomad_agent(node) or is_own_agent(node)) and not is_simulated(node)
+    return node.has_real_agent
 
 
 def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:

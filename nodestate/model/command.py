@@ -317,6 +317,18 @@ class SetEligibility(_Command, frozen=True, kw_only=True, tag="node.eligibility"
     cas_index: Annotated[int | None, Since(5)] = None
 
 
+class ApplyNodeMeta(_Command, frozen=True, kw_only=True, tag="node.meta"):
+    """Set keys of the metadata of a node without a real agent; `None` removes a key."""
+
+    since: ClassVar[int] = EXTERNAL_NODES_VERSION
+
+    key: NodeKey
+    meta: dict[str, str | None]
+    seed: bytes
+    reason: str = ""
+    cas_index: int | None = None
+
+
 class SetHold(_Command, frozen=True, kw_only=True, tag="node.hold"):
     """Keep a node closed for an owner, until `until_ns` unless that is 0.
 
@@ -1162,6 +1174,7 @@ Command = (
     | ReleaseHold
     | EndHolds
     | SetConditions
+    | ApplyNodeMeta
     | ExpireConditions
     | UpsertNodeRule
     | DeleteNodeRule

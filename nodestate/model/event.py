@@ -28,6 +28,7 @@ from nodestate.model.job import (
 from nodestate.model.join_token import JoinToken
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
+from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance
@@ -227,6 +228,19 @@ class SilenceUpdated(_Event, frozen=True, tag="silence.updated"):
 
 class NodeConditionsUpdated(NodeChanged, frozen=True, tag="node.conditions_updated"):
     """Conditions of a node were reported, renewed or cleared, or have become unknown."""
+
+
+class NodeMetaUpdated(NodeChanged, frozen=True, tag="node.meta_updated"):
+    """Keys of a node's metadata were set or removed on the servers."""
+
+
+class AppliedMetaUpdated(_Event, frozen=True, tag="applied_meta.updated"):
+    """A node has other applied keys, or these hide other values."""
+
+    table: ClassVar[str] = "applied_meta"
+
+    key: NodeKey
+    applied: AppliedMeta
 
 
 class NodeRuleChanged(_Event, frozen=True):
@@ -676,6 +690,8 @@ Event = (
     | OverallBudgetSet
     | AdmissionUpdated
     | SilenceUpdated
+    | NodeMetaUpdated
+    | AppliedMetaUpdated
     | JoinTokenUpserted
     | JoinTokenDeleted
     | TaskKeyAdded

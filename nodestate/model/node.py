@@ -28,6 +28,8 @@ DEFAULT_NETWORK: Final = "default"
 """The host network of a port that names none."""
 UNIQUE_PREFIX: Final = "unique."
 """The prefix of attributes that are unique to one node."""
+ADOPTED: Final = "unique.nodestate.adopted"
+"""The attribute of a snapshot's node that a simulated agent runs; it changes no class."""
 REVISION: Final = "nomad.revision"
 """The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
 
@@ -489,6 +491,22 @@ class Node(Record, frozen=True, kw_only=True):
     @property
     def has_own_agent(self) -> bool:
         return (self.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)
+
+    @property
+    def has_simulated_agent(self) -> bool:
+        # Our own agent has `nodestate.version` too, but advertises no address.
+        attributes = self.attributes or ()
+        return ADOPTED in attributes or (
+            "nodestate.version" in attributes
+            and "nomad.advertise.address" in attributes
+        )
+
+    @property
+    def has_real_agent(self) -> bool:
+        """Say whether Nomad's agent or our own has registered it, even if that is away now."""
+        if self.external or self.has_simulated_agent:
+            return False
+        return self.has_own_agent or REVISION in (self.attributes or ())
 
 
 # Node pools

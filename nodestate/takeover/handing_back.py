@@ -17,11 +17,10 @@ from typing import BinaryIO, Final, TypeVar
 import msgspec
 
 from nodestate.errors import SnapshotError
-from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.allocation import CLIENT_TERMINAL, COMPLETE, PENDING, RUN, RUNNING
 from nodestate.model.evaluation import EVAL_PENDING, Trigger
 from nodestate.model.job import JobKey
-from nodestate.model.node import Record
+from nodestate.model.node import ADOPTED, Record
 from nodestate.model.settings import StateVersion
 from nodestate.storage.snapshot_format import MAGIC
 from nodestate.takeover.archive import META, STATE, SUMS, Archive

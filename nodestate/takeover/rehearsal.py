@@ -19,7 +19,6 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.sources import load_config
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Table
-from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.acl import (
     MANAGEMENT,
     ACLBootstrap,
@@ -27,6 +26,7 @@ from nodestate.model.acl import (
     secret_digest,
     token_hash,
 )
+from nodestate.model.node import ADOPTED
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
@@ -121,7 +121,12 @@ def reserve_addresses(state: State) -> None:
             return type(value)(map(changed, value))
         return _ADDRESS.sub(reserved, value) if type(value) is str else value
 
-    tables: list[Table[Any, Any]] = [State.nodes, State.allocations, State.services]
+    tables: list[Table[Any, Any]] = [
+        State.nodes,
+        State.applied_meta,
+        State.allocations,
+        State.services,
+    ]
     for table in tables:
         for key, record in list(getattr(state, table.name).items()):
             written = changed(record)

@@ -2,7 +2,7 @@
 
 import difflib
 from collections import ChainMap
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from http import HTTPStatus
@@ -383,6 +383,11 @@ class Cluster(HttpFaults):
             ):
                 raise
             raise KeyError(f"{node_id} is no node with a simulated agent") from None
+
+    def set_meta(self, node_id: str, meta: Mapping[str, str | None]) -> Node:
+        """Set keys of a node's metadata, by id or name, and return the node; `None` removes a key."""
+        self.client.tasks.apply_node_meta(node_id, meta)
+        return self.client.nodes.read(node_id, CONSISTENT)
 
     @fault_block
     def fall_ill(

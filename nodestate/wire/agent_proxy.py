@@ -1,7 +1,7 @@
 """Bodies that a server passes on to the agent of a node, and the agent's answers."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 import msgspec
 
@@ -32,12 +32,15 @@ class SignalSent(Handwritten, frozen=True, kw_only=True):
 class MetadataSent(Handwritten, frozen=True, kw_only=True):
     """Node metadata to set, as an object of strings; null removes a key."""
 
+    lenient_keys: ClassVar[tuple[str, ...]] = ("Reason",)
+
     node_id: str = ""
     meta: Any = None
+    reason: str = ""
 
 
 class NodeMetadata(Record, frozen=True, kw_only=True):
-    """All of a node's metadata, what was applied (`None` hides a key), and its agent's own."""
+    """All of a node's metadata, what was applied (`None` hides a key), and what was registered."""
 
     meta: dict[str, str] | None = None
     dynamic: dict[str, str | None] | None = None

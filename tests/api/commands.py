@@ -256,5 +256,5 @@ TOOLS = {
         Step("GET", "/v1/node/pool/default/jobs", "*.ID:str! *.NodePool:str!"),
         Step("DELETE", "/v1/node/pool/gpu", text=""),
     ],
-    "node meta read (2.0)": [Step("GET", "/v1/client/metadata?node_id={node}", status=404)],
+    "node meta read (2.0)": [Step("GET", "/v1/client/metadata?node_id={node}")],
 }  # fmt: skip

@@ -32,9 +32,9 @@ async def submit(api, id_="web", **fields):
     return answer
 
 
-async def add_node(api, node_id=NODE_ID):
+async def add_node(api, node_id=NODE_ID, **fields):
     """Register a node on which jobs can run."""
-    await api.register(node_id, NodeResources=ROOM, Drivers=DRIVERS)
+    await api.register(node_id, NodeResources=ROOM, Drivers=DRIVERS, **fields)
 
 
 def evaluations(api, job_id="web"):

@@ -196,20 +196,14 @@ async def test_an_agent_of_nomad_that_is_named_comes_first(start, api, scripted,
 
 @pytest.mark.parametrize("line", ["node meta read", "node meta apply rack=r2"])
 async def test_node_meta_means_this_node_with_the_callers_token(guarded, line):
-    asked = []
-
-    async def call(key, *_):
-        asked.append(guarded.api.replica.state().nodes[key].id)
-        return {}
-
-    guarded.api.services.agents = Namespace(call=call, detach_all=lambda: None)
     token = guarded.may(nodes=NODE_WRITER)
     refused = await typed(line)
-    assert ("Permission denied" in refused.err, asked) == (True, [])
+    assert "Permission denied" in refused.err
 
     for address in ("", url_of(guarded.api)):
         assert (await typed(f"{line} -token {token}", address)).code == 0
-    assert set(asked) == {guarded.node_id}
+    meta = (await guarded.get(f"/v1/node/{guarded.node_id}", token)).json["Meta"] or {}
+    assert (meta.get("rack") == "r2") == ("apply" in line)
 
 
 async def test_node_meta_needs_a_node_id_unless_one_agent_runs_here(start, api):

@@ -5,6 +5,7 @@ from nodestate.fsm.state import State
 from nodestate.model.acl import OneTimeToken
 from nodestate.model.command import (
     AdmitAgents,
+    ApplyNodeMeta,
     CreateJoinToken,
     CreateOneTimeToken,
     EraseJob,
@@ -70,6 +71,9 @@ def full_state(observer=None):
     log.apply(CreateOneTimeToken(at_ns=1, token=one_time))
     silence = Silence(job_versions={"a": 0})
     log.state.put_at(State.silences, min(log.state.nodes), silence)
+    log.apply(
+        ApplyNodeMeta(at_ns=1, key=min(log.state.nodes), meta={"a": "b"}, seed=b"s")
+    )
     for key_id in "removed", "active":
         log.apply(RotateRootKey(at_ns=1, key_id=key_id))
     log.apply(RemoveRootKey(at_ns=1, key_id="removed"))

@@ -166,6 +166,7 @@ COMMANDS = {
     "node.conditions": c.SetConditions(
         at_ns=1, key=KEY, reports=(c.ConditionReport("disk"),), secret_sha256=b"s"
     ),
+    "node.meta": c.ApplyNodeMeta(at_ns=1, key=KEY, meta={"a": None}, seed=b"s"),
     "node.suspect": c.SuspectNodes(at_ns=1, keys=(KEY,), seed=b"s" * 16),
     "node.end_doubt": c.EndDoubt(at_ns=1, keys=(KEY,), seed=b"s" * 16),
     "node.report_external": c.ReportExternalNodes(at_ns=1, keys=(KEY,), is_down=True),

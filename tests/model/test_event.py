@@ -24,6 +24,7 @@ from nodestate.model.job import (
 from nodestate.model.join_token import JoinToken
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool
+from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import Budget, NodeRule, OverallBudget, RuleCase
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import StateVersion
@@ -99,6 +100,8 @@ EVENTS = {
     "join_token.upserted": e.JoinTokenUpserted(JoinToken(id="i", secret_sha256=b"s")),
     "join_token.deleted": e.JoinTokenDeleted(JoinToken(id="i", secret_sha256=b"s")),
     "admission.updated": e.AdmissionUpdated(KEY, Admission(is_agent=True)),
+    "node.meta_updated": e.NodeMetaUpdated(KEY, NODE),
+    "applied_meta.updated": e.AppliedMetaUpdated(KEY, AppliedMeta(hidden={"a": None})),
     "silence.updated": e.SilenceUpdated(KEY, Silence(job_versions={"a": 0})),
     "acl.one_time_created": e.OneTimeTokenCreated(OneTimeToken(secret_sha256=b"s")),
     "acl.one_time_removed": e.OneTimeTokenRemoved("a"),

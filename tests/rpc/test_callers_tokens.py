@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.api.call import HttpCall
-from nodestate.jobspec.agent_support import ADOPTED
 from nodestate.model.command import RaiseVersion
+from nodestate.model.node import ADOPTED
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.tls.contexts import Holder
 from tests.api.conftest import NODE_ID, SECRET

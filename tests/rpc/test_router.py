@@ -41,7 +41,9 @@ async def http_session(served, token=""):
 
 @pytest.fixture(params=["direct", "through a peer"])
 async def site(served, request):
-    served.agent = await served.join(Attributes={"os.signals": "SIGHUP,SIGINT"})
+    served.agent = await served.join(
+        Attributes={"os.signals": "SIGHUP,SIGINT", "nomad.revision": "abc"}
+    )
     served.allocation = await served.place()
     served.http = await http_session(served)
     if request.param != "direct":
@@ -103,6 +105,15 @@ async def test_metadata_is_refused_if_with_the_earlier_it_is_too_large(site):
     assert "NodeMeta.Apply" not in dict(site.agent.asked)
     swapped = await site.api.put(path, {"Meta": more | dict.fromkeys(earlier)})
     assert swapped.status == 200
+
+
+async def test_cas_for_an_agents_metadata_is_warned_of(site):
+    path = f"/v1/client/metadata?node_id={NODE_ID}&cas=1"
+
+    answer = await site.api.put(path, {"Meta": {"a": None}})
+
+    assert answer.status == 200
+    assert '"cas" has no effect' in answer.headers["x-nodestate-warning"]
 
 
 async def test_a_large_file_arrives_byte_for_byte(site):

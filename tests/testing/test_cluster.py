@@ -47,6 +47,7 @@ def test_nodes_of_a_checkpoint_stay_apart_from_those_added_after_a_rewind():
         cluster.rewind()
         cluster.add_node(Name="new")
         cluster.set_status(kept.id, "down")
+        assert cluster.set_meta("kept", {"rack": "r9"}).meta["rack"] == "r9"
 
         statuses = {node.name: node.status for node in cluster.client.nodes.list()}
         assert statuses == {"kept": "down", "new": "ready"}

@@ -10,7 +10,8 @@ from playwright.sync_api import expect
 
 from cluster.workload.fleet import make_fleet, node_id, secret_id
 from nodestate import __version__
-from nodestate.jobspec.agent_support import ADOPTED, is_simulated, runs_real_tasks
+from nodestate.jobspec.agent_support import is_simulated, runs_real_tasks
+from nodestate.model.node import ADOPTED
 from tests import build
 from tests.rpc.scripted import scripted_agent
 from tests.waiting import until

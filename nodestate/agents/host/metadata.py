@@ -8,14 +8,11 @@ from typing import Final
 import msgspec
 
 from nodestate.agents.host.machine import Store
-from nodestate.calls.sizes import ENTRIES_MAX, RECORD_BYTES_MAX
-from nodestate.errors import BAD_META_KEY, ConfigError, RpcError, system_reason
+from nodestate.errors import ConfigError, RpcError, system_reason
+from nodestate.model.node_meta import TOO_LARGE, is_too_large, merged, why_bad_keys
 from nodestate.wire.agent_proxy import NodeMetadata
 
 FILE: Final = "meta.json"
-METADATA_BYTES_MAX: Final = RECORD_BYTES_MAX // 2
-"""Servers refuse a node that is too large, and its agent could then not start."""
-SHOWN_MAX: Final = 128
 
 _Changes = dict[str, str | None]
 
@@ -44,9 +41,8 @@ class Metadata:
 
     async def apply(self, changes: Mapping[str, str | None]) -> NodeMetadata:
         """Set keys, or with `None` remove them; on disk when it returns. Raises `RpcError`."""
-        for key in changes:
-            if not all(map(_is_identifier, key.split("."))):
-                raise RpcError(f'"{key[:SHOWN_MAX]}" is invalid; {BAD_META_KEY}')
+        if why := why_bad_keys(changes):
+            raise RpcError(why)
         # A caller that goes away must not leave the file and `current` apart.
         return await asyncio.shield(self._apply(changes))
 
@@ -59,13 +55,8 @@ class Metadata:
     async def _apply(self, changes: Mapping[str, str | None]) -> NodeMetadata:
         async with self._writing:
             new = self._merged({**(self.current.dynamic or {}), **changes})
-            meta = new.meta or {}
-            size = len(msgspec.json.encode(meta))
-            if len(meta) > ENTRIES_MAX or size > METADATA_BYTES_MAX:
-                raise RpcError(
-                    f"metadata has at most {ENTRIES_MAX} keys (ENTRIES_MAX) and "
-                    f"{METADATA_BYTES_MAX} bytes (METADATA_BYTES_MAX)"
-                )
+            if is_too_large(new.meta or {}):
+                raise RpcError(TOO_LARGE)
             kept = msgspec.json.encode(new.dynamic)
             try:
                 await self._store.replace(FILE, kept)
@@ -77,9 +68,8 @@ class Metadata:
 
     def _merged(self, changes: _Changes) -> NodeMetadata:
         """Remember a removal only while it hides a key of the flags."""
-        merged = self._static | changes
         return NodeMetadata(
-            meta={key: text for key, text in merged.items() if text is not None},
+            meta=merged(self._static, changes),
             dynamic={
                 key: text
                 for key, text in changes.items()
@@ -87,8 +77,3 @@ class Metadata:
             },
             static=self._static,
         )
-
-
-def _is_identifier(text: str) -> bool:
-    """As in HCL, so that a constraint can name the key."""
-    return (text[:1] + text[1:].replace("-", "_")).isidentifier()

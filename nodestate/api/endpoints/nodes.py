@@ -211,7 +211,7 @@ async def purge_node(call: HttpCall) -> Reply:
     try:
         written = await purge(call, reason=reason, cas_index=cas_index)
     except ProblemError as error:
-        return _conflict(call, error)
+        return conflict(call, error, call.node_key())
     return call.json(written, headers=index_line(written.index))
 
 
@@ -327,7 +327,7 @@ async def write_node(
     try:
         accepted = await call.propose(command)
     except ProblemError as error:
-        return _conflict(call, error)
+        return conflict(call, error, call.node_key())
     if isinstance(command, SetDrain | SetHold):
         _warn_of_inherited_start_first(call, command)
     return call.json(describe_update(accepted), headers=index_line(accepted.index))
@@ -340,12 +340,12 @@ def _warn_of_inherited_start_first(call: HttpCall, command: SetDrain | SetHold) 
         call.warn(START_FIRST_KEPT)
 
 
-def _conflict(call: HttpCall, error: ProblemError) -> Reply:
+def conflict(call: HttpCall, error: ProblemError, key: NodeKey) -> Reply:
     """Answer a write whose `cas` failed with the node as it is now; raise any other error.
 
     The `cas` error is raised too if the node no longer exists.
     """
-    node = call.services.view.state().node(call.node_key())
+    node = call.services.view.state().node(key)
     if error.problem.text != NODE_CHANGED or node is None:
         raise error
     return changed_node_reply(call, node)

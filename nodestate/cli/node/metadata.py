@@ -61,7 +61,7 @@ async def _node_id(session: Session, client: Client) -> str:
     failing="Error reading dynamic node metadata",
 )
 async def _read(session: Session, client: Client) -> None:
-    """Ask a node's agent for its metadata."""
+    """Show a node's metadata: all of it, the applied keys, and the registered ones."""
     node_id = await _node_id(session, client)
     read = await client.tasks.node_meta(node_id)
     if session.wrote_json(read):
@@ -84,17 +84,31 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
     does="write",
     asks="server",
     before_client=_use_own_server,
-    flags=[_NODE_FLAG, repeated("unset", "keys to remove, with commas between")],
+    flags=[
+        _NODE_FLAG,
+        repeated("unset", "keys to remove, with commas between"),
+        Flag(
+            "m", "<text>", "why, kept in the history; not for a node with a real agent"
+        ),
+        Flag(
+            "cas",
+            "<index>",
+            "only if the node has this ModifyIndex; not for a node with a real agent",
+            kind=int,
+        ),
+    ],
     failing="Error applying dynamic node metadata",
 )
 async def _apply(
     session: Session, client: Client, *words: Annotated[str, "[<key>=<value>...]"]
 ) -> None:
-    """Set or remove metadata of a node, without restarting its agent."""
+    """Set or remove keys of a node's metadata, and keep the others."""
     parts = (word.partition("=") for word in words)
     meta: dict[str, str | None] = {key: text for key, _, text in parts}
     meta |= dict.fromkeys(filter(None, ",".join(session.args.unset).split(",")))
     if not meta:
         raise session.refuse("Must specify -unset or at least 1 key=value pair")
     node_id = await _node_id(session, client)
-    await client.tasks.apply_node_meta(node_id, meta)
+    await client.tasks.apply_node_meta(
+        node_id, meta, reason=session.args.m or "", cas=session.args.cas
+    )

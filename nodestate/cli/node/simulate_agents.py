@@ -29,9 +29,9 @@ from nodestate.cli.terminal import shell_quoted
 from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.jobspec.agent_support import ADOPTED, is_simulated
+from nodestate.jobspec.agent_support import is_simulated
 from nodestate.model.encoding import encode_json
-from nodestate.model.node import DEFAULT_POOL, Node, NodeStatus
+from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.portable import GC_THRESHOLDS, allow_open_files
 

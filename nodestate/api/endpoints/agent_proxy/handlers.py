@@ -14,7 +14,6 @@ from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 from aiohttp.web import WebSocketResponse
-from msgspec.structs import replace
 
 from nodestate.acl.policies import (
     ALLOC_LIFECYCLE,
@@ -56,7 +55,12 @@ from nodestate.api.route import (
 )
 from nodestate.calls.admissions import takes_callers_tokens
 from nodestate.calls.audit import Audit
-from nodestate.calls.authorization import authorize, authorize_if, make_current
+from nodestate.calls.authorization import (
+    authorize,
+    authorize_if,
+    make_current,
+    make_fresh,
+)
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
     ANY_TOKEN,
@@ -65,7 +69,6 @@ from nodestate.calls.permissions import (
     need_name,
 )
 from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
-from nodestate.calls.sizes import check_sizes
 from nodestate.errors import (
     FrameError,
     MessageTooLargeError,
@@ -79,10 +82,10 @@ from nodestate.jobspec.agent_support import is_simulated
 from nodestate.jobspec.drivers import traits_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import Task
-from nodestate.model.node import Node, NodeKey, NodeStatus
+from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.ports import AgentCalls, AgentStream
-from nodestate.wire.agent_proxy import MetadataSent, RestartSent, SignalSent
+from nodestate.wire.agent_proxy import RestartSent, SignalSent
 
 ANSWER_S_MAX: Final = 120.0
 """How long an agent may take; it answers a restart only when the task has ended."""
@@ -149,7 +152,7 @@ async def _arguments(
     return target, {**fields, "NodeID": hyphenated(target)}
 
 
-async def _ask(
+async def ask_agent(
     call: HttpCall, target: NodeKey | Allocation, method: str, **fields: Any
 ) -> dict[str, Any]:
     key, common = await _arguments(call, target)
@@ -225,49 +228,34 @@ def _check_as_write(call: HttpCall) -> None:
 # Nodes
 
 
-async def _node(call: HttpCall, in_body: str = "") -> NodeKey:
+async def named_node(
+    call: HttpCall, in_body: str = "", *, catches_up: bool = False
+) -> NodeKey:
+    """Return the key of the request's node, which is in the state; 404 if it is unknown.
+
+    `catches_up` finds even a node that has just been registered at another server.
+    """
     named = call.query.get("node_id", "") or in_body
     if not named:
         raise RequestError(NO_NODE_NAMED)
     await begin_read(call)
+    if catches_up and _key(named) not in call.services.view.state().nodes:
+        await make_fresh(call)
     if _key(named) not in call.services.view.state().nodes:
         raise ProblemError(Problem(404, f'Unknown node "{named[:SHOWN_MAX]}"'))
     return _key(named)
 
 
 async def read_stats(call: HttpCall) -> Reply:
-    reply = await _ask(call, await _node(call), "ClientStats.Stats")
+    reply = await ask_agent(call, await named_node(call), "ClientStats.Stats")
     return call.json(reply.get("HostStats"))
 
 
 async def collect_garbage(call: HttpCall) -> Reply:
-    key = await _node(call)
+    key = await named_node(call)
     _check_as_write(call)
-    await _ask(call, key, "Allocations.GarbageCollectAll")
+    await ask_agent(call, key, "Allocations.GarbageCollectAll")
     return call.json(None)
-
-
-async def read_metadata(call: HttpCall) -> Reply:
-    return call.json(await _ask(call, await _node(call), "NodeMeta.Read"))
-
-
-async def apply_metadata(call: HttpCall) -> Reply:
-    sent = await call.decoded(MetadataSent)
-    meta = sent.meta
-    if not meta or not isinstance(meta, dict):
-        raise RequestError("missing required Meta object")
-    if not all(isinstance(value, str | None) for value in meta.values()):
-        raise RequestError("a value of Meta is a text, or null to remove its key")
-    key = await _node(call, sent.node_id)
-    if any(value is not None for value in meta.values()):
-        # Refuse what would have the node's later registrations cut. The agent is asked,
-        # because the node's record lags some seconds behind earlier changes.
-        before = (await _ask(call, key, "NodeMeta.Read")).get("Meta")
-        merged = (before if isinstance(before, dict) else {}) | meta
-        kept = {name: value for name, value in merged.items() if value is not None}
-        node = call.services.view.state().node(key) or Node()
-        check_sizes(replace(node, meta=kept, events=(), last_drain=None), "Node")
-    return call.json(await _ask(call, key, "NodeMeta.Apply", Meta=meta))
 
 
 async def stream_agent_log(
@@ -276,7 +264,7 @@ async def stream_agent_log(
     """Answer `GET /v1/agent/monitor?node_id=`."""
     return await _stream(
         call,
-        await _node(call),
+        await named_node(call),
         "Agent.Monitor",
         LogLevel=level,
         LogJSON=is_json,
@@ -314,7 +302,7 @@ async def _allocation(call: HttpCall, id_text: str, *one_of: Capability) -> Allo
 async def read_checks(call: HttpCall) -> Reply:
     """Answer `GET /v1/allocation/:id/checks`, and the same below `/v1/client`."""
     allocation = await _allocation(call, call.id_text.partition("/")[0], READ_JOB)
-    reply = await _ask(call, allocation, "Allocations.Checks")
+    reply = await ask_agent(call, allocation, "Allocations.Checks")
     return call.json(reply.get("Results") or {})
 
 
@@ -324,7 +312,7 @@ async def ask_allocation(call: HttpCall) -> Reply:
     match what:
         case "stats":
             allocation = await _allocation(call, id_text, READ_JOB)
-            reply = await _ask(
+            reply = await ask_agent(
                 call, allocation, "Allocations.Stats", Task=_text(call, "task")
             )
             return call.json(reply.get("Stats"))
@@ -335,7 +323,7 @@ async def ask_allocation(call: HttpCall) -> Reply:
         case "restart":
             allocation = await _allocation(call, id_text, ALLOC_LIFECYCLE)
             sent = await _optional_body(call, RestartSent)
-            reply = await _ask(
+            reply = await ask_agent(
                 call,
                 allocation,
                 "Allocations.Restart",
@@ -364,7 +352,7 @@ async def _signal(call: HttpCall, allocation: Allocation) -> Reply:
         raise RequestError(
             f'unknown signal "{sent.signal[:SHOWN_MAX]}": the node has {", ".join(sorted(known.split(",")))}'
         )
-    reply = await _ask(
+    reply = await ask_agent(
         call, allocation, "Allocations.Signal", Task=sent.task, Signal=signal
     )
     return call.json(reply)
@@ -373,7 +361,7 @@ async def _signal(call: HttpCall, allocation: Allocation) -> Reply:
 async def collect_allocation(call: HttpCall) -> Reply:
     allocation = await _allocation(call, call.id_text, GC_ALLOCATION)
     _check_as_write(call)
-    await _ask(call, allocation, "Allocations.GarbageCollect")
+    await ask_agent(call, allocation, "Allocations.GarbageCollect")
     return call.json(None)
 
 
@@ -496,7 +484,7 @@ async def ask_files(call: HttpCall) -> Reply:
     if not path:
         raise RequestError("must provide a file name")
     if what == "stat":
-        reply = await _ask(call, allocation, "FileSystem.Stat", Path=path)
+        reply = await ask_agent(call, allocation, "FileSystem.Stat", Path=path)
         return call.json(reply.get("Info"))
     part: dict[str, Any] = {"Origin": "start"}
     if what == "stream":
@@ -610,7 +598,7 @@ async def _read_log(call: HttpCall, key: NodeKey, body: dict[str, Any]) -> Log:
             raise ProblemError(Problem(error.status, str(error))) from None
 
 
-def _of_agent(
+def of_agent(
     summary: str, *parameters: Parameter, body: Any = None, answer: Any = Any
 ) -> Operation:
     """Describe a route whose answer is the agent's own."""
@@ -637,7 +625,7 @@ ROUTES: Final = (
         "client.stats",
         read_stats,
         NODE_READ,
-        _of_agent("Ask a node for its use of resources", NODE_ID),
+        of_agent("Ask a node for its use of resources", NODE_ID),
     ),
     Route(
         READS,
@@ -645,28 +633,8 @@ ROUTES: Final = (
         "client.gc",
         collect_garbage,
         NODE_WRITE,
-        _of_agent("Have a node remove the files of finished allocations", NODE_ID),
+        of_agent("Have a node remove the files of finished allocations", NODE_ID),
         audit=Audit.SECRETS,
-    ),
-    Route(
-        READS,
-        "/v1/client/metadata",
-        "client.metadata",
-        read_metadata,
-        NODE_READ,
-        _of_agent("Ask a node for its metadata", NODE_ID),
-    ),
-    Route(
-        WRITES,
-        "/v1/client/metadata",
-        "client.metadata_apply",
-        apply_metadata,
-        NODE_WRITE,
-        _of_agent(
-            "Have a node set or remove metadata",
-            replace(NODE_ID, is_required=False),
-            body=MetadataSent,
-        ),
     ),
     Route(
         READS,
@@ -674,7 +642,7 @@ ROUTES: Final = (
         "allocation.checks",
         read_checks,
         ALLOCATION_READ,
-        _of_agent("Read the results of an allocation's service checks"),
+        of_agent("Read the results of an allocation's service checks"),
     ),
     Route(
         READS,
@@ -682,7 +650,7 @@ ROUTES: Final = (
         "client.allocation_read",
         ask_allocation,
         ALLOCATION_READ,
-        _of_agent("Ask for `ID/stats` or `ID/checks` of an allocation", TASK),
+        of_agent("Ask for `ID/stats` or `ID/checks` of an allocation", TASK),
     ),
     Route(
         WRITES,
@@ -690,7 +658,7 @@ ROUTES: Final = (
         "client.allocation_write",
         ask_allocation,
         ALLOCATION_READ,
-        _of_agent("Ask for `ID/restart` or `ID/signal`; takes `alloc-lifecycle`"),
+        of_agent("Ask for `ID/restart` or `ID/signal`; takes `alloc-lifecycle`"),
     ),
     Route(
         READS,
@@ -698,7 +666,7 @@ ROUTES: Final = (
         "client.allocation_gc",
         collect_allocation,
         ANY_TOKEN,
-        _of_agent("Remove the files of a finished allocation; takes `submit-job`"),
+        of_agent("Remove the files of a finished allocation; takes `submit-job`"),
         audit=Audit.SECRETS,
     ),
     Route(
@@ -707,7 +675,7 @@ ROUTES: Final = (
         "client.allocation_exec",
         execute,
         ANY_TOKEN,
-        _of_agent(
+        of_agent(
             "Run a command in a task, over a WebSocket; takes `alloc-exec`",
             TASK,
             Parameter("command", "The program and its arguments, as a list in JSON."),
@@ -723,7 +691,7 @@ ROUTES: Final = (
         "job.action",
         partial(execute, is_action=True),
         ANY_TOKEN,
-        _of_agent(
+        of_agent(
             "Run an action of a task, over a WebSocket; takes `alloc-exec`",
             NAMESPACE,
             Parameter("action", "The action's name.", is_required=True),
@@ -742,7 +710,7 @@ ROUTES: Final = (
         "client.fs",
         ask_files,
         ANY_TOKEN,
-        _of_agent(
+        of_agent(
             "Ask for `ls/ID`, `stat/ID`, `cat/ID`, `readat/ID`, `stream/ID` or `logs/ID`"
             " of an allocation, or for `merged-logs/ID,ID`; takes `read-fs`, or for logs"
             " `read-logs`",

@@ -1,0 +1,135 @@
+"""`/v1/client/metadata`. A real agent keeps its node's metadata, and the servers all other."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.api.call import HttpCall, index_line, no_effect
+from nodestate.api.endpoints.agent_proxy.handlers import (
+    NODE_ID,
+    ask_agent,
+    named_node,
+    of_agent,
+)
+from nodestate.api.endpoints.nodes import conflict, reason_for, unless_changed
+from nodestate.api.replies import Reply
+from nodestate.api.request import read_cas
+from nodestate.api.route import READS, WRITES, Route
+from nodestate.calls.permissions import NODE_READ, NODE_WRITE
+from nodestate.calls.problems import ProblemError
+from nodestate.calls.sizes import check_sizes
+from nodestate.errors import RequestError
+from nodestate.fsm.state import State
+from nodestate.model.command import ApplyNodeMeta
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.node_meta import (
+    METADATA_KEYS_MAX,
+    NOTHING_APPLIED,
+    merged,
+    why_bad_keys,
+)
+from nodestate.model.text import excerpt
+from nodestate.wire.agent_proxy import MetadataSent, NodeMetadata
+
+CHANGES_MAX: Final = 2 * METADATA_KEYS_MAX
+"""Enough to remove all keys of a node, and to set as many others."""
+BY_AGENT: Final = "the node's agent keeps its metadata"
+
+
+async def read_metadata(call: HttpCall) -> Reply:
+    """Answer `GET /v1/client/metadata`."""
+    key = await named_node(call)
+    state = call.services.view.state()
+    if state.nodes[key].has_real_agent:
+        return call.json(await ask_agent(call, key, "NodeMeta.Read"))
+    return call.json(_stored(state, key))
+
+
+async def apply_metadata(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/client/metadata`."""
+    sent = await call.decoded(MetadataSent)
+    if not sent.meta or not isinstance(sent.meta, dict):
+        raise RequestError("missing required Meta object")
+    for name, value in sent.meta.items():
+        if not isinstance(value, str | None):
+            raise RequestError(
+                f"{excerpt(name)}: a value of Meta is a text, or null to remove its key"
+            )
+    key = await named_node(call, sent.node_id, catches_up=True)
+    if call.services.view.state().nodes[key].has_real_agent:
+        return await _apply_on_agent(call, key, sent)
+    return await _apply_on_servers(call, key, sent)
+
+
+async def _apply_on_agent(call: HttpCall, key: NodeKey, sent: MetadataSent) -> Reply:
+    if call.query.get("cas"):
+        call.warn(f"{no_effect('parameter', 'cas')}: {BY_AGENT}")
+    if sent.reason:
+        call.warn(f"{no_effect('field', 'Reason')}: {BY_AGENT}")
+    if any(value is not None for value in sent.meta.values()):
+        # Refuse what would have the node's later registrations cut. The agent is asked,
+        # because the node's record lags some seconds behind earlier changes.
+        before = (await ask_agent(call, key, "NodeMeta.Read")).get("Meta")
+        meta = merged(before if isinstance(before, dict) else None, sent.meta)
+        node = call.services.view.state().node(key) or Node()
+        check_sizes(replace(node, meta=meta, events=(), last_drain=None), "Node")
+    return call.json(await ask_agent(call, key, "NodeMeta.Apply", Meta=sent.meta))
+
+
+async def _apply_on_servers(call: HttpCall, key: NodeKey, sent: MetadataSent) -> Reply:
+    await call.prepare_write()
+    await call.require_version(ApplyNodeMeta.since)
+    if len(sent.meta) > CHANGES_MAX:
+        raise RequestError(f"Meta has more than {CHANGES_MAX} keys (CHANGES_MAX)")
+    check_sizes(Node(meta=merged(None, sent.meta)), "Node")
+    if why := why_bad_keys(sent.meta):
+        raise RequestError(why)
+    command = ApplyNodeMeta(
+        key=key,
+        meta=sent.meta,
+        reason=reason_for(call, sent.reason),
+        cas_index=read_cas(call.query),
+        at_ns=call.services.clock.now_ns(),
+        seed=call.services.ids.new_seed(),
+    )
+    try:
+        accepted = await call.propose(command)
+    except ProblemError as error:
+        return conflict(call, error, key)
+    stored = _stored(call.services.view.state(), key)
+    return call.json(stored, headers=index_line(accepted.node_modify_index))
+
+
+def _stored(state: State, key: NodeKey) -> NodeMetadata:
+    """Return the metadata that the servers have now: none, if the node has just been purged."""
+    meta = (state.node(key) or Node()).meta or {}
+    applied = state.applied_meta.get(key, NOTHING_APPLIED)
+    return NodeMetadata(
+        meta=meta, dynamic={**applied.dynamic(meta)}, static=applied.static(meta)
+    )
+
+
+_APPLY: Final = of_agent(
+    "Set or remove keys of a node's metadata",
+    replace(NODE_ID, is_required=False),
+    body=MetadataSent,
+)
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/client/metadata",
+        "client.metadata",
+        read_metadata,
+        NODE_READ,
+        of_agent("Read a node's metadata", NODE_ID),
+    ),
+    Route(
+        WRITES,
+        "/v1/client/metadata",
+        "client.metadata_apply",
+        apply_metadata,
+        NODE_WRITE,
+        unless_changed(replace(_APPLY, errors=(*_APPLY.errors, 409, 422))),
+    ),
+)

@@ -1,0 +1,56 @@
+"""`node meta apply` for a node without a real agent: external, simulated, or a script's."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.applied_meta import META_TOO_LARGE, decide_applied, with_meta
+from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.nodes import UNKNOWN_NODE, availability, refuse_changed
+from nodestate.fsm.rules import decides
+from nodestate.fsm.state import State
+from nodestate.model.command import ApplyNodeMeta
+from nodestate.model.event import Event, NodeMetaUpdated
+from nodestate.model.node_meta import NOTHING_APPLIED, is_too_large, merged
+from nodestate.model.outcome import RefusalCode, Refused
+
+KEPT_BY_AGENT: Final = Refused(
+    RefusalCode.CONFLICT, "the node has an agent now, which keeps its metadata"
+)
+
+
+@decides(ApplyNodeMeta)
+def decide_apply_meta(
+    state: State, command: ApplyNodeMeta, index: int
+) -> list[Event] | Refused:
+    """Merge keys into the node's metadata. The node is written only if a value changes.
+
+    A key that is set outlasts registrations, even if the node had that value already. A key that
+    is removed is forgotten, so the next registration may bring it again.
+    """
+    key = command.key
+    node = state.node(key)
+    if node is None:
+        return UNKNOWN_NODE
+    if node.has_real_agent:
+        return KEPT_BY_AGENT
+    if (refused := refuse_changed(node, command.cas_index)) is not None:
+        return refused
+    meta = merged(node.meta, command.meta)
+    # A node may register with more than the limit. Removing its keys must still work.
+    sets_keys = any(text is not None for text in command.meta.values())
+    if sets_keys and is_too_large(meta):
+        return META_TOO_LARGE
+    applied = state.applied_meta.get(key, NOTHING_APPLIED)
+    static = applied.static(node.meta)
+    dynamic = merged(applied.dynamic(node.meta), command.meta)
+    events = decide_applied(state, key, {name: static.get(name) for name in dynamic})
+    if meta == (node.meta or {}):
+        return events
+    updated = replace(with_meta(node, meta), modify_index=index)
+    cause = Cause(index, command.at_ns, command.seed)
+    return [
+        NodeMetaUpdated(key, updated, previous=availability(node)),
+        *events,
+        *decide_node_evaluations(state, key, updated, cause, node_modify_index=index),
+    ]
