@@ -22,6 +22,8 @@ _ONLY_ORDINARY: Final = frozenset(
     {"httpaddr", "tlsenabled", "drivers", "hostvolumes", "hostnetworks", "cgroupparent"}
     | {"nodemaxallocs", "drain", "drainstrategy", "statusdescription"}
 )
+_FILLED_BY_READS: Final = frozenset({"resources", "reserved", "reservedresources"})
+"""An external node stores none of these either, but a record that was read has them."""
 _KNOWN: Final = frozenset({*keys_of(FullNode), *keys_of(NodeStub)})
 """Includes the keys that servers set: clients send back a record that they have read."""
 _MEANT: Final = {
@@ -67,7 +69,12 @@ def unused_node_keys(values: Iterable[Any]) -> Iterator[tuple[str, str]]:
     for value in values:
         if not isinstance(value, dict):
             continue
-        of_other_kind = _ONLY_ORDINARY if _is_external(value) else _ONLY_EXTERNAL
+        if not _is_external(value):
+            of_other_kind = _ONLY_EXTERNAL
+        elif "CreateIndex" in value:
+            of_other_kind = _ONLY_ORDINARY
+        else:
+            of_other_kind = _ONLY_ORDINARY | _FILLED_BY_READS
         for key, part in value.items():
             lower = key.lower()
             is_unused = lower in of_other_kind or lower not in _KNOWN
@@ -81,7 +88,7 @@ def unused_node_keys(values: Iterable[Any]) -> Iterator[tuple[str, str]]:
 def _hint(lower: str) -> str:
     if lower in _ONLY_EXTERNAL:
         return 'it needs "External": true, and no SecretID'
-    if lower in _ONLY_ORDINARY:
+    if lower in _KNOWN:
         return "an external node is registered without it"
     similar = get_close_matches(lower[:KEY_CHARACTERS_MAX], _MEANT, n=1)
     return f'did you mean "{_MEANT[similar[0]]}"?' if similar else ""

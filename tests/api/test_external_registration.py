@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from nodestate.agents.identities import FleetSpec, identities
 from nodestate.api.call import HttpCall
-from nodestate.event_buffer import attribution_of
 from nodestate.fsm.machine import check
 from nodestate.model.outcome import NOT_YET
 from nodestate.tls.contexts import Holder
@@ -19,6 +19,7 @@ from tests.api.guarding import (
     registration,
     told,
 )
+from tests.api.histories import entries
 from tests.build import SECOND_NS, external_body, new_state, node_body
 from tests.fsm.acls import delete_tokens, uuid
 
@@ -202,8 +203,23 @@ async def test_an_unknown_key_gets_the_nearest_right_one(api):
         assert warning(await api.register(**{key: "x"})).endswith(f'mean "{meant}"?')
     assert warning(await register(api, **{"ü\r\n": 1})).endswith("no effect here")
     assert "Node.HTTPAddr" in warning(await register(api, HTTPAddr="a:1"))
+    assert "Node.Resources" in warning(await register(api, Resources={"CPU": 1}))
     misspelt = await api.put(NODES, {"Node": {"Name": "a", "Extrenal": True}})
     assert misspelt.text.endswith('did you mean "External"?')
+
+
+async def test_a_simulated_agent_gets_no_warning(api):
+    (identity,) = identities(FleetSpec(node_count=1, seed="a"))
+
+    answer = await api.put(NODES, {"Node": identity.registration("ready", 1)})
+
+    assert (answer.status, warning(answer)) == (200, "")
+
+
+async def test_the_warnings_of_a_batch_are_limited(api):
+    nodes = [external_body(f"m{n}", Tags=["a"], **{f"k{n}": 1}) for n in range(100)]
+
+    assert warning(await api.put(NODES, {"Nodes": nodes})) == "54 more warnings"
 
 
 # Permission
@@ -303,5 +319,5 @@ async def test_the_token_is_credited_and_never_an_agent(api, guarded):
     )
 
     for one, expected in ((api, ("anonymous", "")), (guarded.api, (uuid(5), "new"))):
-        found = attribution_of(one.replica.state(), one.proposer.commands[-1])
-        assert (found.asked_by, found.reason) == expected
+        newest, *_ = await entries(one, secret=KINDS["management"])
+        assert (newest["Actor"], newest["Reason"]) == expected

@@ -75,6 +75,14 @@ def nomads_commands_and_a_restart_leave_a_hold_alone(directory):
         node(f"eligibility -enable {id_}")
         until(lambda: sleeping(1000))
 
+        switch = nodes.register_external({"Name": "switch1", "Address": "127.0.0.7"})
+        nodes.hold(switch.id, "oncall")
+        assert re.search(
+            r"switch1 .* 127\.0\.0\.7 .* ineligible", node("status -verbose")
+        )
+        for flag in ("", "-verbose", "-json"):
+            assert "switch1" in node(f"status {flag} {switch.id}")
+
 
 def a_roll_restarts_each_agent_once_its_work_has_left(directory):
     with running_site(directory) as site:

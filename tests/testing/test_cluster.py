@@ -1,6 +1,7 @@
 """A cluster that tests run themselves, with settings of their own."""
 
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
@@ -143,3 +144,14 @@ def test_a_fault_without_a_with_statement_warns(nodestate_server, fault):
         getattr(nodestate_server, fault)()
 
     assert caught[0].filename == __file__
+
+
+def test_an_external_node_is_added_once():
+    with simulated_cluster(1) as cluster:
+        node = cluster.add_node(Name="db1", External=True, TTL=timedelta(minutes=5))
+
+        batch = cluster.client.nodes.register_external_batch(
+            [{"Name": "db1", "TTL": "5m"}]
+        )
+
+        assert [(one.id, one.index) for one in batch.results] == [(node.id, 0)]

@@ -132,7 +132,7 @@ ROUTES: Final = (
         NODE_SECRET,
         unless_changed(
             write_of(
-                "Register a node, or a batch with a result for each node",
+                "Register a node, or a batch with a result for each node; an external node needs node:write",
                 (NodeWritten, NodesRegistered),
                 body=RegistrationSent,
             )

@@ -459,7 +459,7 @@ async def _register(session: Session, client: Client) -> int:
         for node, result in zip(nodes, results, strict=True)
         if not result.error
     }
-    await _warn_of_shared_names(session, client, names)
+    await _warn_of_shared_names(session, client, names - {None})
     return 1 if any(result.error for result in results) else 0
 
 

@@ -1,0 +1,86 @@
+"""`node register -external`, and how `node status` shows such a node."""
+
+import json
+from functools import partial
+
+import pytest
+
+from tests.cli.conftest import cells, run_at
+
+REGISTER = "node register -external"
+
+
+@pytest.fixture
+def run(api):
+    return partial(run_at, f"http://127.0.0.1:{api.port}")
+
+
+async def test_a_name_given_twice_is_one_node(run):
+    line = f"{REGISTER} -name db1 -node-address 192.0.2.1 -ttl 5m -meta rack=r1"
+    first = await run(line, "-cas=0")
+    again = await run(line, environment={"NODESTATE_SECRET_ID": "of another node"})
+
+    assert (first.code, first.err, again.err) == (0, "", "")
+    assert again.out == first.out.replace("registered", "unchanged")
+    assert "cas conflict" in (await run(line, "-cas=0")).err
+    shown = cells((await run("node status db1")).out)
+    assert {"External = true", "Address = 192.0.2.1", "TTL = 5m0s", "rack = r1"} <= {
+        *shown
+    }
+    assert "Allocated Resources" not in shown
+    assert cells((await run("node status")).out)[1].endswith("|ready|true")
+
+
+async def test_a_second_node_of_one_name_gets_a_warning(run):
+    assert (await run("node register -name db1")).err == ""
+
+    ran = await run("node register -name db1 -id f7476465-4d6e-c0de-26d0-e383c49be941")
+
+    assert ran.code == 0
+    assert '2 nodes are named "db1"' in ran.err
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '\ufeff[{"Name": "a"},\r\n{"Name": "b", "TTL": "2s"}]\r\n',
+        '{"nodes": [{"name": "a"}, {"name": "b", "ttl": "2s"}]}',
+        '{"Name": "a"}\n\n{\n  "Name": "b", "TTL": "2s"\n}\n',
+    ],
+)
+async def test_flags_fill_in_the_nodes_of_a_file(api, run, text, monkeypatch):
+    monkeypatch.setattr("nodestate.cli.node.nodes._BATCH_NODES", 1)
+
+    ran = await run(f"{REGISTER} -ttl 1s -json -file -", typed=text)
+
+    nodes = [await api.read(one["ID"]) for one in json.loads(ran.out)]
+    assert [(one["Name"], one["TTL"] / 1e9) for one in nodes] == [("a", 1), ("b", 2)]
+    assert (ran.code, ran.err) == (0, "")
+
+
+async def test_a_refused_node_of_a_file_is_named(run):
+    nodes = [{"Name": "a", "External": True, "TTL": 5}, {"Name": "b", "External": True}]
+
+    ran = await run("node register -file -", typed=json.dumps(nodes))
+
+    assert (ran.code, ran.out[-14:]) == (1, "registered: b\n")
+    assert 'Node "a" refused: request body at Node.TTL' in ran.err
+
+
+@pytest.mark.parametrize(
+    ("flags", "typed", "why"),
+    [
+        ("-ttl 1m", "", "need -external"),
+        ("-external", "", "needs -name or -file"),
+        ("-external -name a -secret-id x", "", "no secret"),
+        ("-external -name a -file -", "[{}]", "for one node"),
+        ("-external -file -", '{"SecretID": "x"}', "no SecretID"),
+        ("-external -file -", '[{"Name": "a"},\n{]', "line 2"),
+        ("-external -file -", '{"Name": "a"}\n{"Name": "b"', "line 2"),
+    ],
+)
+async def test_wrong_input_registers_nothing(api, run, flags, typed, why):
+    ran = await run(f"node register {flags}", typed=typed)
+
+    assert (ran.code, why in ran.err) == (1, True), ran.err
+    assert not api.replica.state().nodes
