@@ -7,8 +7,6 @@ from typing import Final
 from aiohttp import web
 
 from nodestate.api.call import HttpCall, begin_read, index_line
-from nodestate.api.endpoints.nodes import unless_changed
-from nodestate.api.endpoints.registrations import register_nodes
 from nodestate.api.replies import NO_STORE, Reply, UpgradeReply
 from nodestate.api.request import check_region
 from nodestate.api.route import (
@@ -35,9 +33,7 @@ from nodestate.wire.nodes import (
     EventsEmitted,
     EventsSent,
     HeartbeatSent,
-    NodesRegistered,
     NodeWritten,
-    RegistrationSent,
     TaskTokens,
     TaskTokensAsked,
 )
@@ -124,20 +120,6 @@ async def connect_agent(call: HttpCall) -> Reply:
 
 
 ROUTES: Final = (
-    Route(
-        WRITES,
-        "/v1/nodes",
-        "nodes.register",
-        register_nodes,
-        NODE_SECRET,
-        unless_changed(
-            write_of(
-                "Register a node, or a batch with a result for each node; an external node needs node:write",
-                (NodeWritten, NodesRegistered),
-                body=RegistrationSent,
-            )
-        ),
-    ),
     Route(
         WRITES,
         "/v1/node/:id/allocations",

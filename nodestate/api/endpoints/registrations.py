@@ -1,13 +1,15 @@
 """`PUT /v1/nodes`: registers one node, or a batch with a result for each node."""
 
-from typing import Any
+from typing import Any, Final
 
 from nodestate.api.call import HttpCall, index_line, no_effect
-from nodestate.api.endpoints.nodes import changed_node_reply
+from nodestate.api.endpoints.nodes import changed_node_reply, unless_changed
 from nodestate.api.ignored import WARNINGS_MAX
 from nodestate.api.replies import Reply
 from nodestate.api.request import parse_body, read_cas
+from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
+from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.sent_nodes import read_node, unused_node_keys
 from nodestate.errors import RequestError
@@ -15,7 +17,13 @@ from nodestate.model.decoding import fit, list_at, unused_keys, value_at
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_CHANGED
 from nodestate.tls.contexts import Holder
-from nodestate.wire.nodes import NodeRegistered, NodeSent, RegistrationSent
+from nodestate.wire.nodes import (
+    NodeRegistered,
+    NodeSent,
+    NodesRegistered,
+    NodeWritten,
+    RegistrationSent,
+)
 
 
 async def register_nodes(call: HttpCall) -> Reply:
@@ -156,3 +164,21 @@ def _warn_of_kept_fields(call: HttpCall, where: str, accepted: list[NodeSent]) -
                 kept.add("SchedulingEligibility")
     for name in sorted(kept):
         call.warn(f"{no_effect('field', f'{where}.{name}')}: it is only for a new node")
+
+
+ROUTES: Final = (
+    Route(
+        WRITES,
+        "/v1/nodes",
+        "nodes.register",
+        register_nodes,
+        NODE_SECRET,
+        unless_changed(
+            write_of(
+                "Register a node or a batch; an external node needs node:write",
+                (NodeWritten, NodesRegistered),
+                body=RegistrationSent,
+            )
+        ),
+    ),
+)
