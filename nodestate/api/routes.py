@@ -38,6 +38,7 @@ from nodestate.api.endpoints import (
     services,
     snapshots,
     status,
+    targets,
     unsupported,
     variables,
 )
@@ -75,6 +76,7 @@ def _document() -> bytes:
 
 _DECLARED: Final = (
     *nodes.ROUTES,
+    *targets.ROUTES,
     *node_pools.ROUTES,
     *node_rules.ROUTES,
     *join_tokens.ROUTES,

@@ -37,11 +37,13 @@ from nodestate.wire.nodes import (
     TaskTokens,
 )
 from nodestate.wire.services import NamesFound, ServicesUpdated
+from nodestate.wire.targets import TargetGroup
 from nodestate.wire.work import Allocation, AllocationsReported
 
 Stubs = list[NodeStub]
 Allocations = list[Allocation]
 Conditions = dict[str, Condition]
+TargetGroups = list[TargetGroup]
 Entries = list[dict[str, Any]]
 
 PREVIEW_TIMEOUT_S: Final = 60.0
@@ -140,6 +142,20 @@ class Nodes(Part):
         """List nodes with only the given fields, such as `Name`, `Meta.rack` or `Allocated`."""
         parameters = written_out(fields=",".join(fields) or "ID", **options)
         return self._calls.read(path_of("nodes"), Entries, query, parameters)
+
+    def prometheus_targets(
+        self,
+        *,
+        port: int | None = None,
+        filter: str = "",  # noqa: A002  the API's word
+        query: Query = NOW,
+    ) -> Reading[TargetGroups]:
+        """List nodes as Prometheus discovers them: each node's address with `port`, and labels."""
+        parameters = written_out(filter=filter)
+        if port is not None:
+            parameters["port"] = str(port)
+        path = path_of("nodes", "prometheus")
+        return self._calls.read(path, TargetGroups, query, parameters)
 
     def watch(self, **options: Unpack[NodeListOptions]) -> Watch[Stubs]:
         """Yield the list now, and again whenever a node has changed."""

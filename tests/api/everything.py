@@ -17,6 +17,7 @@ from tests.build import instance_body, job_body, node_body
 ROUTE = {route.name: route for route in ROUTES}
 
 VALUES = {
+    "port": "9100",
     "after_index": "1",
     "eval_priority": "80",
     "address": "127.0.0.1:4647",
