@@ -104,19 +104,21 @@ async def find_node(
     """Find one node by id prefix or, failing that, by name.
 
     A reinstalled machine leaves a node of its name that is down; `prefers_living` skips that.
+    A name wins over a prefix of external nodes' ids: in a large inventory, some begin with `db1`.
     """
     if len(text) == 1:
         raise CommandError("Identifier must contain at least two characters.")
     matched, stubs = "Prefix", list[NodeStub]()
     if typed_digits(text) is not None:
         stubs = _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
-    if not stubs:
-        matched = "Name"
+    if all(one.external and one.id != text for one in stubs):
         quoted = msgspec.json.encode(text).decode()
-        stubs = await client.nodes.list(filter=f"Name == {quoted}")
-        living = [one for one in stubs if one.status != NodeStatus.DOWN]
+        named = await client.nodes.list(filter=f"Name == {quoted}")
+        living = [one for one in named if one.status != NodeStatus.DOWN]
         if prefers_living and len(living) == 1:
-            stubs = living
+            named = living
+        if named:
+            matched, stubs = "Name", named
     if not stubs:
         raise CommandError(
             f'No node(s) with {described_as} "{text}" found',

@@ -14,7 +14,7 @@ the size of the record.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from functools import cache, lru_cache, partial
+from functools import cache, lru_cache
 from operator import attrgetter
 from typing import Any, Final, assert_never
 
@@ -255,7 +255,7 @@ _Find = Callable[[Sequence[str]], Selector]
 
 
 class Filter:
-    """A checked expression; `fields` are the first words of its selectors."""
+    """A checked expression; `fields` are the fields of the record that it reads."""
 
     __slots__ = ("_predicate", "fields", "text")
 
@@ -298,8 +298,12 @@ def compile_filter(text: str, record: type[msgspec.Struct] = Node) -> Filter:
     _check_count(pattern_count, "regular expressions", PATTERNS_MAX)
     collection_count = sum(isinstance(part, Each) for part in parts)
     _check_count(collection_count, "`any` and `all`", COLLECTIONS_MAX)
-    find = partial(find_selector, record=record)
-    fields = {part.path[0] for part in parts if isinstance(part, FieldMatch | Each)}
+    fields: set[str] = set()
+
+    def find(path: Sequence[str]) -> Selector:
+        fields.add(path[0])
+        return find_selector(path, record)
+
     return Filter(text, _predicate(expression, find), fields)
 
 

@@ -174,7 +174,7 @@ class Fleet:
                 for one in on_it
             ):
                 self.faults.append(f"{name} is rebooted under its work")
-            if self.restarts:
+            if self.restarts and not self.node(name).external:
                 self._rebooting.setdefault(name, 0)
 
     def _play_machines(self):

@@ -34,6 +34,7 @@ from nodestate.cli.roll.roll_program import (
     living_pid,
     values_of,
 )
+from nodestate.cli.roll.roll_scope import Scope, matching
 from nodestate.cli.roll.rolling import (
     FRESH,
     Options,
@@ -72,6 +73,7 @@ PARALLEL_MAX: Final = 64
 PLAN_NODES_MAX: Final = 200
 """The nodes that `-plan` previews: each preview costs the server a copy of its tables."""
 _DATA_UNKNOWN: Final = "Data that is not named here may be left behind."
+_NO_AGENT: Final = "An external node reports no restart: the command must wait until its machine is back."
 _DOING: Final = "Error preparing the roll"
 
 
@@ -134,6 +136,8 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     if survey.left:
         await require_order(client.nodes, survey.left[0].id, options.drain)
     console.output(_headline(survey, options))
+    if options.awaits_restart and any(one.is_external for one in survey.left):
+        console.output(_NO_AGENT)
     if session.args.plan:
         return await _show_plan(session, client, survey, options)
     _check_last_run(session, survey, options)
@@ -220,7 +224,7 @@ def _digest(words: Sequence[str]) -> str:
 
 
 class _Survey(msgspec.Struct, frozen=True, kw_only=True):
-    """The fleet by id, and what is left of the roll.
+    """The nodes of the roll's `Scope` by id, and what is left of the roll.
 
     `targets` has the nodes that are `left`, and the skipped ones that the roll still holds.
     """
@@ -237,19 +241,23 @@ async def _survey(
 ) -> _Survey:
     args = session.args
     if args.filter:
+        chosen = await matching(client.nodes, FRESH, args.filter)
+        external_ids = {one.id for one in chosen if one.external}
         # Not by name: the command may change it, and new nodes have to come last.
-        places = {
-            one.id: f"{one.create_index:020d} {one.id}"
-            for one in await client.nodes.list(FRESH, filter=args.filter)
-        }
+        places = {one.id: f"{one.create_index:020d} {one.id}" for one in chosen}
     else:
         named = [await find_node(client, one) for one in nodes]
+        external_ids = {one.value.id for one in named if one.value.external}
         ids = dict.fromkeys(one.value.id for one in named)
         places = {id_: f"{number:09d}" for number, id_ in enumerate(ids)}
-    fleet = {one.id: one for one in await client.nodes.list(FRESH)}
+    in_scope, _ = await Scope(client.nodes, options.owner, external_ids).read(FRESH)
+    fleet = {one.id: one for one in in_scope}
     held = _progress_by_node(fleet, options)
     if not (places or held):
-        raise CommandError("No nodes match the filter")
+        raise CommandError(
+            "No nodes match the filter",
+            hint="external nodes need a filter with External == true",
+        )
     reached = max((one.reached for one in held.values()), default="")
     # The command may have changed a node under way so that the filter no longer matches.
     under_way = sorted(
@@ -270,7 +278,12 @@ async def _survey(
     def target_of(node: NodeStub) -> Target:
         is_unique = names[node.name] == 1
         label = label_of(node) if is_unique else short_id(node.id, verbose=False)
-        return Target(id=node.id, label=label, place=places.get(node.id, ""))
+        return Target(
+            id=node.id,
+            label=label,
+            place=places.get(node.id, ""),
+            is_external=node.external,
+        )
 
     targets = []
     for node in (fleet[id_] for id_ in (*under_way, *waiting)):
@@ -385,9 +398,9 @@ async def _show_plan(
     session: Session, client: Client, survey: _Survey, options: Options
 ) -> int:
     """Preview the nodes as they would be drained together, and alone where that fails."""
-    ids = [one.id for one in survey.left[:PLAN_NODES_MAX]]
+    ids = [one.id for one in survey.left if not one.is_external][:PLAN_NODES_MAX]
     labels = {one.id: one.label for one in survey.left}
-    outlooks: dict[str, str] = {}
+    outlooks = {one.id: "none" for one in survey.left if one.is_external}
     prospects: list[ProspectShown] = []
     obstacles = _obstacle(survey, options).splitlines()
     with failing("Error querying what a drain would do"):
@@ -422,9 +435,9 @@ async def _costs(
 
     `known` is from previews of single turns: servers up to 0.5.0 name data only in those.
     """
-    if not survey.left:
+    ids = [one.id for one in survey.left if not one.is_external]
+    if not ids:
         return []
-    ids = [one.id for one in survey.left]
     names = {id_: survey.fleet[id_].name for id_ in ids}
     asking = client.nodes.preview(ids, options.drain, parallel=options.parallel)
     try:

@@ -16,7 +16,7 @@ import psutil
 from nodestate.wire.nodes import NodeStub
 
 PLACEHOLDER: Final = re.compile(r"\{(?:id|address)?\}")
-PLAIN: Final = re.compile(r"\w[\w.:-]*", re.ASCII)
+PLAIN: Final = re.compile(r"(?:\w|::)[\w.:-]*", re.ASCII)
 """A text that means nothing to a shell, a terminal or a parser of flags."""
 OUTPUT_S_MAX: Final = 0.5
 """How long output is read after the program has ended."""
@@ -37,9 +37,14 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
             value = values[placeholder]
             if PLAIN.fullmatch(value):
                 continue
+            if node.external and not value:
+                raise ValueError("it was registered without an address")
             if not value or "\0" in value:
                 raise ValueError(f"{placeholder} is nothing that an argument can hold")
             start = f'{placeholder} is "{value}", which'
+            if node.external:
+                # Even as a whole argument: `ssh` joins its arguments for the remote shell.
+                raise ValueError(f"{start} could pass for a flag or a second command")
             if word != placeholder:
                 # As in `sh -c 'ssh {} reboot'`.
                 raise ValueError(f"{start} must be a whole argument")

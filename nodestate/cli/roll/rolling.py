@@ -26,6 +26,7 @@ from nodestate.cli.node import drains
 from nodestate.cli.node.holds import drain_of
 from nodestate.cli.node.previews import lacks, missing_text
 from nodestate.cli.roll.roll_program import PLAIN, living_pid, process_mark, running
+from nodestate.cli.roll.roll_scope import Scope
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id
 from nodestate.client import Client, NodeChangedError, Query, Read
@@ -136,6 +137,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     label: str
     place: str
+    is_external: bool
     arguments: Sequence[str] = ()
 
 
@@ -224,6 +226,8 @@ class Roll:
         self._clock = session.clock
         self._nodes = client.nodes
         self._options = options
+        external_ids = {one.id for one in (*targets, *done) if one.is_external}
+        self._scope = Scope(client.nodes, options.owner, external_ids)
         self._done_before = done
         self._waiting = dict(self.targets)
         self._taken = set(held)
@@ -346,7 +350,7 @@ class Roll:
 
     async def _check_fleet(self) -> list[NodeStub]:
         """Return the nodes that are held or not ready, or stop the roll."""
-        fleet = await self._ask(lambda: self._nodes.list(FRESH, filter=_UNUSUAL))
+        fleet, _ = await self._ask(partial(self._scope.read, FRESH, _UNUSUAL))
         for hold in (hold for one in fleet for hold in one.holds):
             if hold.owner == self._options.owner:
                 self._own(hold)
@@ -366,7 +370,7 @@ class Roll:
 
     async def _lack_of_room(self, target: Target, fleet: Iterable[NodeStub]) -> str:
         """Say what finds no room, of this node's work and of that on its way already."""
-        if self._options.ignores_room:
+        if self._options.ignores_room or target.is_external:
             return ""
         ids = [one.id for one in fleet if one.drain and rolls_at(one.holds)]
         ask = partial(self._nodes.preview, [target.id, *ids], self._options.drain)
@@ -387,11 +391,10 @@ class Roll:
         limit_s = self._options.drain_s_max if has_begun else TELL_S
         began_s, index = self._clock.monotonic_s(), 0
         while not self._is_over(began_s, limit_s):
-            read = self._nodes.list(_after(index), filter=_UNUSUAL)
-            found = await self._ask(read.answer)
-            if others - self._others_holds(found.value):
+            read = partial(self._scope.read, _after(index), _UNUSUAL)
+            fleet, index = await self._ask(read)
+            if others - self._others_holds(fleet):
                 return True
-            index = found.index
         return False
 
     def _drop(self, target: Target) -> None:
@@ -483,6 +486,8 @@ class Roll:
 
         With `-ignore-room`, work that finds no room is waited for only after the node is open.
         """
+        if target.is_external:
+            return
         began_s, index = self._clock.monotonic_s(), 0
         while not (self.failures or self._options.ignores_health):
             read = self._nodes.drain_view(target.id, query=_after(index), missing=True)
@@ -557,6 +562,9 @@ class Roll:
         def lack(node: Node, hold: Hold) -> str:
             if text := _lack_of_readiness(node, hold):
                 return text
+            if target.is_external:
+                # No agent reports a restart, so the program has to wait for it.
+                return ""
             # `reboot` returns while the machine is still up, and its node ready.
             if options.awaits_restart and hold.ready_index == before.ready_index:
                 is_late = self._is_over(began_s, min(TELL_S, options.ready_s_max))
