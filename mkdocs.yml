@@ -72,6 +72,7 @@ nav:
       - operate/migrate-from-nomad.md
   - Integrate:
       - integrate/nodes-api.md
+      - integrate/inventory.md
       - integrate/tools.md
       - integrate/python.md
       - integrate/controller.md

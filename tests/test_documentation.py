@@ -70,11 +70,12 @@ PLAYED_ELSEWHERE = (
     "docs/jobs/services.md",
     "docs/start/break-a-cluster.md",
     "docs/integrate/nodes-api.md",
+    "docs/integrate/inventory.md",
 )
 """tests/test_readme.py plays the first two, and tests/machines/test_production.py the third.
 
 tests/rpc/test_guides.py plays those of `jobs/`, tests/local/test_guide.py the next, and
-tests/test_docs_for_nodes.py the last.
+tests/test_docs_for_nodes.py and tests/test_docs_for_inventory.py the last two.
 """
 
 _BLOCK = re.compile(
