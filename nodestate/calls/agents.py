@@ -42,6 +42,7 @@ from nodestate.calls.problems import (
 )
 from nodestate.calls.sizes import OversizeError, check_sizes
 from nodestate.calls.waiting import wait_until_past
+from nodestate.clock import Pace
 from nodestate.config.settings import EVERYWHERE
 from nodestate.errors import (
     NoLeaderError,
@@ -260,10 +261,14 @@ async def register_many(
         with suppress(ProblemError, PermissionDeniedError):
             await _authorize_external(caller)
             may_write = True
-    judged = [
-        _judged(caller, one, may_write=may_write) if isinstance(one, NodeSent) else one
-        for one in sent
-    ]
+    judged: list[Registration | NodeRegistered] = []
+    pace = Pace(caller.services.clock)
+    for one in sent:
+        await pace.pause_if_due()
+        if isinstance(one, NodeSent):
+            judged.append(_judged(caller, one, may_write=may_write))
+        else:
+            judged.append(one)
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
     ttls_ns: tuple[int, ...] = ()
