@@ -155,3 +155,14 @@ def test_an_external_node_is_added_once():
         )
 
         assert [(one.id, one.index) for one in batch.results] == [(node.id, 0)]
+
+
+def test_an_external_node_is_set_down_and_ready():
+    with simulated_cluster(3) as cluster:
+        cluster.add_node(Name="db1", External=True)
+
+        for status in "down", "ready":
+            cluster.set_status("db1", status)
+            assert cluster.client.nodes.read("db1").status == status
+        with pytest.raises(ValueError, match="ready or down"):
+            cluster.set_status("db1", "initializing")
