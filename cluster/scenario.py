@@ -82,6 +82,8 @@ class Environment(
     """How many writes to a table a server remembers."""
     state_version: Annotated[int, Meta(ge=0, le=LATEST_VERSION)] = LATEST_VERSION
     """The version that the first leader raises the state to; with jobs, the latest."""
+    inventory_tools: Annotated[int, Meta(ge=0, le=16)] = 0
+    """How many tools keep an inventory of external nodes; only for a scenario with jobs."""
 
 
 class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

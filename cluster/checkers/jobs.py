@@ -178,6 +178,8 @@ def _why_not(node: Node | None) -> str:
     """Return why nothing may be placed on a node, "" if it may."""
     if node is None:
         return "which is not there"
+    if node.external:
+        return "which is external"
     if node.drain_strategy is not None:
         return "which drains"
     if node.status is not NodeStatus.READY:
@@ -358,7 +360,8 @@ def unfinished(
         if node.drain_strategy is not None:
             yield f"{node.name} drains"
         expected = NodeStatus.READY if node_key in served else NodeStatus.DOWN
-        if node.status is not expected:
+        keeps_its_status = node.external and not node.ttl
+        if node.status is not expected and not keeps_its_status:
             yield f"{node.name} is {node.status}, not {expected}"
     for one in state.evaluations.values():
         # A system job may stay blocked on full nodes; all other jobs have room.

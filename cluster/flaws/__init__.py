@@ -9,6 +9,7 @@ from cluster.flaws import (  # noqa: F401  they fill FLAWS
     agents,
     answers,
     health,
+    inventory,
     keys,
     lists,
     liveness,

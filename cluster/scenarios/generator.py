@@ -22,6 +22,7 @@ behind within seconds. `SCENARIOS` has the faults of each family. What happens b
 - `locks`: contenders acquire and renew locks, and release them, die or stand still. Operators
   rotate keys and restore snapshots, but revoke no lock. `health-locks` adds them to `health`.
 - `followers`: a scenario of one of `FOLLOWED`, with clients that keep copies of lists.
+- `inventory`: `work` with such clients, and with tools that keep external nodes and tag nodes.
 - `agents`: see `cluster.scenarios.hosts`.
 
 Only the simulation has drains that start first.
@@ -57,6 +58,7 @@ HEALTH_LOCKS: Final = "health-locks"
 AGENTS: Final = "agents"
 SILENCE: Final = "silence"
 FOLLOWERS: Final = "followers"
+INVENTORY: Final = "inventory"
 FOLLOWED: Final = (
     "all",
     "members",
@@ -222,6 +224,7 @@ SCENARIOS: Final = {
     AGENTS: "",  # `cluster.scenarios.hosts` draws these
     SILENCE: "",  # and `cluster.scenarios.silence` these
     FOLLOWERS: "",
+    INVENTORY: "",
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
     HEALTH: f"{_KILLS} pause cut isolate slow slow_disk transfer save_snapshot",
     VARIABLES: f"{_KILLS} {_RESTARTS} pause cut isolate break|refuse slow slow_disk"
@@ -404,6 +407,8 @@ def draw_scenario(
         return draw_hosts(seed, server_count)
     if kinds == SILENCE:
         return draw_silence(seed, server_count)
+    if kinds == INVENTORY:
+        return _draw_inventory(seed, server_count)
     if kinds == FOLLOWERS:
         return _draw_followers(seed, server_count, duration_ms)
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
@@ -495,6 +500,35 @@ def _draw_followers(seed: int, server_count: int | None, duration_ms: int) -> Sc
         steps = (*drawn.steps, behind)
         drawn = replace(drawn, steps=steps, settings=settings, environment=quick)
     return replace(drawn, parts=(Part.FOLLOWERS,))
+
+
+def _draw_inventory(seed: int, server_count: int | None) -> Scenario:
+    """Add tools and followers to `work`, with a failover, a restore and collections."""
+    rng = random.Random(f"inventory {seed}")  # noqa: S311  it has to be repeatable
+    work = draw_scenario(seed, server_count, WORK)
+    last_op = max(getattr(one, "op", 0) for one in work.operations)
+    draw = WorkDraw(rng, names_of(work.servers), (), (), last_op=last_op)
+    times_ms = range(2 * WORK_BEGINNING_MS, WORK_DURATION_MS - 500)
+    saved_ms, restored_ms = sorted(rng.sample(times_ms, 2))
+    operations = [
+        *work.operations,
+        ops.SaveState(**draw.request(saved_ms)),
+        ops.RestoreState(**draw.request(restored_ms)),
+        *(ops.ForceCollection(**draw.request(one)) for one in rng.sample(times_ms, 3)),
+    ]
+    failover = Step(
+        at_ms=rng.choice(times_ms), fault="kill", target=LEADER, for_ms=2500
+    )
+    return replace(
+        work,
+        name=f"{INVENTORY} {seed}",
+        parts=(Part.FOLLOWERS,),
+        environment=replace(
+            work.environment, inventory_tools=3, chunk_bytes=Environment().chunk_bytes
+        ),
+        steps=tuple(sorted([*work.steps, failover], key=lambda step: step.at_ms)),
+        operations=tuple(sorted(operations, key=lambda one: one.at_ms)),
+    )
 
 
 def moves_time_far(scenario: Scenario) -> bool:

@@ -43,10 +43,12 @@ from nodestate.errors import (
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model import command as commands, job as jobs
+from nodestate.model.allocation import LOST
 from nodestate.model.command import Command
 from nodestate.model.encoding import from_json_value
 from nodestate.model.event import (
     AllocationPlaced,
+    AllocationRemoved,
     Event,
     NodeStatusUpdated,
     StateRestored,
@@ -272,6 +274,11 @@ class SimulatedJobs(Jobs):
             elif isinstance(event, StateRestored):
                 kept_ids = self._restored[event.restore_id].allocation_ids
                 self.undone_ids |= self._placed_ids - kept_ids
+            elif isinstance(event, AllocationRemoved):
+                # A forced collection does not wait until the agent of lost work is back.
+                removed = event.allocation
+                if removed.is_server_terminal and removed.client_status == LOST:
+                    self.undone_ids.add(removed.id)
 
     def _check_ttls(self, index: int, events: Sequence[Event]) -> None:
         """Check that no node is marked down before the TTL it was given has expired."""

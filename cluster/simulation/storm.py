@@ -17,6 +17,7 @@ import msgspec
 from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.followers import FollowerJudge
+from cluster.checkers.inventory import InventoryJudge
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.keys import KEYS_KEPT
 from cluster.checkers.locks import check_locks
@@ -40,6 +41,7 @@ from cluster.simulation.consumers import Consumers
 from cluster.simulation.contenders import Contenders
 from cluster.simulation.followers import get_list
 from cluster.simulation.hosts import SimulatedHosts, watched_logs
+from cluster.simulation.inventory import InventoryTools
 from cluster.simulation.jobs import (
     REPORT_ALLOCATIONS_MAX,
     REPORT_PART_BYTES_MAX,
@@ -62,7 +64,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import encode_json
 from nodestate.raft import core, pysyncobj
-from nodestate.raft.entries import Envelope
+from nodestate.raft.entries import Body, Envelope
 from nodestate.replication import snapshot_transfer
 from nodestate.rpc import server as rpc_server
 from nodestate.testing.simulated import loop
@@ -153,7 +155,8 @@ async def _play(
     consumers = Consumers(cluster, scenario.seed, is_idle=has_hosts)
     traveller = Traveller(cluster, scenario.seed)
     contenders = Contenders(stage)
-    with following(stage, partial(get_list, stage), scenario):
+    tools = InventoryTools(stage, scenario)
+    with following(stage, partial(get_list, stage), scenario), tools.working():
         await player.play(operations_of(scenario), jobs.take, contenders.take)
         await stage.calm_down()
         healed_ns = stage.now()
@@ -175,6 +178,7 @@ async def _play(
     observer = work if scenario.has_jobs and not has_hosts else None
     reference = Reference(bodies, observer, followers.observe)
     _judge_followers(judge, followers)
+    _judge_inventory(judge, bodies, tools)
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
     judge.violations += _judge_rules(work.rules, jobs, reference.state)
@@ -363,6 +367,17 @@ def _judge_followers(judge: Judge, followers: FollowerJudge) -> None:
     for promise, found in followers.find().items():
         judge.blame(promise, found[0].what)
     judge.counts += followers.counts
+
+
+def _judge_inventory(
+    judge: Judge, bodies: dict[int, Body], tools: InventoryTools
+) -> None:
+    if not tools.names:
+        return
+    inventory = InventoryJudge(bodies, judge.blame)
+    Reference(bodies, on_entry=inventory.observe)
+    inventory.check_acknowledged(tools.acknowledged)
+    judge.counts += inventory.counts
 
 
 def _judge_rules(

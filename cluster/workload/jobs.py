@@ -49,7 +49,7 @@ class Jobs(ABC):
     """The agents and operators of one run; a subclass connects them to its servers.
 
     `agents` has the live agents; `counts` has the outcomes of the operators' requests;
-    `undone_ids` has the allocations that a restore removed.
+    `undone_ids` has the allocations that a restore removed, or that were collected as lost.
     """
 
     def __init__(self, stage: Stage, clock: Clock, seed: int) -> None:
@@ -139,9 +139,8 @@ class Jobs(ABC):
     def _end_agent(self, key: NodeKey) -> None:
         self._lives[key].cancel()
         agent = self.agents.pop(key)
-        # An agent kills tasks that are missing from a server's list. Only a restore
-        # removes a live allocation, so any other such kill means that a server answered
-        # from a stale state.
+        # An agent kills tasks that are missing from a server's list. Unless the
+        # allocation was undone, such a kill means that a server answered from a stale state.
         for one in agent.dropped:
             if one.id in self.undone_ids:
                 continue

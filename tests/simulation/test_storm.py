@@ -27,6 +27,7 @@ from cluster.scenarios.generator import (
     FOLLOWERS,
     HEALTH,
     HEALTH_LOCKS,
+    INVENTORY,
     LOCKS,
     SCENARIOS,
     SILENCE,
@@ -65,6 +66,7 @@ for seed in map(int, sys.argv[1:]):
     sorted(
         set(SCENARIOS)
         - {"all", AGENTS, SILENCE, FOLLOWERS, WORK, HEALTH, LOCKS, HEALTH_LOCKS}
+        - {INVENTORY}
     ),
 )
 def test_each_kind_of_fault_alone(kinds):

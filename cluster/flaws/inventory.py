@@ -1,0 +1,23 @@
+"""Flaws of external nodes, and of the metadata that servers keep."""
+
+from typing import Any
+
+from cluster.checkers.inventory import APART, TAGS_KEPT
+from cluster.flaws.catalogue import Patches, flaw, instead_of
+from cluster.scenarios.generator import INVENTORY
+from nodestate.fsm import external_nodes
+from nodestate.fsm.state import State
+
+
+@flaw(TAGS_KEPT, INVENTORY)
+@instead_of(external_nodes, "decide_keep_applied")
+def registers_over_applied_keys(_real: Any, _state: Any, _key: str, sent: Any) -> Any:
+    """A registration replaces the keys that tools have applied."""
+    return sent, []
+
+
+@flaw(APART, INVENTORY)
+def takes_external_nodes_for_ordinary(patch: Patches) -> None:
+    """Heartbeat timers and garbage collection do not leave external nodes out."""
+    for index in State.ordinary_nodes, State.ordinary_keys:
+        patch.put(index, "_is_member", lambda _: True)
