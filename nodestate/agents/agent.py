@@ -144,6 +144,7 @@ class NodeAgent:
         self._companions: list[asyncio.Task[None]] = []
         self._work_changed = asyncio.Event()
         self._has_reports = asyncio.Event()
+        self._is_batch_due = asyncio.Event()
         self._connected = asyncio.Event()
         self._connected.set()
         self._communicating: asyncio.Task[None] | None = None
@@ -331,6 +332,9 @@ class NodeAgent:
                 self._has_reports.set()
             if any(one.has_service_news for one in self._unsettled.values()):
                 self._has_service_news.set()
+            if any(one.has_urgent_news for one in self._unsettled.values()):
+                self._has_reports.set()  # a batch of reports begins with the services
+                self._is_batch_due.set()
             await self._until_changed(due_ns)
 
     async def _until_changed(self, due_ns: int | None) -> None:
@@ -349,10 +353,15 @@ class NodeAgent:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._send_heartbeats(NodeStatus.READY))
             group.create_task(self._watch())
-            group.create_task(self._report(self._has_reports, self._send_unreported))
-            # Apart from reports, which may be stuck: a task's stop waits for the registry.
             group.create_task(
-                self._report(self._has_service_news, self._send_service_news)
+                self._report(
+                    self._has_reports, self._gather_reports, self._send_unreported
+                )
+            )
+            # Apart from reports, which may be stuck: a task's stop waits for the registry.
+            gather = partial(self._clock.sleep, REPORT_EVERY_S)
+            group.create_task(
+                self._report(self._has_service_news, gather, self._send_service_news)
             )
 
     async def _rejoin(self) -> None:
@@ -587,16 +596,24 @@ class NodeAgent:
         self._work_changed.set()
 
     async def _report(
-        self, has_news: asyncio.Event, send: Callable[[], Awaitable[None]]
+        self,
+        has_news: asyncio.Event,
+        gather: Callable[[], Awaitable[None]],
+        send: Callable[[], Awaitable[None]],
     ) -> None:
         """Send changes in batches. A failure is tried again later, or with the next change."""
         while True:
             await has_news.wait()
-            await self._clock.sleep(REPORT_EVERY_S)
+            await gather()
             has_news.clear()
             if not await self._succeeds(send()):
                 pause_s = RETRY_S * (0.5 + self._ids.jitter())
                 await wait_or_set(has_news, self._clock, pause_s)
+
+    async def _gather_reports(self) -> None:
+        """Wait for more changes to send in the same batch, until one is urgent."""
+        await wait_or_set(self._is_batch_due, self._clock, REPORT_EVERY_S)
+        self._is_batch_due.clear()
 
     async def _send_unreported(self) -> None:
         if not self.has_read:

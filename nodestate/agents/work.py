@@ -133,6 +133,11 @@ class Work(ABC):
         return self.registration.differs_from(self.serving())
 
     @property
+    def has_urgent_news(self) -> bool:
+        """Say whether a service's outage may last until the servers are told something."""
+        return False
+
+    @property
     def is_settled(self) -> bool:
         """Say whether it is over and the servers know: only they can change that."""
         return (

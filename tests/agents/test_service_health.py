@@ -39,6 +39,7 @@ class Registry(Site):
     def __init__(self):
         super().__init__()
         self.status, self.writes = 200, []
+        self.write_s = 0
 
     async def probe(self, _):
         return Finding("success" if self.status < 400 else "failure", "", self.status)
@@ -53,6 +54,7 @@ def site(monkeypatch):
     made, update = Registry(), FakeClient.update_services
 
     async def noted(client, node_id, secret_id, instances, **others):
+        await asyncio.sleep(made.write_s)
         await update(client, node_id, secret_id, instances, **others)
         second = made.node.machine.loop.time()
         made.writes += [(int(second), one.check_status) for one in instances]
@@ -109,7 +111,23 @@ async def test_a_flapping_check_recovers_at_a_bounded_rate(node, site):
 
 
 @virtual
+async def test_a_first_pass_and_an_end_wait_for_no_batch(node, site):
+    site.start(node, allocation(consul()))
+    await node.at(1.1)
+    assert site.told == ["pending", "passing"]
+
+    node.stop()
+    for step in range(1000):
+        await node.at(1.2 + step / 100)
+        if node.work.is_over:
+            break
+    await asyncio.sleep(0.02)
+    assert node.status() == "complete"
+
+
+@virtual
 async def test_health_is_reported_only_after_the_registry_has_it(node, site):
+    site.write_s = 0.2
     site.start(node, allocation(consul(), update=UPDATE | {"MinHealthyTime": 0}))
 
     await node.at(1.1)

@@ -38,6 +38,7 @@ from nodestate.agents.work import NOT_SERVING, Serving, Work
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import RpcError
 from nodestate.model.allocation import TaskState, Wait
+from nodestate.model.service import PASSING
 from nodestate.model.text import NO_TIME
 from nodestate.wire.agent_proxy import ResourceUsage
 
@@ -103,6 +104,21 @@ class HostAllocation(Work):
     @property
     def record(self) -> AllocationRecord:
         return self.recorder.record
+
+    @property
+    @override
+    def has_urgent_news(self) -> bool:
+        """A replacement waits for the end of an instance, and callers wait for its checks."""
+        if not self.registration.has_served:
+            return False
+        if self.is_over:
+            return self.is_unreported
+        told = self.registration.confirmed.statuses or {}
+        statuses = self.serving().statuses or {}
+        return any(
+            status == PASSING and told.get(id_) != PASSING
+            for id_, status in statuses.items()
+        )
 
     @property
     def waits_only_for_disk(self) -> bool:
