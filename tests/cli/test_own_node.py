@@ -273,3 +273,13 @@ async def test_a_card_that_tasks_can_write_names_no_server(
 
     assert (args.own_node_ids, args.address, args.ca_der) == ([NODE_ID], None, None)
     assert not hasattr(args, "token")
+
+
+async def test_node_meta_apply_takes_cas_and_a_reason():
+    async with running_api() as api:
+        index = (await api.register()).index
+        line = f"node meta apply -node-id {NODE_ID} -m moved -cas {index}"
+
+        assert (await typed(f"{line} rack=r2", url_of(api))).code == 0
+        assert api.proposer.commands[-1].reason == "moved"
+        assert "cas conflict" in (await typed(f"{line} rack=r3", url_of(api))).err

@@ -115,6 +115,12 @@ def story(directory):
             assert client.tasks.node_meta(name).dynamic == expected
             assert "spare" not in client.tasks.node_meta(name).meta
 
+        switch = client.nodes.register_external({"Name": "sw1", "Meta": {"spare": "1"}})
+        chosen = f"-node-id {switch.id[:8]}"
+        nomad(cluster.url, *f"node meta apply {chosen} -unset spare rack=r2".split())
+        assert "rack = r2" in nomad(cluster.url, *f"node meta read {chosen}".split())
+        assert client.nodes.read("sw1").meta == {"rack": "r2"}
+
 
 def files_of(directory, allocation):
     (root,) = directory.glob(f"*/alloc/{allocation.id}")
