@@ -42,7 +42,8 @@ def _taken_from(answer: Callable[[Node], bytes], key: str) -> Callable[[Node], A
 _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
     **{key: _taken_from(encode_node, key) for key in FullNode.__struct_encode_fields__},
     **{one.encode_name: attrgetter(one.name) for one in msgspec.structs.fields(Node)},
-    **{key: _taken_from(encode_stub, key) for key in ("Address", "Version")},
+    "Address": attrgetter("host"),
+    "Version": _taken_from(encode_stub, "Version"),
     **{
         key: _taken_from(encode_node, key)
         for key in ("NodeResources", "Reserved", "ReservedResources", "Resources")

@@ -331,3 +331,33 @@ def test_the_page_and_the_servers_agree_on_which_agent_runs_a_node(server, page)
         record = build.node(attributes=agent | mark)
         assert (said == "simulated") == is_simulated(record)
         assert (said in {"Nomad 1.6.3", "nodestate 1"}) == runs_real_tasks(record)
+
+
+def test_an_inventory_is_grouped_by_any_key_and_has_no_capacity(server, page):
+    odd_key = f"a,b {MARKUP}"
+    meta = {odd_key: "odd", "__proto__": MARKUP}
+    db1 = {"Name": "db1", "Address": "192.0.2.7", "TTL": "5m", "Meta": meta}
+    server.client.nodes.register_external_batch([db1, {"Name": "db2"}])
+    asked_of_agents = []
+    page.route(
+        "**/v1/client/**", lambda route: asked_of_agents.append(route.request.url)
+    )
+    page.goto(server.url)
+    groups = page.locator(".group-head a")
+
+    for key, name in meta.items():
+        page.get_by_label("Group by metadata").select_option(label=key)
+        expect(groups).to_have_text(sorted([name, f"no {key}"]))
+    server.set_meta("db2", {"__proto__": "tagged"})
+    expect(groups).to_have_text([MARKUP, "tagged"])
+
+    groups.first.click()
+    click(page, "link", "db1")
+    for text in "192.0.2.7", "5 min", odd_key:
+        expect(details(page)).to_contain_text(text)
+    expect(main(page)).not_to_contain_text("Reserved")
+    assert_shown_well(page)
+    click(page, "button", "list")
+    expect(rows(page)).to_have_count(1)
+    expect(main(page)).not_to_contain_text("Reserved")
+    assert asked_of_agents == []

@@ -14,6 +14,8 @@ export const fleet = {
   unplaced: new Map(),
   /** Rises when a node joins, leaves or changes its place: the map is laid out again. */
   layoutVersion: 0,
+  /** Rises when a node's metadata changes: a map by a key of it is laid out again. */
+  metaVersion: 0,
   /** Rises when a node's unhealthy conditions are other ones: searches are made again. */
   healthVersion: 0,
   /** Rises with every change of an allocation or an evaluation. */
@@ -42,13 +44,36 @@ export function clearFleet() {
 
 export const GROUPINGS = ["datacenter", "pool", "class", "rack"];
 export const NODE_FIELDS =
-  "Name,Datacenter,NodePool,NodeClass,Meta.rack,Status,StatusUpdatedAt," +
+  "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status,StatusUpdatedAt," +
   "SchedulingEligibility,Drain,Capacity,ModifyIndex,Attributes.nomad.version," +
   "Attributes.nodestate.version,Attributes.nomad.revision," +
   "Attributes.nomad.advertise.address,Attributes.unique.nodestate.adopted";
 
-/** Which agent runs a node, by the rules of jobspec/agent_support.py. */
-export function agentOf({ Attributes: attributes }) {
+/** Beside `GROUPINGS`, "meta.team" groups by the key "team" of the metadata. */
+export const META = "meta.";
+export const isMetaGrouping = (grouping = "") => grouping.startsWith(META);
+export const groupingName = (grouping) =>
+  isMetaGrouping(grouping) ? grouping.slice(META.length) : grouping;
+
+/** The name of a node's group. A key may be any text, such as "constructor". */
+export function groupOf(node, grouping) {
+  if (!isMetaGrouping(grouping)) return node[grouping];
+  const key = groupingName(grouping);
+  return (Object.hasOwn(node.meta, key) && node.meta[key]) || `no ${key}`;
+}
+
+/** The keys of all nodes' metadata, the most common first. */
+export function metaKeys() {
+  const counts = new Map();
+  for (const { meta } of fleet.nodes.values()) {
+    for (const key of Object.keys(meta)) counts.set(key, (counts.get(key) ?? 0) + 1);
+  }
+  return [...counts.keys()].sort((a, b) => counts.get(b) - counts.get(a));
+}
+
+/** Which agent runs a node, by the rules of `Node` in model/node.py. */
+export function agentOf({ Attributes: attributes, External: isExternal }) {
+  if (isExternal) return "external";
   const { "nodestate.version": own, "nomad.version": version = "" } = attributes ?? {};
   const has = (name) => name in (attributes ?? {});
   if (has("unique.nodestate.adopted") || (own && has("nomad.advertise.address"))) {
@@ -76,9 +101,11 @@ export const placeOf = (raw) => ({
   pool: raw.NodePool || "default",
   class: raw.NodeClass || "no class",
   rack: raw.Meta?.rack || "no rack",
+  address: (raw.External && raw.Address) || "",
 });
 
 export const conditionOf = (raw) => ({
+  isExternal: Boolean(raw.External),
   state: stateOf(raw),
   status: raw.Status,
   statusAt: raw.StatusUpdatedAt * 1000,
@@ -108,7 +135,10 @@ export function keepNode(raw) {
     amountOf(raw.NodeResources) - amountOf(raw.ReservedResources);
   const condition = conditionOf(raw);
   if (String(node.ailments) !== String(condition.ailments)) fleet.healthVersion++;
+  const meta = raw.Meta ?? {};
+  if (!node.meta || JSON.stringify(node.meta) !== JSON.stringify(meta)) fleet.metaVersion++;
   Object.assign(node, place, condition, {
+    meta,
     agent: agentOf(raw),
     capacity: {
       cpu: raw.Capacity?.CPU ?? available(cpuOf),
@@ -137,6 +167,7 @@ export function nodeMatches(node, text) {
   return (
     !text ||
     node.name.toLowerCase().includes(text) ||
+    node.address.toLowerCase().startsWith(text) ||
     (text.length >= 4 && node.id.startsWith(text)) ||
     GROUPINGS.some((key) => node[key].toLowerCase() === text) ||
     node.ailments?.some((name) => name.toLowerCase() === text)

@@ -14,7 +14,7 @@ export const RECENT_MAX = 12;
 /** Of several changes, the last in this list gives their tick its hue. */
 const SEVERITY = ["closed", "draining", "down"];
 const FIELDS =
-  "Name,Datacenter,NodePool,NodeClass,Meta.rack,Status,SchedulingEligibility,Drain";
+  "Name,Datacenter,NodePool,NodeClass,Meta,Status,SchedulingEligibility,Drain";
 
 const nothingKnown = () => ({
   /** Oldest first: `{index, at, firstAt, count, sign}`, for all within a second. */
@@ -134,7 +134,8 @@ async function readMoment(key, query, at) {
   const moment = { nodes: new Map() };
   try {
     for (const raw of await read("/v1/nodes", { fields: FIELDS, ...query })) {
-      moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), state: stateOf(raw) });
+      const meta = raw.Meta ?? {};
+      moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), meta, state: stateOf(raw) });
     }
   } catch (error) {
     moment.error = error;

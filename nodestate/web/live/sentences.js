@@ -91,6 +91,8 @@ const NODE_PARTS = {
   HostVolumes: "volumes",
   HostNetworks: "networks",
   HTTPAddr: "address",
+  Address: "address",
+  TTL: "TTL",
   Name: "name",
   Datacenter: "datacenter",
   NodeClass: "class",

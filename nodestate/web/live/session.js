@@ -169,7 +169,7 @@ async function readAllowed(path, query, convert) {
 }
 
 /** During an upgrade, the server that is asked may not know the newest fields yet. */
-const readNodes = (newer = ["Holds", "Conditions", "DoubtedUntil"]) =>
+const readNodes = (newer = ["Holds", "Conditions", "DoubtedUntil", "External"]) =>
   readAllowed("/v1/nodes", { fields: [store.NODE_FIELDS, ...newer].join() }).catch(
     (error) => {
       if (error.status !== 400 || !newer.length) throw error;

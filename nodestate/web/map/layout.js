@@ -1,6 +1,7 @@
 // Where each node's tile goes. Groups stand in rows and columns, and tiles are as large
 // as they can be while all of them fit. Lengths are CSS pixels.
 import { byName, plural, sum } from "../format.js";
+import { groupOf } from "../live/fleet.js";
 
 const TILE_WIDTH_MAX = 220;
 const TILE_WIDTH_MIN = 3;
@@ -13,7 +14,7 @@ const ROOMY = { head: 28, gap: 24, columnMin: 92 };
 const TIGHT = { head: 20, gap: 10, columnMin: 52 };
 
 function split(nodes, key) {
-  const groups = Map.groupBy(nodes, (node) => node[key]);
+  const groups = Map.groupBy(nodes, (node) => groupOf(node, key));
   return [...groups].map(([name, nodes]) => ({ name, nodes })).sort(byName);
 }
 

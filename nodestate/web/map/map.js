@@ -157,7 +157,8 @@ function Tip({ tile, look, canvas, isPast }) {
       <p class="is-${state}">${state}${owners.length > 0 && `, held by ${some(owners)}`}</p>
       ${look.isWaitedFor && html`<p class="is-down">waited for until ${when(node.waitedUntil)}</p>`}
       ${look.isUnhealthy && html`<p class="is-unhealthy cut">unhealthy: ${some(node.ailments)}</p>`}
-      ${!isPast && html`<p class="dim">${used("cpu")} of CPU, ${used("memory")} of memory reserved</p>`}
+      ${node.isExternal && html`<p class="dim cut">${node.address || "external"}</p>`}
+      ${!isPast && !node.isExternal && html`<p class="dim">${used("cpu")} of CPU, ${used("memory")} of memory reserved</p>`}
     </div>
   `;
 }

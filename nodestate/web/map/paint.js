@@ -59,7 +59,7 @@ export class Painter {
     this.pen.font = `500 12px ${getComputedStyle(canvas).fontFamily}`;
   }
 
-  /** `lookOf(node)` returns `{state, share}` and three flags; a past `share` is null. */
+  /** `lookOf(node)` returns `{state, share}` and three flags; `share` may be null. */
   paint(lookOf) {
     for (const tile of this.layout.tiles.values()) {
       const look = lookOf(tile.node);

@@ -1,13 +1,18 @@
 // The Fleet view: what is not normal, and where?
-import { capitalize, join, moment, number, plural, sum } from "../format.js";
+import { capitalize, compareText, join, moment, number, plural, sum } from "../format.js";
 import { html, useMemo, useState } from "../html.js";
 import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
 import {
   fleet,
+  groupingName,
   GROUPINGS,
+  groupOf,
   isAiling,
+  isMetaGrouping,
   listedJobs,
+  META,
+  metaKeys,
   nodeMatches,
   shareUsed,
   unplacedCount,
@@ -37,8 +42,20 @@ const UNUSED_OPTIONS = new Map([
   [HoldList, ["by", "fill"]],
 ]);
 
-const option = (name) =>
-  OPTIONS[name].find((value) => value === route.params[name]) ?? OPTIONS[name][0];
+/** The menu offers the most common keys; the address takes any. */
+const META_KEYS_MAX = 200;
+
+function option(name) {
+  const value = route.params[name];
+  const isKnown = OPTIONS[name].includes(value) || (name === "by" && isMetaGrouping(value));
+  return isKnown ? value : OPTIONS[name][0];
+}
+
+/** The filters by place in the address, each `[grouping, name of a group]`. */
+const chosenPlaces = () =>
+  Object.entries(route.params).filter(
+    ([key, name]) => name && (GROUPINGS.includes(key) || isMetaGrouping(key)),
+  );
 
 export function FleetView() {
   if (!may.readNodes()) {
@@ -99,12 +116,13 @@ function Stage({ pinnedAt }) {
 
   // A place (a datacenter, a rack) narrows the map. State and text dim the other tiles.
   const by = option("by");
+  const places = chosenPlaces();
+  const readsMeta = isMetaGrouping(by) || places.some(([key]) => isMetaGrouping(key));
   const [nodes, groups] = useMemo(() => {
-    const isInPlace = (node) =>
-      GROUPINGS.every((key) => !params[key] || node[key] === params[key]);
+    const isInPlace = (node) => places.every(([key, name]) => groupOf(node, key) === name);
     const inPlace = all.filter(isInPlace);
     return [inPlace, groupNodes(inPlace, by, by === "datacenter" ? "class" : "datacenter")];
-  }, [all, by, ...GROUPINGS.map((key) => params[key])]);
+  }, [all, by, JSON.stringify(places), readsMeta && fleet.metaVersion]);
   const text = (search.typed || params.q || "").trim().toLowerCase();
   const found = useMemo(
     () => new Set(nodes.filter((node) => nodeMatches(node, text))),
@@ -123,7 +141,7 @@ function Stage({ pinnedAt }) {
       isUnhealthy: isUnhealthy(node),
       isWaitedFor: !then && node.waitedUntil > 0,
       isDimmed: !found.has(node) || !isWanted,
-      share: then ? null : shareUsed(node, resource),
+      share: then || node.isExternal ? null : shareUsed(node, resource),
     };
   }
   const headOf = (group) => html`
@@ -133,7 +151,8 @@ function Stage({ pinnedAt }) {
   if (option("as") === "list" || !nodes.length) Nodes = NodeList;
   if (option("as") === "holds") Nodes = HoldList;
   const counts = countStates(all, stateOf);
-  const unused = UNUSED_OPTIONS.get(Nodes) ?? (pinnedAt ? ["fill"] : []);
+  const hasShares = !pinnedAt && nodes.some((node) => !node.isExternal);
+  const unused = UNUSED_OPTIONS.get(Nodes) ?? (hasShares ? [] : ["fill"]);
 
   return html`
     <div class="stage ${then ? "past" : ""}">
@@ -143,7 +162,7 @@ function Stage({ pinnedAt }) {
       </div>
       ${then?.error && html`<p class="notice" role="alert">${capitalize(then.error.message)}.</p>`}
       <${Tools} counts=${{ ...countStates(found, stateOf), unhealthy: sum([...found], isUnhealthy) }} unused=${unused} />
-      <${Nodes} ...${{ groups, lookOf, headOf }} selectedId=${route.id} isPast=${Boolean(then)} />
+      <${Nodes} ...${{ groups, by, lookOf, headOf }} selectedId=${route.id} isPast=${Boolean(then)} />
       <${Timeline} at=${at} pinnedAt=${pinnedAt} onPoint=${setPointedAt} />
     </div>
   `;
@@ -200,7 +219,7 @@ function Tools({ counts, unused }) {
   `;
   const filterChip = (name) => html`
     <button class="chip" aria-pressed="true" onClick=${() => setParams({ [name]: "" })}>
-      <span class="cut">${name === "q" ? `“${params.q}”` : `${name} ${params[name]}`}</span>
+      <span class="cut">${name === "q" ? `“${params.q}”` : `${groupingName(name)} ${params[name]}`}</span>
       <span aria-hidden="true">×</span>
     </button>
   `;
@@ -210,13 +229,16 @@ function Tools({ counts, unused }) {
       options=${options}
       value=${option(name)}
       onChoose=${(value) => setParams({ [name]: value })}
-    />
+    >
+      ${name === "by" && html`<${MetaChoice} by=${option("by")} />`}
+    <//>
   `;
   return html`
     <div class="tools">
       <div class="chips" role="group" aria-label="Filters">
         ${states.map(stateChip)}
-        ${["q", ...GROUPINGS].filter((name) => params[name]).map(filterChip)}
+        ${params.q && filterChip("q")}
+        ${chosenPlaces().map(([name]) => filterChip(name))}
       </div>
       <div class="choices">
         ${Object.entries(OPTIONS)
@@ -224,6 +246,27 @@ function Tools({ counts, unused }) {
           .map(choice)}
       </div>
     </div>
+  `;
+}
+
+function MetaChoice({ by }) {
+  const keys = useMemo(metaKeys, [fleet.layoutVersion, fleet.metaVersion]);
+  const offered = new Set(keys.slice(0, META_KEYS_MAX).map((key) => META + key));
+  offered.delete(`${META}rack`); // it has a button
+  const chosen = isMetaGrouping(by) ? by : "";
+  if (chosen) offered.add(chosen);
+  if (!offered.size) return null;
+  const item = (one) => html`<option key=${one} value=${one}>${groupingName(one)}</option>`;
+  return html`
+    <select
+      aria-label="Group by metadata"
+      class=${chosen && "chosen"}
+      value=${chosen}
+      onChange=${(event) => setParams({ by: event.target.value })}
+    >
+      <option value="">metadata</option>
+      ${[...offered].sort(compareText).map(item)}
+    </select>
   `;
 }
 

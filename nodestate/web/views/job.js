@@ -330,10 +330,11 @@ function JobHistory({ job: { name, namespace, key, index }, record }) {
 }
 
 function Placement({ job }) {
-  const groups = useMemo(
-    () => groupNodes([...fleet.nodes.values()], "datacenter"),
+  const nodes = useMemo(
+    () => [...fleet.nodes.values()].filter((node) => !node.isExternal),
     [fleet.layoutVersion],
   );
+  const groups = useMemo(() => groupNodes(nodes, "datacenter"), [nodes]);
   const nodeIds = useMemo(() => {
     const allocations = [job, ...childrenOf(job)].flatMap(({ key }) => allocationsOf(key));
     return new Set(allocations.filter(isLive).map((allocation) => allocation.nodeId));
@@ -359,7 +360,7 @@ function Placement({ job }) {
       ${node.name} is draining
     </a>
   `;
-  const height = Math.min(360, 56 + 7 * Math.sqrt(fleet.nodes.size));
+  const height = Math.min(360, 56 + 7 * Math.sqrt(nodes.length));
   return html`
     <section>
       <h2>Runs on ${plural(nodeIds.size, "node")}</h2>

@@ -1,5 +1,14 @@
 // A node's details: may it be taken out of service?
-import { byName, capitalize, join, moment, plural, shortId, when } from "../format.js";
+import {
+  byName,
+  capitalize,
+  join,
+  moment,
+  plural,
+  shortId,
+  span,
+  when,
+} from "../format.js";
 import { html, useState } from "../html.js";
 import {
   agentOf,
@@ -18,7 +27,7 @@ import { DrainForm, DrainProgress, StopDrainForm } from "./drain.js";
 import { Conditions, Devices } from "./health.js";
 import { RecordHistory, useRecordHistory } from "./history.js";
 import { heldBy, HoldForm, Holds } from "./holds.js";
-import { AllocationList, Facts, Panel, Unread, useRecord } from "./parts.js";
+import { AllocationList, Facts, metaFacts, Panel, Unread, useRecord } from "./parts.js";
 import { Resources } from "./resources.js";
 
 const SIMULATED = "The node is simulated, so its use is made up from what is reserved.";
@@ -35,6 +44,16 @@ const ACTIONS = {
   draining: [STOP_DRAIN, HOLD],
   down: [PURGE, HOLD],
 };
+const FOR_EXTERNAL = new Map([
+  [CLOSE, { ...CLOSE, label: "Close" }],
+  [DRAIN, PURGE],
+]);
+
+/** An external node has no work to move, and only a purge ever removes it. */
+function actionsOf({ state, isExternal }) {
+  if (!isExternal) return ACTIONS[state];
+  return ACTIONS[state].map((one) => FOR_EXTERNAL.get(one) ?? one);
+}
 
 /** Nomad's messages in the page's words, for a node of which the server has no history. */
 const EVENT_WORDS = new Map([
@@ -78,14 +97,15 @@ export function NodePanel({ id, at }) {
         ${node ? html`<${Condition} node=${node} cause=${cause} isPast=${at > 0} />` : missing}
         ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, or the servers had an outage, so its work is waited for until ${when(node.waitedUntil)}. If the machines are dead, run <code>nodestate node give-up</code>.</p>`}
         ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
-        ${node && mayChange && html`<${Actions} actions=${ACTIONS[node.state]} node=${node} />`}
+        ${node && mayChange && html`<${Actions} actions=${actionsOf(node)} node=${node} />`}
       </section>
       ${node && conditions.length > 0 && html`<${Conditions} conditions=${conditions} />`}
       ${node?.holds.length > 0 && html`<${Holds} node=${node} mayChange=${mayChange} />`}
-      ${node && (at ? may.readJobs() && html`<${PastWork} key=${at} path="${path}/allocations${query}" />` : html`<${Work} node=${node} />`)}
+      ${node && record?.External && html`<${ExternalFacts} record=${record} />`}
+      ${node && !node.isExternal && (at ? may.readJobs() && html`<${PastWork} key=${at} path="${path}/allocations${query}" />` : html`<${Work} node=${node} />`)}
       ${node && devices.length > 0 && html`<${Devices} devices=${devices} />`}
       <${RecordHistory} history=${history} events=${events} Title="h3" />
-      ${node && record && html`<${NodeFacts} record=${record} />`}
+      ${node && record && !record.External && html`<${NodeFacts} record=${record} />`}
     <//>
   `;
 }
@@ -95,7 +115,8 @@ function Condition({ node, cause, isPast }) {
   const { state, holds } = node;
   // A token with limited rights does not see every allocation, and must not be told that
   // the machine is idle.
-  const isIdle = !isPast && may.doAnything() && !allocationsOn(node.id).some(isLive);
+  const isIdle =
+    !isPast && !node.isExternal && may.doAnything() && !allocationsOn(node.id).some(isLive);
   const by = cause?.person ? ` by ${cause.person}` : "";
   const why = cause?.why ? `: ${cause.why}` : "";
   const held = holds.length ? ` Held ${heldBy(holds)}.` : "";
@@ -108,6 +129,10 @@ function Condition({ node, cause, isPast }) {
     down: ` since ${when(node.statusAt)}. Its agent sends no heartbeats.${held}`,
     draining: `${held ? "" : by + why}. What runs here is moved.${held}`,
     closed: `${closed}.${isIdle ? " Nothing runs here." : ""}`,
+    ...(node.isExternal && {
+      ready: ". An external node: it has no agent, and gets no work.",
+      down: ` since ${when(node.statusAt)}. It was reported down, or its TTL has passed.${held}`,
+    }),
   }[state];
   const word = capitalize(state === "down" ? node.status : state);
   return html`<p class="dim condition"><strong class="is-${state}">${word}</strong>${rest}</p>`;
@@ -176,20 +201,41 @@ function NodeFacts({ record }) {
     ),
     ID: html`<code>${record.ID}</code>`,
   };
-  const folded = (name) =>
-    Object.keys(record[name] ?? {}).length > 0 &&
-    html`
-      <details>
-        <summary>${name}</summary>
-        <${Facts} facts=${record[name]} />
-      </details>
-    `;
   return html`
     <section>
       <h3>Facts</h3>
       <${Facts} facts=${facts} />
-      ${["Meta", "Attributes"].map(folded)}
+      ${["Meta", "Attributes"].map((name) => folded(record, name))}
     </section>
+  `;
+}
+
+const folded = (record, name) =>
+  Object.keys(record[name] ?? {}).length > 0 &&
+  html`
+    <details>
+      <summary>${name}</summary>
+      <${Facts} facts=${record[name]} />
+    </details>
+  `;
+
+function ExternalFacts({ record }) {
+  const facts = {
+    Address: record.Address,
+    TTL: record.TTL ? span(record.TTL / 1e6) : "none: it needs no heartbeats",
+    Datacenter: record.Datacenter,
+    Pool: record.NodePool,
+    Class: record.NodeClass,
+    ID: html`<code>${record.ID}</code>`,
+  };
+  const meta = metaFacts(record.Meta);
+  return html`
+    <section>
+      <h3>Facts</h3>
+      <${Facts} facts=${facts} />
+      ${folded(record, "Attributes")}
+    </section>
+    ${meta.length > 0 && html`<section><h3>Metadata</h3><${Facts} facts=${meta} /></section>`}
   `;
 }
 
@@ -209,10 +255,10 @@ function CloseForm({ node, onClose }) {
       reasonHint="disk swap, ticket 4127"
       run=${close}
       undo=${() => change(node, "eligibility", { Eligibility: "eligible" })}
-      done="${node.name} takes no new work."
+      done="${node.name} ${node.isExternal ? "is closed" : "takes no new work"}."
       onClose=${onClose}
     >
-      <p>Marks it ineligible: no new work comes, and what runs here stays.</p>
+      <p>Marks it ineligible${!node.isExternal && ": no new work comes, and what runs here stays"}.</p>
     <//>
   `;
 }
@@ -224,10 +270,10 @@ function OpenForm({ node, onClose }) {
       submit="Open ${node.name}"
       reasonHint="disk replaced"
       run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
-      done="${node.name} takes work again."
+      done="${node.name} ${node.isExternal ? "is open" : "takes work again"}."
       onClose=${onClose}
     >
-      <p>Marks it eligible: work can be placed here again.</p>
+      <p>Marks it eligible${!node.isExternal && ": work can be placed here again"}.</p>
       ${node.holds.length > 0 && html`<p>Its holds have to be released first.</p>`}
     <//>
   `;
@@ -246,8 +292,8 @@ function PurgeForm({ node, onClose }) {
       done="${node.name} is purged."
       onClose=${onClose}
     >
-      <p>The cluster forgets it. If its agent still runs, it joins again.</p>
-      ${node.state !== "down" && warning}
+      <p>The cluster forgets it${node.isExternal ? ", and its metadata" : ". If its agent still runs, it joins again"}.</p>
+      ${node.state !== "down" && !node.isExternal && warning}
     <//>
   `;
 }

@@ -1,7 +1,14 @@
 // The fleet as a table, in which several nodes are selected and changed together.
 import { byName, capitalize, join, number, percent, plural, some } from "../format.js";
 import { html, useRef, useState } from "../html.js";
-import { GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
+import {
+  groupingName,
+  GROUPINGS,
+  groupOf,
+  isMetaGrouping,
+  liveCountOn,
+  shareUsed,
+} from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
 import { ActionForm, Actions, useNodeChange } from "./actions.js";
@@ -26,7 +33,7 @@ const ACTIONS = [
   { label: "Drain", key: "d", fits: isIn("ready", "starting", "closed"), Form: DrainForm },
 ];
 
-export function NodeList({ groups, lookOf, selectedId, isPast }) {
+export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
   const [ticked, setTicked] = useState(new Set());
   const nodes = groups
     .flatMap((group) => group.nodes)
@@ -53,18 +60,19 @@ export function NodeList({ groups, lookOf, selectedId, isPast }) {
   const counts = new Map();
   const countOn = ({ id }) => counts.get(id) ?? counts.set(id, liveCountOn(id)).get(id);
   const place = (key) => ({
-    title: capitalize(key),
+    title: isMetaGrouping(key) ? `Meta.${groupingName(key)}` : capitalize(key),
     look: "prose dim optional",
-    value: (node) => node[key],
-    cell: (node) => node[key],
+    value: (node) => groupOf(node, key),
+    cell: (node) => groupOf(node, key),
   });
   const reserved = (title, resource) => ({
     title,
     look: "dim right optional",
     value: (node) => shareUsed(node, resource),
-    cell: (node) => percent(shareUsed(node, resource)),
+    cell: (node) => !node.isExternal && percent(shareUsed(node, resource)),
   });
   const differs = (key) => nodes.some((node) => node[key] !== nodes[0][key]);
+  const showsWork = !isPast && nodes.some((node) => !node.isExternal);
   const columns = [
     !isPast &&
       may.writeNodes() && {
@@ -83,17 +91,19 @@ export function NodeList({ groups, lookOf, selectedId, isPast }) {
         ${(lookOf(node).isUnhealthy || lookOf(node).isWaitedFor) && html`<${Ailments} node=${node} />`}
       `,
     },
+    nodes.some((node) => node.address) && place("address"),
     ...GROUPINGS.filter((key) => key === "datacenter" || differs(key)).map(place),
-    !isPast && nodes.some((node) => node.agent) && place("agent"),
-    !isPast &&
+    isMetaGrouping(by) && place(by),
+    showsWork && nodes.some((node) => node.agent) && place("agent"),
+    showsWork &&
       may.readJobs() && {
         title: "Allocations",
         look: "right",
         value: countOn,
-        cell: (node) => number(countOn(node)),
+        cell: (node) => !node.isExternal && number(countOn(node)),
       },
-    !isPast && reserved("Reserved CPU", "cpu"),
-    !isPast && reserved("Reserved memory", "memory"),
+    showsWork && reserved("Reserved CPU", "cpu"),
+    showsWork && reserved("Reserved memory", "memory"),
   ];
   return html`
     <${Table}

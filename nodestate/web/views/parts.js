@@ -223,7 +223,7 @@ export function Command({ text }) {
 }
 
 /** One of a few options, all in sight. */
-export function Choice({ label, options, value, onChoose, look = "choice" }) {
+export function Choice({ label, options, value, onChoose, look = "choice", children }) {
   const button = (option) => html`
     <button
       type="button"
@@ -236,7 +236,7 @@ export function Choice({ label, options, value, onChoose, look = "choice" }) {
   return html`
     <div class=${look} role="group" aria-label=${label}>
       <span>${label}</span>
-      <div>${options.map(button)}</div>
+      <div>${options.map(button)}${children}</div>
     </div>
   `;
 }
@@ -304,6 +304,10 @@ export function Facts({ facts }) {
     </dl>
   `;
 }
+
+/** For `Facts`, which leaves empty values out: a key without a value is a tag. */
+export const metaFacts = (meta) =>
+  Object.entries(meta ?? {}).map(([key, text]) => [key, text || "–"]);
 
 /** Events of one record, each `{at, what, why}`. */
 export function Events({ events }) {
