@@ -97,7 +97,7 @@ async def test_a_registration_under_applied_keys_wakes_nobody(api):
 
 async def test_the_client_sends_cas_reason_and_key(api, register):
     node = await api.read()
-    options = {"cas": node["ModifyIndex"], "reason": "moved"}
+    options = {"cas": (await api.get(PATH)).index, "reason": "moved"}
 
     async with Client(f"http://127.0.0.1:{api.port}") as client:
         write = client.tasks.apply_node_meta

@@ -42,7 +42,8 @@ async def read_metadata(call: HttpCall) -> Reply:
     state = call.services.view.state()
     if state.nodes[key].has_real_agent:
         return call.json(await ask_agent(call, key, "NodeMeta.Read"))
-    return call.json(_stored(state, key))
+    headers = index_line(state.nodes[key].modify_index)
+    return call.json(_stored(state, key), headers=headers)
 
 
 async def apply_metadata(call: HttpCall) -> Reply:
