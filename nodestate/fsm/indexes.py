@@ -3,7 +3,7 @@
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Generic, Self, TypeVar
 
 from sortedcontainers import SortedList
@@ -255,6 +255,14 @@ class Subset(Index[dict[K, None]]):
             value[key] = None
         elif value:
             value.pop(key, None)
+
+
+class Having(Subset[K]):
+    """The keys of the records whose `field` is not empty."""
+
+    def __init__(self, table: Table[K, Any], field: str) -> None:
+        super().__init__(table, attrgetter(field))
+        self.only_with(field)
 
 
 class SomeRecords(Index[dict[K, R]]):

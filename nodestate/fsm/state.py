@@ -20,6 +20,7 @@ from nodestate.fsm.indexes import (
     ExternalByName,
     ExternalByStatus,
     Grouped,
+    Having,
     SomeGrouped,
     SomeRecords,
     SomeSorted,
@@ -195,22 +196,24 @@ class State(Tables):
 
     nodes = Table[NodeKey, Node]()
     node_keys = Sorted(nodes)
-    external_keys_by_name = ExternalByName(nodes)
+    external_keys_by_name = ExternalByName(nodes).only_with("external")
     # The nodes that are not external. Scheduling, liveness and node rules read only these.
     ordinary_nodes = SomeRecords(nodes, lambda one: not one.external)
     ordinary_keys = SomeSorted(nodes, lambda one: not one.external)
-    draining_keys = Subset(nodes, attrgetter("drain_strategy"))
+    draining_keys = Having(nodes, "drain_strategy")
     unhealthy_keys = Subset(
         nodes, lambda one: one.conditions and not one.external and one.is_unhealthy
-    )
+    ).only_with("conditions")
     unhealthy_external_keys = Subset(
         nodes, lambda one: one.external and one.is_unhealthy
-    )
-    external_counts = ExternalByStatus(nodes)
-    described_keys = Subset(nodes, attrgetter("status_description"))
-    doubted_keys = Subset(nodes, attrgetter("doubted_until"))
-    returned_keys = Subset(nodes, lambda one: one.doubted_until and not one.is_silent)
-    condition_ends = ByEnd(nodes, _first_condition_end)
+    ).only_with("external")
+    external_counts = ExternalByStatus(nodes).only_with("external")
+    described_keys = Having(nodes, "status_description")
+    doubted_keys = Having(nodes, "doubted_until")
+    returned_keys = Subset(
+        nodes, lambda one: one.doubted_until and not one.is_silent
+    ).only_with("doubted_until")
+    condition_ends = ByEnd(nodes, _first_condition_end).only_with("conditions")
 
     node_secrets = Table[NodeKey, SecretBytes](has_index=False, order=node_keys)
     nodes_by_secret = Grouped(node_secrets, lambda digest: digest)

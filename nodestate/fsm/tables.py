@@ -159,7 +159,13 @@ class Index(Part[T]):
 
     def __init__(self, table: Table[Any, Any]) -> None:
         self.table = table
+        self.needed_field = ""
         table.indexes.append(self)
+
+    def only_with(self, field: str) -> Self:
+        """Declare that the index has no record whose `field` is empty, so writes may skip it."""
+        self.needed_field = field
+        return self
 
     @abstractmethod
     def update(self, value: T, key: Any, before: Any, after: Any) -> None:
@@ -256,6 +262,9 @@ class Tables:
         before = records.get(key)
         records[key] = record
         for index in table.indexes:
+            field = index.needed_field
+            if field and not (getattr(record, field) or getattr(before, field, None)):
+                continue
             # Most writes replace a record, which leaves the order of the keys as it is.
             if index is not table.order or before is None:
                 index.update(getattr(self, index.name), key, before, record)

@@ -8,6 +8,7 @@ from nodestate.errors import SnapshotError
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import RUN_KEYS, Change, in_order
 from nodestate.model.node import NodePool
+from tests import build
 from tests.build import new_state
 from tests.fsm.states import full_state
 
@@ -73,3 +74,17 @@ def test_a_key_that_is_there_twice_is_refused():
 
     with pytest.raises(SnapshotError, match="is there twice"):
         table.load(state, items)
+
+
+def test_a_write_skips_an_index_whose_field_is_unset_before_and_after(monkeypatch):
+    state = State()
+    seen = []
+    monkeypatch.setattr(
+        State.described_keys, "update", lambda *given: seen.append(given[-1].name)
+    )
+
+    for name, text in {"new": "", "set": "x", "unset": "", "plain": ""}.items():
+        node = build.node(1, name=name, status_description=text)
+        state.put_at(State.nodes, build.key(1), node)
+
+    assert seen == ["set", "unset"]
