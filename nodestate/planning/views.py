@@ -131,11 +131,11 @@ class JobViews:
         """Return a view that is valid inside the `with` block."""
         index = state.table_index(NODES)
         if self._nodes is None or self._nodes.modify_index != index:
-            keys, draining = list(state.ordinary_keys), state.draining_keys.copy()
+            nodes = state.ordinary_nodes.copy()
+            keys = list(state.ordinary_keys)
+            draining = {one: None for one in state.draining_keys if one in nodes}
             silences = state.silences.copy()
-            self._nodes = _Nodes(
-                index, state.ordinary_nodes.copy(), keys, draining, silences
-            )
+            self._nodes = _Nodes(index, nodes, keys, draining, silences)
         view = JobView(state, key, self._nodes)
 
         def observe(change: Change) -> None:

@@ -2,7 +2,10 @@
 
 import pytest
 
+from nodestate.fsm.state import State
+from nodestate.model.node import DrainStrategy
 from nodestate.planning.views import JobView, JobViews
+from tests import build
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import running, service
@@ -88,3 +91,13 @@ def test_a_restore_ends_a_view_and_what_follows_does_not_show_in_it():
 
         assert view.is_ended
         assert read(view) == read(copy)
+
+
+def test_a_view_has_the_drains_of_only_its_own_nodes():
+    state = build.new_state()
+    for number, make in enumerate([build.node, build.external_node]):
+        node = make(number, drain_strategy=DrainStrategy())
+        state.put_at(State.nodes, build.key(number), node)
+
+    with JobViews().open(state, JOB) as view:
+        assert view.draining_nodes() == state.draining_nodes()[:1]
