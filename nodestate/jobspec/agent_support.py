@@ -59,7 +59,7 @@ _UNANSWERED: Final = re.compile(r"(?<![\w.$])(secrets?|pkiCert)\b")
 
 def is_nomad_agent(node: Node) -> bool:
     """Say whether Nomad's own program runs the node."""
-    return REVISION in (node.attributes or ())
+    return not node.external and REVISION in (node.attributes or ())
 
 
 def is_simulated(node: Node) -> bool:

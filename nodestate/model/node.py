@@ -490,10 +490,14 @@ class Node(Record, frozen=True, kw_only=True):
 
     @property
     def has_own_agent(self) -> bool:
+        if self.external:
+            return False
         return (self.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)
 
     @property
     def has_simulated_agent(self) -> bool:
+        if self.external:
+            return False
         # Our own agent has `nodestate.version` too, but advertises no address.
         attributes = self.attributes or ()
         return ADOPTED in attributes or (
