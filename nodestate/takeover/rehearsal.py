@@ -104,11 +104,14 @@ def read_rehearsal(
 
 
 def reserve_addresses(state: State) -> None:
-    """Replace each IP address of the machines by one of 198.19.0.0/16, which leads nowhere."""
+    """Replace each IP address of the machines by one of 198.19.0.0/16, which leads nowhere.
+
+    Every external node gets such an address, or a tool would reach the machine by its host name.
+    """
     numbers: dict[str, int] = {}
 
-    def reserved(found: re.Match[str]) -> str:
-        number = numbers.setdefault(found[0].strip("[]"), len(numbers) + 1)
+    def reserved(host: str) -> str:
+        number = numbers.setdefault(host.strip("[]"), len(numbers) + 1)
         return f"198.19.{number >> 8 & 255}.{number & 255}"
 
     def changed(value: Any) -> Any:
@@ -119,7 +122,9 @@ def reserve_addresses(state: State) -> None:
             return {x: y if "version" in x else changed(y) for x, y in value.items()}
         if type(value) in (list, tuple):
             return type(value)(map(changed, value))
-        return _ADDRESS.sub(reserved, value) if type(value) is str else value
+        if type(value) is str:
+            return _ADDRESS.sub(lambda found: reserved(found[0]), value)
+        return value
 
     tables: list[Table[Any, Any]] = [
         State.nodes,
@@ -131,7 +136,9 @@ def reserve_addresses(state: State) -> None:
         for key, record in list(getattr(state, table.name).items()):
             written = changed(record)
             if table is State.nodes and record.external:
-                written = replace(written, name=record.name)  # it must stay unique
+                address = reserved(record.address or record.name)
+                # The name is kept, since it must stay unique.
+                written = replace(written, name=record.name, address=address)
             state.put_at(table, key, written)
 
 

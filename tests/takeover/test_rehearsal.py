@@ -144,3 +144,16 @@ def test_an_external_node_gets_no_agent_and_needs_no_heartbeat(monkeypatch):
     assert state.nodes[state.external_keys_by_name[switch.name]].address.startswith(
         "198.19."
     )
+
+
+def test_the_host_name_of_an_external_node_leads_nowhere():
+    state = build.new_state()
+    hosts = ["db.example", "10.0.0.9", "db.example", "10.0.0.9.example", ""]
+    for number, host in enumerate(hosts):
+        node = build.external_node(number, address=host)
+        state.put_at(State.nodes, build.key(number), node)
+
+    rehearsal.reserve_addresses(state)
+
+    addresses = [one.address for one in state.nodes.values()]
+    assert addresses == [f"198.19.0.{number}" for number in (1, 2, 1, 3, 4)]
