@@ -118,7 +118,7 @@ async def test_bad_input_is_named_and_changes_nothing(api):
     for meta, told in (
         ({"1a": "x"}, '"1a" is invalid'),
         ({"a,b": "x"}, '"a,b" is invalid'),
-        ({"": None}, '"" is invalid'),
+        ({"": "x"}, '"" is invalid'),
         ({f"a{n}": None for n in range(2000)}, "CHANGES_MAX"),
         ({"slot": 1}, '"slot"'),
         ({"note": "x" * (TEXT_CHARACTERS_MAX + 1)}, "Meta.note"),
@@ -209,3 +209,34 @@ async def test_before_the_upgrade_keys_are_read_but_not_applied(api):
 
     assert (await api.within(30, apply(api, {"a": "b"}))).status == 409
     assert (await api.get(PATH)).json["Meta"] == REGISTERED
+
+
+async def test_a_registered_key_that_is_no_identifier_can_only_be_unset(api, register):
+    await register({"serial no": "1"})
+
+    assert (await apply(api, {"serial no": "2"})).status == 400
+    for _ in range(2):  # a caller may repeat a request whose answer was lost
+        assert (await apply(api, {"serial no": None})).json["Meta"] == {}
+
+
+async def test_a_request_may_have_as_many_changes_as_the_limit(api):
+    await api.register()
+
+    assert (await apply(api, {f"a{n}": None for n in range(2000)})).status == 200
+
+
+async def test_a_node_that_is_purged_before_the_answer_has_no_metadata(
+    api, monkeypatch
+):
+    await api.register()
+    propose = api.proposer.propose
+
+    async def then_purge(command, **options):
+        outcome = await propose(command, **options)
+        if isinstance(command, ApplyNodeMeta):
+            await api.put(f"{NODE_PATH}/purge")
+        return outcome
+
+    monkeypatch.setattr(api.proposer, "propose", then_purge)
+
+    assert (await apply(api, {"a": "1"})).json["Meta"] == {}

@@ -82,8 +82,10 @@ async def _apply_on_servers(call: HttpCall, key: NodeKey, sent: MetadataSent) ->
     await call.require_version(ApplyNodeMeta.since)
     if len(sent.meta) > CHANGES_MAX:
         raise RequestError(f"Meta has more than {CHANGES_MAX} keys (CHANGES_MAX)")
-    check_sizes(Node(meta=merged(None, sent.meta)), "Node")
-    if why := why_bad_keys(sent.meta):
+    to_set = merged(None, sent.meta)
+    check_sizes(Node(meta=to_set), "Node")
+    # A registration may bring any key, so any key may be unset.
+    if why := why_bad_keys(to_set):
         raise RequestError(why)
     command = ApplyNodeMeta(
         key=key,
