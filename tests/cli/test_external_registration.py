@@ -49,7 +49,7 @@ async def test_a_second_node_of_one_name_gets_a_warning(run):
     ],
 )
 async def test_flags_fill_in_the_nodes_of_a_file(api, run, text, monkeypatch):
-    monkeypatch.setattr("nodestate.cli.node.nodes._BATCH_NODES", 1)
+    monkeypatch.setattr("nodestate.cli.node.registration._BATCH_NODES", 1)
 
     ran = await run(f"{REGISTER} -ttl 1s -json -file -", typed=text)
 
@@ -84,3 +84,17 @@ async def test_wrong_input_registers_nothing(api, run, flags, typed, why):
 
     assert (ran.code, why in ran.err) == (1, True), ran.err
     assert not api.replica.state().nodes
+
+
+@pytest.mark.parametrize("spelt", [str, str.lower])
+@pytest.mark.parametrize(
+    ("flag", "key"), [("meta", "Meta"), ("attribute", "Attributes")]
+)
+async def test_flags_fill_in_the_maps_of_a_file(api, run, flag, key, spelt):
+    nodes = [{"Name": "a", spelt(key): {"rack": "r1"}}, {"Name": "b", spelt(key): None}]
+    line = f"{REGISTER} -{flag} rack=r2 -{flag} os=bsd -json -file -"
+
+    ran = await run(line, typed=json.dumps(nodes))
+
+    maps = [(await api.read(one["ID"]))[key] for one in json.loads(ran.out)]
+    assert maps == [{"os": "bsd", "rack": "r1"}, {"os": "bsd", "rack": "r2"}]
