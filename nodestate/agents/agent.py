@@ -608,7 +608,9 @@ class NodeAgent:
             has_news.clear()
             if not await self._succeeds(send()):
                 pause_s = RETRY_S * (0.5 + self._ids.jitter())
-                await wait_or_set(has_news, self._clock, pause_s)
+                # Refused news stays urgent, so each change on the node would repeat it at once.
+                await self._clock.sleep(REPORT_EVERY_S)
+                await wait_or_set(has_news, self._clock, pause_s - REPORT_EVERY_S)
 
     async def _gather_reports(self) -> None:
         """Wait for more changes to send in the same batch, until one is urgent."""

@@ -7,10 +7,12 @@ from types import SimpleNamespace
 import pytest
 from msgspec import UNSET
 
+from nodestate.agents.agent import REPORT_EVERY_S
 from nodestate.agents.host.facts import HostSpec
 from nodestate.agents.host.health import checks
 from nodestate.agents.host.health.checks import checks_of
 from nodestate.agents.host.health.probes import Finding
+from nodestate.agents.links import HttpLink
 from nodestate.agents.services import (
     AUTO_MODE,
     GROUP,
@@ -18,6 +20,7 @@ from nodestate.agents.services import (
     INNER_PORT,
     offered_by,
 )
+from nodestate.errors import ResponseError
 from nodestate.model.allocation import DesiredTransition
 from nodestate.wire.services import FoundInstance
 from tests.agents.assigned import SECOND, assigned
@@ -123,6 +126,32 @@ async def test_a_first_pass_and_an_end_wait_for_no_batch(node, site):
             break
     await asyncio.sleep(0.02)
     assert node.status() == "complete"
+
+
+@virtual
+async def test_a_refused_end_is_repeated_no_faster_than_batches(
+    node, site, monkeypatch
+):
+    tries = []
+
+    async def refuse(*_):
+        tries.append(node.machine.loop.time())
+        raise ResponseError(403, "Permission denied")
+
+    site.start(node, allocation(consul()))
+    await node.at(2)
+    monkeypatch.setattr(HttpLink, "report", refuse)
+    node.stop()
+    await node.at(20)
+    assert node.work.has_urgent_news
+    assert len(tries) < 15
+    tries.clear()
+
+    for step in range(100):
+        node.work._on_change()  # as other allocations on a busy node do
+        await node.at(20 + (step + 1) / 100)
+
+    assert 0 < len(tries) <= 1 + 1 / REPORT_EVERY_S
 
 
 @virtual
