@@ -60,7 +60,7 @@ class Sizes(NamedTuple):
 
 
 FULL: Final = Sizes(nodes=100_000, ttl_s=60, elections=10, term_s=60.0)
-QUICK: Final = Sizes(nodes=1000, ttl_s=3, elections=1, term_s=3.0)
+QUICK: Final = Sizes(nodes=1000, ttl_s=9, elections=1, term_s=3.0)
 
 
 def measure_inventory(report: Report, sizes: Sizes) -> None:

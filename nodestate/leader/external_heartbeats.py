@@ -1,4 +1,4 @@
-"""Marks an external node down when its TTL and the grace have passed without a heartbeat.
+"""Marks an external node down when its TTL has passed without a heartbeat.
 
 The timers follow the state: each ready node with a TTL has one. A heartbeat only notes its time,
 and a timer that then fires too soon is started again. These times are in no log, so an election,
@@ -130,7 +130,7 @@ class ExternalHeartbeats(LeaderService):
     def _due_s(self, key: NodeKey, ttl_ns: int) -> float:
         heard_s = self._heard_s.get(key, self._followed_since_s)
         began_s = max(heard_s, self._clock.resumed_s)
-        return began_s + ttl_ns / NANOSECONDS + self._term.config.heartbeat_grace_s
+        return began_s + ttl_ns / NANOSECONDS
 
     async def _visit(self, keys: Sequence[NodeKey]) -> bool:
         """Mark those of the nodes down that are overdue, and start the timers of the others."""

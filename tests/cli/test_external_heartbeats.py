@@ -26,7 +26,7 @@ def external(name, **fields):
 
 @pytest.fixture
 async def api():
-    async with leading_api(heartbeat_grace_s=0) as running:
+    async with leading_api() as running:
         await running.put("/v1/nodes", external("web1", ID=NODE_ID, TTL="10s"))
         await running.put("/v1/nodes", external("web2"))
         yield running
@@ -65,6 +65,7 @@ async def test_a_node_stays_down_until_it_is_reported_ready(api):
     await api.put(f"/v1/node/{NODE_ID}/hold/me", {"Reason": "patch"})
     await api.put(PATH, {"Down": [NODE_ID.upper()]})
     await api.put("/v1/nodes", external("web1", TTL="20s"))
+    assert not (await api.read())["Holds"][0].get("ReadyIndex")
     assert down(api) == ["web1"]
 
     answer = await api.put(PATH, {"Ready": ["web1", NODE_ID, "web1"]})
@@ -110,6 +111,7 @@ async def test_a_bad_body_changes_nothing(api, monkeypatch, body, status, named)
 
     assert (answer.status, down(api)) == (status, [])
     assert named in answer.text
+    assert (await api.put(PATH, {"Ready": ["a", "b"]})).status == 200
 
 
 async def test_a_heartbeat_wins_over_the_entry_that_marks_its_node_down(api):
@@ -130,6 +132,15 @@ async def test_a_node_that_another_server_has_just_registered_is_found(api):
     api.replica.apply(registration)
 
     assert (await asking).json == NOTHING
+
+
+async def test_a_failure_of_the_first_write_changes_nothing(api):
+    api.proposer.errors.append(NoLeaderError("gone"))
+
+    answer = await api.put(PATH, {"Down": ["web1"]})
+
+    assert (answer.status, down(api)) == (503, [])
+    assert answer.outcome != "unknown"
 
 
 async def test_a_failure_after_the_first_write_is_an_unknown_outcome(api, monkeypatch):

@@ -20,14 +20,12 @@ from tests.fakes import settle
 from tests.fsm.saving import restoring
 from tests.leader.worlds import World, ask
 
-TTL_S = 4
-GRACE_S = 1
-SILENCE_S = TTL_S + GRACE_S
+TTL_S = 5
 
 
 @pytest.fixture
 def world():
-    return World(ServerConfig(heartbeat_grace_s=GRACE_S))
+    return World(ServerConfig())
 
 
 @pytest.fixture(autouse=True)
@@ -66,7 +64,7 @@ async def assert_down_after(world, seconds):
 async def test_only_a_node_with_a_ttl_goes_down(world):
     register(world, 2, ttl_s=0)
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
     assert world.node(1).events[-1].message == "Node heartbeat missed"
     assert world.metrics.count("nodestate_leader_heartbeats_missed_total") == 0
@@ -74,20 +72,20 @@ async def test_only_a_node_with_a_ttl_goes_down(world):
 
 async def test_heartbeats_keep_a_node_up_without_a_write(world, services):
     for _ in range(3):
-        await world.clock.step(TTL_S)
+        await world.clock.step(TTL_S - 1)
         assert (await hear(services)).down == ()
 
     assert world.proposer.commands == []
     assert world.metrics.count("nodestate_leader_heartbeats_received_total") == 0
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
 
-@pytest.mark.parametrize("ttl_s", [2, TTL_S, 8])
+@pytest.mark.parametrize("ttl_s", [3, TTL_S, 8])
 async def test_a_registration_is_no_heartbeat_whatever_its_ttl(world, ttl_s):
     await world.clock.step(2)
     register(world, 1, ttl_s, meta={"a": "b"})
 
-    await assert_down_after(world, ttl_s + GRACE_S - 2)
+    await assert_down_after(world, ttl_s - 2)
 
 
 @pytest.mark.parametrize("how", ["no ttl", "purge"])
@@ -96,54 +94,54 @@ async def test_a_timer_ends_and_begins_anew_with_the_state(world, how):
         world.purge(1)
     else:
         register(world, 1, ttl_s=0)
-    await world.clock.step(2 * SILENCE_S)
+    await world.clock.step(2 * TTL_S)
     assert world.proposer.commands == []
 
     register(world, 1)
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
 
 async def test_a_node_that_returns_has_its_whole_ttl(world, services):
-    await world.clock.step(2 * SILENCE_S)
+    await world.clock.step(2 * TTL_S)
     assert (await hear(services)).down == (key(1),)
 
     world.replica.apply(ReportExternalNodes(at_ns=1, keys=(key(1),)))
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
 
 async def test_a_new_leader_gives_a_whole_ttl(world):
     listener_count = len(world.replica.state().on_change)
-    await world.clock.step(TTL_S)
+    await world.clock.step(TTL_S - 1)
     world.leadership.lose()
     await settle()
     world.leadership.gain()
     await settle()
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
     assert len(world.replica.state().on_change) == listener_count
 
 
 async def test_a_restored_node_gets_a_timer(world):
     commands = restoring(world.replica.state())
     world.purge(1)
-    await world.clock.step(TTL_S)
+    await world.clock.step(TTL_S - 1)
     for command in commands:
         world.replica.apply(command)
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
 
 async def test_a_pause_of_the_leader_gives_a_whole_ttl(world):
     world.clock.pause(600)
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
 
 async def test_a_node_that_is_being_marked_down_must_be_written_ready(world, services):
     world.proposer.gate.clear()
-    await world.clock.step(SILENCE_S + 1)
+    await world.clock.step(TTL_S + 1)
 
     assert world.down() == set()
     assert (await hear(services)).down == (key(1),)
@@ -152,22 +150,22 @@ async def test_a_node_that_is_being_marked_down_must_be_written_ready(world, ser
 @pytest.mark.parametrize("how", ["longer ttl", "new node"])
 async def test_an_entry_that_overtakes_the_verdict_outdates_it(world, how):
     world.proposer.gate.clear()
-    await world.clock.step(SILENCE_S + 1)
+    await world.clock.step(TTL_S + 1)
     if how == "new node":
         world.purge(1)
         register(world, 1)
     else:
-        register(world, 1, TTL_S + SILENCE_S + 1)
+        register(world, 1, 2 * TTL_S + 1)
     world.proposer.gate.set()
 
-    await assert_down_after(world, SILENCE_S)
+    await assert_down_after(world, TTL_S)
 
 
 @pytest.mark.parametrize("error", [NoLeaderError, OutcomeUnknownError])
 async def test_a_failed_write_is_tried_again(world, error):
     world.proposer.errors.append(error("busy"))
 
-    await world.clock.step(SILENCE_S + 1)
+    await world.clock.step(TTL_S + 1)
 
     assert world.down() == {1}
 
@@ -176,7 +174,7 @@ async def test_heartbeats_need_a_write_only_while_an_outcome_is_unknown(
     world, services
 ):
     world.proposer.errors += [OutcomeUnknownError("slow")] * 20
-    await world.clock.step(SILENCE_S + TICK_S)
+    await world.clock.step(TTL_S + TICK_S)
     assert (await hear(services)).down == (key(1),)
 
     world.proposer.errors.clear()
@@ -196,7 +194,7 @@ async def test_many_nodes_go_down_in_batches(world, monkeypatch):
     for number in range(2, 6):
         register(world, number)
 
-    await world.clock.step(SILENCE_S + TICK_S)
+    await world.clock.step(TTL_S + TICK_S)
 
     assert [len(x.nodes) for x in world.proposed(MissExternalHeartbeats)] == [2, 2, 1]
 
@@ -212,8 +210,22 @@ async def test_a_node_that_raises_is_set_aside_and_tried_again(world, monkeypatc
     register(world, 2)
     with monkeypatch.context() as patch:
         patch.setattr(world.proposer, "propose", checked)
-        await world.clock.step(SILENCE_S + 1)
+        await world.clock.step(TTL_S + 1)
     assert world.down() == {2}
 
     await world.clock.step(10)
     assert world.down() == {1, 2}
+
+
+async def test_a_heartbeat_of_a_purged_node_needs_no_write(world, services):
+    world.purge(1)
+
+    assert (await hear(services)).down == ()
+
+
+async def test_a_restore_forgets_earlier_heartbeats(world):
+    await world.clock.step(TTL_S - 1)
+    for command in restoring(world.replica.state()):
+        world.replica.apply(command)
+
+    await assert_down_after(world, TTL_S)
