@@ -87,7 +87,7 @@ class _Assignments(Mapping[str, Assignment]):
 class NodeAgent:
     """The agent of one node. It has to register or adopt the node before it is run."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915  one line for each attribute
         self,
         identity: Identity,
         servers: Servers[Link],
