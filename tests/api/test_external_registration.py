@@ -321,3 +321,15 @@ async def test_the_token_is_credited_and_never_an_agent(api, guarded):
     for one, expected in ((api, ("anonymous", "")), (guarded.api, (uuid(5), "new"))):
         newest, *_ = await entries(one, secret=KINDS["management"])
         assert (newest["Actor"], newest["Reason"]) == expected
+
+
+async def test_a_batch_warns_of_two_machines_with_one_name(api):
+    nodes = [external_body("db1", Address="a"), external_body("db2")]
+    assert warning(await api.put(NODES, {"Nodes": nodes})) == ""
+
+    nodes.append(external_body("db1", Address="b"))
+    answer = await api.put(NODES, {"Nodes": nodes})
+
+    node_id = answer.json["Results"][0]["ID"]
+    assert f"2 entries have the Name of node {node_id}" in warning(answer)
+    assert (await api.read(node_id))["Address"] == "b"

@@ -1,5 +1,6 @@
 """`PUT /v1/nodes`: registers one node, or a batch with a result for each node."""
 
+from collections import Counter
 from typing import Any, Final
 
 from nodestate.api.call import HttpCall, index_line, no_effect
@@ -117,6 +118,7 @@ async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
         if isinstance(entry, NodeSent) and entry.external and not result.error
     ]
     _warn_of_kept_fields(call, "Nodes", accepted)
+    _warn_of_repeated_names(call, accepted)
     return call.json(answer, headers=index_line(answer.index))
 
 
@@ -149,6 +151,16 @@ def _warn_of_keys(call: HttpCall, where: str, values: list[Any]) -> list[str]:
             hinted.append(warning)
         call.warn(warning)
     return hinted
+
+
+def _warn_of_repeated_names(call: HttpCall, accepted: list[NodeSent]) -> None:
+    """Warn if entries have replaced each other, as after a row was copied in a file."""
+    state = call.services.view.state()
+    counts = Counter(sent.name for sent in accepted)
+    for name, count in counts.most_common(WARNINGS_MAX):
+        if count > 1 and (key := state.external_keys_by_name.get(name)):
+            node_id = state.nodes[key].id  # a warning quotes nothing of the body
+            call.warn(f"{count} entries have the Name of node {node_id}: the last wins")
 
 
 def _warn_of_kept_fields(call: HttpCall, where: str, accepted: list[NodeSent]) -> None:
