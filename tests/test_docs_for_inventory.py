@@ -229,3 +229,36 @@ def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
             for name, (address, rack) in WEB.items()
         }
         read_until(scraped, wanted.__eq__)
+
+
+def convert(directory, table):
+    (directory / "machines.csv").write_text(table)
+    program = re.search("(?s)<<'PYTHON'\n(.*?)PYTHON", text_of(PAGE))[1]
+    return subprocess.run(
+        [sys.executable, "-S", "-c", program],
+        check=False,
+        cwd=directory,
+        capture_output=True,
+        text=True,
+    )
+
+
+@pytest.mark.parametrize("delimiter", ",;\t")
+def test_the_file_may_have_capitals_and_any_usual_delimiter(tmp_path, delimiter):
+    table = "name,Address,Role\nweb1,192.0.2.11,Web\n".replace(",", delimiter)
+
+    (node,) = json.loads(convert(tmp_path, table).stdout)["Nodes"]
+
+    assert (node["Address"], node["Meta"]) == ("192.0.2.11", {"role": "Web"})
+
+
+@pytest.mark.parametrize(
+    "table",
+    ["Our machines\nname\nweb1", "name,role\n,web", "name,role\nweb1,web,db"],
+    ids=["title", "no name", "unquoted comma"],
+)
+def test_a_row_that_does_not_fit_the_header_is_named(tmp_path, table):
+    ran = convert(tmp_path, table)
+
+    assert (ran.returncode, ran.stdout) == (1, "")
+    assert ran.stderr.startswith("machines.csv: ")
