@@ -77,7 +77,7 @@ def test_a_key_that_is_there_twice_is_refused():
 
 
 def test_a_write_skips_an_index_whose_field_is_unset_before_and_after(monkeypatch):
-    state = State()
+    state = build.new_state()
     seen = []
     monkeypatch.setattr(
         State.described_keys, "update", lambda *given: seen.append(given[-1].name)
