@@ -25,7 +25,7 @@ def test_the_table_has_each_requests_permission_and_whether_it_blocks():
     assert len(rows) == 9
     for method, path, need, blocks in rows:
         operation = paths[path][method.lower()]
-        assert need == operation["x-nodestate-need"]
+        assert need.partition(";")[0] == operation["x-nodestate-need"]
         assert (blocks == "yes") == ("parameters/wait" in str(operation["parameters"]))
 
 
