@@ -18,6 +18,7 @@ from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
 from nodestate.testing.stubs import as_records
+from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
 from nodestate.testing.trials import End, Injector, is_write
 
@@ -137,6 +138,8 @@ class DaemonRun:
             self._quiet_since_s = now_s()
             records, _ = self._testbed.states.look()
             state = records | as_records(self._testbed.stubs.calls)
+            if self._seen.purged:
+                return not mistreated(state, expected, self._seen.purged)
             if expected.compared(state, may_repeat=bool(self._endings)):
                 return False
             return not self._tool.check or self._passes_check()
@@ -200,8 +203,9 @@ class DaemonRun:
             return False
         waiting = [one for one in recent if one.is_open]
         if waiting:
-            return all(one.is_watch for one in waiting) and quiet_s >= WATCHING_S
-        return bool(self._kinds) and quiet_s >= POLLING_S
+            is_quiet = quiet_s >= WATCHING_S + self._seen.lag_s
+            return is_quiet and all(one.is_watch for one in waiting)
+        return bool(self._kinds) and quiet_s >= POLLING_S + self._seen.lag_s
 
     def _forget_requests(self) -> None:
         self._kinds = set()

@@ -284,9 +284,9 @@ class Expectation:
     """The state that runs without faults leave, but for what differs between them anyway."""
 
     def __init__(self, first: EndState, before: EndState | None = None) -> None:
-        self._states = [first]
+        self.states = [first]
         self._first = first
-        self._before = before or {}
+        self.before = before or {}
         self._unsteady: set[tuple[str, ...]] = set()
         self._renamed_kinds: set[str] = set()
         """Those whose records have other names in each run, so that only their count tells."""
@@ -296,10 +296,10 @@ class Expectation:
 
     def learn(self, state: EndState) -> None:
         unseen = [state]
-        self._states.append(state)
+        self.states.append(state)
         if self.is_other_choice(state):
-            self._first = _anonymous(self._first, self._before)
-            self.counts_nodes, self._unsteady, unseen = True, set(), self._states
+            self._first = _anonymous(self._first, self.before)
+            self.counts_nodes, self._unsteady, unseen = True, set(), self.states
             self.ignored = ["which nodes the command chooses: they are counted"]
         for one in unseen:
             for found in self._unexpected(one):
@@ -313,13 +313,13 @@ class Expectation:
         if self.counts_nodes or not (named := differences(state, self._first)):
             return False
         unnamed = differences(
-            *(_anonymous(x, self._before) for x in (state, self._first))
+            *(_anonymous(x, self.before) for x in (state, self._first))
         )
         return len(unnamed) < len(named) and all(x.where != (_CHOSEN,) for x in unnamed)
 
     def left_behind(self, state: EndState) -> list[str]:
         """Return what is neither as before nor as after a run without faults."""
-        found = differences(self._view(state), self._view(self._before))
+        found = differences(self._view(state), self._view(self.before))
         changed = {one.where: one for one in found}
         left = []
         for one in self.compared(state):
@@ -331,7 +331,7 @@ class Expectation:
         return left
 
     def _view(self, state: EndState) -> EndState:
-        return _anonymous(state, self._before) if self.counts_nodes else state
+        return _anonymous(state, self.before) if self.counts_nodes else state
 
     def compared(
         self, state: EndState, *, may_repeat: bool = False

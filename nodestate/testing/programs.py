@@ -43,10 +43,10 @@ class Ran(NamedTuple):
         code = self.exit_code
         return f"exit {code}" if code >= 0 else f"killed by signal {-code}"
 
-    def expect_success(self, what: str) -> None:
+    def expect_success(self, what: str, detail: str = "") -> None:
         if self.exit_code != 0:
             raise CannotJudgeError(
-                f"{what} fails without any fault: {self.ending}\n{self.output}".rstrip()
+                f"{what} fails without any fault: {self.ending}{detail}\n{self.output}".rstrip()
             )
 
 

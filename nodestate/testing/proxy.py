@@ -86,6 +86,8 @@ class RequestFault(ProxyFault):
     """Sent in place of the server's answer; then the connection is closed."""
     before_answer: Callable[[], Awaitable[None]] | None = None
     """Is awaited when the server has handled the request."""
+    before_head: Callable[[bytes], Awaitable[None]] | None = None
+    """Is awaited with the head of the server's answer, before the client gets that answer."""
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
     """One event for each write that was hit, set once the proxy has finished with it."""
 
@@ -370,8 +372,10 @@ class Passage:
             if fault.answer is None:
                 # The fault may have ended while the server waited.
                 is_shifted = is_shifted and self._proxy.shifts_indexes
-                if is_shifted:
+                if is_shifted or fault.before_head:
                     first += await answers.readuntil(_HEAD_END)
+                if fault.before_head is not None:
+                    await fault.before_head(first)
                 self.send(shifted_head(first, head) if is_shifted else first)
                 shifts = is_shifted and bool(_JSON.search(first))
                 self._answers = asyncio.create_task(self._pass_answers(answers, shifts))

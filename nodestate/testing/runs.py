@@ -87,7 +87,8 @@ def observed_run(
 ) -> Run:
     """Reset the testbed, play a run, and collect the state and the calls that it has left.
 
-    Then run `-check`, if it is given and the tool was not killed at its time limit.
+    Then run `-check`, if it is given and the tool was not killed at its time limit. A check
+    is written for the usual nodes, so it is left out if the fault has changed one.
     """
     cluster = testbed.cluster
     began_s = now_s()
@@ -104,7 +105,8 @@ def observed_run(
     state = testbed.states.at_rest() | as_records(calls)
     maintenance = testbed.maintenance()
     checked = None
-    if tool.check and played.ran.exit_code is not None:
+    has_usual_nodes = not (seen.purged or seen.closed)
+    if tool.check and has_usual_nodes and played.ran.exit_code is not None:
         checked = run_check(testbed, tool, played.ran.exit_code)
     return Run(seen, played, state, calls, maintenance, checked, now_s() - began_s)
 
@@ -125,9 +127,9 @@ class ScriptPlayer:
         self._testbed = testbed
         self._tool = tool
         self._hold_s = HOLD_S_MAX
-        self.on_long_run: Callable[[], None] = lambda: None
+        self.on_long_run: Callable[[str], None] = lambda _: None
 
-    def play_clean(self, order: Order, limit_s: float) -> Played:
+    def play_clean(self, seen: Injector, order: Order, limit_s: float) -> Played:
         """Run the tool without faults, and `-meanwhile` before or after it, as `order` says.
 
         Whichever runs second may fail: a second copy of a tool may rightly refuse to work. Raises
@@ -141,13 +143,15 @@ class ScriptPlayer:
             other.expect_success("-meanwhile")
             self._hold_s = min(HOLD_S_MAX, 1 + 2 * other.seconds)
             testbed.states.at_rest()
-        hint = threading.Timer(min(HINT_AFTER_S, limit_s), self.on_long_run)
+        hint = threading.Timer(
+            min(HINT_AFTER_S, limit_s), lambda: self.on_long_run(seen.last_activity())
+        )
         hint.start()
         try:
             ran = testbed.run(tool.command, limit_s)
         finally:
             hint.cancel()
-        self.on_long_run = lambda: None  # the tool has ended once, so no more hints
+        self.on_long_run = lambda _: None  # the tool has ended once, so no more hints
         if order == "after":
             testbed.states.at_rest()
             testbed.run(tool.meanwhile, CLEAN_S_MAX)

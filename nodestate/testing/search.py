@@ -1,15 +1,16 @@
 """Finds a tool's bugs: runs it without faults, then once for each trial, and judges."""
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
 from nodestate.testing.daemons import DaemonRun
-from nodestate.testing.end_states import EndState, Expectation, counted
+from nodestate.testing.end_states import EndState, Expectation, counted, finder
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
 from nodestate.testing.stubs import Call, as_records
+from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
 from nodestate.testing.trials import FAULTS, CleanRuns, Injector, Limit, Trial
 
@@ -21,6 +22,11 @@ DAEMON_WRITES_MAX: Final = 10
 CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
 DIFFERENCES_TOLD_MAX: Final = 3
+_ELIGIBILITY: Final = "SchedulingEligibility"
+_ONLY_A_HOLD: Final = (
+    "No read shows that somebody has closed a closed node again, so only a hold mends this race: "
+    "see `nodestate node hold add`"
+)
 
 Verdict = Literal["passed", "failed", "finding", "warning", "unrepeated", "unreached"]
 """The program "failed" if it said so itself. An "unrepeated" finding did not come again."""
@@ -41,12 +47,20 @@ class Result(NamedTuple):
 
 
 class Search:
-    """The runs of one tool; `learn` comes first."""
+    """The runs of one tool; `learn` comes first. `named` has the faults that the user named."""
 
-    def __init__(self, testbed: Testbed, tool: Tool, *, is_strict: bool = True) -> None:
+    def __init__(
+        self,
+        testbed: Testbed,
+        tool: Tool,
+        *,
+        is_strict: bool = True,
+        named: Collection[str] = (),
+    ) -> None:
         self._testbed = testbed
         self._tool = tool
         self._is_strict = is_strict
+        self._named = named
         self._player = ScriptPlayer(testbed, tool)
         self._limit_s = tool.timeout_s or (HANG_S_MIN if tool.daemon else CLEAN_S_MAX)
         self._before: EndState = {}
@@ -57,6 +71,8 @@ class Search:
         self._changed_files: list[str] = []
         self._idle_faults: list[str] = []
         self._has_other_failed = False
+        self._unjudged: set[str] = set()
+        """What runs with a purged or closed node have left open, for `gaps`."""
         self.write_count = 0
 
     @property
@@ -65,11 +81,12 @@ class Search:
 
     def learn(
         self,
-        on_long_run: Callable[[], None] = lambda: None,
+        on_long_run: Callable[[str], None] = lambda _: None,
         on_no_write: Callable[[], None] = lambda: None,
     ) -> None:
         """Run the command twice without faults, or raise `CannotJudgeError`.
 
+        `on_long_run` is told what the command is doing, if its first run takes long.
         `on_no_write` is called between the two runs, if the first has only read.
         """
         self._testbed.reset()
@@ -105,6 +122,9 @@ class Search:
             drain_writes=first.seen.drain_writes,
             has_drained=any(one.maintenance.drained for one in runs),
             has_stale_read=any(one.is_stale for one in first.seen.exchanges),
+            node_writes=[*first.seen.node_writes],
+            has_reopened=bool(self._reopened_node_id()),
+            has_blocking_query=any(one.seen.blocking_count for one in runs),
         )
         by_fault = {fault: FAULTS[fault].trials(fault, clean) for fault in faults}
         self._idle_faults = [fault for fault, some in by_fault.items() if not some]
@@ -123,12 +143,33 @@ class Search:
         is_repeated = self._judge(trial).verdict == result.verdict
         return result if is_repeated else result._replace(verdict="unrepeated")
 
+    def doubts(self) -> Iterator[str]:
+        """Yield what looks wrong in the runs without faults, which the search takes as right."""
+        if self._tool.daemon and self._sees_no_effect():
+            yield (
+                "the command did nothing that the search can compare, so a pass says little. "
+                "Give it work with -setup or -meanwhile, and name its programs in -stub."
+            )
+        if "before" not in self._clean:
+            return
+        endings = [one.played.ran for one in self._clean["before"]]
+        if failed := next((one for one in endings if one.exit_code), None):
+            yield (
+                f"without any fault, the command fails after -meanwhile ({failed.ending}"
+                f"{_last_line(failed)}). The state that it leaves then is taken as right."
+            )
+        for name in self._overruled(self._clean["before"][0]):
+            yield (
+                f"without any fault, the command opens node {name}, which -meanwhile had closed. "
+                "That is taken as right; -faults closed judges it."
+            )
+
     def gaps(self) -> Iterator[str]:
         """Yield what the search could not compare, beside what clean runs differ in."""
         runs, stubs = self._clean["alone"], self._testbed.stubs.names
         calls = [call for run in runs for call in run.calls]
         done = [run.maintenance for run in runs]
-        if not (calls or self.write_count or self._tool.check):
+        if self._sees_no_effect():
             yield "what the command is for: it makes no write, and calls no -stub"
         elif not stubs and done[0].closed:
             yield "what the command does to the machines: there is no -stub"
@@ -144,10 +185,33 @@ class Search:
             yield "how the command follows changes: no -meanwhile makes any"
         if self._has_other_failed:
             yield "the state after runs in which -meanwhile exited with an error"
+        yield from sorted(self._unjudged)
         if self._idle_faults:
             yield f"faults that had nothing to hit: {', '.join(self._idle_faults)}"
         if self._changed_files:
             yield f"files, which are not reset between runs: {', '.join(self._changed_files)}"
+
+    def _sees_no_effect(self) -> bool:
+        has_calls = any(run.calls for run in self._clean["alone"])
+        return not (has_calls or self.write_count or self._tool.check)
+
+    def _reopened_node_id(self) -> str:
+        """Return the first node that the tool closes and opens again, or `""`."""
+        run = self._clean["alone"][0]
+        written = [*run.seen.node_writes.values()]
+        for node_id in run.maintenance.reopened:
+            # Beside a daemon, one of the two writes may be that of `-meanwhile`.
+            if not run.played.other or written.count(node_id) > 1:
+                return node_id
+        return ""
+
+    def _overruled(self, run: Run) -> list[str]:
+        """Return the nodes that `-meanwhile` closes, and that the tool has opened in this run."""
+        if not self._reopened_node_id():
+            return []
+        alone = _nodes_that_are("eligible", self._clean["alone"][0].state)
+        closed = _nodes_that_are("ineligible", self._clean["after"][0].state)
+        return sorted(alone & closed & _nodes_that_are("eligible", run.state))
 
     def _judge(self, trial: Trial) -> Result:
         run = self._run(trial)
@@ -157,31 +221,77 @@ class Search:
         if not run.seen.hit:
             return result._replace(verdict="unreached")
         self._has_other_failed |= bool(played.other and played.other.exit_code)
+        if excuse := _excuse(run):
+            self._unjudged.add(excuse)
+            return result._replace(
+                verdict="failed" if played.ran.exit_code else "passed"
+            )
         early, found = ([], []) if played.is_hung else self._harms(run)
         if harms := early + found:
             more = len(harms) - DIFFERENCES_TOLD_MAX
             harms[DIFFERENCES_TOLD_MAX:] = [f"and {more} more"] if more > 0 else []
             text += f", but {'; '.join(harms)}"
+        if found and run.seen.runs_meanwhile and self._is_lost_closing(run):
+            text += f". {_ONLY_A_HOLD}"
         is_wrong = played.is_hung or bool(found)
         if not is_wrong and run.checked and run.checked.exit_code != 0:
-            said = "".join(f": {one}" for one in run.checked.output.splitlines()[-1:])
+            said = _last_line(run.checked)
             text += f", and the check fails ({run.checked.ending}){said}"
             is_wrong = True
         if played.ran.exit_code and not is_wrong:
-            left = self.expected.left_behind(run.state)
+            left = self._left_behind(run)
             result = result._replace(verdict="failed", left_behind=left)
         if not (is_wrong or early):
             return result
         is_basic = FAULTS[trial.fault].is_basic
         result = result._replace(text=text, needs_opt_in=is_basic and not is_wrong)
         counts = self._is_strict or (is_basic and is_wrong)
+        if FAULTS[trial.fault].must_be_named:
+            counts = trial.fault in self._named
         return result._replace(verdict="finding" if counts else "warning")
+
+    def _is_lost_closing(self, run: Run) -> bool:
+        """Say whether the tool overrules `-meanwhile` in mid-run, but not if that runs first."""
+        return bool(
+            {*self._overruled(run)} - {*self._overruled(self._clean["before"][0])}
+        )
+
+    def _left_behind(self, run: Run) -> list[str]:
+        """Return what a tool that failed has left, without the work of others."""
+        left = self.expected.left_behind(run.state)
+        if run.seen.runs_meanwhile:
+            beside_other = self._expected["after"].left_behind(run.state)
+            return [one for one in left if one in beside_other]
+        if name := run.seen.purged or run.seen.closed:
+            # Jobs follow the nodes, so they are as before for this purpose too.
+            usual = {
+                record: fields
+                for record, fields in self._before.items()
+                if record == ("node", name) or record[0] == "job"
+            }
+            return self.expected.left_behind(run.state | usual)
+        return left
+
+    def _harms_of_purge(self, run: Run) -> list[str]:
+        purged = run.seen.purged
+        typed = " ".join(self._tool.command)
+        node_id = run.seen.node_writes[run.seen.trial.write]
+        # A tool that is told to work on this very node may refuse at every start.
+        is_demanded = finder(typed, (purged, node_id[:8])).search(typed)
+        if not run.played.owes_state or (run.played.ran.exit_code and is_demanded):
+            return []
+        return [*mistreated(run.state, self.expected, purged).values()]
 
     def _harms(self, run: Run) -> tuple[list[str], list[str]]:
         """Return the harms on the way, and those of the end state.
 
         More clean runs are asked first: two may agree by chance, as on a node that they choose.
         """
+        if run.seen.purged:
+            return [], self._harms_of_purge(run)
+        if run.seen.closed:
+            is_open = run.seen.closed in _nodes_that_are("eligible", run.state)
+            return [], ["the command has opened that node"] if is_open else []
         orders: tuple[Order, ...]
         orders = ("before", "after") if run.seen.runs_meanwhile else ("alone",)
         while True:
@@ -201,7 +311,7 @@ class Search:
     def _learn(self, order: Order) -> Run:
         run = self._run(None, order)
         if order != "before" or run.played.ran.exit_code is None:
-            run.played.ran.expect_success("the command")
+            run.played.ran.expect_success("the command", _where_it_hangs(run))
         if self._tool.daemon and run.played.other is not None:
             run.played.other.expect_success("-meanwhile")
         if run.checked is not None:
@@ -217,7 +327,9 @@ class Search:
         testbed, tool, limit_s = self._testbed, self._tool, self._limit_s
         if trial is not None:
             drained_count = self._clean["alone"][0].maintenance.drained
-            limit = Limit(limit_s, tool.timeout_s, drained_count)
+            blocking_count = self._clean["alone"][1].seen.blocking_count
+            limit = Limit(limit_s, tool.timeout_s, drained_count, blocking_count)
+            trial = trial._replace(node_id=self._reopened_node_id())
             limit_s = FAULTS[trial.fault].limit_s(limit)
 
         def play(seen: Injector) -> Played:
@@ -225,19 +337,48 @@ class Search:
                 daemon = DaemonRun(testbed, tool, seen)
                 return daemon.play(self._expected.get("alone"), limit_s)
             if trial is None:
-                return self._player.play_clean(order, limit_s)
+                return self._player.play_clean(seen, order, limit_s)
             return self._player.play(seen, limit_s)
 
         return observed_run(testbed, tool, trial, play)
 
 
+def _nodes_that_are(eligibility: str, state: EndState) -> set[str]:
+    return {
+        name
+        for (kind, name), fields in state.items()
+        if kind == "node" and fields.get(_ELIGIBILITY) == eligibility
+    }
+
+
+def _excuse(run: Run) -> str:
+    """Return why a run with a purged or closed node cannot be judged, if so."""
+    seen = run.seen
+    if seen.closed and run.played.is_hung:
+        return "a hang under closed: the command may rightly wait for that node to open"
+    if seen.purged and run.maintenance.lacks_room and not seen.asks_for_missing:
+        return "runs in which work found no room after a purge: give more -nodes"
+    return ""
+
+
+def _last_line(ran: Ran) -> str:
+    return "".join(f": {one}" for one in ran.output.splitlines()[-1:])
+
+
+def _where_it_hangs(run: Run) -> str:
+    return f"; {run.seen.last_activity()}" if run.played.ran.exit_code is None else ""
+
+
 def _what_happened(trial: Trial, run: Run) -> str:
     seen, other = run.seen, run.played.other
-    slow = ", with slow drains" if trial.read and run.maintenance.drained else ""
-    text = f"{seen.hit or trial.name}{slow}: {run.played.ending}"
+    is_slow = trial.fault == "fail_read" and run.maintenance.drained
+    slow = ", with slow drains" if is_slow else ""
+    text = f"{seen.hit or trial.name}{slow}: {run.played.ending}{_where_it_hangs(run)}"
     if other and other.exit_code != 0:
         text += f" (-meanwhile: {other.ending})"
     why = "without that read" if trial.read else f"after only {seen.write_count} writes"
+    if FAULTS[trial.fault].must_be_named:
+        why = "with nothing to hit"
     return text if seen.hit else f"{text}, {why}"
 
 

@@ -44,6 +44,10 @@ class Maintenance(NamedTuple):
     """The most nodes that were closed at once; `None` if the events do not tell."""
     drained: int
     has_moved_work: bool
+    reopened: tuple[str, ...] = ()
+    """The ids of the nodes that were closed on the way, but neither at first nor at last."""
+    lacks_room: bool = False
+    """Whether work waits for a node at the end."""
 
 
 class Testbed:
@@ -118,18 +122,28 @@ class Testbed:
     def maintenance(self) -> Maintenance:
         moved = {"namespace": "*", "filter": "DesiredTransition.Migrate == true"}
         has_moved_work = bool(self._read("allocations", moved)[0])
+        blocked = {"namespace": "*", "status": "blocked"}
+        lacks_room = bool(self._read("evaluations", blocked)[0])
         cluster, (index, first) = self.cluster, self._first_closed
         # Not `every_state`, which has a list of all nodes for each agent's start.
         later = states_since(index, first, cluster.urls, cluster.token)
         try:
             states = [first, *cluster.client.run(later)]
         except RuntimeError:
-            return Maintenance(None, int(has_moved_work), has_moved_work)
-        closed = (
-            sum(x.scheduling_eligibility != "eligible" for x in one) for one in states
-        )
+            return Maintenance(
+                None, int(has_moved_work), has_moved_work, (), lacks_room
+            )
+        closed = [
+            [x.id for x in one if x.scheduling_eligibility != "eligible"]
+            for one in states
+        ]
+        open_at_both_ends = {x.id for x in states[-1]} - {*closed[0], *closed[-1]}
+        ever_closed = dict.fromkeys(node_id for one in closed for node_id in one)
+        reopened = tuple(one for one in ever_closed if one in open_at_both_ends)
         drained = {node.id for one in states for node in one if node.drain}
-        return Maintenance(max(closed), len(drained), has_moved_work)
+        return Maintenance(
+            max(map(len, closed)), len(drained), has_moved_work, reopened, lacks_room
+        )
 
     def _addresses(self, other: str) -> dict[str, str]:
         """Name the leader first, so that its death hits a program that knows one server."""

@@ -4,9 +4,10 @@ A trial names a fault and the number of the write that it hits. A program that w
 different number of reads in each run, so a read is named by its path and the write before it.
 """
 
+import asyncio
 import re
 import threading
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
@@ -15,9 +16,12 @@ from typing import ClassVar, Final, NamedTuple
 from typing_extensions import override
 
 from nodestate.calls.problems import OUTCOME_UNKNOWN
+from nodestate.errors import NodestateError
 from nodestate.testing.cluster import Cluster
+from nodestate.testing.programs import now_s
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import READY_S_MAX, ServerFault
+from nodestate.testing.states import CONSISTENT
 
 REQUESTS_KEPT_MAX: Final = 1000
 SLOW_DRAIN_S: Final = 5.0
@@ -25,6 +29,9 @@ HURRY_AFTER_S: Final = 1.0
 """Under `fail_read`, slow drains end this long after the tool has shown that it waits."""
 STALL_S: Final = 90.0
 """The default limit under `stall`: a daemon notices a silent watch only after the watch's wait."""
+LATE_S: Final = 3.0
+LATEST_REQUESTS_MAX: Final = 20
+"""So many of a tool's last requests show what a hanging tool repeats."""
 ELECTION_S: Final = 2.0
 RETRY_S: Final = 0.5
 
@@ -33,6 +40,11 @@ _ONLY_ASKS: Final = re.compile(
 )
 """Paths that take a PUT or a POST, but change nothing."""
 _IDS: Final = re.compile(r"\b(\d{10}-)?[0-9a-f]{8}(-[0-9a-f]{4,12})*\b")
+_NODE_ID: Final = re.compile(
+    r"(?:^/v1/node/(?!pool/|join-token)|[?&]node_id=)([\w.-]+)"
+)
+_ASKED_INDEX: Final = re.compile(r"[?&](?:index|since)=(\d+)")
+_ANSWERED_INDEX: Final = re.compile(r"(?im)^x-nomad-index:[ \t]*(\d+)")
 
 Action = Callable[[], Awaitable[None]]
 ReadPlace = tuple[int, str]
@@ -49,6 +61,8 @@ class Trial(NamedTuple):
     write: int
     read: int = 0
     path: str = ""
+    node_id: str = ""
+    """The node of `closed`. The clean runs show it, so it is no part of the name."""
 
     @property
     def name(self) -> str:
@@ -59,6 +73,10 @@ class Trial(NamedTuple):
 def is_write(exchange: Exchange) -> bool:
     is_read = exchange.method in ("GET", "HEAD")
     return not (is_read or _ONLY_ASKS.fullmatch(exchange.path))
+
+
+def _is_blocking_query(exchange: Exchange) -> bool:
+    return exchange.is_watch and not exchange.is_stream
 
 
 # How a fault begins and ends
@@ -88,6 +106,8 @@ class Injector:
     """Where `-meanwhile` writes in a daemon's run; a follower may lag behind the tool's writes."""
     runs_meanwhile: ClassVar[bool] = False
     """Whether the fault runs `-meanwhile` in the middle of a script's run."""
+    lag_s: ClassVar[float] = 0.0
+    """How much longer than usual a daemon may seem at rest, while news are on their way."""
 
     def __init__(self, cluster: Cluster, trial: Trial | None, text: str = "") -> None:
         self.is_clean = trial is None
@@ -97,6 +117,12 @@ class Injector:
         self.reads: Counter[ReadPlace] = Counter()
         self.drain_writes: set[int] = set()
         """The numbers of the writes that went to a node's drain."""
+        self.node_writes: dict[int, str] = {}
+        """The id of the node that a write went to, by the write's number."""
+        self.blocking_count = 0
+        self.purged = ""
+        self.closed = ""
+        """These two have the name of the node that the fault has purged or closed, if any."""
         self.hit = ""
         """What the fault has hit, for the report; empty until then."""
         self.undo = ExitStack()
@@ -107,6 +133,24 @@ class Injector:
         self._cluster = cluster
         self._text = text
         self._request_count = 0
+        self._latest: deque[Exchange] = deque(maxlen=LATEST_REQUESTS_MAX)
+
+    def last_activity(self) -> str:
+        """Say which request a tool that does not end repeats, or has sent last."""
+        latest = [*self._latest]
+        if not latest:
+            return "it has sent no request"
+        texts = [f"{x.method} {x.path} ({x.status or 'no answer'})" for x in latest]
+        # The very last request may be on its way, or be a lock's renewal.
+        repeated = max(reversed(texts[-2:]), key=texts.count)
+        if texts.count(repeated) > 2:
+            return f"it repeats {repeated}"
+        return f"its last request is {texts[-1]}"
+
+    @property
+    def asks_for_missing(self) -> bool:
+        """Say whether the tool's last requests keep getting 404."""
+        return [one.status for one in self._latest][-5:].count("404") > 1
 
     @property
     def awaits_request(self) -> bool:
@@ -126,12 +170,17 @@ class Injector:
     async def before_request(self, exchange: Exchange) -> None:
         """Record a request of the tool, and let the fault act; runs on the proxies' loop."""
         self._request_count += 1
+        self._latest.append(exchange)
+        if _is_blocking_query(exchange):
+            self.blocking_count += 1
         if len(self.exchanges) < REQUESTS_KEPT_MAX:
             self.exchanges.append(exchange)
         if is_write(exchange):
             self.write_count += 1
             if exchange.path.endswith("/drain"):
                 self.drain_writes.add(self.write_count)
+            if node := _NODE_ID.search(exchange.path + exchange.query):
+                self.node_writes[self.write_count] = node[1]
             await self._before_write(exchange)
         else:
             place = self.write_count, _IDS.sub("*", exchange.path)
@@ -293,6 +342,81 @@ class _FailedRead(_NoLeader):
         self._cluster.delay_stops(seconds)
 
 
+class _Purge(_AtRequest):
+    """Purges the node of the trial's write: before that write, or before the trial's read."""
+
+    @override
+    async def _before_write(self, exchange: Exchange) -> None:
+        if not self.trial.read:
+            await super()._before_write(exchange)
+
+    @override
+    async def _before_read(self, exchange: Exchange, place: ReadPlace) -> None:
+        trial = self.trial
+        if place == (trial.write, trial.path) and self.reads[place] == trial.read:
+            await self._hit(exchange)
+
+    @override
+    async def _strike(self) -> None:
+        if node_id := self.node_writes.get(self.trial.write):
+            await asyncio.to_thread(self._purge, node_id)
+            # Or a follower would still list the node, which would be a second fault.
+            await self._cluster.servers.catch_up()
+        self.hit = self.hit.replace("{}", self.purged) if self.purged else ""
+
+    def _purge(self, node_id: str) -> None:
+        nodes = self._cluster.client.nodes
+        with suppress(NodestateError):  # the node is gone already
+            node = nodes.read(node_id, CONSISTENT)
+            nodes.purge(node.id)
+            self.purged = node.name
+
+
+class _Closed(Injector):
+    @override
+    def begin(self, limit_s: float) -> None:
+        if not self.trial.node_id:
+            return
+        cluster = self._cluster
+        with suppress(NodestateError):  # the node joins only during the run
+            node = cluster.client.nodes.read(self.trial.node_id, CONSISTENT)
+            cluster.client.nodes.set_eligibility(node.id, "ineligible")
+            cluster.run(cluster.servers.catch_up())
+            self.closed = node.name
+            self.hit = self._text.format(node.name)
+
+
+class _Late(Injector):
+    """Holds back each answer that tells a blocking query of a change.
+
+    A query that is sent again waits only for the rest of the delay. Otherwise a correct tool with
+    a short time limit would never get an answer.
+    """
+
+    lag_s = 2 * LATE_S  # a change may come while the one before it is held back
+
+    @override
+    def begin(self, limit_s: float) -> None:
+        self._due_s: dict[tuple[str, ...], float] = {}
+
+    @override
+    async def _before_read(self, exchange: Exchange, place: ReadPlace) -> None:
+        if not _is_blocking_query(exchange):
+            return
+        asked = _ASKED_INDEX.findall(exchange.query)
+
+        async def hold(head: bytes) -> None:
+            await self._cluster.end_request_fault(fault)
+            if _ANSWERED_INDEX.findall(head.decode("latin-1")) != asked:
+                query = exchange.subject, *asked
+                due_s = self._due_s.setdefault(query, now_s() + LATE_S)
+                await asyncio.sleep(due_s - now_s())
+
+        fault = RequestFault(times=1, before_head=hold)
+        self._cluster.request_faults.append(fault)
+        self.hit = self._text.format(LATE_S)
+
+
 class _AtMeanwhileWrite(Injector):
     """Hits a daemon just before the write of `-meanwhile` that the trial names."""
 
@@ -369,6 +493,9 @@ class CleanRuns(NamedTuple):
     drain_writes: set[int]
     has_drained: bool
     has_stale_read: bool
+    node_writes: list[int]
+    has_reopened: bool
+    has_blocking_query: bool
 
 
 def _each_write(fault: str, clean: CleanRuns) -> list[Trial]:
@@ -385,6 +512,29 @@ def _once_if_drained(fault: str, clean: CleanRuns) -> list[Trial]:
 
 def _once_if_stale(fault: str, clean: CleanRuns) -> list[Trial]:
     return [Trial(fault, 1)] if clean.has_stale_read else []
+
+
+def _once_if_reopened(fault: str, clean: CleanRuns) -> list[Trial]:
+    return [Trial(fault, 1)] if clean.has_reopened else []
+
+
+def _once_if_blocking(fault: str, clean: CleanRuns) -> list[Trial]:
+    return [Trial(fault, 1)] if clean.has_blocking_query else []
+
+
+def _node_writes_and_waits(fault: str, clean: CleanRuns) -> list[Trial]:
+    """Return a trial for each write to a node, and for the reads that may begin a wait for it.
+
+    Those are the next read after the first such write, and after the first drain.
+    """
+    writes = [one for one in clean.node_writes if one <= clean.write_count]
+    trials = [Trial(fault, write) for write in writes]
+    drains = [write for write in writes if write in clean.drain_writes]
+    for write in sorted({*writes[:1], *drains[:1]}):
+        paths = [path for after, path in clean.reads if after == write]
+        if paths:
+            trials.append(Trial(fault, write, 1, paths[0]))
+    return trials
 
 
 def _first_two_reads(fault: str, clean: CleanRuns) -> list[Trial]:
@@ -414,6 +564,7 @@ class Limit(NamedTuple):
     timeout_s: float | None
     """The flag `-timeout`, if it was given."""
     drained_count: int
+    blocking_count: int
 
 
 def _limit_with_slow_drains(limit: Limit) -> float:
@@ -443,8 +594,11 @@ class Fault(NamedTuple):
     delay_s: Callable[[int], float] = lambda _: RETRY_S
     """Guesses, from the number of drained nodes, how much longer the fault makes a run."""
     needs: Needs = Needs()
+    hits_writes: bool = True
     hits_reads: bool = False
-    """Whether the fault's trials name a read."""
+    """These two say whether a trial of the fault may name a write alone, and a read."""
+    must_be_named: bool = False
+    """Whether the fault only warns unless it is named: released pipelines have `-faults all`."""
     is_basic: bool = False
     """Whether the first release of the search had the fault. Only these fail a plain search."""
 
@@ -475,6 +629,7 @@ FAULTS: Final = {
         _first_two_reads,
         limit_s=_limit_with_slow_drains,
         delay_s=lambda drained_count: SLOW_DRAIN_S * drained_count / 3,
+        hits_writes=False,
         hits_reads=True,
     ),
     "crash": Fault(
@@ -514,6 +669,27 @@ FAULTS: Final = {
     ),
     "stale": Fault(
         "a stale read got its first answer again", _Stale, _once_if_stale, needs=_DAEMON
+    ),
+    "late": Fault(
+        "blocking queries learnt of each change {:g} s late",
+        _Late,
+        _once_if_blocking,
+        limit_s=lambda limit: limit.usual_s + _Late.lag_s * (limit.blocking_count + 1),
+        delay_s=lambda drained_count: _Late.lag_s * max(1, drained_count),
+        must_be_named=True,
+    ),
+    "closed": Fault(
+        "somebody had closed node {} before the run",
+        _Closed,
+        _once_if_reopened,
+        must_be_named=True,
+    ),
+    "purge": Fault(
+        "node {} purged just before",
+        _Purge,
+        _node_writes_and_waits,
+        hits_reads=True,
+        must_be_named=True,
     ),
 }
 """In the order in which they are tried. Of the basic ones, those that find most come first."""

@@ -63,6 +63,19 @@ class _Program:
             raise _KilledError
 
 
+class _Nodes:
+    """The client with which a fault changes a node; a node's id is its name."""
+
+    def __init__(self, bed):
+        self._bed = bed
+
+    def read(self, node, _query):
+        return SimpleNamespace(id=node, name=node)
+
+    def purge(self, node):
+        self._bed.records.pop(("node", node), None)
+
+
 class Bed:
     """The cluster's state is `records`; `named` has the functions of a command line."""
 
@@ -70,6 +83,8 @@ class Bed:
         self, program, check=None, timeout_s=None, seconds=1.0, *, meanwhile=None, **how
     ):
         self.cluster = self.states = self.stubs = self.servers = self
+        self.client = SimpleNamespace(nodes=_Nodes(self))
+        self.lacks_room = False
         self.before_request = self.running = None
         self.request_faults, self.faults_met, self.limits_s = [], [], []
         self.seconds, self.run_count, self.freed_count = seconds, 0, 0
@@ -114,7 +129,9 @@ class Bed:
 
     def maintenance(self):
         closed = self.closed_max if self.has_events else None
-        return Maintenance(closed, len(self.drained), self.has_work)
+        return Maintenance(
+            closed, len(self.drained), self.has_work, (), self.lacks_room
+        )
 
     def delay_stops(self, seconds):
         self.stop_delay_s = seconds
@@ -125,7 +142,7 @@ class Bed:
     async def find(self, *_):
         pass
 
-    begin = end = find
+    begin = end = catch_up = find
 
     def other_proxy(self, role):
         return nullcontext(SimpleNamespace(url="other"))
@@ -169,7 +186,7 @@ class Bed:
         return self.records["variable", name]["N"]
 
     def close(self, node, closed=True):
-        fields = self.records["node", node]
+        fields = self.records.get(("node", node), {})
         path = f"/v1/node/{node}/eligibility"
         return self.write(path, lambda: fields.update(Closed=closed))
 
@@ -178,7 +195,7 @@ class Bed:
 
     def drain(self, node):
         def change():
-            self.records["node", node]["Closed"] = True
+            self.records.get(("node", node), {})["Closed"] = True
             self.drained.add(node)
 
         return self.write(f"/v1/node/{node}/drain", change)

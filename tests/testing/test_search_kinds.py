@@ -169,6 +169,37 @@ def test_a_node_that_stays_closed_for_too_long_is_found(roll, play, trial, bug, 
     assert harm in play(roll, trial, bug)
 
 
+def test_a_node_that_somebody_had_closed_must_stay_closed(roll, bug_file):
+    (trial,) = roll.trials(["closed"])
+
+    careless = roll.play(trial)
+    bug_file.write_text("skips closed nodes")
+    careful = roll.play(trial)
+    bug_file.write_text("")
+
+    assert (careless.verdict, careful.verdict) == ("warning", "passed")
+    assert careless.text.endswith("exit 0, but the command has opened that node")
+
+
+def test_a_command_that_is_told_to_work_on_a_purged_node_may_fail(roll):
+    result = roll.play(Trial("purge", 2))
+
+    assert (result.verdict, result.left_behind) == ("failed", [])
+    assert "node web1 purged just before" in result.text
+
+
+def test_a_late_answer_reaches_even_a_tool_with_a_shorter_time_limit(
+    testbed, monkeypatch
+):
+    monkeypatch.setattr("nodestate.testing.trials.LATE_S", 1.0)
+    script = 'until curl -fsm 0.3 "$NOMAD_ADDR/v1/nodes?index=1"; do :; done'
+    search = learnt(testbed, shell(script))
+
+    result = search.play(*search.trials(["late"]))
+
+    assert (result.verdict, result.ran.seconds >= 1) == ("passed", True)
+
+
 def test_a_write_over_somebody_elses_is_found(testbed, play):
     search = learnt(testbed, shell(APPEND, "a"), meanwhile=shell(APPEND, "b"))
     (trial,) = search.trials(["meanwhile"])

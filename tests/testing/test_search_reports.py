@@ -110,12 +110,12 @@ def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):
     assert (report["Findings"], report["Warnings"]) == (0, 1)
     assert report["NotCompared"] == [
         "what the command does to the machines: there is no -stub",
-        "faults that had nothing to hit: slow_drain",
+        "faults that had nothing to hit: slow_drain, late, closed",
     ]
-    last = report["Runs"][-1]
+    last = report["Runs"][-2]
     assert (last["Fault"], last["Verdict"]) == ("fail_read", "warning")
     suite = ElementTree.parse(tmp_path / "out.xml").getroot()
-    assert [suite.get(x) for x in ("tests", "failures", "skipped")] == ["6", "0", "1"]
+    assert [suite.get(x) for x in ("tests", "failures", "skipped")] == ["7", "0", "1"]
     skipped = suite.find("testcase[@name='fail_read@0.1:/v1/node/*']/skipped")
     assert skipped.get("message") == f"warning: {last['Text']}"
 
@@ -133,7 +133,7 @@ def test_the_flags_decide_which_faults_are_played(search, flags, more):
     runs = json.loads(search(f"-json {flags} -- misreads").out)["Runs"]
 
     of_writes = ["lose_answers", "lose_requests", "503", "504", "kill"]
-    assert [one["Fault"] for one in runs] == [*of_writes, "fail_read", *more]
+    assert [one["Fault"] for one in runs] == [*of_writes, "fail_read", *more, "purge"]
 
 
 def test_only_the_named_faults_are_played_and_each_once(search):

@@ -15,6 +15,7 @@ from tests.cli.conftest import run_command
 from tests.testing.fake_testbed import SECOND_REFUSED, Bed
 
 HIT = "request 2, PUT /v1/var/b, answered 503"
+HUNG = "no end after 1 s; its last request is PUT /v1/var/b (no answer)"
 
 
 def gives_up(bed):
@@ -61,7 +62,7 @@ def test_a_program_that_says_that_it_failed_is_told_what_it_left_half_done():
     [
         (retries, SECOND_REFUSED, "passed", f"{HIT}: exit 0"),
         (retries, Trial("503", 3), "unreached", "503@3: exit 0, after only 2 writes"),
-        (hangs, SECOND_REFUSED, "finding", f"{HIT}: no end after 1 s"),
+        (hangs, SECOND_REFUSED, "finding", f"{HIT}: {HUNG}"),
         (
             ignores,
             SECOND_REFUSED,
@@ -98,7 +99,7 @@ def test_three_differences_are_told_and_the_others_counted(names, end):
     [
         (retries, "passed", "exit 0", "000"),
         (gives_up, "finding", "exit 3, and the check fails (exit 1): last", "0033"),
-        (hangs, "finding", "no end after 1 s", "00"),
+        (hangs, "finding", HUNG, "00"),
     ],
 )
 def test_the_check_follows_each_run_that_ends_and_gets_its_exit_code(
@@ -119,7 +120,7 @@ def test_the_check_follows_each_run_that_ends_and_gets_its_exit_code(
 def test_a_finding_that_does_not_come_again_is_unrepeated():
     result = Bed(lambda bed: hangs(bed) if bed.run_count == 3 else retries(bed)).play()
 
-    assert (result.verdict, result.text) == ("unrepeated", f"{HIT}: no end after 1 s")
+    assert (result.verdict, result.text) == ("unrepeated", f"{HIT}: {HUNG}")
 
 
 @pytest.mark.parametrize("changes_in_run", [2, 3])

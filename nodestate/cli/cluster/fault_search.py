@@ -39,7 +39,10 @@ OUTPUT_LINES_MAX: Final = 5
 _OF_TOOL: Final = ("stub", "again", "meanwhile", "daemon")
 _OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit", *_OF_TOOL)
 _TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
-_NO_END: Final = "The command still runs. If it is not meant to end, add -daemon"
+_NO_END: Final = (
+    "The first run has not ended yet; {}. The command may be slow, or hang there. "
+    "Only if it is not meant to end, add -daemon"
+)
 _NO_WRITE: Final = (
     "Warning: the command sent no write to NOMAD_ADDR or NODESTATE_ADDR. If it is meant to "
     "write, it may be talking to another cluster than the test's: look for an address in its "
@@ -66,7 +69,7 @@ _NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010fff
         switch("again", "the command may be run again: do so after a crash or an error"),
         Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
         switch("daemon", "the command never ends, and should follow what -meanwhile does"),
-        Flag("faults", "<names>", "only these, such as 503,fail_read; with all, warnings are findings"),
+        Flag("faults", "<names>", "only these, such as 503,fail_read; with all,purge,closed,late, warnings are findings"),
         Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
         duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
@@ -114,10 +117,10 @@ def _test(session: Session) -> int:
             console.progress("")
             asyncio.run(control.serve(bed, parent_pid, console.output))
             return EXIT_OK
-        searching = search.Search(bed, tool, is_strict=is_strict)
+        searching = search.Search(bed, tool, is_strict=is_strict, named=asked)
         console.progress("Running the command twice without faults")
         searching.learn(
-            on_long_run=lambda: console.error(_NO_END),
+            on_long_run=lambda activity: console.error(_NO_END.format(activity)),
             on_no_write=lambda: console.error(
                 f"{_NO_WRITE} It is now run again; Ctrl-C stops that."
             ),
@@ -205,10 +208,11 @@ def _replayed(session: Session) -> "Trial | None":
     if found := _TRIAL.fullmatch(session.args.replay):
         fault, write, read, path = found.groups("")
         trial = Trial(fault, int(write), int(read or 0), path)
-        if fault in FAULTS and FAULTS[fault].hits_reads:
-            is_whole = trial.read > 0
+        known = FAULTS.get(fault)
+        if trial.read:
+            is_whole = known is not None and known.hits_reads
         else:
-            is_whole = trial.write > 0 and not trial.read
+            is_whole = trial.write > 0 and (known is None or known.hits_writes)
         if is_whole and fault != "all":
             return trial
     raise session.refuse(
@@ -252,6 +256,7 @@ def _report(
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
     notes = [] if search.write_count else [_NO_WRITE]
+    notes += [f"Warning: {one}" for one in search.doubts()]
     _write_junit(session, results, notes)
     if session.args.json:
         report = {
@@ -285,9 +290,12 @@ def _report(
 def _lines(
     session: Session, search: "Search", results: Sequence["Result"]
 ) -> Iterator[str]:
+    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
+
     for one in results:
         if one.verdict == "warning":
-            yield f"\nWarning, which -faults all counts: {one.text}\n{_details(session, one)}"
+            name = one.trial.fault if FAULTS[one.trial.fault].must_be_named else "all"
+            yield f"\nWarning, which -faults {name} counts: {one.text}\n{_details(session, one)}"
         elif one.verdict == "finding" or session.args.replay:
             yield f"\n{one.text}\n{_details(session, one)}"
         elif one.verdict == "unrepeated":

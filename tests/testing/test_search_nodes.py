@@ -1,0 +1,145 @@
+"""How the search judges a purge, and what it doubts in runs without faults; without servers."""
+
+import json
+from contextlib import nullcontext
+
+import pytest
+
+from nodestate.testing import testbed
+from nodestate.testing.testbed import Maintenance
+from nodestate.testing.trials import Trial
+from tests.cli.conftest import run_command
+from tests.testing.fake_testbed import NODES, Bed
+
+
+def closes_two(reaction):
+    """Return a program that closes two nodes, and has this reaction to a missing one."""
+
+    def program(bed):
+        wanted = [*NODES[:2]]
+        while wanted:
+            node = wanted.pop(0)
+            bed.close(node)
+            if ("node", node) in bed.records:
+                bed.call(f"ssh {node} one of {len(bed.records)}")
+            elif reaction == "replaces":
+                wanted.append("n3")
+            elif reaction == "skips":
+                bed.call("mail only n2 is left")
+            else:
+                for _ in range(3):
+                    bed.read("/v1/var/lock")
+                return {"fails": 3, "gives up": 0, "hangs": None}[reaction]
+        return 0
+
+    return program
+
+
+@pytest.fixture
+def bed(monkeypatch):
+    bed = Bed(None)
+    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    return bed
+
+
+def search(line):
+    return run_command(["test", *line.split()])
+
+
+@pytest.mark.parametrize(
+    ("reaction", "line", "verdict", "end"),
+    [
+        ("skips", "-- tool", "passed", "node n1 purged just before: exit 0"),
+        ("replaces", "-- tool", "passed", "exit 0"),
+        ("fails", "-- tool", "failed", "exit 3"),
+        ("fails", "-again -- tool n1 n2", "failed", "run again: exit 3"),
+        ("fails", "-again -- tool", "finding", "no change of Closed"),
+        ("gives up", "-- tool", "finding", "n2 gets no call of ssh and no change of Closed"),
+        ("hangs", "-- tool", "finding", "it repeats GET /v1/var/lock (200)"),
+    ],
+)  # fmt: skip
+def test_a_purge_is_judged_by_the_other_nodes(bed, reaction, line, verdict, end):
+    bed.named["tool"] = closes_two(reaction)
+
+    (run,) = json.loads(search(f"-json -replay purge@1 {line}").out)["Runs"]
+
+    assert (run["Verdict"], run["LeftBehind"]) == (verdict, [])
+    assert run["Text"].endswith(end)
+
+
+@pytest.mark.parametrize(
+    ("faults", "verdict"),
+    [("all", "warning"), ("all,closed", "warning"), ("all,purge", "finding")],
+)
+def test_a_purge_only_warns_unless_it_is_named(bed, faults, verdict):
+    bed.named["tool"] = closes_two("gives up")
+
+    runs = json.loads(search(f"-json -faults {faults} -- tool").out)["Runs"]
+
+    assert [x["Verdict"] for x in runs if x["Fault"] == "purge"] == [verdict, "passed"]
+
+
+def test_a_check_that_expects_the_purged_node_is_not_run(bed):
+    bed.named["tool"] = closes_two("skips")
+    bed.named["check"] = lambda bed, **_: int(("node", "n1") not in bed.records)
+
+    assert search("-check check -faults purge -- tool").code == 0
+
+
+def test_a_purge_that_leaves_work_without_room_is_not_judged():
+    bed = Bed(closes_two("hangs"))
+    bed.lacks_room = True
+
+    assert bed.play(Trial("purge", 1)).verdict == "passed"
+    assert any("no room" in one for one in bed.search.gaps())
+
+
+def test_a_node_is_also_purged_while_the_program_waits_for_it():
+    def program(bed):
+        bed.add("a")
+        bed.drain("n1")
+        bed.read()
+        return 0 if ("node", "n1") in bed.records else None
+
+    bed = Bed(program)
+    bed.search.learn()
+    trials = bed.search.trials(["purge", "closed", "late"])
+
+    assert [one.name for one in trials] == ["purge@2", "purge@2.1:/v1/nodes"]
+    assert bed.search.play(trials[1]).text.startswith(
+        "request 3, GET /v1/nodes, node n1"
+    )
+
+
+@pytest.mark.parametrize("looks_first", [False, True])
+def test_opening_what_meanwhile_has_closed_is_a_doubt_or_a_race(bed, looks_first):
+    def mark(word):
+        node = bed.records["node", "n1"]
+        bed.write(
+            "/v1/node/n1/eligibility", lambda: node.update(SchedulingEligibility=word)
+        )
+        return 0
+
+    def tool(bed):
+        if looks_first and "ineligible" in bed.records["node", "n1"].values():
+            return 0
+        return mark("ineligible") or mark("eligible")
+
+    bed.named |= {"tool": tool, "other": lambda _: mark("ineligible")}
+    bed.maintenance = lambda: Maintenance(1, 0, False, ("n1",))
+
+    out = search("-meanwhile other -faults meanwhile -- tool").out
+
+    assert ("only a hold mends this race" in out) is looks_first
+    assert ("opens node n1, which -meanwhile had closed" in out) is not looks_first
+
+
+def test_a_failure_after_meanwhile_is_told_and_its_purge_is_not_the_programs(bed):
+    bed.named["tool"] = closes_two("fails")
+    bed.named["other"] = lambda bed: bed.purge("n1") * 0
+
+    ran = search("-again -meanwhile other -faults meanwhile -runs 1 -- tool")
+
+    assert ran.code == 0
+    assert "the command fails after -meanwhile (exit 3: last)" in ran.out
+    assert "node n1 is missing" not in ran.out
