@@ -81,6 +81,8 @@ class Parts(NamedTuple):
     fault_of: Callable[[str], str] = lambda _: ""
     """Returns the faults that the named server of a local cluster has now, as text."""
     node_order: NodeOrder = shuffled
+    is_local: bool = False
+    """Whether `nodestate up` keeps this server."""
 
 
 SYSTEM_PARTS: Final = Parts()
@@ -235,6 +237,7 @@ class Server:
             agents=router,
             clock_warning=self._timekeeper.warning,
             fault_of=parts.fault_of,
+            is_local=parts.is_local,
             node_order=parts.node_order,
             checkups=self._checkups,
             logger=self._logger,

@@ -144,6 +144,7 @@ class Backend:
     - `receive_snapshot` starts receiving a snapshot that a client uploads.
     - `clock_warning` returns a text that says how far this machine's clock is off, or "".
     - `fault_of` names the fault that was injected into a server of a local cluster, or is "".
+    - `is_local` says whether `nodestate up` keeps this server.
     """
 
     config: ServerConfig
@@ -165,6 +166,7 @@ class Backend:
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
     fault_of: Callable[[str], str] = lambda _: ""
+    is_local: bool = False
     node_order: NodeOrder = shuffled
     history: History | None = None
     checkups: Checkups | None = None

@@ -44,6 +44,7 @@ from nodestate.local.processes import (
     read_server_files,
     take_free_ports,
 )
+from nodestate.local.switches import LOCK_NAME
 from nodestate.portable import writing_whole
 from nodestate.texts import read_text
 
@@ -52,7 +53,6 @@ FOLLOWER: Final = "follower"
 PAUSED: Final = "paused"
 ISOLATED: Final = "isolated"
 CONFIGS: Final = "server*.toml"
-LOCK_NAME: Final = "cluster.lock"
 SECRET_NAME: Final = "rehearsal.token"  # noqa: S105  a file's name
 """Makes a directory a rehearsal's. It has `takeover.rehearsal.Rehearsal.secret`."""
 PORT_STEP: Final = 1000

@@ -27,6 +27,8 @@ SWITCHES_VARIABLE: Final = "NODESTATE_FAULT_SWITCHES"
 """The environment variable that tells a server where its switches are."""
 FAULTS_NAME: Final = "faults.json"
 """A file beside the switches, in which `up` lists the faults that each server has."""
+LOCK_NAME: Final = "cluster.lock"
+"""A file beside the switches, which `up` holds. The clusters of tests have none."""
 IN_ORDER_NAME: Final = "in-order"
 """While this file exists beside the switches, the scheduler tries nodes by id, not at random."""
 _NUMBER_BYTES: Final = 8
@@ -158,6 +160,7 @@ def with_switches(parts: "Parts", environment: Mapping[str, str]) -> "Parts":
         clock=SwitchedClock(parts.clock, switches),
         make_network=make_network,
         fault_of=partial(_fault_of, path),
+        is_local=path.with_name(LOCK_NAME).exists(),
         node_order=node_order,
     )
 

@@ -24,6 +24,7 @@ CHECKS: Final = frozenset({
     "unhealthy-nodes",
 })  # fmt: skip
 """The values of `Finding.check` in this release."""
+HEAL_ADVICE: Final = "The cluster is one of 'nodestate up'. To end all its faults:"
 
 
 class Finding(Record, frozen=True, kw_only=True):
@@ -45,7 +46,8 @@ class ServerShown(Record, frozen=True, kw_only=True):
     """A member of the cluster; `Release` is `unknown` without `agent:read`.
 
     `Certificates` has the end of each certificate file that the server has loaded, by its port
-    (`http`, `peer` or `rpc`). It is `null` if the server has not said.
+    (`http`, `peer` or `rpc`). It is `null` if the server has not said. `Fault` is what
+    `nodestate local` has done to the server, such as `isolated`.
     """
 
     name: str
@@ -53,6 +55,7 @@ class ServerShown(Record, frozen=True, kw_only=True):
     peer_address: str = ""
     release: str = ""
     certificates: dict[str, Timestamp] | None = None
+    fault: str = ""
 
 
 class Diagnosis(Record, frozen=True, kw_only=True):

@@ -7,10 +7,12 @@ from nodestate.calls.checkups import Checkup
 from nodestate.model.text import Timestamp
 from nodestate.raft.members import VOTERS_MAX
 
+SILENT = {"answers": False}
+NO_SPARE = "If one more server fails, nothing can be changed"
 SAVING = {"backup_interval_seconds": 60, "backup_files": 1}
 
 
-def diagnosis(*changes, count=3):
+def diagnosis(*changes, count=3, is_local=False):
     """Judge a sound cluster whose first servers differ, in fields or gauges, by `changes`."""
     servers = []
     for number, change in enumerate([*changes, *[{}] * (count - len(changes))]):
@@ -33,6 +35,7 @@ def diagnosis(*changes, count=3):
         may_anybody_write=False,
         has_variables=True,
         is_permitted=True,
+        is_local=is_local,
     )
     return diagnose(facts)
 
@@ -79,3 +82,42 @@ def test_a_learner_is_no_fault_where_no_more_servers_may_vote():
     findings = diagnosis({"is_voter": False}, count=VOTERS_MAX + 1).findings
 
     assert [one.check for one in findings] == ["backups-off"]
+
+
+def test_a_leader_that_reaches_nobody_neither_leads_nor_calls_the_others_dead():
+    found = diagnosis(SILENT, SILENT)
+
+    assert found.leader == ""
+    assert found.summary.endswith("may have a leader.")
+    assert [one.title for one in found.findings] == [
+        "s2 reaches no majority, so it has no leader",
+        "s2 cannot reach s0",
+        "s2 cannot reach s1",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "titles"),
+    [
+        ([], []),
+        ([SILENT], ["s0 does not answer", NO_SPARE]),
+        ([{"fault": "paused, isolated"}], ["s0 is paused and isolated", NO_SPARE]),
+        (
+            [SILENT, SILENT, {"fault": "isolated"}],
+            ["s2 is isolated, so it has no leader", "s2 is isolated"],
+        ),
+        (
+            [{**SILENT, "fault": "down"}, {**SILENT, "fault": "paused"}],
+            [
+                "s2 has no leader: s0 is down, s1 is paused",
+                "s0 is down",
+                "s1 is paused",
+            ],
+        ),
+    ],
+)
+def test_a_local_cluster_is_told_only_its_faults_and_how_to_heal_them(changes, titles):
+    findings = diagnosis(*changes, is_local=True).findings
+
+    assert [one.title for one in findings] == titles
+    assert all(one.command.startswith("nodestate local heal ") for one in findings)

@@ -153,7 +153,8 @@ def test_without_a_majority_it_says_how_many_servers_are_needed():
             f"CRITICAL: {title} (and 2 more)",
         )
         assert "Writes need 1 more server" in ran.out
-        assert ran.out.count("does not answer") == 2
+        assert ran.out.count("[server-away]") == 2
+        assert "does not answer" not in ran.out
         assert ran.out.count("systemctl restart") == 1
 
 

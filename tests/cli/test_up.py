@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from nodestate.api.endpoints.doctor.findings import READ_LOG, RESTART
+from nodestate.api.endpoints.doctor.findings import READ_LOG
 from nodestate.cli.cluster.doctor import _without_systemd
 from nodestate.client import SyncClient
 from nodestate.local.cluster import LocalCluster, rpc_address, write_configs
@@ -47,7 +47,7 @@ def test_servers_have_the_ports_of_the_checkout(tmp_path):
 @pytest.mark.parametrize(
     ("check", "told", "advised"),
     [
-        ("server-away", f"{READ_LOG}; {RESTART}", "nodestate local heal -address=http://127.0.0.1:5646"),
+        ("address", "systemctl status nodestate", "nodestate local heal -address=http://127.0.0.1:5646"),
         ("history", READ_LOG, "server2.log"),
         ("no-vote", READ_LOG, "server3.log"),
         ("address", "nodestate operator autopilot health", "autopilot health"),

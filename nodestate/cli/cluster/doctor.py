@@ -17,6 +17,7 @@ from nodestate.local.cluster import LocalCluster, find_running, hosts_in
 from nodestate.wire.doctor import (
     CHECKS,
     CRITICAL,
+    HEAL_ADVICE,
     NOTE,
     SEVERITIES,
     UNKNOWN,
@@ -88,7 +89,7 @@ async def _ask(session: Session, address: str) -> Diagnosis | NodestateError:
 def _combined(answers: dict[str, Diagnosis | NodestateError]) -> Diagnosis:
     """Take one server's findings, and add those about the addresses.
 
-    A server that is cut off blames all the others, so one with a leader is believed first.
+    A server that is cut off reaches none of the others, so one with a leader is believed first.
     """
     told = [one for one in answers.values() if isinstance(one, Diagnosis)]
     chosen = min(
@@ -152,15 +153,16 @@ def _about_address(address: str, error: NodestateError, severity: str) -> Findin
 
 
 def _without_systemd(finding: Finding, cluster: LocalCluster, leader: str) -> Finding:
-    """Give the command that fits a cluster of `nodestate up`."""
+    """Give the command that fits a cluster of `nodestate up`, where no server can.
+
+    A silent address gives no advice, and the servers' open route tells no paths.
+    """
     by_name = {one.name: one for one in cluster.servers}
     server = by_name.get(finding.server or leader, cluster.servers[0])
-    if finding.check in {"address", "server-away"} and finding.command.startswith(
-        _OF_SYSTEMD
-    ):
+    if finding.check == "address" and finding.command.startswith(_OF_SYSTEMD):
         return replace(
             finding,
-            advice="The cluster is one of 'nodestate up'. To start or resume its servers:",
+            advice=HEAL_ADVICE,
             command=f"nodestate local heal -address={server.url}",
         )
     if finding.command.startswith("journalctl"):

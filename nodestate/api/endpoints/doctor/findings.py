@@ -16,6 +16,7 @@ from nodestate.ports import UNKNOWN_RELEASE
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.wire.doctor import (
     CRITICAL,
+    HEAL_ADVICE,
     NOTE,
     SEVERITIES,
     UNKNOWN,
@@ -40,7 +41,8 @@ _PORTS: Final = {"api": "http", "replication": "peer", "rpc": "rpc"}
 class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     """One member. An earlier release answers, but has no `checkup`, and perhaps no gauges.
 
-    `trailing_entries` and `silence_s` are as the leader sees the member.
+    `trailing_entries` and `silence_s` are as the leader sees the member. `fault` is what
+    `nodestate local` has done to the member.
     """
 
     name: str
@@ -53,6 +55,11 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     checkup: Checkup | None = None
     trailing_entries: int = 0
     silence_s: float = 0.0
+    fault: str = ""
+
+    @property
+    def is_away(self) -> bool:
+        return bool(self.fault) or not self.answers
 
     def gauge(self, name: str) -> float:
         return self.gauges.get(f"nodestate_{name}", 0.0)
@@ -84,6 +91,8 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     may_anybody_write: bool
     has_variables: bool
     is_permitted: bool
+    is_local: bool = False
+    """Whether `nodestate up` keeps the cluster."""
     about_nodes: tuple[Finding, ...] = ()
     """Those of `rule_findings`, which take many steps."""
 
@@ -94,15 +103,28 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     @property
+    def own(self) -> ServerFacts:
+        return next(one for one in self.servers if one.name == self.asked)
+
+    @property
+    def voters(self) -> list[ServerFacts]:
+        return [one for one in self.servers if one.is_voter]
+
+    @property
+    def quorum(self) -> int:
+        return len(self.voters) // 2 + 1
+
+    @property
     def spare_count(self) -> int:
         """Return how many more voters may fail; negative without a majority."""
-        voters = [one for one in self.servers if one.is_voter]
-        well_count = sum(one.answers and not self.is_behind(one) for one in voters)
-        return well_count - (len(voters) // 2 + 1)
+        well = [one for one in self.voters if not (one.is_away or self.is_behind(one))]
+        return len(well) - self.quorum
 
 
 def diagnose(facts: Facts) -> Diagnosis:
     """Return the findings, the worst first; within a severity, causes come first."""
+    if not _is_leader_in_reach(facts):
+        facts = msgspec.structs.replace(facts, leader="")
     findings = [
         finding
         for rule in (_members, _leader, _leaders_work, _access, _backups, _unchecked)
@@ -115,6 +137,8 @@ def diagnose(facts: Facts) -> Diagnosis:
         for finding in rule(server, facts)
     )
     findings += facts.about_nodes
+    if facts.is_local:
+        findings = list(_for_local_cluster(findings, facts))
     findings.sort(key=lambda one: SEVERITIES.index(one.severity))
     return Diagnosis(
         server=facts.asked,
@@ -123,6 +147,28 @@ def diagnose(facts: Facts) -> Diagnosis:
         findings=tuple(findings),
         servers=tuple(map(_shown, facts.servers)),
     )
+
+
+def _is_leader_in_reach(facts: Facts) -> bool:
+    """Check Raft's belief: a server that is cut off keeps its leader until a timeout."""
+    if facts.own.fault:
+        return False
+    if facts.leader == facts.asked:
+        return sum(not one.is_away for one in facts.voters) >= facts.quorum
+    return any(one.name == facts.leader and not one.is_away for one in facts.servers)
+
+
+def _for_local_cluster(findings: list[Finding], facts: Facts) -> Iterator[Finding]:
+    """Fit the advice to a throwaway cluster, which has no systemd and needs no backups."""
+    heal = f"nodestate local heal -address=http://{facts.own.http_address}"
+    for one in findings:
+        if (
+            one.check in {"server-away", "no-leader", "no-spare"}
+            and one.severity != NOTE
+        ):
+            yield msgspec.structs.replace(one, advice=HEAL_ADVICE, command=heal)
+        elif one.check != "backups-off":
+            yield one
 
 
 def _shown(server: ServerFacts) -> ServerShown:
@@ -136,18 +182,23 @@ def _shown(server: ServerFacts) -> ServerShown:
         peer_address=server.peer_address,
         release=server.release,
         certificates=ends if server.gauges else None,
+        fault=server.fault,
     )
 
 
 def _leadership(facts: Facts) -> str:
     if not facts.leader:
-        return "Without a leader, nothing can be changed."
+        text = f"Without a leader, nothing can be changed through {facts.asked}."
+        unknown = [one for one in facts.voters if not (one.answers or one.fault)]
+        if len(unknown) >= facts.quorum:
+            return f"{text} The servers that it cannot reach may have a leader."
+        return text
     if len(facts.servers) == 1:
         return f"{facts.leader} leads, and has no peers."
-    spare = (
-        _counted(facts.spare_count, "server") if facts.spare_count > 0 else "No server"
-    )
-    return f"{facts.leader} leads. {spare} may fail without stopping the cluster."
+    if facts.spare_count <= 0:
+        return f"{facts.leader} leads. The cluster needs every server that still works."
+    spare = _counted(facts.spare_count, "server")
+    return f"{facts.leader} leads. The cluster would survive the loss of {spare}."
 
 
 def _newest_backup(facts: Facts) -> str:
@@ -165,15 +216,17 @@ def _newest_backup(facts: Facts) -> str:
 def _members(facts: Facts) -> Iterator[Finding]:
     if not facts.is_member:
         return  # the members refuse it, and it would blame them
-    has_room_for_voter = sum(one.is_voter for one in facts.servers) < VOTERS_MAX
+    has_room_for_voter = len(facts.voters) < VOTERS_MAX
     for server in facts.servers:
         name = server.name
-        if not server.answers:
+        if facts.own.fault and not server.fault:
+            continue  # the asked server's own fault explains why this one is not heard
+        if server.is_away:
             yield Finding(
                 check="server-away",
                 severity=WARNING,
                 server=name,
-                title=f"{name} does not answer",
+                title=_absence(server, facts),
                 advice=f"It is stopped or frozen, or {facts.asked} cannot reach its peer"
                 " port. Read its log, and start it again. On its machine:",
                 command=f"{READ_LOG}; {RESTART}",
@@ -213,6 +266,15 @@ def _members(facts: Facts) -> Iterator[Finding]:
         )
 
 
+def _absence(server: ServerFacts, facts: Facts) -> str:
+    if server.fault:
+        return f"{server.name} is {server.fault.replace(', ', ' and ')}"
+    if facts.leader:
+        return f"{server.name} does not answer"
+    # The asked server may itself be the one that is cut off.
+    return f"{facts.asked} cannot reach {server.name}"
+
+
 def _leader(facts: Facts) -> Iterator[Finding]:
     if any(one.gauge("replication_in_dispute") for one in facts.servers):
         yield Finding(
@@ -250,6 +312,11 @@ def _leader(facts: Facts) -> Iterator[Finding]:
 
 
 def _no_leader(facts: Facts) -> Finding:
+    if faults := ", ".join(_absence(one, facts) for one in facts.servers if one.fault):
+        title = f"{facts.asked} has no leader: {faults}"
+        if facts.own.fault:
+            title = f"{_absence(facts.own, facts)}, so it has no leader"
+        return Finding(check="no-leader", severity=CRITICAL, title=title)
     if facts.spare_count >= 0:
         return Finding(
             check="no-leader",

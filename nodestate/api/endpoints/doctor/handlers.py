@@ -119,9 +119,7 @@ def _facts(
 ) -> Facts:
     config, state = services.config, services.view.state()
     status, members = services.leadership.status(), services.admin.membership().members
-    is_leader_heard = is_fresh(services) and any(
-        one.name == status.leader_id and one.answers for one in servers
-    )
+    servers = tuple(replace(one, fault=services.fault_of(one.name)) for one in servers)
     # While the log is replayed, the state is that of long ago.
     is_current = services.view.is_caught_up()
     is_exposed = (
@@ -133,7 +131,7 @@ def _facts(
     return Facts(
         now_s=services.clock.now_ns() / NANOSECONDS,
         asked=config.name,
-        leader=(status.leader_id or "") if is_leader_heard else "",
+        leader=(status.leader_id or "") if is_fresh(services) else "",
         servers=servers,
         is_formed=bool(members),
         is_member=not status.is_removed
@@ -147,6 +145,7 @@ def _facts(
         may_anybody_write=is_exposed and _may_anybody_write(services),
         has_variables=is_current and is_permitted and bool(state.root_keys),
         is_permitted=is_permitted,
+        is_local=services.is_local,
     )
 
 
