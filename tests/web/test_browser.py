@@ -543,7 +543,9 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         page.goto(f"{leader}/ui/clients/{drained}")
 
         click(page, "button", "Drain…")
-        expect(details(page)).to_contain_text("3 allocations will leave, 1 at once")
+        expect(details(page)).to_contain_text(
+            "3 allocations will leave: 1 now, 2 later"
+        )
         expect(details(page)).to_contain_text("3 allocations would find no room")
         assert not cluster.client.nodes.read(drained).drain
         enter(page, "new kernel")

@@ -40,7 +40,8 @@ const LEVEL_HEIGHT_MIN = 12;
 const CORNER_MAX = 14;
 const SIGN_WIDTH_MIN = 8;
 const NAME_WIDTH_MIN = 72;
-const SECOND_LINE_HEIGHT_MIN = 50;
+const SECOND_LINE_HEIGHT_MIN = 54;
+const BAR_HEIGHT = 6;
 
 export class Painter {
   #colours = new Map();
@@ -86,7 +87,9 @@ export class Painter {
     pen.globalAlpha = look.isDimmed ? DIMMED_ALPHA : 1;
     this.#fill(style.ground, x, y, width, height, radius);
     const filled = Math.ceil(height * look.share);
-    if (style.fill && filled && height < LEVEL_HEIGHT_MIN) {
+    if (width >= NAME_WIDTH_MIN) {
+      if (style.fill && look.share !== null) this.#bar(tile, look, style);
+    } else if (style.fill && filled && height < LEVEL_HEIGHT_MIN) {
       const alpha = pen.globalAlpha;
       pen.globalAlpha = alpha * look.share;
       this.#fill(style.fill, x, y, width, height, radius);
@@ -120,6 +123,14 @@ export class Painter {
     pen.beginPath();
     pen.roundRect(x, y, width, height, radii);
     pen.fill();
+  }
+
+  /** The use of a tile that has text, through which the edge of a level would cut. */
+  #bar({ x, y, width, height }, look, style) {
+    const length = width - (style.sign ? 32 : 16);
+    const top = y + height - BAR_HEIGHT - 7;
+    this.#fill("ground", x + 8, top, length, BAR_HEIGHT, 2);
+    this.#fill(style.edge ?? "faint", x + 8, top, length * look.share, BAR_HEIGHT, 2);
   }
 
   /** A mark beside the state: a node in any state can be unhealthy. */

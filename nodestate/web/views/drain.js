@@ -34,7 +34,7 @@ const LACKS = {
 };
 const GAPS = {
   outage: ["is-down", () => "outage"],
-  fewer: ["is-closed", (one) => `${one.Least} of ${one.Before} for a while`],
+  fewer: ["is-closed", (one) => `drops from ${one.Before} instances to ${one.Least} during the move`],
   interrupted: ["is-closed", () => "interrupted unless finished"],
   none: ["dim", (one) => (one.Advice ? "gap possible" : "no gap")],
 };
@@ -79,7 +79,7 @@ export function Room({ preview }) {
 export function Gaps({ preview }) {
   const row = (one) => {
     const [look, words] = GAPS[one.Gap] ?? ["dim", () => "gap not known"];
-    const name = one.JobID ? `${one.JobID} ${one.TaskGroup}` : "a hidden job";
+    const name = one.JobID ? `${one.JobID}, group ${one.TaskGroup}` : "a hidden job";
     return html`<div>
       <p class=${look}>${name}: ${words(one)}</p>
       ${one.Advice && html`<p class="dim">${one.Advice.replace(FLAG, "")}</p>`}
@@ -185,7 +185,9 @@ function summary(plan) {
   const moving = sum(plan.Groups, movingIn);
   if (!leaving) return plan.Draining ? "Everything has left" : "Nothing has to move";
   if (plan.Draining) return join([`${leaving} still to go`, moving && `${moving} moving`]);
-  return `${plural(leaving, "allocation")} will leave, ${moving || "none"} at once`;
+  const all = `${plural(leaving, "allocation")} will leave`;
+  if (moving === leaving) return `${all} now`;
+  return moving ? `${all}: ${moving} now, ${leaving - moving} later` : `${all} later`;
 }
 
 function GroupRow({ group, isDraining }) {

@@ -104,8 +104,8 @@ export function NodePanel({ id, at }) {
       ${node && record?.External && html`<${ExternalFacts} record=${record} />`}
       ${node && !node.isExternal && (at ? may.readJobs() && html`<${PastWork} key=${at} path="${path}/allocations${query}" />` : html`<${Work} node=${node} />`)}
       ${node && devices.length > 0 && html`<${Devices} devices=${devices} />`}
-      <${RecordHistory} history=${history} events=${events} Title="h3" />
       ${node && record && !record.External && html`<${NodeFacts} record=${record} />`}
+      <${RecordHistory} history=${history} events=${events} Title="h3" />
     <//>
   `;
 }
