@@ -74,7 +74,7 @@ PLAYED_ELSEWHERE = (
 )
 """tests/test_readme.py plays the first two, and tests/machines/test_production.py the third.
 
-tests/rpc/test_guides.py plays those of `jobs/`, tests/local/test_guide.py the next, and
+tests/rpc/test_guides.py plays those of `jobs/`, tests/web/test_broken_cluster.py the next, and
 tests/test_docs_for_nodes.py and tests/test_docs_for_inventory.py the last two.
 """
 

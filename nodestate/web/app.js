@@ -9,7 +9,14 @@ import { clock } from "./format.js";
 import { html, render, useErrorBoundary } from "./html.js";
 import { lazy } from "./lazy.js";
 import { onRedraw, redraw } from "./live/redraw.js";
-import { isLeaderless, pause, startSampling } from "./live/servers.js";
+import {
+  diagnosis,
+  isCutOff,
+  isLeaderless,
+  mayBeOld,
+  pause,
+  startSampling,
+} from "./live/servers.js";
 import { may, session, startSession } from "./live/session.js";
 import { address, link, route, startRouting } from "./route.js";
 import { startTheme, toggleTheme } from "./theme.js";
@@ -24,8 +31,6 @@ import { Blank } from "./views/parts.js";
 import { Search } from "./views/search.js";
 import { ServersBadge, ServersView } from "./views/servers.js";
 
-/** A failover that takes less than this is not worth a warning. */
-const LOST_NOTICE_MS = 2000;
 const AllocationView = lazy(() => import("./views/allocation.js"), "AllocationView");
 const ServicesView = lazy(() => import("./views/services.js"), "ServicesView");
 const VariablesView = lazy(() => import("./views/variables.js"), "VariablesView");
@@ -41,13 +46,13 @@ const SECTIONS = new Map([
 ]);
 const TABS = ["clients", "jobs", "services", "variables", "servers", "history"];
 
-const isCutOff = () => session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
-
 function App() {
+  // The Servers view shows no copy of the state, and says itself what is unknown.
+  const isStale = mayBeOld() && session.phase !== "loading" && route.section !== "servers";
   return html`
     <${Header} />
     <div role="alert"><${Notice} /></div>
-    <main class=${isCutOff() && session.phase !== "loading" ? "stale" : ""}>
+    <main class=${isStale ? "stale" : ""}>
       <${Content} key=${route.section} />
     </main>
     <${Toast} />
@@ -104,7 +109,7 @@ function Notice() {
     session.phase === "live" && route.section === "clients" && !may.readJobs();
   const text =
     (isLeaderless() &&
-      "The servers have no leader. You can look, but not change anything.") ||
+      `What you see may be old: ${diagnosis.Server ?? "this server"} has no leader. The page looks for a server that has one.`) ||
     (pause() && `${pause().Title}. To end it: ${pause().Command}`) ||
     (lacksJobs && "Your token may not read jobs: what runs on the nodes is not shown.");
   return text && html`<p class="notice">${text}</p>`;

@@ -165,26 +165,11 @@ def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
     expect(page.get_by_text("A roll has stopped: new kernel")).to_be_visible()
 
 
-def test_a_server_of_a_local_cluster_is_shown_with_its_fault(server, page):
-    answering = {"Gauges": [], "Samples": []}
-    servers = [
-        {"Name": "server1", "Metrics": answering, "Fault": "isolated"},
-        {"Name": "server2", "Metrics": None, "Fault": "paused"},
-        {"Name": "server3", "Metrics": None},
-    ]
-    page.route("**/v1/metrics/servers*", lambda route: route.fulfill(json=servers))
-    page.goto(f"{server.url}/ui/servers")
-
-    notes = page.locator(".lane .is-down")
-    expect(notes).to_have_text(["isolated", "paused", "does not answer"])
-
-
 def test_each_server_has_its_address_release_and_certificates(server, page):
     page.goto(f"{server.url}/ui/servers")
     address = server.url.removeprefix("http://")
     (peer,) = server.client.status.peers()
     expect(rows(page)).to_have_text([f"server1{address}{peer}{__version__}none set"])
-    expect(main(page)).not_to_contain_text("comparison")
 
     later = (datetime.now(UTC) + timedelta(days=400)).isoformat()
     ends = {"http": later, "peer": "2020-03-04T12:00:00Z", "rpc": later}
@@ -199,9 +184,10 @@ def test_each_server_has_its_address_release_and_certificates(server, page):
         "Server": "soon",
         "Title": "Soon",
     }
+    diagnosis = {"Leader": "server1", "Findings": [warning], "Servers": servers}
     page.route(
         "**/v1/status/doctor*",
-        lambda route: route.fulfill(json={"Findings": [warning], "Servers": servers}),
+        lambda route: route.fulfill(json=diagnosis),
     )
     told = r"peer: expired on \d Mar 2020http, rpc: until .*, 400 days left"
     expect(rows(page)).to_contain_text([re.compile(told), "silentunknownunknown"])

@@ -5,11 +5,13 @@ import { tabStorage } from "../storage.js";
 const ANSWER_MS_MAX = 20_000;
 /** Longer than a server waits for a node's agent: a slow agent is no reason to fail over. */
 const AGENT_MS_MAX = 130_000;
+const PROBE_MS_MAX = 3000;
 const WRITE_MS_MAX = 15_000;
 const WRITE_RETRY_MS = 400;
 const PAGE_RECORDS = 1000;
 const NO_AGENT = "The node's agent is not connected, so it cannot be asked.";
 const JSON_TYPE = { "Content-Type": "application/json" };
+const FROM_PAGE = { "X-Nodestate-Page": "1" };
 const TOKEN_KEY = "nodestate.token";
 const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
 
@@ -38,12 +40,33 @@ export class ApiError extends Error {
 
 /** Move on to the next server, unless another failed request has done so already. */
 export function failOver(failed = server) {
-  if (failed !== server) return;
-  server = {
-    position: (failed.position + 1) % origins.length,
-    left: new AbortController(),
-  };
-  failed.left.abort();
+  if (failed === server) moveTo((failed.position + 1) % origins.length);
+}
+
+function moveTo(position) {
+  const { left } = server;
+  server = { position, left: new AbortController() };
+  left.abort();
+}
+
+/** Whether a server knows a leader. Throws if the server does not say. */
+export async function knowsLeader(origin) {
+  const response = await fetch(`${origin}/v1/status/leader?stale`, {
+    cache: "no-store",
+    headers: FROM_PAGE,
+    signal: AbortSignal.timeout(PROBE_MS_MAX),
+  });
+  return response.ok && Boolean(await response.json());
+}
+
+/** Move to the first other server that says it has a leader; stay if none does. */
+export function seekLeader() {
+  const asked = server;
+  origins.forEach(async (origin, position) => {
+    if (position === asked.position) return;
+    const hasLeader = await knowsLeader(origin).catch(() => false);
+    if (hasLeader && asked === server) moveTo(position);
+  });
 }
 
 /** Send one request, and return the response once its head is there. */
@@ -59,7 +82,7 @@ export async function request(path, query = {}, { headers, ...options } = {}) {
       cache: "no-store",
       signal: AbortSignal.timeout(ANSWER_MS_MAX),
       headers: {
-        "X-Nodestate-Page": "1",
+        ...FROM_PAGE,
         ...(token.get() && { "X-Nomad-Token": token.get() }),
         ...headers,
       },

@@ -1,6 +1,9 @@
-// Samples the servers' metrics. This also notices a server that is frozen or cut off from
-// its peers, whose event stream would stay open and silent.
-import { failOver, read, sleep } from "./api.js";
+// Samples the servers. This also notices a server that is frozen or cut off from its peers,
+// whose event stream would stay open and silent.
+//
+// Who leads and who is away is taken from the diagnosis alone, so that no two parts of the
+// page disagree. The metrics add the figures.
+import { currentOrigin, knowsLeader, read, seekLeader, sleep } from "./api.js";
 import { redrawSoon } from "./redraw.js";
 import { session } from "./session.js";
 
@@ -10,16 +13,20 @@ const SAMPLE_MS = 1000;
 const IDLE_SAMPLE_MS = 5000;
 const ANSWER_MS_MAX = 5000;
 const SAMPLES_MAX = 300;
-/** After so many samples without a leader, warn; then try whether another server has one. */
-const LEADERLESS_WARNING = 3;
-const LEADERLESS_FAILOVER = 5;
+/** After so many samples without a leader, look for a server that has one. */
+const LEADERLESS_SAMPLES = 2;
+/** A failover that takes less than this is not worth a warning. */
+const LOST_NOTICE_MS = 2000;
 
-/** Oldest first. `servers` is empty if no server answered. */
+/** Oldest first. `servers` is empty if the asked server did not answer. */
 export const samples = [];
-let leaderlessCount = 0;
-let diagnosing = null;
+let hasLeader = true;
 
-export const isLeaderless = () => leaderlessCount >= LEADERLESS_WARNING;
+export const isLeaderless = () => !hasLeader;
+export const isCutOff = () =>
+  session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
+/** Whether the cluster may have changed without the page hearing of it. */
+export const mayBeOld = () => isLeaderless() || isCutOff();
 /** What `nodestate doctor` shows: the rules are the server's. */
 export let diagnosis = { Findings: [] };
 export const alarms = () =>
@@ -27,39 +34,47 @@ export const alarms = () =>
 export const pause = () => alarms().find((one) => one.Check === "scheduler-paused");
 
 export async function startSampling(isWatched) {
+  // A server that is cut off gives its old fleet at once, but a sample may take seconds.
+  hasLeader = await knowsLeader(currentOrigin()).catch(() => true);
+  redrawSoon();
   for (; ; await sleep(SAMPLE_MS)) {
     const last = samples.at(-1);
     const isIdle = last?.leader && !isWatched() && !session.lostAt;
     if (document.hidden || (isIdle && Date.now() - last.at < IDLE_SAMPLE_MS)) continue;
-    diagnosing ??= diagnose();
     const servers = await readServers().catch(() => []);
     samples.push(toSample(servers));
     if (samples.length > SAMPLES_MAX) samples.shift();
+    const recent = samples.slice(-LEADERLESS_SAMPLES);
+    if (!hasLeader && !recent.some((one) => one.leader)) seekLeader();
     redrawSoon();
   }
 }
 
-async function diagnose() {
-  diagnosis = await read("/v1/status/doctor").catch(() => diagnosis);
-  diagnosing = null;
-  redrawSoon();
-}
-
 async function readServers() {
   const options = { signal: AbortSignal.timeout(ANSWER_MS_MAX) };
-  const servers = (await read("/v1/metrics/servers", { prefix: PREFIX }, options)).map(
-    toServer,
-  );
-  // During an upgrade the leader may run a release that does not share its metrics.
-  const hasLeader =
-    servers.some((one) => one.leads) ||
-    (await read("/v1/status/leader", {}, options).catch(() => ""));
-  leaderlessCount = hasLeader ? 0 : leaderlessCount + 1;
-  if (isLeaderless() && leaderlessCount % LEADERLESS_FAILOVER === 0) failOver();
-  return servers;
+  const [members, found] = await Promise.all([
+    read("/v1/metrics/servers", { prefix: PREFIX }, options),
+    // Without the usual signal: a move to another server must not pass for silence.
+    read("/v1/status/doctor", {}, {}),
+  ]);
+  diagnosis = found;
+  hasLeader = Boolean(found.Leader);
+  return members.map(toServer);
 }
 
-function toServer({ Name: name, Voter: isVoter, Metrics: metrics, Fault: fault }) {
+function roleOf(name, fault) {
+  if (fault) return "silent";
+  // Without a leader, the asked server cannot tell a dead peer from its own isolation.
+  if (!diagnosis.Leader) return "unknown";
+  if (name === diagnosis.Leader) return "leads";
+  return isAway(name) ? "silent" : "follows";
+}
+
+const isAway = (name) =>
+  diagnosis.Findings.some((one) => one.Check === "server-away" && one.Server === name);
+
+function toServer({ Name: name, Voter: isVoter, Metrics: metrics }) {
+  const fault = diagnosis.Servers?.find((one) => one.Name === name)?.Fault;
   const find = (kind, suffix) =>
     metrics?.[kind].find((one) => one.Name === `${PREFIX}${suffix}`);
   const gauge = (name) => find("Gauges", name)?.Value ?? 0;
@@ -68,9 +83,10 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics, Fault: fault }
     name,
     isVoter,
     fault,
-    answers: Boolean(metrics),
-    leads: gauge("is_leader") === 1,
-    term: gauge("term"),
+    role: roleOf(name, fault),
+    hasFigures: Boolean(metrics),
+    // The metrics may be from just before the election.
+    leaderTerm: gauge("is_leader") ? gauge("term") : null,
     commitIndex: gauge("commit_index"),
     appliedIndex: gauge("applied_index"),
     agreedIndex: gauge("agreed_index"),
@@ -81,9 +97,9 @@ function toServer({ Name: name, Voter: isVoter, Metrics: metrics, Fault: fault }
 
 function toSample(servers) {
   const at = Date.now();
-  const [leader] = servers.filter((one) => one.leads).sort((a, b) => b.term - a.term);
+  const leader = servers.find((one) => one.role === "leads");
   const commitIndex = Math.max(0, ...servers.map((one) => one.commitIndex));
-  const before = samples.findLast((sample) => sample.commitIndex);
+  const before = samples.findLast((sample) => sample.leader);
   const writes = before
     ? Math.max(0, commitIndex - before.commitIndex) / ((at - before.at) / 1000)
     : 0;
@@ -91,9 +107,5 @@ function toSample(servers) {
 }
 
 /** What a server was in a sample: "leads", "follows", "silent", or "unknown". */
-export function roleIn(sample, name) {
-  const server = sample.servers.find((one) => one.name === name);
-  if (!server) return "unknown";
-  if (!server.answers || server.fault) return "silent";
-  return sample.leader === name ? "leads" : "follows";
-}
+export const roleIn = (sample, name) =>
+  sample.servers.find((one) => one.name === name)?.role ?? "unknown";

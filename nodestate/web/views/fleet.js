@@ -18,7 +18,7 @@ import {
   unplacedCount,
 } from "../live/fleet.js";
 import { fleetAt } from "../live/past.js";
-import { isLeaderless } from "../live/servers.js";
+import { isLeaderless, mayBeOld } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { groupNodes } from "../map/layout.js";
 import { FleetMap } from "../map/map.js";
@@ -157,7 +157,7 @@ function Stage({ pinnedAt }) {
   return html`
     <div class="stage ${then ? "past" : ""}">
       <div class="headline">
-        <h1>${then ? pastHeadline(counts, then) : headline(counts)}</h1>
+        <h1>${then ? pastHeadline(counts, then) : presentHeadline(counts)}</h1>
         ${pinnedAt > 0 && html`<a class="button main" href=${link("clients", route.id, { at: "" })}>Back to now</a>`}
       </div>
       ${then?.error && html`<p class="notice" role="alert">${capitalize(then.error.message)}.</p>`}
@@ -182,6 +182,9 @@ function pastHeadline(counts, { at, error, isUnread }) {
   if (error) return `${moment(at)} cannot be shown`;
   return `At ${moment(at)}: ${inWords(counts, [...UNUSUAL_STATES, "starting", "ready"]) || "no nodes"}`;
 }
+
+const presentHeadline = (counts) =>
+  mayBeOld() ? `Last known: ${headline(counts).toLowerCase()}` : headline(counts);
 
 function headline(counts) {
   const total = fleet.nodes.size;

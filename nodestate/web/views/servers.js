@@ -15,9 +15,6 @@ const SAMPLE_REACH_MS = 8000;
 const DATE = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
 const SYNC_NOTE =
   "A disk sync makes a write durable. A disk is idle if it had none in the last ten seconds.";
-const COMPARISON_NOTE =
-  "The servers compare their whole states every 25,000 entries, unless" +
-  " digest_entries says otherwise. A quiet cluster takes long to get there after a start.";
 
 export const signOf = ({ Severity }) =>
   ({ critical: "down", warning: "closed" })[Severity] ?? "ready";
@@ -25,7 +22,7 @@ export const signOf = ({ Severity }) =>
 export function ServersBadge() {
   const sample = samples.at(-1);
   if (!sample?.servers.length) return null;
-  const text = sample.leader ? `${sample.leader} leads` : "no leader";
+  const text = sample.leader ? `${sample.leader} leads` : "no leader known";
   return html`
     <a class="badge" href=${link("servers")} aria-label=${text}>
       <span class="roles">
@@ -37,9 +34,11 @@ export function ServersBadge() {
 }
 
 export function ServersView() {
-  const sample = samples.findLast(({ servers }) => servers.length);
-  if (!sample) return html`<${Blank} title="Asking the servers…" />`;
-  const end = samples.at(-1).at;
+  const servers = samples.findLast((one) => one.servers.length)?.servers;
+  if (!servers) return html`<${Blank} title="Asking the servers…" />`;
+  const sample = samples.at(-1);
+  const isAnswered = sample.servers.length > 0;
+  const end = sample.at;
   const minutes =
     SPANS_MINUTES.find((span) => end - span * 60_000 < samples[0].at) ??
     SPANS_MINUTES.at(-1);
@@ -53,9 +52,6 @@ export function ServersView() {
       to: position(own.at),
     }))
     .filter(({ to }) => to > 0);
-  const isUncompared =
-    sample.servers.length > 1 &&
-    sample.servers.some((one) => one.answers && !one.agreedIndex);
   const log = html`
     <h2>Log of ${new URL(currentOrigin()).host}, which this page asks</h2>
     <${Log} key=${currentOrigin()} label="Log of the server" path="/v1/agent/monitor" />
@@ -63,12 +59,12 @@ export function ServersView() {
   return html`
     <div class="stage alone">
       <header>
-        <h1>${alarms()[0]?.Title ?? headline(sample)}</h1>
-        <p class="dim">${diagnosis.Summary}</p>
+        <h1>${headline(sample)}</h1>
+        <p class="dim">${isAnswered ? diagnosis.Summary : "The page tries each server in turn."}</p>
       </header>
       <div>
         <${WritesLane} sample=${sample} slices=${slices} />
-        ${sample.servers.map(
+        ${servers.map(
           (server) => html`<${ServerLane} ...${{ server, sample, slices }} />`,
         )}
         <div class="lane axis">
@@ -77,7 +73,7 @@ export function ServersView() {
             <span>now</span>
           </p>
           <p class="legend">
-            ${["leads", "follows", "silent"].map(
+            ${["leads", "follows", "silent", "unknown"].map(
               (role) => html`
                 <i class=${role} />
                 ${role}
@@ -86,9 +82,8 @@ export function ServersView() {
           </p>
         </div>
         <p class="faint">${SYNC_NOTE}</p>
-        ${isUncompared && html`<p class="faint">${COMPARISON_NOTE}</p>`}
       </div>
-      <div>${diagnosis.Findings.map(findingRow)}</div>
+      <div>${isAnswered && diagnosis.Findings.map(findingRow)}</div>
       ${diagnosis.Servers && html`<${Members} />`}
       ${may.readServerLog() && log}
     </div>
@@ -137,17 +132,26 @@ function certificatesOf({ Name: name, Certificates: ends }) {
     });
 }
 
-const findingRow = (finding) => html`
-  <div class="item">
-    <${Sign} of=${signOf(finding)} />
-    <strong>${finding.Title}</strong>
+/** Neighbours with the same advice share it, as in `nodestate doctor`. */
+function findingRow(finding, position, all) {
+  const next = all[position + 1];
+  const isShared = next?.Advice === finding.Advice && next?.Command === finding.Command;
+  const advice = html`
     <p>${finding.Advice}</p>
     <p><code>${finding.Command}</code></p>
-  </div>
-`;
+  `;
+  return html`
+    <div class="item">
+      <${Sign} of=${signOf(finding)} />
+      <strong>${finding.Title}</strong>
+      ${!isShared && advice}
+    </div>
+  `;
+}
 
 function headline({ servers, leader }) {
-  if (!leader) return "The servers are electing a leader";
+  if (!servers.length) return "The server that this page asked does not answer";
+  if (alarms().length) return alarms()[0].Title;
   if (servers.length === 1) return `${leader} is the only server`;
   return `${leader} leads, and the others keep up`;
 }
@@ -185,7 +189,7 @@ function WritesLane({ sample, slices }) {
     [number(sample.commitIndex), "commit index"],
   ];
   return html`
-    <${Lane} name="Writes" note="entries a second" figures=${figures}>
+    <${Lane} name="Writes" note="entries a second" figures=${sample.leader ? figures : []}>
       ${slices.map(column)}
     <//>
   `;
@@ -199,11 +203,16 @@ function ServerLane({ server, sample, slices }) {
     if (last?.role === role && last.to === from) last.to = to;
     else stretches.push({ role, from, to });
   }
+  const role = roleIn(sample, server.name);
+  const isAsked = sample.servers.length > 0 && server.name === diagnosis.Server;
   const note = {
-    leads: `leads, term ${server.term}`,
+    leads: join(["leads", server.leaderTerm && `term ${server.leaderTerm}`]),
     follows: server.isVoter ? "follows" : "catches up, no vote yet",
     silent: html`<span class="is-down">${server.fault || "does not answer"}</span>`,
-  }[roleIn(sample, server.name)];
+    unknown: isAsked ? "has no leader" : "unknown",
+  }[role];
+  // A server that is cut off would be "0 entries behind" itself.
+  const showsFigures = server.hasFigures && ["leads", "follows"].includes(role);
   const figures = [
     [number(Math.max(0, sample.commitIndex - server.appliedIndex)), "entries behind"],
     server.syncMs === null
@@ -212,7 +221,7 @@ function ServerLane({ server, sample, slices }) {
     sample.servers.length > 1 && agreement(server),
   ].filter(Boolean);
   return html`
-    <${Lane} name=${server.name} note=${note} figures=${server.answers ? figures : []}>
+    <${Lane} name=${server.name} note=${note} figures=${showsFigures ? figures : []}>
       ${stretches.map(
         (stretch) => html`<i class=${stretch.role} style=${extent(stretch)} />`,
       )}
@@ -222,7 +231,5 @@ function ServerLane({ server, sample, slices }) {
 
 function agreement({ isInDispute, agreedIndex }) {
   if (isInDispute) return [html`<span class="is-down">differs</span>`, "from the others"];
-  return agreedIndex
-    ? ["same state", `at index ${number(agreedIndex)}`]
-    : ["not due", "first comparison"];
+  return agreedIndex > 0 && ["same state", `at index ${number(agreedIndex)}`];
 }
