@@ -61,6 +61,7 @@ class DaemonRun:
         self._testbed.cluster.before_request = self._note
         seen.crash_tool = self._crash
         other = None
+        overtime_s = 0.0
         try:
             seen.begin(limit_s)
             self._until(self._is_at_rest, limit_s)
@@ -73,7 +74,8 @@ class DaemonRun:
             # A daemon that calls a stand-in periodically matches the first run's count for a
             # moment. Run on, so that the clean runs differ in that count, and it is ignored.
             if expected and is_in_time and seen.is_clean:
-                self._until(lambda: False, now_s() - waiting_since_s)
+                overtime_s = now_s() - waiting_since_s
+                self._until(lambda: False, overtime_s)
             if seen.ends is End.WHEN_CAUGHT_UP:
                 self._end_fault()
                 if seen.hit:
@@ -87,7 +89,9 @@ class DaemonRun:
         if not is_in_time:
             ending += f" for {limit_s:g} s"
         ran = Ran(0, output, now_s() - began_s)
-        return Played(ran, ending, is_restarted, other, self._other_write_count)
+        return Played(
+            ran, ending, is_restarted, other, self._other_write_count, overtime_s
+        )
 
     def _run_other(self) -> Ran:
         """Run `-meanwhile` to its end, and let its writes through one at a time."""

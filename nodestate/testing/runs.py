@@ -47,6 +47,8 @@ class Played(NamedTuple):
     is_restarted: bool = False
     other: Ran | None = None
     other_write_count: int = 0
+    overtime_s: float = 0.0
+    """For how long a daemon without faults was kept running after it had reached its state."""
 
     @property
     def is_hung(self) -> bool:

@@ -12,7 +12,7 @@ from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, obser
 from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
-from nodestate.testing.trials import FAULTS, CleanRuns, Injector, Limit, Trial
+from nodestate.testing.trials import FAULTS, CleanRuns, Injector, Limit, Pace, Trial
 
 HANG_S_MIN: Final = 30.0
 HANG_FACTOR: Final = 5
@@ -133,7 +133,16 @@ class Search:
     def estimate_s(self, trial: Trial) -> float:
         """Guess how long a trial takes if it finds nothing."""
         run = self._clean["alone"][1]
-        return run.seconds + FAULTS[trial.fault].delay_s(run.maintenance.drained)
+        fault = FAULTS[trial.fault]
+        seconds = run.seconds + fault.delay_s(run.maintenance.drained)
+        if not self._tool.daemon:
+            return seconds
+        limit_s = self._limit_of(trial)
+        pace = Pace(limit_s, run.seen.longest_watch_s(), run.played.other_write_count)
+        # Only the long first run had this read, so the daemon must run on until it comes.
+        if run.seen.reads[trial.write, trial.path] < trial.read:
+            seconds += min(pace.watch_s, limit_s)
+        return seconds - run.played.overtime_s + fault.daemon_delay_s(pace)
 
     def play(self, trial: Trial) -> Result:
         """Play a trial; a finding counts only if it comes again."""
@@ -323,14 +332,21 @@ class Search:
         self._clean.setdefault(order, []).append(run)
         return run
 
+    def _limit_of(self, trial: Trial) -> float:
+        first, second = self._clean["alone"][:2]
+        limit = Limit(
+            usual_s=self._limit_s,
+            timeout_s=self._tool.timeout_s,
+            drained_count=first.maintenance.drained,
+            blocking_count=second.seen.blocking_count,
+        )
+        return FAULTS[trial.fault].limit_s(limit)
+
     def _run(self, trial: Trial | None, order: Order = "alone") -> Run:
         testbed, tool, limit_s = self._testbed, self._tool, self._limit_s
         if trial is not None:
-            drained_count = self._clean["alone"][0].maintenance.drained
-            blocking_count = self._clean["alone"][1].seen.blocking_count
-            limit = Limit(limit_s, tool.timeout_s, drained_count, blocking_count)
+            limit_s = self._limit_of(trial)
             trial = trial._replace(node_id=self._reopened_node_id())
-            limit_s = FAULTS[trial.fault].limit_s(limit)
 
         def play(seen: Injector) -> Played:
             if tool.daemon:
@@ -378,7 +394,7 @@ def _what_happened(trial: Trial, run: Run) -> str:
         text += f" (-meanwhile: {other.ending})"
     why = "without that read" if trial.read else f"after only {seen.write_count} writes"
     if FAULTS[trial.fault].must_be_named:
-        why = "with nothing to hit"
+        why = seen.miss or "with nothing to hit"
     return text if seen.hit else f"{text}, {why}"
 
 

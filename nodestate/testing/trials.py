@@ -17,6 +17,7 @@ from typing_extensions import override
 
 from nodestate.calls.problems import OUTCOME_UNKNOWN
 from nodestate.errors import NodestateError
+from nodestate.model.text import parse_duration_ns
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.programs import now_s
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
@@ -29,6 +30,8 @@ HURRY_AFTER_S: Final = 1.0
 """Under `fail_read`, slow drains end this long after the tool has shown that it waits."""
 STALL_S: Final = 90.0
 """The default limit under `stall`: a daemon notices a silent watch only after the watch's wait."""
+WATCH_S: Final = 30.0
+"""A guess of how long a daemon bears a silent watch that names no `wait`."""
 LATE_S: Final = 3.0
 LATEST_REQUESTS_MAX: Final = 20
 """So many of a tool's last requests show what a hanging tool repeats."""
@@ -43,6 +46,7 @@ _IDS: Final = re.compile(r"\b(\d{10}-)?[0-9a-f]{8}(-[0-9a-f]{4,12})*\b")
 _NODE_ID: Final = re.compile(
     r"(?:^/v1/node/(?!pool/|join-token)|[?&]node_id=)([\w.-]+)"
 )
+_ASKED_WAIT: Final = re.compile(r"[?&]wait=([\w.]+)")
 _ASKED_INDEX: Final = re.compile(r"[?&](?:index|since)=(\d+)")
 _ANSWERED_INDEX: Final = re.compile(r"(?im)^x-nomad-index:[ \t]*(\d+)")
 
@@ -77,6 +81,13 @@ def is_write(exchange: Exchange) -> bool:
 
 def _is_blocking_query(exchange: Exchange) -> bool:
     return exchange.is_watch and not exchange.is_stream
+
+
+def _wait_s(watch: Exchange) -> float:
+    if wait := _ASKED_WAIT.search(watch.query):
+        with suppress(ValueError):
+            return parse_duration_ns(wait[1]) / 1e9
+    return WATCH_S
 
 
 # How a fault begins and ends
@@ -125,6 +136,8 @@ class Injector:
         """These two have the name of the node that the fault has purged or closed, if any."""
         self.hit = ""
         """What the fault has hit, for the report; empty until then."""
+        self.miss = ""
+        """Why the fault could not hit its request, for the report."""
         self.undo = ExitStack()
         """Closing this ends the fault; that happens at the run's end, at the latest."""
         self.crash_tool: Action | None = None
@@ -146,6 +159,10 @@ class Injector:
         if texts.count(repeated) > 2:
             return f"it repeats {repeated}"
         return f"its last request is {texts[-1]}"
+
+    def longest_watch_s(self) -> float:
+        """Guess how long the tool takes to give up a silent watch; 0 if it only polls."""
+        return max((_wait_s(one) for one in self.exchanges if one.is_watch), default=0)
 
     @property
     def asks_for_missing(self) -> bool:
@@ -201,7 +218,7 @@ class _AtRequest(Injector):
     @property
     @override
     def awaits_request(self) -> bool:
-        return not self.hit
+        return not (self.hit or self.miss)
 
     @override
     async def _before_write(self, exchange: Exchange) -> None:
@@ -362,11 +379,16 @@ class _Purge(_AtRequest):
             await asyncio.to_thread(self._purge, node_id)
             # Or a follower would still list the node, which would be a second fault.
             await self._cluster.servers.catch_up()
-        self.hit = self.hit.replace("{}", self.purged) if self.purged else ""
+        if self.purged:
+            self.hit = self.hit.replace("{}", self.purged)
+        else:
+            self.hit = ""
+            self.miss = "without a purge: the node is held, or not there"
 
     def _purge(self, node_id: str) -> None:
         nodes = self._cluster.client.nodes
-        with suppress(NodestateError):  # the node is gone already
+        # The servers refuse to purge a held node, and a tool may rely on that.
+        with suppress(NodestateError):
             node = nodes.read(node_id, CONSISTENT)
             nodes.purge(node.id)
             self.purged = node.name
@@ -571,6 +593,14 @@ def _limit_with_slow_drains(limit: Limit) -> float:
     return limit.usual_s + SLOW_DRAIN_S * limit.drained_count
 
 
+class Pace(NamedTuple):
+    """What the time that a fault adds to a daemon's run is guessed from."""
+
+    limit_s: float
+    watch_s: float
+    meanwhile_write_count: int
+
+
 class Needs(NamedTuple):
     """The flags of `nodestate test` that a fault needs, and those that rule it out."""
 
@@ -593,6 +623,8 @@ class Fault(NamedTuple):
     limit_s: Callable[[Limit], float] = lambda limit: limit.usual_s
     delay_s: Callable[[int], float] = lambda _: RETRY_S
     """Guesses, from the number of drained nodes, how much longer the fault makes a run."""
+    daemon_delay_s: Callable[[Pace], float] = lambda _: 0
+    """Guesses what comes on top of that for a daemon."""
     needs: Needs = Needs()
     hits_writes: bool = True
     hits_reads: bool = False
@@ -653,6 +685,7 @@ FAULTS: Final = {
         _Stall,
         _each_meanwhile_write,
         limit_s=lambda limit: limit.timeout_s or STALL_S,
+        daemon_delay_s=lambda pace: min(pace.watch_s, pace.limit_s),
         needs=_DAEMON,
     ),
     "new_index": Fault(
@@ -676,12 +709,16 @@ FAULTS: Final = {
         _once_if_blocking,
         limit_s=lambda limit: limit.usual_s + _Late.lag_s * (limit.blocking_count + 1),
         delay_s=lambda drained_count: _Late.lag_s * max(1, drained_count),
+        daemon_delay_s=lambda pace: _Late.lag_s * pace.meanwhile_write_count,
         must_be_named=True,
     ),
     "closed": Fault(
         "somebody had closed node {} before the run",
         _Closed,
         _once_if_reopened,
+        daemon_delay_s=lambda pace: (
+            pace.limit_s
+        ),  # only time shows that the node stays closed
         must_be_named=True,
     ),
     "purge": Fault(

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from nodestate.errors import NodestateError
 from nodestate.testing.programs import CannotJudgeError, Ran
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.trials import Trial
@@ -328,3 +329,36 @@ def test_without_another_command_the_report_says_that_nothing_changed(make_bed):
     search.learn()
 
     assert "how the command follows changes: no -meanwhile makes any" in search.gaps()
+
+
+@pytest.mark.parametrize(
+    ("wait", "seconds"), [("2s", 2), ("5m", TIMEOUT_S), ("x", TIMEOUT_S)]
+)
+def test_the_estimate_of_a_stall_has_the_wait_of_the_watch(make_bed, wait, seconds):
+    def daemon(bed):
+        bed.ask(query=f"{WATCH}&wait={wait}", status="")
+        yield from bed.pause(1000)
+
+    search = make_bed(daemon).search
+    search.learn()
+
+    stall_s, cut_s = (search.estimate_s(Trial(one, 1)) for one in ("stall", "cut"))
+    assert stall_s - cut_s == pytest.approx(seconds)
+    assert "nothing that the search can compare" in next(search.doubts())
+
+
+def test_a_run_does_not_wait_for_a_purge_that_was_refused(make_bed):
+    def daemon(bed):
+        bed.ask("/v1/node/n1/drain", method="PUT")
+        yield from watches(bed)
+
+    def refuse(_node):
+        raise NodestateError("the node is held")
+
+    bed = make_bed(daemon)
+    bed.client.nodes.purge = refuse
+
+    result = bed.play(Trial("purge", 1))
+
+    assert (result.verdict, "the node is held" in result.text) == ("unreached", True)
+    assert bed.now_s < TIMEOUT_S

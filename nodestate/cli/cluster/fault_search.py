@@ -240,7 +240,10 @@ def _play(
     console, clock = session.console, SystemClock()
     began_s, count = clock.monotonic_s(), len(trials)
     whole_s, done_s = sum(map(search.estimate_s, trials)), 0.0
-    console.error(f"{counted(count, 'run')} with faults, in about {whole_s:.0f} s")
+    estimate = f"{counted(count, 'run')} with faults, in about {whole_s:.0f} s"
+    if session.args.daemon:
+        estimate += "; a finding adds twice the time limit"
+    console.error(estimate)
     for number, trial in enumerate(trials):
         pace = (clock.monotonic_s() - began_s) / done_s if done_s else 1
         left = f"about {pace * (whole_s - done_s):.0f} s left"
