@@ -1,6 +1,7 @@
 """A local cluster's files and processes, and what any terminal can do to them.
 
-Servers are found by their command lines, so those started by hand are found too.
+Servers are found by their command lines, so those started by hand are found too. Only
+processes of this network namespace count: in another, the same address is another server's.
 """
 
 import asyncio
@@ -63,6 +64,10 @@ KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
 SERVING_S: Final = 60.0
 ELECTION_S_MAX: Final = 10.0
 SIGNALS: Final = {"kill": SIGKILL, "pause": SIGSTOP, "resume": SIGCONT}
+_FAULT_OF_STATUS: Final[Mapping[str, str]] = {
+    psutil.STATUS_STOPPED: PAUSED,
+    psutil.STATUS_ZOMBIE: DOWN,
+}
 _KEEPER_WORDS: Final = frozenset({"up", "cluster.up"})
 """One of these is in a keeper's command line."""
 
@@ -83,11 +88,12 @@ INSTALLED: Final = Wording()
 
 
 class _Holder(msgspec.Struct, frozen=True):
-    """What the keeper writes into its lock."""
+    """What the keeper writes into its lock; up to 0.5.0 without the namespaces."""
 
     pid: int
     directory: str
     configs: list[str]
+    namespaces: dict[str, str] = {}
 
 
 def write_configs(
@@ -137,6 +143,7 @@ class LocalCluster:
         self.faults_path = self._lock.with_name(switches.FAULTS_NAME)
         self.requests_path = self._lock.with_name("cluster.requests")
         """Exists while the keeper has simulated nodes."""
+        self._require_namespace("net")
 
     @property
     def addresses(self) -> str:
@@ -158,8 +165,8 @@ class LocalCluster:
         for files in self.servers:
             words = [DOWN]
             with suppress(KeyError, psutil.Error):
-                status = psutil.Process(pids[files.name]).status()
-                words = [PAUSED] if status == psutil.STATUS_STOPPED else []
+                fault = _FAULT_OF_STATUS.get(psutil.Process(pids[files.name]).status())
+                words = [fault] if fault else []
             if switches.is_isolated(switches_path(files)):
                 words.append(ISOLATED)
             found[files.name] = words
@@ -188,7 +195,9 @@ class LocalCluster:
                 ) from error
             lock.truncate(0)
             configs = [str(files.config_path.resolve()) for files in self.servers]
-            holder = _Holder(os.getpid(), str(self.servers[0].directory), configs)
+            directory = str(self.servers[0].directory)
+            namespaces = {kind: _namespace(kind) for kind in ("net", "pid")}
+            holder = _Holder(os.getpid(), directory, configs, namespaces)
             lock.write(msgspec.json.encode(holder))
             lock.flush()
             self.check_ports()
@@ -231,6 +240,7 @@ class LocalCluster:
     def down(self) -> None:
         """Stop the keeper with its servers, then those that were started by hand."""
         if keeper := self.keeper_pid():
+            self._require_namespace("pid")  # or that number is a stranger's here
             os.kill(keeper, SIGTERM)
             if not wait_until(lambda: not self.keeper_pid(), KEEPER_STOP_S):
                 raise ClusterError(f"process {keeper} does not stop its servers")
@@ -379,7 +389,7 @@ class LocalCluster:
         """Return the processes that run with these configuration files, by name."""
         names = {files.config_path.resolve(): files.name for files in self.servers}
         found = {}
-        for process in psutil.process_iter():
+        for process in _processes_of_this_network():
             with suppress(psutil.Error, OSError):
                 arguments = process.cmdline()
                 for argument in arguments if "agent" in arguments else ():
@@ -391,6 +401,15 @@ class LocalCluster:
         """Return the process that holds the lock, 0 if none does."""
         holder = _read_holder(self._lock)
         return holder.pid if holder else 0
+
+    def _require_namespace(self, kind: str) -> None:
+        """Refuse if the keeper shares our files but not this namespace, as a container may."""
+        holder = _read_holder(self._lock)
+        own = _namespace(kind)
+        if own and holder and holder.namespaces.get(kind, own) != own:
+            raise ClusterError(
+                f"this cluster runs in another {kind} namespace; act on it from there"
+            )
 
     def find(self, name: str) -> ServerFiles:
         """Return the server of this name, or one without a fault that has this role now."""
@@ -480,7 +499,7 @@ def find_running(
 
     Servers without a keeper are never returned: they may be somebody's production.
     """
-    for process in psutil.process_iter():
+    for process in _processes_of_this_network():
         with suppress(psutil.Error, OSError, ClusterError):
             if process.uids().real != os.getuid() or process.pid == os.getpid():
                 continue
@@ -493,6 +512,19 @@ def find_running(
                     if any(files.http in addresses for files in cluster.servers):
                         return cluster
     return None
+
+
+def _processes_of_this_network() -> Iterator[psutil.Process]:
+    own = _namespace("net")
+    return (one for one in psutil.process_iter() if _namespace("net", one.pid) == own)
+
+
+def _namespace(kind: str, pid: int | str = "self") -> str:
+    """Name a process's namespace; "" if that is hidden, and for every process on macOS."""
+    try:
+        return str(Path(f"/proc/{pid}/ns/{kind}").readlink())
+    except OSError:
+        return ""
 
 
 def _read_holder(lock: Path) -> _Holder | None:

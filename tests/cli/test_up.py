@@ -123,6 +123,7 @@ def test_without_a_cluster_nothing_is_killed():
 
     assert ran.code == 1
     assert f"No cluster of 'nodestate up' runs at 127.0.0.1:{port}" in ran.err
+    assert "honcho or systemd, are left alone" in ran.hint
 
 
 def ports_in(folder):

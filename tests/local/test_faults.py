@@ -164,6 +164,15 @@ def test_a_role_that_misses_the_broken_server_fails(pretend, act, said):
         act(cluster)
 
 
+def test_a_killed_server_is_down_before_its_keeper_has_waited_for_it(pretend):
+    cluster = pretend(1)
+    pids = cluster.pids()
+
+    psutil.Process(pids["server1"]).kill()
+
+    until(lambda: cluster.faults(pids) == {"server1": ["down"]})
+
+
 def test_a_lone_server_cannot_be_isolated(pretend):
     with pytest.raises(ClusterError, match="no peers"):
         pretend(1).isolate("leader")

@@ -259,7 +259,9 @@ def _running(session: Session) -> Iterator[LocalCluster]:
     if cluster is None:
         raise CommandError(
             f"No cluster of 'nodestate up' runs at {', '.join(hosts)}",
-            hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another",
+            hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another. "
+            "Other servers, such as those of honcho or systemd, are left alone: they "
+            "may be production. So is a cluster in another network namespace",
         )
     with _cluster_errors():
         yield cluster
