@@ -26,6 +26,7 @@ from nodestate.local.cluster import (
 from nodestate.local.ending import ClusterError, call_at_end
 from nodestate.local.probe import (
     DOWN,
+    POLL_S,
     ask_leader,
     ask_server,
     open_session,
@@ -148,7 +149,6 @@ class Keeper:
         """Do what other terminals ask for, and report what happens to the servers."""
         running = set(self._processes)
         while running or self._outlives_servers:
-            await asyncio.sleep(WATCH_S)
             for process in self._processes:
                 files = process.files
                 if process.is_running:
@@ -183,8 +183,29 @@ class _Reporter:
     async def look(
         self, session: aiohttp.ClientSession, pids: Mapping[str, int]
     ) -> None:
-        cluster, now_s = self._cluster, self._clock.monotonic_s()
-        faults = cluster.faults(pids)
+        """Tell new faults, and then what the servers answer; return early at the next fault.
+
+        A question to a server that has just been paused hangs for longer than an election.
+        """
+        self._tell_faults(self._cluster.faults(pids))
+        asking = asyncio.create_task(self._ask_servers(session, pids))
+        try:
+            while not (asking.done() or self._has_untold_fault(pids)):
+                await asyncio.wait([asking], timeout=POLL_S)
+        finally:
+            asking.cancel()
+            await asyncio.wait([asking])
+        if not asking.cancelled():
+            asking.result()
+
+    def _has_untold_fault(self, pids: Mapping[str, int]) -> bool:
+        return self._cluster.faults(pids) != self._faults
+
+    def _tell_faults(self, faults: dict[str, list[str]]) -> None:
+        cluster = self._cluster
+        if self._leader and self._leader.name in faults:
+            self._leader = None
+            self._lost_s = self._clock.monotonic_s()
         for name, words in faults.items():
             if words != self._faults.get(name) and DOWN not in words:
                 cluster.say(describe_faults(name, words))
@@ -194,16 +215,26 @@ class _Reporter:
         self._faults = faults
         self._missed.update(faults)
 
+    async def _ask_servers(
+        self, session: aiohttp.ClientSession, pids: Mapping[str, int]
+    ) -> None:
+        cluster = self._cluster
+        # Often during an election, whose length is told in tenths of a second.
+        await self._clock.sleep(WATCH_S if self._leader else POLL_S)
+
         # The last leader first: at rest, that is the only request.
-        healthy = [one for one in cluster.servers if one.name not in faults]
+        healthy = [one for one in cluster.servers if one.name not in self._faults]
         healthy.sort(key=lambda one: one != self._leader)
+        asked_s = self._clock.monotonic_s()
         leader = await ask_leader(session, healthy)
+        if self._has_untold_fault(pids):
+            return  # the fault is told before the election that it has caused
         if self._leader and leader != self._leader:
-            self._lost_s = now_s
-            if self._leader in healthy and len(healthy) <= len(faults):
+            self._lost_s = asked_s
+            if len(healthy) <= len(self._faults):
                 cluster.say(f"{self._leader.name} steps down: it has no majority")
         if leader and leader != self._leader:
-            gap_s = now_s - self._lost_s
+            gap_s = self._clock.monotonic_s() - self._lost_s
             cluster.say(f"{leader.name} leads, after {gap_s:.1f} s without a leader")
         self._leader = leader
         for files in [one for one in healthy if leader and one.name in self._missed]:

@@ -1,6 +1,6 @@
 """What `nodestate up` tells its user to type."""
 
-import itertools
+import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -29,6 +29,22 @@ def test_a_link_on_the_path_counts_as_the_program(tmp_path, monkeypatch):
 PAUSED, ISOLATED = ["paused"], ["isolated"]
 
 
+@pytest.fixture
+def watched(tmp_path, monkeypatch):
+    """A reporter on three servers, of which the first leads; the test sets time and faults."""
+    seen = SimpleNamespace(said=[], faults={}, now_s=0)
+    configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
+    cluster = LocalCluster(configs, tmp_path, seen.said.append)
+    cluster.faults_path.parent.mkdir()
+    clock = SimpleNamespace(monotonic_s=lambda: seen.now_s, sleep=AsyncMock())
+    monkeypatch.setattr(cluster, "faults", lambda _: seen.faults)
+    monkeypatch.setattr(keeper, "SystemClock", lambda: clock)
+    monkeypatch.setattr(keeper, "ask_server", AsyncMock(return_value=ServerAnswer()))
+    seen.servers = cluster.servers
+    seen.reporter = keeper._Reporter(cluster, cluster.servers[0])
+    return seen
+
+
 @pytest.mark.parametrize(
     ("looks", "told"),
     [
@@ -47,26 +63,41 @@ PAUSED, ISOLATED = ["paused"], ["isolated"]
     ],
 )  # fmt: skip
 async def test_each_fault_and_each_election_is_told_once(
-    tmp_path, monkeypatch, looks, told
+    watched, monkeypatch, looks, told
 ):
-    said = []
-    configs = write_configs(tmp_path, 3, 4646, has_rpc=False)
-    cluster = LocalCluster(configs, tmp_path, said.append)
-    cluster.faults_path.parent.mkdir()
-    seconds = itertools.count()
-    clock = SimpleNamespace(monotonic_s=lambda: next(seconds))
-    monkeypatch.setattr(keeper, "SystemClock", lambda: clock)
-    monkeypatch.setattr(keeper, "ask_server", AsyncMock(return_value=ServerAnswer()))
-    reporter = keeper._Reporter(cluster, cluster.servers[0])
-
     for faults, leader in looks:
-        named = {f"server{number}": words for number, words in faults.items()}
-        monkeypatch.setattr(cluster, "faults", Mock(return_value=named))
-        files = [None, *cluster.servers][leader]
+        watched.now_s += 1
+        watched.faults = {f"server{number}": words for number, words in faults.items()}
+        files = [None, *watched.servers][leader]
         monkeypatch.setattr(keeper, "ask_leader", AsyncMock(return_value=files))
-        await reporter.look(None, {})
+        await watched.reporter.look(None, {})
 
-    assert said == told
+    assert watched.said == told
+
+
+@pytest.mark.parametrize("hangs", [True, False])
+async def test_a_fault_during_a_question_is_told_before_its_election(
+    watched, monkeypatch, hangs
+):
+    async def ask_leader(*_):
+        if watched.faults:
+            watched.now_s += 1.5
+        else:
+            watched.faults = {"server1": PAUSED}
+            if hangs:
+                await asyncio.Event().wait()
+        return watched.servers[1]
+
+    monkeypatch.setattr(keeper, "ask_leader", ask_leader)
+
+    async with asyncio.timeout(10):
+        await watched.reporter.look(None, {})
+        await watched.reporter.look(None, {})
+
+    assert watched.said == [
+        "server1 is paused",
+        "server2 leads, after 1.5 s without a leader",
+    ]
 
 
 async def test_faults_are_told_although_they_cannot_be_written(tmp_path, monkeypatch):
