@@ -93,6 +93,10 @@ async def own_node_id(session: Session, client: Client) -> str:
     return ids[0]
 
 
+class NoNodeError(CommandError):
+    """No node has the name or the id that was typed."""
+
+
 async def find_node(
     client: Client,
     text: str,
@@ -120,7 +124,7 @@ async def find_node(
         if named:
             matched, stubs = "Name", named
     if not stubs:
-        raise CommandError(
+        raise NoNodeError(
             f'No node(s) with {described_as} "{text}" found',
             hint="'nodestate node status' lists them",
         )

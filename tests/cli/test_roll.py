@@ -605,6 +605,22 @@ async def test_a_node_that_is_purged_meanwhile_is_left_out(fleet):
     assert ((await fleet.play(task)).code, fleet.rebooted) == (0, ["web1", "web5"])
 
 
+async def test_a_roll_of_named_nodes_is_resumed_without_those_that_were_purged(fleet):
+    names = ("done", "broken", "waiting", "spare", "last")
+    await fleet.add(*names)
+    fleet.script_does('[ "$1" != broken ] || exit 1')
+    assert (await fleet.roll(*names)).code == 1
+    await put(fleet, "done", "purge")
+    await put(fleet, "spare", "purge")
+    fleet.script_does("")
+
+    ran = await fleet.roll(*names)
+
+    assert (ran.code, fleet.rebooted) == (0, ["done", "broken", "waiting", "last"])
+    assert '"spare" is gone, and left out' in ran.err
+    assert 'or id "done" found' in (await fleet.roll(*names)).err  # a new roll
+
+
 # Room
 
 

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.cli.flags import Flag, boolean, duration, repeated, switch, under
-from nodestate.cli.lookup import confirm, find_node
+from nodestate.cli.lookup import NoNodeError, confirm, find_node
 from nodestate.cli.node.drains import start_first_of
 from nodestate.cli.node.node_choice import NODES_OR_FILTER, NodeName
 from nodestate.cli.node.previews import (
@@ -136,6 +136,8 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     if survey.left:
         await require_order(client.nodes, survey.left[0].id, options.drain)
     console.output(_headline(survey, options))
+    for name in survey.gone:
+        console.error(f'Warning: "{name}" is gone, and left out')
     if options.awaits_restart and any(one.is_external for one in survey.left):
         console.output(_NO_AGENT)
     if session.args.plan:
@@ -227,6 +229,7 @@ class _Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes of the roll's `Scope` by id, and what is left of the roll.
 
     `targets` has the nodes that are `left`, and the skipped ones that the roll still holds.
+    `gone` has the typed names that no node has any more.
     """
 
     fleet: dict[str, NodeStub]
@@ -234,25 +237,38 @@ class _Survey(msgspec.Struct, frozen=True, kw_only=True):
     targets: Sequence[Target]
     left: Sequence[Target]
     done: Sequence[Target]
+    gone: Sequence[str]
 
 
 async def _survey(
     session: Session, client: Client, nodes: Sequence[str], options: Options
 ) -> _Survey:
     args = session.args
+    gone: dict[str, NoNodeError] = {}
     if args.filter:
         chosen = await matching(client.nodes, FRESH, args.filter)
         external_ids = {one.id for one in chosen if one.external}
         # Not by name: the command may change it, and new nodes have to come last.
         places = {one.id: f"{one.create_index:020d} {one.id}" for one in chosen}
     else:
-        named = [await find_node(client, one) for one in nodes]
-        external_ids = {one.value.id for one in named if one.value.external}
-        ids = dict.fromkeys(one.value.id for one in named)
-        places = {id_: f"{number:09d}" for number, id_ in enumerate(ids)}
+        external_ids = set()
+        places = {}
+        for name in nodes:
+            try:
+                named = (await find_node(client, name)).value
+            except NoNodeError as error:
+                gone[name] = error
+                continue
+            # A node that is gone keeps its place, or the next one might count as done.
+            places.setdefault(named.id, f"{len(places) + len(gone):09d}")
+            if named.external:
+                external_ids.add(named.id)
     in_scope, _ = await Scope(client.nodes, options.owner, external_ids).read(FRESH)
     fleet = {one.id: one for one in in_scope}
     held = _progress_by_node(fleet, options)
+    # Only the same names resume a roll, and its first run has found them all.
+    if gone and not held:
+        raise next(iter(gone.values()))
     if not (places or held):
         raise CommandError(
             "No nodes match the filter",
@@ -299,6 +315,7 @@ async def _survey(
         done=[
             target_of(fleet[id_]) for id_ in sorted(others) if places[id_] <= reached
         ],
+        gone=list(gone),
     )
 
 
