@@ -39,14 +39,16 @@ job "web" {
 """
 RUN_WEB = f"{NODESTATE} job run -wait ../web.hcl"
 UPDATE_WEB = f"{NODESTATE} job run -wait -var version=2 ../web.hcl"
-OF_DRAINS = {*BASIC_FAULTS, "slow_drain", "fail_read", "crash", "meanwhile"}
+OF_DRAINS = {*BASIC_FAULTS, "slow_drain", "fail_read", "crash", "meanwhile", "late"}
+ALL_FAULTS = "all,purge,closed,late"
+"""The last three only warn unless they are named."""
 
 
 def shell(*commands):
     return shlex.join(["sh", "-c", " && ".join(commands)])
 
 
-def flags(command, *, faults="all", **more):
+def flags(command, *, faults=ALL_FAULTS, **more):
     named = [f"-{name}={value}" for name, value in more.items()]
     return ["-json", "-again", f"-faults={faults}", *named, "--", *shlex.split(command)]
 
@@ -152,7 +154,7 @@ def runs(report, verdict):
         pytest.param(name, faults, id=name)
         for name, faults in {
             "drain": OF_DRAINS,
-            "roll": OF_DRAINS,
+            "roll": {*OF_DRAINS, "purge", "closed"},
             "longer roll": {"crash"},
             "job": OF_DRAINS - {"slow_drain"},
         }.items()
@@ -160,20 +162,24 @@ def runs(report, verdict):
     indirect=["report"],
 )
 def test_a_command_passes_each_fault_without_giving_up(report, faults):
-    assert runs(report, "finding") + runs(report, "failed") == []
+    assert runs(report, "finding") == []
+    # The drain of a node that is gone has to fail, or the script would reboot its machine.
+    may_fail = {"purge"} - faults
+    assert {one["Fault"] for one in runs(report, "failed")} <= may_fail
     assert {one["Fault"] for one in runs(report, "passed")} == faults
     assert (report["Untried"], report["Ignored"]) == (0, [])
     # A job has no drain, and the second copy of a roll refuses to work.
     known = re.compile("nothing to hit|-meanwhile exited with an error")
     assert [one for one in report["NotCompared"] if not known.search(one)] == []
     repeated = {one["Fault"] for one in report["Runs"] if "run again" in one["Text"]}
-    assert repeated == {"crash"}
+    assert repeated - may_fail == {"crash"}
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
 @pytest.mark.parametrize("report", ["controller"], indirect=True)
 def test_the_controller_of_the_manual_passes_each_fault(report):
     faults = {*BASIC_FAULTS, "fail_read", "crash", "cut", "stall", "new_index", "down"}
+    faults |= {"purge", "late"}
 
     assert runs(report, "finding") == []
     assert {one["Fault"] for one in runs(report, "passed")} == faults
