@@ -122,7 +122,7 @@ class Search:
             drain_writes=first.seen.drain_writes,
             has_drained=any(one.maintenance.drained for one in runs),
             has_stale_read=any(one.is_stale for one in first.seen.exchanges),
-            node_writes=[*first.seen.node_writes],
+            node_writes=sorted(first.seen.node_writes.keys() - first.seen.held_writes),
             has_reopened=bool(self._reopened_node_id()),
             has_blocking_query=any(one.seen.blocking_count for one in runs),
         )

@@ -7,7 +7,7 @@ different number of reads in each run, so a read is named by its path and the wr
 import asyncio
 import re
 import threading
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
@@ -130,6 +130,9 @@ class Injector:
         """The numbers of the writes that went to a node's drain."""
         self.node_writes: dict[int, str] = {}
         """The id of the node that a write went to, by the write's number."""
+        self.held_writes: set[int] = set()
+        """Those of `node_writes` whose node the tool held. The servers purge no held node."""
+        self._holds: defaultdict[str, set[str]] = defaultdict(set)
         self.blocking_count = 0
         self.purged = ""
         self.closed = ""
@@ -184,6 +187,17 @@ class Injector:
         """End the fault before the run's end, at the moment that `ends` names."""
         self.undo.close()
 
+    def _note_node_write(self, node_id: str, exchange: Exchange) -> None:
+        self.node_writes[self.write_count] = node_id
+        owners = self._holds[node_id]
+        if owners:
+            self.held_writes.add(self.write_count)
+        owner = exchange.path.partition("/hold/")[2]
+        if exchange.method == "DELETE":
+            owners.discard(owner)
+        elif owner:
+            owners.add(owner)
+
     async def before_request(self, exchange: Exchange) -> None:
         """Record a request of the tool, and let the fault act; runs on the proxies' loop."""
         self._request_count += 1
@@ -197,7 +211,7 @@ class Injector:
             if exchange.path.endswith("/drain"):
                 self.drain_writes.add(self.write_count)
             if node := _NODE_ID.search(exchange.path + exchange.query):
-                self.node_writes[self.write_count] = node[1]
+                self._note_node_write(node[1], exchange)
             await self._before_write(exchange)
         else:
             place = self.write_count, _IDS.sub("*", exchange.path)
@@ -716,9 +730,8 @@ FAULTS: Final = {
         "somebody had closed node {} before the run",
         _Closed,
         _once_if_reopened,
-        daemon_delay_s=lambda pace: (
-            pace.limit_s
-        ),  # only time shows that the node stays closed
+        # Only time shows that the node stays closed.
+        daemon_delay_s=lambda pace: pace.limit_s,
         must_be_named=True,
     ),
     "purge": Fault(

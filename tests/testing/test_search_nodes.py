@@ -143,3 +143,43 @@ def test_a_failure_after_meanwhile_is_told_and_its_purge_is_not_the_programs(bed
     assert ran.code == 0
     assert "the command fails after -meanwhile (exit 3: last)" in ran.out
     assert "node n1 is missing" not in ran.out
+
+
+def test_no_run_is_spent_on_a_node_that_the_program_holds():
+    def program(bed):
+        bed.send("PUT", "/v1/node/n1/hold/me")
+        bed.close("n1")
+        bed.close("n2")
+        bed.send("DELETE", "/v1/node/n1/hold/me")
+        bed.close("n1")
+        return 0
+
+    bed = Bed(program)
+    bed.search.learn()
+
+    assert [one.write for one in bed.search.trials(["purge"])] == [1, 3, 5]
+
+
+def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
+    def program(bed):
+        bed.close("n1")
+        if ("node", "n1") in bed.records:
+            return 0
+        bed.records["job", "web"]["Running"] = 0
+        return 3
+
+    class WithJob(Bed):
+        def reset(self):
+            super().reset()
+            self.records["job", "web"] = {"Running": 1}
+
+    result = WithJob(program).play(Trial("purge", 1))
+
+    assert (result.verdict, result.left_behind) == ("failed", [])
+
+
+def test_a_check_shows_what_a_program_without_writes_is_for():
+    bed = Bed(lambda bed: int(not bed.read()), check=lambda bed, **_: 0)
+    bed.search.learn()
+
+    assert not any("what the command is for" in one for one in bed.search.gaps())
