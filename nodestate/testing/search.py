@@ -44,6 +44,7 @@ class Result(NamedTuple):
     """Of a program that failed: what is neither as before nor as after a clean run."""
     needs_opt_in: bool = False
     """Whether a replay of this fault would only warn of the harm, unless told otherwise."""
+    is_restarted: bool = False
 
 
 class Search:
@@ -227,6 +228,7 @@ class Search:
         played, text = run.played, _what_happened(trial, run)
         requests = [one.text() for one in run.seen.exchanges]
         result = Result(trial, "passed", text, played.ran, requests, [])
+        result = result._replace(is_restarted=played.is_restarted)
         if not run.seen.hit:
             return result._replace(verdict="unreached")
         self._has_other_failed |= bool(played.other and played.other.exit_code)

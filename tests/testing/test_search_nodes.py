@@ -173,7 +173,9 @@ def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
             super().reset()
             self.records["job", "web"] = {"Running": 1}
 
-    result = WithJob(program).play(Trial("purge", 1))
+    bed = WithJob("tool")
+    bed.named["tool"] = program
+    result = bed.play(Trial("purge", 1))
 
     assert (result.verdict, result.left_behind) == ("failed", [])
 
@@ -183,3 +185,16 @@ def test_a_check_shows_what_a_program_without_writes_is_for():
     bed.search.learn()
 
     assert not any("what the command is for" in one for one in bed.search.gaps())
+
+
+def test_an_error_that_a_second_start_mends_is_told(bed):
+    def program(bed):
+        is_listed = ("node", "n1") in bed.records
+        bed.close("n1")
+        return int(is_listed and ("node", "n1") not in bed.records)
+
+    bed.named["tool"] = program
+
+    out = search("-again -faults crash,purge -- tool").out
+
+    assert "\nPassed only at a second start: purge@1\n" in out

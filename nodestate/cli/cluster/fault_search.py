@@ -310,6 +310,16 @@ def _lines(
     if left:
         yield "\nLeft behind by runs in which the command exited with an error:"
         yield from (f"  {text} ({', '.join(names)})" for text, names in left.items())
+    # The faults that need `-again` kill the command themselves.
+    restarted = [
+        one.trial.name
+        for one in results
+        if one.is_restarted
+        and one.verdict == "passed"
+        and one.trial.fault not in ("crash", "down")
+    ]
+    if restarted:
+        yield f"\nPassed only at a second start: {', '.join(restarted)}"
     if search.expected.ignored:
         yield "\nIgnored, since runs without faults differ in it:"
         yield from (f"  {text}" for text in search.expected.ignored)
