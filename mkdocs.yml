@@ -102,6 +102,7 @@ nav:
       - Metrics: reference/metrics.md
       - reference/limits.md
       - reference/compatibility.md
+      - reference/older-releases.md
   - Internals:
       - internals/architecture.md
       - internals/lab.md
