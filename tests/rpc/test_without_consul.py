@@ -363,3 +363,27 @@ def beside_a_real_consul(directory):
 def test_traefik_and_prometheus_find_the_same_as_in_consul(tmp_path):
     skip_without(CONSUL, TRAEFIK, PROMETHEUS)
     play_in_box(beside_a_real_consul, tmp_path)
+
+
+def load_the_manuals_scrape_config(directory):
+    manual = (ROOT / "docs/jobs/services.md").read_text()
+    (text,) = re.findall(r"```yaml\n(scrape_configs:.*?)```", manual, re.DOTALL)
+    (directory / "prometheus.yml").write_text(text)
+    command = [PROMETHEUS, "--web.listen-address=127.0.0.1:0"]
+
+    with subprocess.Popen(
+        command, cwd=directory, stderr=subprocess.PIPE, text=True
+    ) as process:
+        for line in process.stderr:
+            if "Completed loading of configuration file" in line:
+                process.kill()
+                return
+            sys.stderr.write(line)
+    pytest.fail("Prometheus ended without loading the configuration")
+
+
+@pytest.mark.slow
+def test_prometheus_loads_the_example_of_the_manual(tmp_path):
+    skip_without(PROMETHEUS)
+    # In the box, because Prometheus at once asks the example's fixed port.
+    play_in_box(load_the_manuals_scrape_config, tmp_path, wait_s_max=60)
