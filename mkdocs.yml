@@ -45,9 +45,18 @@ nav:
   - Start:
       - start/install.md
       - start/quick-start.md
-      - start/break-a-cluster.md
       - start/concepts.md
-      - start/which-agent.md
+      - integrate/nodes-api.md
+      - integrate/inventory.md
+      - start/break-a-cluster.md
+  - Build tools:
+      - integrate/tools.md
+      - integrate/python.md
+      - integrate/controller.md
+      - integrate/simulated-nodes.md
+  - Test tools:
+      - integrate/find-bugs.md
+      - integrate/pytest.md
   - Jobs:
       - jobs/run-a-job.md
       - jobs/deployments.md
@@ -58,6 +67,7 @@ nav:
   - Operate:
       - operate/production.md
       - operate/small-clusters.md
+      - start/which-agent.md
       - operate/add-nodes.md
       - operate/maintenance.md
       - operate/node-health.md
@@ -70,15 +80,6 @@ nav:
       - operate/monitoring.md
       - operate/troubleshooting.md
       - operate/migrate-from-nomad.md
-  - Integrate:
-      - integrate/nodes-api.md
-      - integrate/inventory.md
-      - integrate/tools.md
-      - integrate/python.md
-      - integrate/controller.md
-      - integrate/find-bugs.md
-      - integrate/pytest.md
-      - integrate/simulated-nodes.md
   - Reference:
       - reference/cli.md
       - reference/settings.md

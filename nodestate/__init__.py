@@ -1,3 +1,3 @@
-"""nodestate runs jobs on a fleet of machines, in place of Nomad's servers."""
+"""nodestate keeps a live record of your machines, and serves it as Nomad's Nodes API."""
 
 __version__ = "0.6.0"

@@ -4,6 +4,8 @@ import json
 import re
 import shutil
 import subprocess
+from functools import partial
+from uuid import uuid4
 
 import pytest
 
@@ -30,7 +32,7 @@ def test_the_table_has_each_requests_permission_and_whether_it_blocks():
 
 
 def test_the_diagram_has_every_status():
-    (diagram,) = re.findall(r"(?s)```mermaid(.*?)```", text_of(PAGE))
+    diagram, _ = re.findall(r"(?s)```mermaid(.*?)```", text_of(PAGE))
 
     assert set(NodeStatus) <= set(diagram.split())
 
@@ -51,14 +53,23 @@ def assert_shows(shown, answer):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl on PATH")
-def test_each_request_gets_the_answer_that_is_shown():
+def test_each_request_gets_the_answer_that_is_shown(tmp_path):
     shown = re.findall(r"(?m)^([\[{].*)\n```", text_of(PAGE))
     script = "\necho\n".join(["set -e", *(one for one, _ in commands_of(PAGE))])
 
     with running_cluster(1, settings=STEADY) as cluster:
         script = script.replace("127.0.0.1:4646", cluster.processes[0].files.http)
-        printed = subprocess.check_output(["bash", "-c", script], timeout=DONE_S)
+        run = partial(subprocess.check_output, cwd=tmp_path, timeout=DONE_S)
+        printed = run(["bash", "-c", script])
         assert cluster.client.nodes.list() == []
+
+        # One round of the page's agent registers the node, and the next is a heartbeat.
+        one_round = f"NODE_SECRET={uuid4()}; sleep() {{ exit; }}; . ./agent.sh"
+        api = f"{cluster.processes[0].files.http}/v1"
+        agent = ["sh", "-c", one_round, "agent", api, str(uuid4())]
+        assert b"404" in run(agent, stderr=subprocess.STDOUT)
+        assert run(agent, stderr=subprocess.STDOUT) == b""
+        assert [one.status for one in cluster.client.nodes.list()] == ["ready"]
 
     answers = [json.loads(line) for line in printed.splitlines() if line]
     assert len(shown) == 10

@@ -1,5 +1,6 @@
 """The README and the quick start, played with a wheel in an empty environment."""
 
+import json
 import os
 import re
 import shutil
@@ -18,6 +19,7 @@ from nodestate.client import SyncClient
 from nodestate.local.node import loopback_interface
 from nodestate.local.processes import tied_group
 from tests.local.running import DONE_S, is_alive, running_up
+from tests.test_docs_for_nodes import assert_shows
 from tests.test_documentation import ROOT, commands_of, text_of
 from tests.waiting import until
 
@@ -94,7 +96,7 @@ class Reader:
 
 
 def test_the_commands_of_the_readme(programs, tmp_path):
-    """`nodestate up` stands for `scripts/run`, whose ports are fixed; `local` for `scripts/lab`."""
+    """`nodestate up` stands for `scripts/run`, whose ports are fixed."""
     reader = Reader("README.md", programs, tmp_path)
     found = reader.run("python -c 'import nodestate; print(nodestate.__file__)'")
     assert found.stdout.startswith(str(programs.parent))
@@ -103,7 +105,6 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         script = "\n".join([*before, *map(reader.take, beginnings), *after])
         for number, address in enumerate(up.addresses.split(","), 4):
             script = script.replace(f"127.0.0.1:{number}646", address)
-        script = script.replace("scripts/lab", "nodestate local")
         on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
         return reader.run(script.replace("-raw-exec", on_loopback)).stdout
 
@@ -113,23 +114,23 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         ) as up,
         SyncClient(up.addresses) as client,
     ):
-        # The README uses the first server alone, which is also the default.
-        reader.environment["NODESTATE_ADDR"] = up.addresses.split(",")[0]
         page = re.search(r"the page: (\S+)", up.output())[1]
         assert "<title>" in reader.run(f"curl --compressed {page}").stdout
 
-        names = [reader.take("one="), play(after=[reader.take("id="), "echo id=$id"])]
-        woken = play("index=", "curl", "curl", before=names, after=["wait $!"])
-        assert '"Name": "web1"' in woken
-        told = play("curl", "curl", before=names)
-        assert '"Actor": "anonymous"' in told
-        assert '"Reason": "new disks"' in told
-        left = play("scripts/lab kill", "for api", before=names)
-        assert left.count('"Name": "web1"') == 2
-        assert "started" in play("scripts/lab heal")
-        until(lambda: reader.run("nodestate local status").returncode == 0)
+        before = [reader.take("id="), "exec 2>/dev/null"]
+        answers = [json.loads(play("curl", before=before)) for _ in range(3)]
+        shown = re.findall(r"(?m)^\$ curl .*\n(.*)", text_of("README.md"))
+        assert_shows(list(map(json.loads, shown)), answers)
 
         reader.take("export PATH=")
+        reader.take("export NODESTATE_ADDR=")
+        reader.environment["NODESTATE_ADDR"] = up.addresses
+        reader.play("nodestate local kill")
+        assert '"new disks"' in reader.play("nodestate node history")
+        assert "started" in reader.play("nodestate local heal")
+        until(lambda: reader.run("nodestate local status").returncode == 0)
+
+        reader.take("cd ")
         reader.play("cat > patch.sh")
         (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
         report = reader.play("nodestate test", code=1)
@@ -186,9 +187,19 @@ def test_the_quick_start(programs, tmp_path):
 
     with ExitStack() as stack:
         up = stack.enter_context(reader.up())
-        reader.take("export NODESTATE_ADDR=")
         reader.environment["NODESTATE_ADDR"] = up.addresses
         client = stack.enter_context(SyncClient(up.addresses))
+
+        first = up.addresses.split(",")[0]
+        for expected in ('"ID"', '"db1"'):
+            curl = reader.take("curl").replace("127.0.0.1:4646", first)
+            assert expected in reader.run(curl).stdout
+        reader.take("export NODESTATE_ADDR=")
+        reader.play("nodestate node meta apply")
+        reader.play("nodestate node eligibility")
+        assert "ineligible" in reader.play("nodestate node status")
+        assert '"noisy fan"' in reader.play("nodestate node history")
+        reader.play("nodestate node purge")
 
         reader.play("cat > hello.nomad.hcl")
         assert "successful" in reader.play("nodestate job run hello")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.__main__ import _parser
+from nodestate.cli.main import DESCRIPTION
 from scripts.reference import DOCS, PAGES
 from scripts.released import public_modules
 
@@ -84,14 +84,11 @@ def test_every_heading_that_the_documentation_links_to_exists():
             assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
 
 
-def test_every_lab_command_that_the_readme_names_exists():
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    known = re.findall(r"^    (\w+) ", _parser().format_help(), re.MULTILINE)
+@pytest.mark.parametrize("name", ["README.md", "docs/README.md", "pyproject.toml"])
+def test_the_description_is_the_same_as_in_the_help(name):
+    text = (ROOT / name).read_text(encoding="utf-8")
 
-    named = set(re.findall(r"scripts/lab (\w+)", readme))
-
-    assert named
-    assert named - set(known) == set()
+    assert " ".join(DESCRIPTION.split()) in " ".join(text.split())
 
 
 def test_the_procfile_names_configuration_files_that_exist():

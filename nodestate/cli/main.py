@@ -29,6 +29,11 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 
+DESCRIPTION: Final = """\
+nodestate keeps a live record of your machines: which are up, which may take
+work, and who changed what. It is HashiCorp Nomad's Nodes API in Python, with
+event-sourced state in a replicated log built on PySyncObj."""
+
 # Faster imports. These tricks change process-wide state, so only `main` and `agent` use
 # them, never library code.
 
@@ -266,7 +271,7 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
     text = f"{hint}\n{_overview(commands)}" if is_all else f"\n\n{_synopses(listed)}"
     usage = f"Usage: nodestate <command> [options]{text}"
     if is_help:
-        console.output(usage)
+        console.output(f"{DESCRIPTION}\n\n{usage}" if is_all else usage)
         return EXIT_OK
     if words and not listed[0].startswith(f"{' '.join(words)} "):
         console.error(_unknown_command(words))

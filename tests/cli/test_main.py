@@ -40,12 +40,13 @@ def test_help_lists_all_commands(words):
     ran = run_command(words)
 
     assert (ran.code, ran.err) == (0, "")
+    assert ran.out.startswith(main_module.DESCRIPTION)
     for words_of_command in COMMANDS:
         noun, _, verb = words_of_command.partition(" ")
         assert f"\n  {noun}  " in ran.out
         group, _, last = verb.rpartition(" ")
         assert re.search(rf"{group} ([\w-]+\|)*{last}", " ".join(ran.out.split()))
-    assert len(ran.out.splitlines()) <= 44
+    assert len(ran.out.splitlines()) <= 48
     assert max(map(len, ran.out.splitlines())) <= 80
 
 
