@@ -440,7 +440,7 @@ class _Writer:
         return {
             header.name: self._shared.refer(
                 "headers",
-                header.name,
+                header.component or header.name,
                 {
                     "description": header.description,
                     "required": header.is_certain,

@@ -69,6 +69,8 @@ class Header(msgspec.Struct, frozen=True):
     description: str
     schema: Schema = msgspec.field(default_factory=TEXT.copy)
     is_certain: bool = True
+    component: str = ""
+    """Its key in the OpenAPI document, if another header has the same name."""
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):

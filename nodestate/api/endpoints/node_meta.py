@@ -14,7 +14,7 @@ from nodestate.api.endpoints.agent_proxy.handlers import (
 from nodestate.api.endpoints.nodes import conflict, reason_for, unless_changed
 from nodestate.api.replies import Reply
 from nodestate.api.request import read_cas
-from nodestate.api.route import READS, WRITES, Route
+from nodestate.api.route import INDEX, READS, REPLAYED, WRITES, Route
 from nodestate.calls.permissions import NODE_READ, NODE_WRITE
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.sizes import check_sizes
@@ -112,6 +112,14 @@ def _stored(state: State, key: NodeKey) -> NodeMetadata:
     )
 
 
+_NODE_INDEX: Final = replace(
+    INDEX,
+    description="Only if the servers keep the metadata: the node's `ModifyIndex`, "
+    "or 0 for a write that changed no value.",
+    is_certain=False,
+    component="MetadataIndex",
+)
+_READ: Final = of_agent("Read a node's metadata", NODE_ID)
 _APPLY: Final = of_agent(
     "Set or remove keys of a node's metadata",
     replace(NODE_ID, is_required=False),
@@ -125,7 +133,7 @@ ROUTES: Final = (
         "client.metadata",
         read_metadata,
         NODE_READ,
-        of_agent("Read a node's metadata", NODE_ID),
+        replace(_READ, answer_headers=(_NODE_INDEX,)),
     ),
     Route(
         WRITES,
@@ -133,6 +141,12 @@ ROUTES: Final = (
         "client.metadata_apply",
         apply_metadata,
         NODE_WRITE,
-        unless_changed(replace(_APPLY, errors=(*_APPLY.errors, 409, 422))),
+        unless_changed(
+            replace(
+                _APPLY,
+                errors=(*_APPLY.errors, 409, 422),
+                answer_headers=(_NODE_INDEX, REPLAYED),
+            )
+        ),
     ),
 )
