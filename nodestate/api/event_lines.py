@@ -21,7 +21,6 @@ from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.event import (
-    Availability,
     EvaluationCreated,
     Event,
     JobPurged,
@@ -31,6 +30,7 @@ from nodestate.model.event import (
     NodeChanged,
     NodePurged,
 )
+from nodestate.model.node import Availability
 from nodestate.model.text import LONG_SHOWN_MAX, Timestamp
 from nodestate.wire import ABSENT
 from nodestate.wire.events import EntryDetails, EventsStreamed, GapShown, StreamedEvent

@@ -32,14 +32,13 @@ from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.evaluation import EVAL_CANCELED, Trigger
 from nodestate.model.event import (
     AllocationUpdated,
-    Availability,
     EvaluationCreated,
     EvaluationUpdated,
     Event,
     NodeStatusUpdated,
 )
 from nodestate.model.job import Disconnect, Job, Task, TaskGroup
-from nodestate.model.node import NodeKey, NodeStatus
+from nodestate.model.node import Availability, NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp

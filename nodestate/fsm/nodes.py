@@ -35,7 +35,6 @@ from nodestate.model.command import (
 from nodestate.model.conditions import UNREACHABLE
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.event import (
-    Availability,
     EvaluationCreated,
     Event,
     NodeChanged,
@@ -58,6 +57,7 @@ from nodestate.model.node import (
     ELIGIBLE,
     INELIGIBLE,
     NODE_EVENTS_MAX,
+    Availability,
     Hold,
     Node,
     NodeEvent,

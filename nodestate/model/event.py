@@ -27,7 +27,12 @@ from nodestate.model.job import (
 )
 from nodestate.model.join_token import JoinToken
 from nodestate.model.namespace import Namespace
-from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
+from nodestate.model.node import (
+    Availability,
+    Node,
+    NodeKey,
+    NodePool,
+)
 from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.node_rule import NodeRule, OverallBudget, RuleCase
 from nodestate.model.secrets import SecretBytes
@@ -47,14 +52,6 @@ class _Event(msgspec.Struct, frozen=True, gc=False):
     def record_id(self) -> str | None:
         """Return the record's id for blocking queries, `None` if only its table is watched."""
         return None
-
-
-class Availability(Record, frozen=True):
-    """The fields of a node that say whether it takes work."""
-
-    status: NodeStatus
-    scheduling_eligibility: str
-    drain: bool
 
 
 class _WithPrevious(_Event, frozen=True, kw_only=True, omit_defaults=True):

@@ -57,6 +57,14 @@ OWN_BUILD: Final = "+nodestate"
 """How the `nomad.version` of our own agent ends."""
 
 
+class Availability(Record, frozen=True):
+    """The fields of a node that say whether it takes work."""
+
+    status: NodeStatus
+    scheduling_eligibility: str
+    drain: bool
+
+
 class NodeEvent(Record, frozen=True, kw_only=True):
     """One line of a node's own history; the last ten are kept, oldest first."""
 

@@ -6,9 +6,8 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from nodestate.model.encoding import from_json_value
-from nodestate.model.event import Availability
 from nodestate.model.fields import with_empties
-from nodestate.model.node import Record
+from nodestate.model.node import Availability, Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
 

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from nodestate.model.command import (
     CompletedDrain,
 )
-from nodestate.model.event import Availability, NodeDrainUpdated
+from nodestate.model.event import NodeDrainUpdated
 from nodestate.model.node import (
+    Availability,
     DrainStrategy,
     Driver,
     HostVolume,

@@ -14,9 +14,15 @@ from nodestate.model.command import (
     SetForeignIndex,
     SetHold,
 )
-from nodestate.model.event import Availability, NodeDrainUpdated, NodeEligibilityUpdated
+from nodestate.model.event import NodeDrainUpdated, NodeEligibilityUpdated
 from nodestate.model.holds import HOLDS_MAX
-from nodestate.model.node import DrainStrategy, Hold, NodeEvent, NodeStatus
+from nodestate.model.node import (
+    Availability,
+    DrainStrategy,
+    Hold,
+    NodeEvent,
+    NodeStatus,
+)
 from nodestate.model.outcome import NODE_CHANGED, NOT_YET, RefusalCode, Refused
 from nodestate.model.text import Timestamp
 from tests.build import SECOND_NS, id_of

@@ -15,7 +15,6 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.model.event import (
-    Availability,
     EvaluationCreated,
     Event,
     NodeDrainUpdated,
@@ -27,6 +26,7 @@ from nodestate.model.event import (
     StateRestored,
 )
 from nodestate.model.node import (
+    Availability,
     NodeStatus,
 )
 from nodestate.model.outcome import (

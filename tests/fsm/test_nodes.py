@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from nodestate.model.admission import Admission
 from nodestate.model.command import CreateJoinToken, SetForeignIndex
 from nodestate.model.event import (
-    Availability,
     NodeEligibilityUpdated,
     NodeEventsAdded,
     NodeRegistered,
@@ -16,6 +15,7 @@ from nodestate.model.job import JobType
 from nodestate.model.join_token import JoinToken, join_token_id
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
+    Availability,
     CpuResources,
     DeviceResource,
     DrainStrategy,
