@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.agents.host import local, service
+from nodestate.agents.host.drivers import process
 from nodestate.agents.host.drivers.docker import (
     commands,
     container as docker_run,
@@ -166,6 +167,28 @@ async def test_a_start_waits_no_longer_than_a_stop_or_its_limit(node, monkeypatc
             await soon(lambda: node.stored.task_states and "Driver" in node.events())
             node.stop()
         await node.becomes("complete" if end == "stop" else "failed")
+
+
+async def test_docker_is_not_listed_again_because_another_driver_is_slow(
+    node, monkeypatch
+):
+    """A listing that meets a silent daemon makes every new allocation one that may run."""
+
+    async def list_containers(_):
+        listings.append("docker")
+        return set()
+
+    async def list_processes(_):
+        await soon(lambda: listings)
+        return set()
+
+    listings = []
+    monkeypatch.setattr(docker.Docker, "allocation_ids", list_containers)
+    monkeypatch.setattr(process.Processes, "allocation_ids", list_processes)
+    async with node.running():
+        await running(node, "service")
+
+        assert listings == ["docker"]
 
 
 @pytest.mark.parametrize("has_started", [False, True])

@@ -571,12 +571,13 @@ class HostAgent:
 
     async def _stop_strays(self, driver: Driver, group: asyncio.TaskGroup) -> None:
         """Silence stops nothing: the servers may want a task whose record is lost."""
+        has_answer = self._agent.has_answer
         # Only a node that is known to have no run may join another cluster.
-        while not (self._strays.are_known or self._agent.has_answer.is_set()):
+        while not (self._strays.are_known_of(driver) or has_answer.is_set()):
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._agent.has_answer.wait(), CLEAN_EVERY_S)
+                await asyncio.wait_for(has_answer.wait(), CLEAN_EVERY_S)
             await self._strays.look(driver)
-        await self._agent.has_answer.wait()
+        await has_answer.wait()
         while not self._is_ending:
             self._strays.stop(group)
             await self._clock.sleep(
