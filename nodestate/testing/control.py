@@ -33,6 +33,7 @@ PARENT_POLL_S: Final = 0.2
 _OF_CLUSTER: Final = (
     "add_node",
     "set_status",
+    "set_meta",
     "reboot",
     "every_state",
     "leader",

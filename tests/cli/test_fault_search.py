@@ -171,6 +171,8 @@ def control(port, url):
         return ask(url, "/v1/node/pools", {"Name": "gpu"}, **{"Idempotency-Key": "k"})
 
     assert ask(port, "/add_node", {"Name": "web1"})["Status"] == "ready"
+    tagged = ask(port, "/set_meta", {"node_id": "web1", "meta": {"rack": "r1"}})
+    assert tagged["Meta"]["rack"] == "r1"
     assert len(ask(port, "/run_agents", {"count": 1})["node_ids"]) == 1
     assert names() == ["added1-00000", "simulated-00000", "web1"]
 
