@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.agents.host import local, service
-from nodestate.agents.host.drivers import process
 from nodestate.agents.host.drivers.docker import (
     commands,
     container as docker_run,
@@ -16,7 +15,7 @@ from nodestate.agents.host.drivers.docker import (
 )
 from nodestate.agents.host.health import checks
 from tests.agents.test_docker import container, engine, idle  # noqa: F401  fixtures
-from tests.waiting import soon
+from tests.waiting import DEADLINE_S, soon
 
 pytestmark = pytest.mark.slow
 
@@ -26,9 +25,8 @@ TAKEN = "Bind for 127.0.0.1:20001 failed: port is already allocated"
 
 @pytest.fixture
 def node(idle, monkeypatch):  # noqa: F811  a fixture
-    """A node on which each of the driver's limits is over within moments."""
+    """A node that waits only moments for a silent Docker."""
     for module, name in (
-        (docker, "CHECK_S_MAX"),
         (docker_run, "ANSWER_S_MAX"),
         (commands, "KILL_S_MAX"),
         (service, "SILENT_DRIVER_S_MAX"),
@@ -39,17 +37,36 @@ def node(idle, monkeypatch):  # noqa: F811  a fixture
 
 
 @pytest.fixture(params=["hung", "stopped"])
-def silence(request, node):
+def silence(request, node, monkeypatch):
     """Return what silences the daemon, and what brings it back."""
+    check_s_max = docker.CHECK_S_MAX
 
     async def hang():
+        # Only now: on a busy machine, a healthy daemon would miss this limit too.
+        monkeypatch.setattr(docker, "CHECK_S_MAX", 0.2)
         node.engine.is_awake.clear()
 
     async def wake():
+        monkeypatch.setattr(docker, "CHECK_S_MAX", check_s_max)
         node.engine.is_awake.set()
 
     is_hung = request.param == "hung"
     return (hang, wake) if is_hung else (node.engine.stop, node.engine.start)
+
+
+@pytest.fixture
+def is_outwaiting(monkeypatch):
+    """An event that is set once a run has found Docker silent, and waits for its return."""
+    event = asyncio.Event()
+    insist = docker_run.Container._insist
+
+    def note(run, call):
+        if getattr(call, "func", None) == run._engine.call_if_there:
+            event.set()
+        return insist(run, call)
+
+    monkeypatch.setattr(docker_run.Container, "_insist", note)
+    return event
 
 
 async def joined(node):
@@ -63,6 +80,11 @@ async def joined(node):
 async def noticed(node):
     await soon(lambda: node.agent._registered and not node.is_healthy())
     await asyncio.sleep(0.1)
+
+
+async def start_waits(node):
+    works = node.agent.allocations.values()
+    await soon(lambda: any("Waiting for Docker" in str(one.record) for one in works))
 
 
 async def running(node, kind, *tasks, **group):
@@ -111,7 +133,9 @@ async def test_a_stop_waits_for_docker_and_then_grants_the_kill_timeout(node, si
     assert taken[1] - taken[0] > 0.15
 
 
-async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(node):
+async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(
+    node, is_outwaiting
+):
     fields = {"KillTimeout": 300 * MS, "KillSignal": "SIGUSR1"}
     async with node.running(keeps_tasks=True):
         web = await running(node, "service", container(fields=fields))
@@ -122,8 +146,7 @@ async def test_the_next_agent_sends_a_held_up_signal_before_it_kills(node):
         await soon(lambda: "Killing" in node.events())
 
     async with node.running(keeps_tasks=True):
-        await soon(lambda: node.agent._registered)  # the stop is under way again
-        await asyncio.sleep(0.5)
+        await soon(is_outwaiting.is_set)
         await node.engine.start()
         await node.becomes("complete")
 
@@ -169,26 +192,17 @@ async def test_a_start_waits_no_longer_than_a_stop_or_its_limit(node, monkeypatc
         await node.becomes("complete" if end == "stop" else "failed")
 
 
-async def test_docker_is_not_listed_again_because_another_driver_is_slow(
-    node, monkeypatch
-):
-    """A listing that meets a silent daemon makes every new allocation one that may run."""
-
-    async def list_containers(_):
-        listings.append("docker")
-        return set()
-
-    async def list_processes(_):
-        await soon(lambda: listings)
-        return set()
-
-    listings = []
-    monkeypatch.setattr(docker.Docker, "allocation_ids", list_containers)
-    monkeypatch.setattr(process.Processes, "allocation_ids", list_processes)
+async def test_a_start_keeps_its_limit_after_a_listing_has_failed(node, monkeypatch):
+    monkeypatch.setattr(docker, "START_S_MAX", 0)
+    monkeypatch.setattr(service, "STRAYS_EVERY_S", 0.05)
     async with node.running():
-        await running(node, "service")
+        await joined(node)
+        await node.engine.stop()
+        driver = node.agent._machine.drivers["docker"]
+        await soon(lambda: node.agent._strays.is_silent(driver))
+        node.add("batch", container())
 
-        assert listings == ["docker"]
+        await node.becomes("failed")
 
 
 @pytest.mark.parametrize("has_started", [False, True])
@@ -222,10 +236,6 @@ async def test_a_port_that_a_dying_daemon_has_leaked_is_not_tried_again(
     async def refuse(_):
         return refusal
 
-    def has_met_the_silence():
-        records = [one.record for one in node.agent.allocations.values()]
-        return "Waiting for Docker to answer" in str(records)
-
     node.engine.before["start"] = refuse
     async with node.running():
         await joined(node)
@@ -233,7 +243,7 @@ async def test_a_port_that_a_dying_daemon_has_leaked_is_not_tried_again(
             await node.engine.stop()
         node.add("service", container())
         if has_died:
-            await soon(has_met_the_silence)
+            await start_waits(node)
             await node.engine.start()
         await node.becomes("failed")
 
@@ -306,7 +316,7 @@ async def test_the_next_agent_goes_by_its_record_only_in_the_same_boot(
 
 
 async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
-    node, monkeypatch, silence
+    node, monkeypatch, silence, is_outwaiting
 ):
     monkeypatch.setattr(checks, "FIRST_RUN_S_MAX", 0.01)
     check = {"Name": "up", "Type": "script", "Command": "0", "Interval": 1000 * MS}
@@ -317,7 +327,7 @@ async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
         await silence[0]()
         script = SimpleNamespace(words=("0",), timeout_s=0.1)
         checking = asyncio.create_task(runner.run_script(script))
-        await asyncio.sleep(0.5)
+        await soon(is_outwaiting.is_set)
         script.timeout_s = 30  # for the second try, on a busy machine
         await silence[1]()
 
@@ -325,7 +335,7 @@ async def test_a_script_check_that_docker_cannot_run_keeps_its_verdict(
 
 
 async def test_an_agent_ends_without_docker_and_reports_no_end(node, silence):
-    async with asyncio.timeout(5), node.running():
+    async with asyncio.timeout(DEADLINE_S), node.running():
         web = await running(node, "service")
         await silence[0]()
 

@@ -31,19 +31,23 @@ class Strays:
         self._found: dict[Driver, set[str] | None] = dict.fromkeys(
             machine.drivers.values()
         )
+        """The last listing that each driver has given; `None` before its first."""
+        self._silent = set(machine.drivers.values())
         self._stopping: dict[tuple[Driver, str], asyncio.Task[None]] = {}
 
     @property
     def are_known(self) -> bool:
+        """Say whether every driver has listed its runs once: later runs are this agent's."""
         return None not in self._found.values()
 
     @property
     def are_none(self) -> bool:
-        """Say whether every driver has answered, and has no run."""
-        return self.are_known and not any(self._found.values())
+        """Say whether every driver answers, and has no run."""
+        return not self._silent and not any(self._found.values())
 
-    def are_known_of(self, driver: Driver) -> bool:
-        return self._found[driver] is not None
+    def is_silent(self, driver: Driver) -> bool:
+        """Say whether the driver's last listing has failed, or none has ended yet."""
+        return driver in self._silent
 
     def include(self, id_: str) -> bool:
         return any(id_ in ids for ids in self._found.values() if ids)
@@ -54,14 +58,21 @@ class Strays:
 
     async def look(self, driver: Driver) -> None:
         try:
-            self._found[driver] = await driver.allocation_ids()
+            ids = await driver.allocation_ids()
         except Exception as error:  # noqa: BLE001  healthy work goes on
-            self._found[driver] = None
+            ids = None
             log.warning("runs not listed", error=repr(error))
+        if ids is None:
+            self._silent.add(driver)
+        else:
+            self._silent.discard(driver)
+            self._found[driver] = ids
 
     def stop(self, group: asyncio.TaskGroup) -> None:
         """Begin to stop those found; only once the servers have said what they want."""
         for driver, ids in self._found.items():
+            if driver in self._silent:
+                continue
             for id_ in sorted(ids or ()):
                 if not self._is_claimed(id_) and (driver, id_) not in self._stopping:
                     self._stopping[driver, id_] = group.create_task(

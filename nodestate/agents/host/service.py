@@ -573,7 +573,7 @@ class HostAgent:
         """Silence stops nothing: the servers may want a task whose record is lost."""
         has_answer = self._agent.has_answer
         # Only a node that is known to have no run may join another cluster.
-        while not (self._strays.are_known_of(driver) or has_answer.is_set()):
+        while self._strays.is_silent(driver) and not has_answer.is_set():
             with suppress(TimeoutError):
                 await asyncio.wait_for(has_answer.wait(), CLEAN_EVERY_S)
             await self._strays.look(driver)
@@ -581,7 +581,7 @@ class HostAgent:
         while not self._is_ending:
             self._strays.stop(group)
             await self._clock.sleep(
-                STRAYS_EVERY_S if self._strays.are_known_of(driver) else CLEAN_EVERY_S
+                CLEAN_EVERY_S if self._strays.is_silent(driver) else STRAYS_EVERY_S
             )
             await self._strays.look(driver)
 
