@@ -84,9 +84,16 @@ class HttpLink:
     """A `Link` over the HTTP API."""
 
     def __init__(
-        self, client: Client, join_secret: str | Callable[[], str] = ""
+        self,
+        client: Client,
+        join_secret: str | Callable[[], str] = "",
+        *,
+        first_secret: str = "",
     ) -> None:
-        """Take the join secret, or a function that is asked at each registration."""
+        """Take the join secret, or a function that is asked at each registration.
+
+        While that function hangs in a file, the link sends `first_secret`.
+        """
         self.address = client.addresses[0]
         self.may_leave: Callable[[], Awaitable[bool]] = _never
         """Says whether the node may join another cluster here, which does not know the node."""
@@ -94,6 +101,7 @@ class HttpLink:
         self._agents = client.agents
         self._nodes = client.nodes
         self._join_secret = join_secret
+        self._first_secret = first_secret
         self.is_new_address = False
         self._opening = asyncio.Semaphore(OPENINGS_AT_ONCE_MAX)
         self._given = self
@@ -109,7 +117,9 @@ class HttpLink:
 
     def _part(self, server: str) -> "HttpLink":
         calls = transport_of(self._client).only_to(server)
-        part = HttpLink(self._client, self._join_secret)
+        part = HttpLink(
+            self._client, self._join_secret, first_secret=self._first_secret
+        )
         part.address = server
         part._given = self
         part._agents = Agents(calls)
@@ -130,14 +140,13 @@ class HttpLink:
         self.is_new_address = is_new_address
 
     async def _read_join_secret(self) -> str:
-        """Return no secret while the token's file hangs: a node that has joined needs none."""
         if not callable(self._join_secret):
             return self._join_secret
         try:
             async with asyncio.timeout(JOIN_FILE_S_MAX):
                 return await _JOIN_FILE_READER.run(self._join_secret)
         except TimeoutError:
-            return ""
+            return self._first_secret
 
     async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
         body = node.registration(status, now_ns)

@@ -116,15 +116,16 @@ async def test_cancelled_work_is_finished_and_its_caller_stays_cancelled():
     is_back = threading.Event()
     done = []
     working = asyncio.create_task(WRITERS.finish(lambda: done.append(is_back.wait())))
-    loop = asyncio.get_running_loop()
-    loop.call_soon(working.cancel)
-    loop.call_soon(is_back.set)
+    asyncio.get_running_loop().call_soon(working.cancel)
+    ended_early, _ = await asyncio.wait([working], timeout=0.01)
+    is_back.set()
     await asyncio.wait([working])
 
+    assert not ended_early
     assert (working.cancelled(), done) == (True, [True])
 
 
-async def test_a_node_registers_again_while_its_join_file_hangs(monkeypatch):
+async def test_a_node_sends_its_first_token_while_its_join_file_hangs(monkeypatch):
     async def register(body, join_secret):
         return join_secret
 
@@ -132,9 +133,9 @@ async def test_a_node_registers_again_while_its_join_file_hangs(monkeypatch):
     is_back = threading.Event()
     agents = SimpleNamespace(register=register)
     client = SimpleNamespace(addresses=["http://a"], agents=agents, nodes=None)
-    link = links.HttpLink(client, lambda: str(is_back.wait(5)))
+    link = links.HttpLink(client, lambda: str(is_back.wait()), first_secret="first")
     node = SimpleNamespace(registration=lambda *_: {})
     try:
-        assert await link.register(node, "ready", 0) == ""
+        assert await link.register(node, "ready", 0) == "first"
     finally:
         is_back.set()

@@ -219,6 +219,7 @@ class _Links:
     ) -> None:
         self._session = session
         self._join_secret = renewed_secret(session, token)
+        self._first_secret = "" if token is None else token.secret.reveal()
         self._opened = opened
         self._links: dict[tuple[str, str], HttpLink] = {}
 
@@ -233,7 +234,9 @@ class _Links:
                 raise ConfigError(str(error)) from error
             client.allow_connections(AGENT_CONNECTIONS_MAX)
             await self._opened.enter_async_context(client)
-            self._links[address, cluster_id] = HttpLink(client, self._join_secret)
+            self._links[address, cluster_id] = HttpLink(
+                client, self._join_secret, first_secret=self._first_secret
+            )
         return self._links[address, cluster_id]
 
 
