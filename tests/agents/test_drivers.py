@@ -213,6 +213,8 @@ async def test_a_run_is_taken_up_until_its_end_has_been_recorded(kind):
     async with kind.driver() as driver:
         with pytest.raises(asyncio.CancelledError):
             await stop_and_fail(driver)
+    # A supervisor tells of the exit before it records the exit.
+    await soon(lambda: not processes_in(kind.path))
     async with kind.driver() as driver, driver.taken_up(kind.start) as run:
         assert (run.id, run.has_ended, (await run.wait()).code) == (id_, True, 143)
     async with kind.driver() as driver, driver.taken_up(kind.start) as run:

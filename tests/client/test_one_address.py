@@ -19,6 +19,7 @@ from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableErro
 from nodestate.tls.contexts import http_context
 from nodestate.wire.nodes import CLUSTER_HEADER, PROBE_HEADER
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs 127.0.0.2")
 A, B, C, NOBODY = (f"127.0.0.{n}" for n in range(1, 5))
@@ -105,6 +106,7 @@ async def test_a_certificate_is_checked_against_the_name(site, tmp_path):
 
 
 async def test_a_name_is_followed_and_its_servers_outlast_dns(site, monkeypatch):
+    monkeypatch.setattr(servers, "REFRESH_WAIT_S_MAX", DEADLINE_S)
     monkeypatch.setattr(servers, "LOOK_UP_EVERY_S", 0)
     async with site.client() as client:
         for ips, wanted in [([A], A), ([NOBODY, B], B), ([C, B], B), ([], B)]:
