@@ -537,3 +537,17 @@ class Uncopied(dict):
 
     def copy(self):
         raise AssertionError("the whole table is copied")
+
+
+def lose_leader_after(monkeypatch, count):
+    """Let every `FakeProposer` take `count` more commands in all, and then find no leader."""
+    propose = FakeProposer.propose
+    taken = []
+
+    async def propose_or_fail(proposer, command, **options):
+        if len(taken) == count:
+            raise NoLeaderError("no leader")
+        taken.append(command)
+        return await propose(proposer, command, **options)
+
+    monkeypatch.setattr(FakeProposer, "propose", propose_or_fail)

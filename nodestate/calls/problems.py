@@ -4,6 +4,8 @@ The text is Nomad's wherever Nomad has the same error. The outcome says whether 
 write may still be applied.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import msgspec
@@ -103,6 +105,17 @@ def problem_of(error: NodestateError) -> Problem:
             return Problem(504, OUTCOME_UNKNOWN, outcome=OUTCOME_IS_UNKNOWN)
         case _:
             return INTERNAL
+
+
+@contextmanager
+def writing_batch(*, is_partly_written: bool) -> Iterator[None]:
+    """Once a request has written a batch, no later error may say that nothing was changed."""
+    try:
+        yield
+    except NodestateError as error:
+        if is_partly_written:
+            raise OutcomeUnknownError(OUTCOME_UNKNOWN) from error
+        raise
 
 
 def refused(refusal: Refused) -> ProblemError:

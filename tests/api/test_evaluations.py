@@ -10,6 +10,7 @@ from nodestate.fsm.evaluations import BROKER_IS_ENABLED
 from tests.api.conftest import UNKNOWN_ID
 from tests.api.working import evaluations, report, run_job, schedule, submit
 from tests.build import group_body
+from tests.fakes import lose_leader_after
 
 PENDING = 'Status == "pending"'
 
@@ -116,6 +117,21 @@ async def test_a_filter_deletes_in_batches_and_skips_what_is_in_use(api, monkeyp
         await submit(api, "db")
     repeated = await delete(api, key, Filter="Priority == 50")
     assert (repeated.index, await count(api)) == (answer.index, 6)
+
+
+@pytest.mark.parametrize(("batches", "status"), [(0, 503), (1, 504), (2, 504)])
+async def test_a_failure_after_a_batch_has_an_unknown_outcome(
+    api, monkeypatch, batches, status
+):
+    monkeypatch.setattr(routes, "DELETED_BATCH", 1)
+    for number in range(3):
+        await submit(api, "db", Namespace=f"team{number}")
+    await pause(api)
+    lose_leader_after(monkeypatch, batches)
+
+    answer = await delete(api, Filter="Priority == 50")
+
+    assert (answer.status, await count(api, "namespace=*")) == (status, 3 - batches)
 
 
 async def test_related_evaluations_are_shown_on_request(api):

@@ -10,6 +10,7 @@ from nodestate.model.command import MissHeartbeats
 from nodestate.model.node_id import node_key
 from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID, running_api
 from tests.cli.conftest import run_at
+from tests.fakes import lose_leader_after
 
 PATH = "/v1/nodes/give-up"
 WARNING = "x-nodestate-warning"
@@ -79,6 +80,18 @@ async def test_a_node_that_has_returned_is_not_given_up(api):
 async def test_an_empty_or_mistaken_list_is_not_taken_for_all(api, body, status):
     assert (await api.put(PATH, body)).status == status
     assert in_doubt(api) == ["web1", "web2"]
+
+
+@pytest.mark.parametrize(("batches", "status"), [(0, 503), (1, 504)])
+async def test_a_failure_after_a_batch_has_an_unknown_outcome(
+    api, monkeypatch, batches, status
+):
+    monkeypatch.setattr(give_up, "GIVEN_UP_PER_COMMAND_MAX", 1)
+    lose_leader_after(monkeypatch, batches)
+
+    answer = await api.put(PATH)
+
+    assert (answer.status, len(in_doubt(api))) == (status, 2 - batches)
 
 
 async def test_many_nodes_take_several_entries(api, monkeypatch):

@@ -68,6 +68,7 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     NODE_READ_OR_OWN_AGENT,
 )
+from nodestate.calls.problems import writing_batch
 from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.clock import take_turn
 from nodestate.errors import RequestError
@@ -410,7 +411,8 @@ async def delete_evaluations(call: HttpCall) -> Reply:
     if wanted is not None:
         count, ids = await _delete_all_but_last_batch(call, wanted)
     command = DeleteEvaluations(ids=ids, at_ns=call.services.clock.now_ns())
-    index = (await call.propose(command)).index
+    with writing_batch(is_partly_written=count > 0):
+        index = (await call.propose(command)).index
     answer = EvaluationsCounted(count=count + len(ids), index=index)
     return call.json(answer, headers=index_line(index))
 
@@ -432,7 +434,8 @@ async def _delete_all_but_last_batch(
     for start in range(0, len(page.records), DELETED_BATCH):
         if ids:
             command = DeleteEvaluations(ids=ids, at_ns=services.clock.now_ns())
-            await call.propose_without_key(command)
+            with writing_batch(is_partly_written=count > 0):
+                await call.propose_without_key(command)
             count += len(ids)
         else:
             await take_turn(services.clock)

@@ -15,12 +15,11 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.caller import ask_leader
 from nodestate.calls.permissions import NODE_WRITE
-from nodestate.calls.problems import NO_LEADER, ProblemError, too_large
+from nodestate.calls.problems import NO_LEADER, too_large, writing_batch
 from nodestate.clock import give_way, in_slices
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
-    PermissionDeniedError,
 )
 from nodestate.fsm.state import State
 from nodestate.model.command import ReportExternalNodes
@@ -40,9 +39,6 @@ QUESTION_S_MAX: Final = 2.0
 """After this long without an answer the question is sent again, perhaps to a new leader."""
 NOT_A_TEXT: Final = "an entry must be a name or an id, as a string"
 IN_BOTH: Final = "the node is in both Ready and Down"
-PARTLY_WRITTEN: Final = (
-    "outcome unknown: only some of the nodes were written; send the request again"
-)
 
 
 @dataclass
@@ -171,12 +167,8 @@ async def _write_changes(
         for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
             at_ns = call.services.clock.now_ns()
             command = ReportExternalNodes(at_ns=at_ns, keys=batch, is_down=is_down)
-            try:
+            with writing_batch(is_partly_written=bool(changed)):
                 accepted = await call.propose_without_key(command)
-            except (NoLeaderError, PermissionDeniedError, ProblemError) as error:
-                if changed:  # these errors would say that nothing was changed
-                    raise OutcomeUnknownError(PARTLY_WRITTEN) from error
-                raise
             index = max(index, accepted.index)
             changed.update(map(NodeKey, accepted.written_ids))
     return index, changed

@@ -15,6 +15,7 @@ from nodestate.api.replies import Reply
 from nodestate.api.route import WRITES, Parameter, Route, write_of
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.permissions import NODE_WRITE
+from nodestate.calls.problems import writing_batch
 from nodestate.fsm.state import State
 from nodestate.model.command import EndDoubt
 from nodestate.model.node import NodeKey
@@ -78,7 +79,8 @@ async def give_up_nodes(call: HttpCall) -> Reply:
         command = EndDoubt(
             keys=batch, at_ns=services.clock.now_ns(), seed=services.ids.new_seed()
         )
-        accepted = await call.propose_without_key(command)
+        with writing_batch(is_partly_written=index > 0):
+            accepted = await call.propose_without_key(command)
         index = max(index, accepted.index)
     answer = GivenUp(node_ids=tuple(ids.values()), index=index)
     return call.json(answer, headers=index_line(index))
