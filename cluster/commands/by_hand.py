@@ -58,7 +58,7 @@ def add_commands(add: Add) -> None:
     switch = command("status", show_status, "say who leads, and how far each one is")
     switch("--live", help="again every second")
     for name, meaning in (
-        ("kill", "end a server as a power cut would"),
+        ("kill", "end a server at once, with SIGKILL"),
         ("pause", "stop a server in its tracks"),
         ("resume", "let a paused server go on"),
     ):

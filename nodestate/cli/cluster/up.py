@@ -323,7 +323,7 @@ def _isolate(session: Session, server: _Server) -> None:
 
 @command("local kill", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _kill(session: Session, server: _Server) -> None:
-    """End a server as a power cut would."""
+    """End a server at once, with SIGKILL."""
     with _running(session) as cluster:
         cluster.send_signal(server, "kill")
 
