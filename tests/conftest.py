@@ -1,5 +1,6 @@
 """What holds for all tests."""
 
+import asyncio
 import gc
 import os
 import sys
@@ -85,6 +86,14 @@ def default_logging():
     """The lab and commands configure logging for the whole process."""
     yield
     structlog.reset_defaults()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def forget_finished_tasks():
+    """After `gc.freeze` they are never freed, and the end of each event loop walks over all."""
+    yield
+    known = getattr(asyncio.tasks, "_all_tasks", set())  # only in Python 3.11
+    known -= {task for task in known if task.done()}
 
 
 @pytest.fixture

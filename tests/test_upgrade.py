@@ -66,7 +66,7 @@ RESOURCES = {
     "MinDynamicPort": 21_000,
     "Networks": [{"Device": "lo", "CIDR": "127.0.0.1/32", "MBits": 100}],
 }
-WRITE_EVERY_S = 0.02
+WRITE_EVERY_S = 0.05
 
 
 def get(process, path):
