@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.agents.host import local, service
+from nodestate.agents.host.cleaning import Strays
 from nodestate.agents.host.drivers.docker import (
     commands,
     container as docker_run,
@@ -203,6 +204,29 @@ async def test_a_start_keeps_its_limit_after_a_listing_has_failed(node, monkeypa
         node.add("batch", container())
 
         await node.becomes("failed")
+
+
+async def test_a_stray_that_a_silent_docker_could_not_remove_stays_known():
+    class Driver:
+        async def allocation_ids(self):
+            return listings.pop(0)
+
+        async def release(self, _):
+            """A silent Docker puts this off."""
+
+    listings = [{"stray"}, None, set(), None]
+    driver = Driver()
+    strays = Strays(SimpleNamespace(drivers={"docker": driver}), lambda _: False)
+    await strays.look(driver)
+    async with asyncio.TaskGroup() as group:
+        strays.stop(group)
+
+    seen = []
+    while listings:
+        await strays.look(driver)
+        seen.append((strays.include("stray"), strays.are_none))
+
+    assert seen == [(True, False), (False, True), (False, False)]
 
 
 @pytest.mark.parametrize("has_started", [False, True])

@@ -31,7 +31,8 @@ class Strays:
         self._found: dict[Driver, set[str] | None] = dict.fromkeys(
             machine.drivers.values()
         )
-        """The last listing that each driver has given; `None` before its first."""
+        """What is left of each driver's last listing; `None` before its first."""
+        self._last_listed: dict[Driver, frozenset[str]] = {}
         self._silent = set(machine.drivers.values())
         self._stopping: dict[tuple[Driver, str], asyncio.Task[None]] = {}
 
@@ -66,7 +67,10 @@ class Strays:
             self._silent.add(driver)
         else:
             self._silent.discard(driver)
-            self._found[driver] = ids
+            self._last_listed[driver] = frozenset(ids)
+        # A silent driver only puts a release off, so all that it has listed may still be there.
+        if driver in self._last_listed:
+            self._found[driver] = set(self._last_listed[driver])
 
     def stop(self, group: asyncio.TaskGroup) -> None:
         """Begin to stop those found; only once the servers have said what they want."""
