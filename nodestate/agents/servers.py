@@ -87,6 +87,16 @@ class View(Generic[C]):
     def has_home(self) -> bool:
         return self.home not in self.silent
 
+    @property
+    def may_be_balanced(self) -> bool:
+        """Say whether the agent was given only one address, which may hide several servers.
+
+        Only then does a silence call for new connections to the same address. With several
+        addresses, the agent stays only if all are slow, and a fleet's new connections would
+        keep overloaded servers from recovering.
+        """
+        return len(self._given) == 1
+
     def good(self) -> list[C]:
         """Return the servers to call, the best first; all of them if none is good."""
         turns = sorted(self._servers(), key=self._turn)
@@ -143,7 +153,7 @@ class View(Generic[C]):
 
         Behind a load balancer, the address answers although the calls' server is frozen.
         """
-        if client is not self.home:
+        if client is not self.home or not self.may_be_balanced:
             return
         self._anew_s = self._clock.monotonic_s()
         for limit in self._calls:

@@ -110,7 +110,8 @@ class _Socket(Connection):
             self.session.ping()
             self.flush()
         elif self._step_count == SILENT_STEPS + 1:
-            self._link.close_idle()
+            if self._view.may_be_balanced:
+                self._link.close_idle()
             self._view.leave(self._link)
             self._agent.note_socket(is_open=False)
         elif self.is_silent and self._view.has_home:

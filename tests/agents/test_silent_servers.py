@@ -429,6 +429,19 @@ async def test_a_lost_connection_is_replaced_if_its_server_answers(node):
 
 
 @virtual
+async def test_reads_stay_at_a_home_that_is_the_best_of_several_servers(node):
+    home, other = start(node, 2)
+    await node.at(5)
+    other.runs.clear()
+    home.socket.is_lost = True
+    forget_calls([home])
+    await node.at(20)
+
+    assert [one.is_open for one in home.sockets] == [False, True]
+    assert (home.calls.count("pull"), home.idle_close_count) == (0, 0)
+
+
+@virtual
 async def test_reads_begin_anew_at_the_same_address_after_a_silence(node):
     (server,) = start(node, 1)
     await node.agent.catalog.instances("db")
