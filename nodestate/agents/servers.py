@@ -95,7 +95,7 @@ class View(Generic[C]):
         addresses, the agent stays only if all are slow, and a fleet's new connections would
         keep overloaded servers from recovering.
         """
-        return len(self._given) == 1
+        return len(self._parts) == 1
 
     def good(self) -> list[C]:
         """Return the servers to call, the best first; all of them if none is good."""
