@@ -326,7 +326,9 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             handle_count += 1
             handle = self._ready.popleft()
             if not handle.is_cancelled:
-                self._run_one(handle)
+                # In Python 3.11.7, a callback of `start_server` raises if its handler is cancelled.
+                with suppress(asyncio.CancelledError):
+                    self._run_one(handle)
         for task in self._tasks:
             if not task.done():
                 _close(task)
