@@ -4,6 +4,7 @@ Lines are the same on every machine. Calls would not do: a loop over all nodes m
 What one built-in does, such as copying a table, counts as one line.
 """
 
+import gc
 import sys
 import types
 
@@ -35,11 +36,16 @@ class Turns:
     def _take_turn(self, resume, given):
         earlier = sys.gettrace()
         self._line_count = 0
+        # A collection would add the lines of other work's finalizers and weak references.
+        was_collecting = gc.isenabled()
+        gc.disable()
         sys.settrace(self._count)
         try:
             return resume(given)
         finally:
             sys.settrace(earlier)
+            if was_collecting:
+                gc.enable()
             self.longest = max(self.longest, self._line_count)
 
     def _count(self, _frame, _event, _argument):
