@@ -24,4 +24,5 @@ async def test_a_job_with_an_ignored_part_is_a_note_for_those_who_may_list_it(ap
     (note,) = (one for one in found if one["Check"] == "jobs-ignored")
     assert (note["Severity"], note["Title"].partition(": ")[2]) == ("note", "wide")
     assert "job inspect -namespace '*' JOB" in note["Command"]
-    assert not finish(find_notes(api.replica.state(), Permissions(), 0))
+    notes = finish(find_notes(api.replica.state(), Permissions(), 0))
+    assert [one.check for one in notes] == ["token"]

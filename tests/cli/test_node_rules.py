@@ -231,11 +231,13 @@ async def test_doctor_names_nodes_only_to_who_may_read_them():
         agent = {"X-Nomad-Token": guarded.may(agent='agent { policy = "read" }')}
         tell(api, NODE_ID)
         assert [*await findings(api, nodes)] == ["unhealthy-nodes"]
-        assert await findings(api, agent) == await findings(api) == {}
+        assert [*await findings(api, agent)] == [*await findings(api)] == ["token"]
+        assert (await findings(api, agent))["token"]["Severity"] == "note"
 
         await api.ask("PUT", "/v1/node-rule/fan", {"Condition": "fan"}, nodes)
 
         assert [*await findings(api, agent)] == ["token"]
+        assert (await findings(api, agent))["token"]["Severity"] == "unknown"
 
 
 @pytest.mark.parametrize(

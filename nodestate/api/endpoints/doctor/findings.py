@@ -55,6 +55,8 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     checkup: Checkup | None = None
     trailing_entries: int = 0
     silence_s: float = 0.0
+    is_lag_unknown: bool = False
+    """Set for the asked server, if the leader did not tell it how the members follow."""
     fault: str = ""
 
     @property
@@ -435,6 +437,14 @@ def _backups(facts: Facts) -> Iterator[Finding]:
 
 
 def _unchecked(facts: Facts) -> Iterator[Finding]:
+    if facts.leader and facts.own.is_lag_unknown:
+        yield Finding(
+            check="unchecked",
+            severity=UNKNOWN,
+            title="Whether servers are behind the leader was not checked",
+            advice="The leader did not answer in time. To ask it again:",
+            command="nodestate operator autopilot health",
+        )
     if not facts.is_permitted:
         yield Finding(
             check="token",

@@ -18,10 +18,12 @@ from nodestate.acl.policies import REGISTER_JOB
 from nodestate.api.call import HttpCall, Services
 from nodestate.api.endpoints.doctor.findings import Facts, ServerFacts, diagnose
 from nodestate.api.endpoints.doctor.rule_findings import (
-    RULES_NEED_TOKEN,
+    JOBS_NEED_TOKEN,
+    NODES_NEED_TOKEN,
     RULES_TOO_SLOW,
     find_about_nodes,
     find_notes,
+    has_duplicate_agent,
 )
 from nodestate.api.replies import Reply
 from nodestate.api.request import check_region
@@ -38,7 +40,7 @@ from nodestate.metrics import MetricsSummary
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.node_rules import pinned
 from nodestate.ports import UNKNOWN_RELEASE, Member, MemberHealth
-from nodestate.wire.doctor import Diagnosis, Finding
+from nodestate.wire.doctor import NOTE, Diagnosis, Finding
 
 PEER_S_MAX: Final = 2.0
 TOKEN_S_MAX: Final = 2.0
@@ -66,21 +68,34 @@ async def read_diagnosis(call: HttpCall) -> Reply:
             replace(one, release=UNKNOWN_RELEASE, checkup=None) for one in servers
         )
     facts = _facts(services, servers, is_permitted=is_permitted)
-    found, view, clock = await _about_nodes(call), services.view, services.clock
-    if view.is_caught_up() and await _is_permitted(call, ANY_TOKEN, may_wait=False):
-        notes = find_notes(view.state(), call.identity().permissions, clock.now_ns())
-        found += tuple(await in_slices(notes, clock))
-    return call.json(diagnose(replace(facts, about_nodes=found)))
+    if services.view.is_caught_up():  # until then, `no-leader` is found
+        found = await _about_nodes(call, has_agent_read=is_permitted)
+        facts = replace(facts, about_nodes=found + await _notes(call))
+    return call.json(diagnose(facts))
 
 
-async def _about_nodes(call: HttpCall) -> tuple[Finding, ...]:
+async def _notes(call: HttpCall) -> tuple[Finding, ...]:
+    if not await _is_permitted(call, ANY_TOKEN, may_wait=False):
+        return (JOBS_NEED_TOKEN,)
+    state, clock = call.services.view.state(), call.services.clock
+    notes = find_notes(state, call.identity().permissions, clock.now_ns())
+    return tuple(await in_slices(notes, clock))
+
+
+async def _about_nodes(call: HttpCall, *, has_agent_read: bool) -> tuple[Finding, ...]:
     services, state = call.services, call.services.view.state
-    if not services.view.is_caught_up():
-        return ()
+    if not await _is_permitted(call, NODE_READ, may_wait=False):
+        # A monitor with only `agent:read` must get OK for a sound cluster, and for no other.
+        # Without that right there is no OK anyway, and the caller learns nothing of nodes.
+        may_hide_warning = bool(state().node_rules) or (
+            has_agent_read
+            and await in_slices(has_duplicate_agent(state()), services.clock)
+        )
+        if may_hide_warning:
+            return (NODES_NEED_TOKEN,)
+        return (replace(NODES_NEED_TOKEN, severity=NOTE),)
     if not (state().node_rules or state().unhealthy_keys):
         return ()
-    if not await _is_permitted(call, NODE_READ, may_wait=False):
-        return (RULES_NEED_TOKEN,) if state().node_rules else ()
 
     async def find() -> tuple[Finding, ...]:
         work = find_about_nodes(pinned(state()), services.clock.now_ns())
@@ -177,6 +192,7 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
         answers=True,
         release=__version__,
         gauges=gauges,
+        is_lag_unknown=health is None,
         checkup=checkup,
     )
     servers = {one.name: one for one in (own, *others)}
@@ -187,6 +203,7 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
                 http_address=address.http_address,
                 peer_address=address.peer_address,
             )
+    health = health or ()
     last_index = max((one.last_index for one in health), default=0)
     for one in health:
         if one.server_id in servers:
@@ -198,13 +215,17 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
     return tuple(servers[server_id] for server_id in sorted(servers))
 
 
-async def _ask_leader(services: Services) -> tuple[MemberHealth, ...]:
-    if services.leadership.status().leader_id is None:
+async def _ask_leader(services: Services) -> tuple[MemberHealth, ...] | None:
+    """Return `None` if the leader does not answer; during an election there is no lag to tell."""
+    leader_id = services.leadership.status().leader_id
+    if leader_id is None:
         return ()
     try:
         return await services.admin.health(deadline_s=PEER_S_MAX)
-    except _NO_ANSWER:
+    except NoLeaderError:
         return ()
+    except _NO_ANSWER:
+        return None if services.leadership.status().leader_id == leader_id else ()
 
 
 async def _ask_peer(services: Services, member: Member) -> ServerFacts:

@@ -31,11 +31,18 @@ CLOSED_S_MAX: Final = 3600
 """How long a silent node is noted if it is closed, as after a drain or a shutdown."""
 NO_MEMORY_LIMIT: Final = "no memory limit"
 """In the `HealthDescription` of a driver that is meant to limit memory, and cannot."""
-RULES_NEED_TOKEN: Final = Finding(
+NODES_NEED_TOKEN: Final = Finding(
     check="token",
     severity=UNKNOWN,
-    title="Node rules were not checked",
+    title="Nodes and node rules were not checked",
     advice="That takes a token with node:read, which this server knows.",
+    command="nodestate doctor -token SECRET",
+)
+JOBS_NEED_TOKEN: Final = Finding(
+    check="token",
+    severity=NOTE,  # as all findings about jobs
+    title="Jobs were not checked in every namespace",
+    advice="That takes a token with list-jobs in all namespaces, which this server knows.",
     command="nodestate doctor -token SECRET",
 )
 RULES_TOO_SLOW: Final = Finding(
@@ -118,9 +125,25 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
     return findings
 
 
+def has_duplicate_agent(state: State) -> Steps[bool]:
+    """Say whether two agents run as one node; the state may change meanwhile."""
+    for key in list(state.unhealthy_keys):
+        yield
+        node = state.node(key)
+        condition = (node.conditions or {}).get(DUPLICATE_AGENT) if node else None
+        if condition and condition.status is ConditionStatus.UNHEALTHY:
+            return True
+    return False
+
+
 def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Finding]]:
-    """Leave out in silence what the token may not read: notes change no exit code."""
+    """Return the notes about the nodes and jobs that the token may read."""
     notes: list[Finding] = []
+    for namespace in list(state.namespace_names):
+        yield
+        if not allowed.allows_namespace(namespace, LIST_JOBS):
+            notes.append(JOBS_NEED_TOKEN)
+            break
     if allowed.allows_node_read:
         notes += yield from _dead_nodes(state, now_ns)
         notes += yield from _without_memory_limits(state)
