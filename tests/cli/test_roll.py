@@ -951,6 +951,18 @@ async def test_a_name_is_one_argument_whatever_is_in_it(empty):
     ran = await empty.roll(*ALL, "-parallel", "8", program=program)
 
     assert (ran.code, sorted(empty.rebooted)) == (0, sorted(names))
+    assert ran.err.count("could pass for a flag or a second command") == len(names)
+
+
+async def test_a_plan_warns_of_each_odd_name_that_the_command_would_get(empty):
+    await empty.add("web1", "-V", "a;b", "c d")
+    flags = (*ALL, "-plan", "-skip", empty.node("c d").id)
+
+    by_name = await empty.roll(*flags, program=["echo", "--", "host", "{}"])
+    by_id = await empty.roll(*flags, program=["echo", "{id}"])
+
+    assert re.findall(r'Warning: {} is "(.*?)"', by_name.err) == ["-V", "a;b"]
+    assert "Warning" not in by_id.err
 
 
 @pytest.mark.parametrize(

@@ -55,6 +55,21 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
     return [PLACEHOLDER.sub(lambda found: values[found[0]], word) for word in words]
 
 
+def warnings_for(words: Sequence[str], node: NodeStub) -> list[str]:
+    """Warn of each value that `arguments_for` passes although it is no plain word.
+
+    Such a value is safe only if the program treats it as text, which cannot be seen from here:
+    `ssh` joins its arguments for a remote shell, and a `--` may end another program's flags.
+    Earlier releases accepted these values, so they are not refused.
+    """
+    return [
+        f'{placeholder} is "{value}" for node "{node.id}", and could pass for a flag or a'
+        " second command, for example in ssh; -skip leaves a node out"
+        for placeholder, value in values_of(node).items()
+        if any(placeholder in word for word in words) and not PLAIN.fullmatch(value)
+    ]
+
+
 @asynccontextmanager
 async def running(
     arguments: Sequence[str], write_line: Callable[[str], None]
