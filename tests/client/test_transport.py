@@ -172,6 +172,19 @@ async def test_a_write_without_an_answer_is_unknown_and_sent_once(hanging_up):
     assert asked == [b"POST"]
 
 
+@pytest.mark.parametrize(
+    ("key", "error"), [("", UnreachableError), ("key", OutcomeUnknownError)]
+)
+async def test_an_unanswered_registration_is_unknown_only_with_a_key(
+    hanging_up, key, error
+):
+    """Programs for earlier releases catch `UnreachableError` to repeat an agent's writes."""
+    address, _ = hanging_up
+    async with Client(address, retries=ONCE) as client:
+        with pytest.raises(error):
+            await client.agents.register({}, idempotency_key=key)
+
+
 async def test_a_write_is_unknown_though_it_could_not_be_sent_once_more():
     """aiohttp sends a DELETE again when a kept connection breaks."""
     asked = []
