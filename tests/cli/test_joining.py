@@ -10,16 +10,17 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from nodestate.cli.node import joining
+from nodestate.cli.node import joining, node_agent
 from nodestate.cli.session import Session
 from nodestate.config.settings import ServerConfig
+from nodestate.errors import ConfigError
 from nodestate.tls.certificates import root_of
 from nodestate.tls.contexts import http_authority
 from nodestate.wire.join_tokens import AuthorityShown, parse_join_text
 from tests.api.conftest import running_api
 from tests.api.guarding import KINDS, guard
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.cli.conftest import run_command
+from tests.cli.conftest import NO_SERVER, run_command
 
 SECRET = "0123456789abcdef" * 2
 OURS, OTHER = make_authority(), make_authority()
@@ -153,3 +154,22 @@ def test_a_new_token_is_read_from_its_file_but_sent_only_as_it_allows(tmp_path, 
     ):
         file.write_text(f'join = "{token}"' if flag == "config" else token)
         assert secret() == sent
+
+
+def test_a_link_gets_the_first_secret_in_case_the_join_file_hangs(
+    tmp_path, monkeypatch
+):
+    def link(client, join_secret, *, first_secret=""):
+        given.append(first_secret)
+        raise ConfigError("the agent need not start")
+
+    given = []
+    monkeypatch.setattr(node_agent, "HttpLink", link)
+    monkeypatch.setattr(node_agent, "configure_logging", lambda *_: None)
+    monkeypatch.setattr(node_agent, "local_machine", lambda *_: None)
+    (tmp_path / "join").write_text(f"nsjoin1.none.{SECRET}")
+    line = f"node agent -data-dir {tmp_path}/node -join-file {tmp_path}/join"
+
+    ran = run_command([*line.split(), "-address", NO_SERVER], environment={})
+
+    assert given == [SECRET], ran.err
