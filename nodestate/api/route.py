@@ -134,7 +134,7 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def takes_audit_line(self) -> bool:
-        """Say whether an enforced audit log must be writable for this route."""
+        """Say whether `audit_enforced` applies to this route."""
         return self.is_write and self.audit is Audit.WRITES
 
 

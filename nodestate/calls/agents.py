@@ -341,6 +341,7 @@ async def _propose_registrations(
     with, and its registration is no heartbeat. If all nodes can be refused here (see
     `is_refused_early`), no entry is written, and the outcome's index is 0.
     """
+    _check_audit_log(caller.services, registrations)
     may_add = await may_add_nodes(caller, (one.key for one in registrations))
     is_agent = caller.joins_as_agent()
     registrations = tuple(
@@ -381,6 +382,19 @@ async def _propose_registrations(
         for one, has_timer in zip(registrations, is_timed, strict=True)
     )
     return accepted, ttls_ns
+
+
+def _check_audit_log(services: Backend, registrations: Sequence[Registration]) -> None:
+    """Refuse new and external nodes while an enforced audit log fails.
+
+    A known node is let through: its agent registers after each restart, and has work to keep up.
+    """
+    problem = services.audit.problem() if services.audit else None
+    if problem is None:
+        return
+    nodes = services.view.state().nodes
+    if any(one.node.external or one.key not in nodes for one in registrations):
+        raise ProblemError(problem)
 
 
 async def _as_permitted(

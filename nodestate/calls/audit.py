@@ -145,7 +145,10 @@ class Audit(Enum):
     """
 
     WRITES = "writes"
-    """Writes are audited, and are refused while an enforced log cannot be written."""
+    """Writes are audited, and are refused while an enforced log cannot be written.
+
+    Those of a registered node's agent are served even then: a refusal would stop healthy work.
+    """
     HARMLESS = "harmless"
     """Audited, but served even if the log fails: a dry run, or a prober's heartbeats."""
     ROUTINE = "routine"

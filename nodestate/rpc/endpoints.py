@@ -922,17 +922,26 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[object]]]] = {
     "Variables.List": list_variables,
     "Variables.Read": read_variable,
 }
-WRITES: Final = frozenset(
+_AGENTS_WRITES: Final = frozenset(
     {
-        "Node.Deregister",
         "Node.EmitEvents",
-        "Node.Evaluate",
         "Node.Register",
         "Node.UpdateAlloc",
-        "Node.UpdateDrain",
-        "Node.UpdateEligibility",
         "ServiceRegistration.DeleteByID",
         "ServiceRegistration.Upsert",
     }
 )
+WRITES: Final = _AGENTS_WRITES | {
+    "Node.Deregister",
+    "Node.Evaluate",
+    "Node.UpdateDrain",
+    "Node.UpdateEligibility",
+}
 """The calls that the audit log records. Heartbeats are left out, as in HTTP."""
+
+
+def is_users_write(call: RpcCall, method: str) -> bool:
+    """Say whether a call is a write that the agent passes on for a user of its HTTP port."""
+    if method == "Node.UpdateDrain":  # also the agent's own `drain_on_shutdown`
+        return not call.has_node_secret()
+    return method in WRITES and method not in _AGENTS_WRITES

@@ -31,7 +31,7 @@ from nodestate.rpc.codec import (
     encode_in_pieces,
 )
 from nodestate.rpc.connection import Stream
-from nodestate.rpc.endpoints import ENDPOINTS, WRITES
+from nodestate.rpc.endpoints import ENDPOINTS, WRITES, is_users_write
 from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
 
@@ -185,7 +185,7 @@ class RpcServer:
         pieces: Iterable[bytes] = _NO_BODY
         problem, index = None, 0
         try:
-            self._admit(body, is_write=is_write)
+            self._admit(call, method)
             reply = await ENDPOINTS[method](call)
             fields = reply if isinstance(reply, dict) else {}
             index = fields.get("Index", 0)
@@ -212,14 +212,15 @@ class RpcServer:
         self._errors.add(1.0, method)
         return problem.text, pieces
 
-    def _admit(self, body: Message, *, is_write: bool) -> None:
+    def _admit(self, call: RpcCall, method: str) -> None:
         backend = self._backend
         if backend.is_stopping:
             # Blocking calls return at once during shutdown, so the agent would spin.
             raise NoLeaderError(NO_LEADER)
-        if body.get("Region") not in (None, "", backend.config.region):
+        if call.body.get("Region") not in (None, "", backend.config.region):
             raise RequestError(NO_SUCH_REGION)
-        if is_write and backend.audit and (problem := backend.audit.problem()):
+        problem = backend.audit.problem() if backend.audit else None
+        if problem is not None and is_users_write(call, method):
             raise ProblemError(problem)
 
 

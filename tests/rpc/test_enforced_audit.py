@@ -1,0 +1,108 @@
+"""Whom a server still serves, over RPC and HTTP, while its enforced audit log fails."""
+
+import errno
+import json
+
+import pytest
+
+from nodestate.calls.audit import RETRY_S, AuditFile
+from nodestate.errors import RpcError
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.api.guarding import OTHER_SECRET
+from tests.build import instance_body, node_body
+
+DRAIN = {"Deadline": 10**12}
+EVENTS = [{"Message": "driver is back"}]
+EXTERNAL = {"Name": "switch", "Datacenter": "dc1", "External": True}
+
+
+@pytest.fixture
+async def failing(serve, tmp_path, monkeypatch):
+    """A server whose disk for the audit log is full, an agent, and its allocation's id."""
+
+    def append(file, lines):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    served = await serve(audit_file=str(tmp_path / "audit"), audit_enforced=True)
+    agent = await served.join()
+    allocation_id = await served.place()
+    monkeypatch.setattr(AuditFile, "append", append)
+    assert (await served.api.put("/v1/nodes", {"Node": EXTERNAL})).status == 200
+    assert served.api.gauge("nodestate_api_audit_failing") == 1
+    return served, agent, allocation_id
+
+
+async def test_an_agent_is_served_over_rpc_and_audited_later(
+    failing, tmp_path, monkeypatch
+):
+    served, agent, allocation_id = failing
+    instance = instance_body(allocation_id)
+    calls = {
+        "ServiceRegistration.Upsert": {"Services": [instance]},
+        "ServiceRegistration.DeleteByID": {"ID": instance["ID"]},
+        "Node.UpdateAlloc": {
+            "Alloc": [{"ID": allocation_id, "ClientStatus": "running"}]
+        },
+        "Node.EmitEvents": {"NodeEvents": {NODE_ID: EVENTS}},
+        "Node.UpdateDrain": {"DrainStrategy": DRAIN},
+    }
+
+    await served.join()
+    for method, fields in calls.items():
+        await agent.call(method, **fields)
+
+    monkeypatch.undo()
+    await served.api.clock.step(RETRY_S)
+    await served.api.until(lambda: not served.api.gauge("nodestate_api_audit_failing"))
+    await served.api.services.audit.wait_until_written()
+    lines = (tmp_path / "audit").read_text().splitlines()
+    assert [json.loads(line)["route"] for line in lines[-6:]] == [
+        "Node.Register",
+        *calls,
+    ]
+
+
+async def test_an_agent_is_served_over_http(failing):
+    served, _, allocation_id = failing
+    bodies = {
+        "services": {"Services": [instance_body(allocation_id)]},
+        "allocations": {"Alloc": [{"ID": allocation_id, "ClientStatus": "running"}]},
+        "task-tokens": {"AllocID": allocation_id},
+        "events": {"NodeEvents": EVENTS},
+        "condition/disk": {"Healthy": True},
+        "drain": {"DrainSpec": DRAIN},
+        "shutdown": DRAIN,
+    }
+
+    for name, body in bodies.items():
+        headers = {"X-Nomad-Token": SECRET}
+        answer = await served.api.ask("PUT", f"{NODE_PATH}/{name}", body, headers)
+        assert answer.status == 200, (name, answer.text)
+    await served.api.register()
+
+
+async def test_users_and_new_nodes_are_refused(failing):
+    served, agent, _ = failing
+    before = len(served.api.proposer.commands)
+
+    for path, body, token in (
+        ("/v1/nodes", {"Node": node_body(OTHER_ID)}, SECRET),
+        ("/v1/nodes", {"Nodes": [node_body(NODE_ID), node_body(OTHER_ID)]}, ""),
+        ("/v1/nodes", {"Node": EXTERNAL}, ""),
+        (f"{NODE_PATH}/drain", {"DrainSpec": DRAIN}, ""),
+        (f"/v1/node/{OTHER_ID}/drain", {"DrainSpec": DRAIN}, SECRET),
+        (f"{NODE_PATH}/purge", None, SECRET),
+    ):
+        answer = await served.api.ask("PUT", path, body, {"X-Nomad-Token": token})
+        assert (answer.status, answer.outcome) == (503, "none"), body
+    for method in ("Node.Deregister", "Node.Evaluate", "Node.UpdateEligibility"):
+        with pytest.raises(RpcError, match="audit_enforced"):
+            await agent.call(method)
+    with pytest.raises(RpcError, match="audit_enforced"):
+        await agent.client.call(
+            "Node.UpdateDrain", {"NodeID": NODE_ID, "DrainStrategy": DRAIN}
+        )
+    with pytest.raises(RpcError, match="audit_enforced"):
+        await served.join(OTHER_ID, OTHER_SECRET)
+
+    assert len(served.api.proposer.commands) == before
