@@ -182,7 +182,7 @@ def _wait_for(
     if node and not node.is_silent and old.is_stopping:
         if is_strict:
             return wait
-        limit_ns = old.modify_time + _overdue_after_ns(group) - at_ns
+        limit_ns = old.modify_time + overdue_after_ns(group) - at_ns
         return replace(wait, limit=min(max(limit_ns, 0), TIME_NS_MAX))
     must_run_alone = is_strict or old.job_type.runs_to_completion
     # The leader doubts that the silent node has died, so `old` may still run.
@@ -194,7 +194,7 @@ def _wait_for(
         # The node is back, and stops the lost allocation. This wait needs a limit: an agent
         # that has no record of the allocation reports no end.
         back_ns = node.status_updated_at * NANOSECONDS
-        end_ns = max(end_ns, min(back_ns + _overdue_after_ns(group), TIME_NS_MAX))
+        end_ns = max(end_ns, min(back_ns + overdue_after_ns(group), TIME_NS_MAX))
     return replace(wait, limit=end_ns - at_ns) if end_ns > at_ns else None
 
 
@@ -208,7 +208,8 @@ def _is_left_to_agent(state: State, old: Allocation, new: Allocation) -> bool:
     return is_named and old.node_key == new.node_key
 
 
-def _overdue_after_ns(group: TaskGroup) -> int:
+def overdue_after_ns(group: TaskGroup) -> int:
+    """Return how long a stop of the group's tasks may take before it counts as overdue."""
     tasks_ns = sum(one.shutdown_delay + one.kill_timeout for one in group.tasks)
     unheard_ns = group.on_disconnect.stop_on_client_after or 0
     return (group.shutdown_delay or 0) + tasks_ns + unheard_ns + OVERDUE_NS

@@ -21,6 +21,7 @@ from nodestate.fsm.children import decide_dispatch_job
 from nodestate.fsm.node_rules import GONE, dispatch_for
 from nodestate.fsm.repairs import is_repair_placed, repair_jobs
 from nodestate.fsm.state import State
+from nodestate.fsm.waits import overdue_after_ns
 from nodestate.model.command import SERVER, Census, SetRuleStanding, TakeRuleStep
 from nodestate.model.holds import HOLDS_MAX, hold_of, placed_holds
 from nodestate.model.job import JobKey, JobStatus
@@ -46,7 +47,7 @@ GONE_S: Final = 24 * 3600
 """How long a held node is down until the rule releases it. Not sooner, since the budget is
 all that stops a repair which kills each node."""
 REPAIR_LOOK_NS: Final = NANOSECONDS
-"""How often a release that waits for a repair is judged; allocations wake no rule."""
+"""How often a dispatch or release that waits for tasks is judged; allocations wake no rule."""
 REPAIR_WAIT_NS_MAX: Final = 3600 * NANOSECONDS
 """How long after its dispatch a repair may put a release off before a person is asked."""
 
@@ -312,7 +313,7 @@ def _held(
         release = Finding(key, Phase.HELD, "the rule no longer applies", Step.RELEASE)
         return _after_repair(state, case, release, now_ns)
     dispatch = _dispatching(state, rule, case, now_ns)
-    if dispatch is not None and dispatch.step:
+    if dispatch is not None and dispatch.phase is not Phase.NEEDS_PERSON:
         return dispatch  # before a release: the drain itself may have cured the node
     condition = node.condition(rule.condition)
     if condition is None or condition.status is ConditionStatus.HEALTHY:
@@ -401,11 +402,32 @@ def _dispatching(
         if node.last_drain is None or node.last_drain.status != "complete":
             text = "the drain was cancelled, so nothing is dispatched"
             return Finding(key, Phase.NEEDS_PERSON, text)
+        # A silent node reports no stop, and the repair may be what revives the node.
+        waited_ns = now_ns - node.last_drain.updated_at.ns
+        if not node.is_silent and _is_work_stopping(state, key, waited_ns):
+            text = "waiting for its tasks to stop"
+            return Finding(key, Phase.DRAINING, text, due_ns=now_ns + REPAIR_LOOK_NS)
     # The leader's seed gives another id, which no job has either.
     tried = decide_dispatch_job(state, dispatch_for(state, rule, node, now_ns, b""), 0)
     if isinstance(tried, Refused):
         return Finding(key, Phase.NEEDS_PERSON, f"{CANNOT_DISPATCH}: {tried.reason}")
     return Finding(key, Phase.HELD, step=Step.DISPATCH)
+
+
+def _is_work_stopping(state: State, key: NodeKey, waited_ns: int) -> bool:
+    """Say whether tasks still stop on a node whose drain was complete `waited_ns` ago.
+
+    A drain waits neither for system jobs nor beyond its deadline. An overdue stop is ignored:
+    a task that hangs on a broken disk may end only through the repair.
+    """
+    for one in state.allocations_on(key):
+        if one.is_client_terminal or not (one.is_migrating or one.is_stopping):
+            continue
+        job = state.job_of(one)
+        group = job.group(one.task_group) if job else None
+        if group and waited_ns < overdue_after_ns(group):
+            return True
+    return False
 
 
 def _opened(state: State, rule: NodeRule, case: RuleCase, now_ns: int) -> Finding:

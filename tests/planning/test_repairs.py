@@ -1,4 +1,4 @@
-"""No repair begins once its hold has ended, by whichever way the hold ends."""
+"""A repair begins after the drained tasks have stopped, and never once its hold has ended."""
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +13,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import JobType, ReschedulePolicy
 from nodestate.model.node import NodeStatus
-from nodestate.model.node_rule import Action, Budget, Repair, Step
+from nodestate.model.node_rule import Action, Budget, Repair, RuleDrain, Step
 from nodestate.model.outcome import Refused
 from nodestate.model.versions import CONDITIONS_VERSION, LATEST_VERSION
 from nodestate.planning.node_rules import Finding, step_command
@@ -215,6 +215,48 @@ def test_a_node_that_its_drain_has_cured_is_repaired_under_its_hold():
     shop.tell(healthy=True).act().rest().act()
 
     assert (shop.is_held(), len(shop.running())) == (True, 1)
+
+
+def drained(job_type=JobType.SYSTEM, **drain):
+    """The drain of node 1 is complete, and has only marked the allocation there."""
+    rule = {"action": Action.DRAIN, "drain": RuleDrain(deadline=SECOND_NS, **drain)}
+    shop = Workshop(2, rule=rule).tell(healthy=True).act()
+    shop.set_eligibility(0, "ineligible")
+    slow = group(count=1, shutdown_delay=100 * SECOND_NS)
+    shop.register(job(slow, type=job_type)).rest()
+    shop.tell(healthy=False, number=1).act().act(after_s=1)
+    while shop.move():
+        pass
+    assert shop.state.node(shop.key(1)).last_drain.status == "complete"
+    return shop
+
+
+@pytest.mark.parametrize("is_cured", [False, True])
+@pytest.mark.parametrize("job_type", [JobType.SYSTEM, JobType.SERVICE, JobType.BATCH])
+def test_a_repair_waits_until_the_drained_tasks_have_stopped(job_type, is_cured):
+    shop = drained(job_type).tell(healthy=is_cured, number=1)
+
+    assert shop.act().stops() == []
+    assert shop.lead().act().stops() == []
+    (waiting,) = (one for one in shop.findings() if one.key == shop.key(1))
+    assert (waiting.phase, waiting.due_ns) == ("draining", shop.now_ns + SECOND_NS)
+
+    assert shop.rest().act().stops() == [False]
+
+
+def test_a_task_that_hangs_puts_a_repair_off_only_until_its_stop_is_overdue():
+    shop = drained().lead()
+
+    assert shop.act(after_s=125).stops() == []
+    assert shop.act(after_s=15).stops() == [False]
+
+
+def test_a_repair_waits_for_no_report_from_a_node_that_is_down():
+    assert drained().set_status(1, NodeStatus.DOWN).act().stops() == [False]
+
+
+def test_a_repair_does_not_wait_for_system_jobs_that_the_drain_ignores():
+    assert drained(ignore_system_jobs=True).act().stops() == [False]
 
 
 def test_beside_old_servers_the_leader_waits_for_a_repair_that_it_cannot_stop():
