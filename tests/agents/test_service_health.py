@@ -449,6 +449,30 @@ async def test_an_instance_that_nobody_can_relieve_has_only_a_written_delay(
     assert node.times("stop") == [10 + delay_s]
 
 
+@pytest.mark.parametrize(
+    ("group", "of_sibling", "delay_s"),
+    [
+        ({"ShutdownDelay": 9 * SECOND}, {}, 3),
+        ({"ShutdownDelay": SECOND}, {}, 1),
+        ({}, {"ShutdownDelay": 9 * SECOND}, 3),
+    ],
+)
+@virtual
+async def test_a_delay_that_a_restart_skips_does_not_replace_the_usual_one(
+    node, site, group, of_sibling, delay_s
+):
+    node.start(spec=HostSpec(dns_address="127.0.0.1"))
+    tasks = [task(Services=[consul()]), task("", "other", **of_sibling)]
+    group = {"Tasks": tasks, **group}
+    site.start(node, assigned(group=group, AllocatedResources=PORTS))
+    await node.at(10)
+
+    await node.work.restart("web")
+    await node.at(20)
+
+    assert node.times("stop") == [10 + delay_s]
+
+
 @virtual
 async def test_each_stop_asks_anew_and_waits_no_longer_for_a_hung_server(node, site):
     node.start(spec=HostSpec(dns_address="127.0.0.1"))

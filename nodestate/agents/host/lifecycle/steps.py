@@ -321,24 +321,29 @@ class _Turn:
         self._set(spec, state, stop)
 
     def _usual_delay_ns(self, stopped: Sequence[Task]) -> int:
+        """Return the wait of a stop to which no `shutdown_delay` of the job applies.
+
+        A task's restart skips the group's delay, which then only limits this wait.
+        """
         group = self.record.assignment.group
         transition = self.record.assignment.desired_transition
         hands_over = transition is not None and transition.start_first is True
         if group is None or not (self._around.answers_names or hands_over):
             return 0
-        if group.shutdown_delay is not None or any(
-            x.shutdown_delay for x in group.tasks
-        ):
+        delay_ns = USUAL_DELAY_NS
+        if group.shutdown_delay is not None:
+            delay_ns = min(delay_ns, group.shutdown_delay)
+        if not delay_ns or any(one.shutdown_delay for one in stopped):
             return 0
         has_services = group.services or any(one.services for one in stopped)
         if not has_services:
             return 0
         if hands_over:
-            return USUAL_DELAY_NS
+            return delay_ns
         # If callers have nowhere else to go, the delay only puts off the replacement.
         names = tuple(one.name for one in stopped)
         self.delayed.append(names)
-        return 0 if names in self._around.unrelieved else USUAL_DELAY_NS
+        return 0 if names in self._around.unrelieved else delay_ns
 
     def _waited(self, stop: Stop, delay_ns: int, *, is_listed: bool) -> Stop:
         """Return a stop after those of the waits before its signal that are over."""
