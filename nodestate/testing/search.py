@@ -124,6 +124,7 @@ class Search:
             has_drained=any(one.maintenance.drained for one in runs),
             has_stale_read=any(one.is_stale for one in first.seen.exchanges),
             node_writes=sorted(first.seen.node_writes.keys() - first.seen.held_writes),
+            hold_writes=first.seen.hold_writes,
             has_reopened=bool(self._reopened_node_id()),
             has_blocking_query=any(one.seen.blocking_count for one in runs),
         )

@@ -132,6 +132,8 @@ class Injector:
         """The id of the node that a write went to, by the write's number."""
         self.held_writes: set[int] = set()
         """Those of `node_writes` whose node the tool held. The servers purge no held node."""
+        self.hold_writes: set[int] = set()
+        """Those of `node_writes` that placed a hold."""
         self._holds: defaultdict[str, set[str]] = defaultdict(set)
         self.blocking_count = 0
         self.purged = ""
@@ -197,6 +199,7 @@ class Injector:
             owners.discard(owner)
         elif owner:
             owners.add(owner)
+            self.hold_writes.add(self.write_count)
 
     async def before_request(self, exchange: Exchange) -> None:
         """Record a request of the tool, and let the fault act; runs on the proxies' loop."""
@@ -530,6 +533,7 @@ class CleanRuns(NamedTuple):
     has_drained: bool
     has_stale_read: bool
     node_writes: list[int]
+    hold_writes: set[int]
     has_reopened: bool
     has_blocking_query: bool
 
@@ -561,12 +565,14 @@ def _once_if_blocking(fault: str, clean: CleanRuns) -> list[Trial]:
 def _node_writes_and_waits(fault: str, clean: CleanRuns) -> list[Trial]:
     """Return a trial for each write to a node, and for the reads that may begin a wait for it.
 
-    Those are the next read after the first such write, and after the first drain.
+    Those are the next read after the first such write, and after the first drain. A write that
+    places a hold is passed over, because the servers then refuse the purge.
     """
     writes = [one for one in clean.node_writes if one <= clean.write_count]
     trials = [Trial(fault, write) for write in writes]
-    drains = [write for write in writes if write in clean.drain_writes]
-    for write in sorted({*writes[:1], *drains[:1]}):
+    unheld = [write for write in writes if write not in clean.hold_writes]
+    drains = [write for write in unheld if write in clean.drain_writes]
+    for write in sorted({*unheld[:1], *drains[:1]}):
         paths = [path for after, path in clean.reads if after == write]
         if paths:
             trials.append(Trial(fault, write, 1, paths[0]))

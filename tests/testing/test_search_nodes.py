@@ -160,6 +160,21 @@ def test_no_run_is_spent_on_a_node_that_the_program_holds():
     assert [one.write for one in bed.search.trials(["purge"])] == [1, 3, 5]
 
 
+def test_a_node_is_purged_before_a_read_only_if_the_program_does_not_hold_it():
+    def program(bed):
+        bed.send("PUT", "/v1/node/n1/hold/me")
+        bed.read()
+        bed.close("n2")
+        bed.read()
+        return 0
+
+    bed = Bed(program)
+    bed.search.learn()
+
+    names = [one.name for one in bed.search.trials(["purge"])]
+    assert names == ["purge@1", "purge@2", "purge@2.1:/v1/nodes"]
+
+
 def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
     def program(bed):
         bed.close("n1")
