@@ -14,6 +14,7 @@ from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
+from nodestate.api.admission import Admission
 from nodestate.api.call import (
     HttpCall,
     Services,
@@ -348,6 +349,7 @@ class Middleware:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._routes, self._parameter_checks = _routing(services.config.region)
+        self._admission = Admission()
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -369,6 +371,10 @@ class Middleware:
         """Answer one request; errors become answers, too."""
         services = self._services
         started_at_s = services.clock.monotonic_s()
+        if self._admission.is_turn_full(started_at_s):
+            await self._admission.wait()
+            if request.transport is None and request.method in SAFE_METHODS:
+                raise ConnectionResetError("the client has gone")
         target = self._targets.get(request.raw_path)
         if target is None:
             target = self._resolve(request)

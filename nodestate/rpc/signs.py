@@ -14,6 +14,7 @@ from typing import Final
 
 from nodestate.calls.caller import Backend, ask_leader
 from nodestate.calls.waiting import is_fresh
+from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 from nodestate.model.liveness import Ping, ping_interval_s
 from nodestate.model.node import NodeKey
@@ -24,6 +25,8 @@ TICK_S: Final = 0.25
 REPORT_S_MAX: Final = 1.0
 ANSWER_S_MAX: Final = 5.0
 """A slower answer is dropped: it may have waited in a buffer while this process was frozen."""
+PINGS_PER_TURN_MAX: Final = 256
+"""After a stall all pings are due at once, and one turn with all of them would be the next stall."""
 
 
 @dataclass(slots=True, eq=False)
@@ -64,32 +67,40 @@ class Signs:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._report(backend))
             while True:
-                self._ping_due(backend)
-                await backend.clock.sleep(TICK_S)
+                due = self._take_due(backend.clock)
+                self._ping(backend, due)
+                may_have_more = len(due) >= PINGS_PER_TURN_MAX
+                await backend.clock.sleep(0 if may_have_more else TICK_S)
 
-    def _ping_due(self, backend: Backend) -> None:
-        """Ping the new sockets and those whose interval has passed, and forget closed ones.
-
-        An agent that has not answered its last ping gets no further ping until it does. An agent is
-        also skipped while its node is gone, has another secret, or lacks `shows_life`. If this
-        server's replica fails `is_fresh`, every socket is closed instead.
-        """
-        state = backend.view.state()
-        now_s = backend.clock.monotonic_s()
+    def _take_due(self, clock: Clock) -> list[_Socket]:
+        """Return the new sockets, and a turn's share of those whose interval has passed."""
         due = [_Socket(*fields) for fields in self._new]
         self._new = []
         for socket in due:
-            hear = partial(self._hear, socket, backend.clock.monotonic_s)
+            hear = partial(self._hear, socket, clock.monotonic_s)
             socket.connection.session.on_pong = hear
-        # If this server is cut off from the cluster, the other servers cannot reach its agents
-        # through it. So it closes all sockets, and the agents connect elsewhere.
-        is_cut_off = not is_fresh(backend)
-        while self._turns:
+        until_s = clock.monotonic_s() + TICK_S / 2
+        while self._turns and len(due) < PINGS_PER_TURN_MAX:
             due_s, socket = self._turns[0]
-            if not is_cut_off and due_s > now_s + TICK_S / 2:
+            if due_s > until_s:
                 break
             self._turns.popleft()
             due.append(socket)
+        return due
+
+    def _ping(self, backend: Backend, due: list[_Socket]) -> None:
+        """Ping the sockets and queue their next pings; forget closed ones.
+
+        An agent that has not answered its last ping gets no further ping until it does. An agent is
+        also skipped while its node is gone, has another secret, or lacks `shows_life`. If this
+        server's replica fails `is_fresh`, the sockets are closed instead.
+        """
+        state = backend.view.state()
+        now_s = backend.clock.monotonic_s()
+        # If this server is cut off from the cluster, the other servers cannot reach its agents
+        # through it. So it closes their sockets, and the agents connect elsewhere. Only sockets
+        # that are due are closed, so one slow election does not make the whole fleet reconnect.
+        is_cut_off = not is_fresh(backend)
         interval_s = ping_interval_s(len(state.ordinary_nodes))
         if_counted = Ping(interval_s, is_counted=True).value
         if_not_counted = Ping(interval_s, is_counted=False).value

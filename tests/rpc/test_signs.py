@@ -11,7 +11,7 @@ from nodestate.fsm.state import State
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.liveness import Ping, ping_interval_s
 from nodestate.model.outcome import NotAnswered, SignsAnswer, SignsOfLife
-from nodestate.rpc import yamux
+from nodestate.rpc import signs, yamux
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
 from nodestate.rpc.signs import ANSWER_S_MAX, TICK_S, Signs
 from tests.build import key
@@ -197,15 +197,48 @@ async def test_a_socket_that_has_closed_delays_no_ping_of_another(server):
     assert len(agent.pings) == 2
 
 
-async def test_a_server_that_is_cut_off_lets_its_agents_go(server):
+async def test_a_server_that_is_cut_off_lets_each_agent_go_at_its_next_ping(server):
     agent = server.connect(shows_life=False)
     await server.step(1)
     assert not agent.connection.closed.is_set()
 
     server.world.leadership.last_contact_s = 60.0
-    await server.step(TICK_S)
+    await server.step(1)
 
     assert agent.connection.closed.is_set()
+
+
+async def test_a_moment_without_a_leader_closes_only_the_sockets_that_are_due(server):
+    due = server.connect(1)
+    await server.step(TICK_S)
+    later = server.connect(2)
+    await server.step(2 * TICK_S)
+
+    server.world.leadership.last_contact_s = 60.0
+    await server.step(TICK_S)
+    server.world.leadership.last_contact_s = 0.0
+    await server.step(2)
+
+    assert due.connection.closed.is_set()
+    assert not later.connection.closed.is_set()
+
+
+async def test_pings_that_are_due_together_take_several_turns_of_one_tick(
+    server, monkeypatch
+):
+    monkeypatch.setattr(signs, "PINGS_PER_TURN_MAX", 2)
+    agents = [server.connect(number) for number in range(1, 6)]
+    await server.step(0)
+    for agent in agents:
+        agent.answer()
+
+    pinged_counts = set()
+    stepping = asyncio.create_task(server.step(1))
+    while not stepping.done():
+        pinged_counts.add(sum(len(one.pings) == 2 for one in agents))
+        await asyncio.sleep(0)
+
+    assert pinged_counts == {0, 2, 4, 5}
 
 
 @pytest.mark.parametrize(("count", "seconds"), [(0, 1), (4000, 2), (50_000, 2.5)])
