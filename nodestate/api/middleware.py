@@ -372,12 +372,8 @@ class Middleware:
         services = self._services
         started_at_s = services.clock.monotonic_s()
         if self._admission.is_turn_full(started_at_s):
-            await self._admission.wait()
-            if request.transport is None and request.method in SAFE_METHODS:
-                raise ConnectionResetError("the client has gone")
-        target = self._targets.get(request.raw_path)
-        if target is None:
-            target = self._resolve(request)
+            await self._wait_for_turn(request)
+        target = self._targets.get(request.raw_path) or self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
         query = target.query
@@ -434,6 +430,12 @@ class Middleware:
     async def close(self) -> None:
         """Close the audit log, after the last connection has ended."""
         await self._guards.close()
+
+    async def _wait_for_turn(self, request: web.BaseRequest) -> None:
+        """Put a request off; a read that nobody awaits any more ends there."""
+        await self._admission.wait()
+        if request.transport is None and request.method in SAFE_METHODS:
+            raise ConnectionResetError("the client has gone")
 
     def _problem_with(
         self, request: web.BaseRequest, query: Query | None, cluster_id: str | None

@@ -184,6 +184,18 @@ async def test_reports_begin_with_the_first_socket_and_outlast_the_last(server):
     assert server.reports == [()] * 8
 
 
+async def test_a_new_socket_waits_for_the_next_tick(server):
+    server.connect(1)
+    await server.step(0)
+    agent = server.connect(2)
+
+    await server.step(TICK_S / 2)
+    assert agent.pings == []
+    await server.step(TICK_S / 2)
+
+    assert len(agent.pings) == 1
+
+
 async def test_a_socket_that_has_closed_delays_no_ping_of_another(server):
     closed, agent = server.connect(1), server.connect(2)
     await server.step(0)
