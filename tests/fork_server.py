@@ -130,19 +130,32 @@ def _fork(connection, request, files):
         prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-def serve():
-    """Fork for each request, until the input ends."""
-    from nodestate.cli.main import all_commands, loading  # noqa: PLC0415  only here
+def load_ahead(arguments):
+    """Do the imports and build the parsers that each fork for this command would need."""
+    from nodestate.cli.main import find, loading  # noqa: PLC0415  only in a fork server
 
     with loading():
-        all_commands()
-        import_module("nodestate.server")
-        import_module("nodestate.local.switches")
+        find(arguments)
+        if arguments[:1] == ["agent"]:
+            import_module("nodestate.server")
+            import_module("nodestate.local.switches")
+            import_module("nodestate.query.expressions").prepare()
+        else:
+            import_module("nodestate.client")
+        if any(word.endswith(".hcl") for word in arguments):
+            import_module("nodestate.cli.job.job_files")
+            import_module("nodestate.hcl.grammar")._parser()
+
+
+def serve():
+    """Fork for each request, until the input ends."""
     connection = socket.socket(fileno=os.dup(0))
     while True:
         message, files, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 3)
         if not message:
             return
+        request = json.loads(message)
+        load_ahead(request["words"][1:])
         if (parent := os.fork()) == 0:
             parent = os.getpid()
             if os.fork() != 0:
@@ -150,7 +163,7 @@ def serve():
             # A program that ends with its parent must not take this one for it.
             while os.getppid() == parent:
                 os.sched_yield()
-            _become(connection, files, **json.loads(message))
+            _become(connection, files, **request)
             return
         for file in files:
             os.close(file)
