@@ -36,7 +36,7 @@ from nodestate.raft.messages import Message
 from nodestate.replication.administration import Administration
 from nodestate.replication.cluster_time import ClusterClock, Timekeeper
 from nodestate.replication.proposer import LogProposer
-from nodestate.replication.replica import TICKS_PER_HEARTBEAT, Replica
+from nodestate.replication.replica import Replica
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
 from nodestate.storage.snapshot_format import parse_name, snapshot_name
@@ -147,17 +147,6 @@ class WatchedReplica(Replica):
         instance.propose_members = watched_propose
 
     @override
-    def _set_timer(self) -> None:
-        """Skip ticks in which no timer would be due, which is most of them."""
-        self._woken.set()
-        interval_s = self._config.raft_heartbeat_s / TICKS_PER_HEARTBEAT
-        count = 1
-        if self.engine is not None:
-            due_s = _next_due_s(self.engine) - self._clock.monotonic_s()
-            count = min(max(math.ceil(due_s / interval_s), 1), TICKS_PER_HEARTBEAT)
-        self._timer = self._clock.call_later(count * interval_s, self._set_timer)
-
-    @override
     def _tick(self, engine: Engine) -> None:
         super()._tick(engine)
         assert self._journal is not None
@@ -198,13 +187,6 @@ class WatchedReplica(Replica):
         self._on_adopted(state)
         self.judge.count("snapshots installed")
         self.judge.on_entry(self._server_id, index, state)
-
-
-def _next_due_s(engine: Any) -> float:
-    """Return when the next heartbeat (leader) or election (follower) is due."""
-    if engine.is_leader():
-        return float(engine._heartbeat_due_at_s)  # noqa: SLF001  looks inside
-    return float(engine._election_due_at_s)  # noqa: SLF001  looks inside
 
 
 class SimulatedServer:

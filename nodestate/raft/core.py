@@ -283,6 +283,12 @@ class Engine(SyncObjBase):
         while commits and commits[0].commit_index <= self._applied_index:
             commits.popleft()
 
+    def next_due_at_s(self) -> float:
+        """Return when a leader's next heartbeat is due, or another server's next election."""
+        if self.is_leader():
+            return self._heartbeat_due_at_s
+        return self._election_due_at_s
+
     def deliver(self, peer_id: str, message: EngineMessage) -> None:
         """Queue a peer's message for the next tick."""
         self._inbox.append((peer_id, message))

@@ -8,6 +8,7 @@ the majority's.
 
 import asyncio
 import heapq
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -396,7 +397,7 @@ class Replica:
             self._journal.close()
 
     async def run(self) -> None:
-        """Tick the Raft engine whenever something has happened, and a few times per heartbeat.
+        """Tick the Raft engine whenever something has happened, and at least once per heartbeat.
 
         This never returns. It raises the error after which the server cannot go on.
         """
@@ -414,9 +415,18 @@ class Replica:
                 await give_way(self._clock)
 
     def _set_timer(self) -> None:
+        """Ask for a tick now, and set the timer for the next one.
+
+        Ticks before the engine's next deadline are skipped, for up to one heartbeat interval:
+        waking up is most of what an idle server costs.
+        """
         self._woken.set()
         interval_s = self._config.raft_heartbeat_s / TICKS_PER_HEARTBEAT
-        self._timer = self._clock.call_later(interval_s, self._set_timer)
+        count = 1
+        if self.engine is not None:
+            left_s = self.engine.next_due_at_s() - self._clock.monotonic_s()
+            count = min(max(math.ceil(left_s / interval_s), 1), TICKS_PER_HEARTBEAT)
+        self._timer = self._clock.call_later(count * interval_s, self._set_timer)
 
     def _fail(self, error: NodestateError) -> None:
         self._failure = self._failure or error

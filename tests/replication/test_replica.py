@@ -705,3 +705,20 @@ async def test_a_leader_that_lags_in_applying_says_how_old_its_state_is(
     engine._follow(engine.term(), None)
 
     assert 1 < engine.state_age_s() < 1.5
+
+
+@with_cluster()
+async def test_idle_servers_skip_ticks_and_the_leader_skips_no_heartbeat(
+    cluster, leader
+):
+    heartbeat_s = leader.config.raft_heartbeat_s
+    await asyncio.sleep(10 * heartbeat_s)
+    engine = next(one for one in servers(cluster) if one is not leader).replica.engine
+    engine.tick = Mock(wraps=engine.tick)
+    engine.deliver = Mock(wraps=engine.deliver)
+
+    await asyncio.sleep(100 * heartbeat_s)
+
+    # A heartbeat may be one tick late, which is a quarter of its interval.
+    assert 79 <= engine.deliver.call_count <= 101
+    assert engine.tick.call_count <= engine.deliver.call_count + 101
