@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from http import HTTPStatus
 from typing import Final
 
-from nodestate.testing.end_states import POLL_S, Expectation
+from nodestate.testing.end_states import Expectation
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import HOLD_S_MAX, Played, Tool, run_check
@@ -22,6 +22,7 @@ from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Testbed
 from nodestate.testing.trials import End, Injector, is_write
 
+POLL_S: Final = 0.05
 WATCHING_S: Final = 0.5
 """A tool with an open watch is at rest once it has done nothing new for this long."""
 POLLING_S: Final = 1.5

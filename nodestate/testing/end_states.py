@@ -14,7 +14,6 @@ import msgspec
 
 from nodestate.testing.programs import now_s
 
-POLL_S: Final = 0.05
 QUIET_S: Final = 0.2
 """A cluster without unfinished work is at rest once nothing has changed for so long."""
 STUCK_S: Final = 2.0
@@ -75,7 +74,9 @@ class StateReader:
             is_quiet = now_s() - changed_s >= (STUCK_S if is_busy else QUIET_S)
             if is_quiet or now_s() - began_s > REST_S_MAX:
                 return state
-            time.sleep(POLL_S)  # no blocking query tells that nothing changes
+            # No blocking query tells that nothing changes. One look per quiet period is enough:
+            # the index shows every change since the last one.
+            time.sleep(QUIET_S)
 
     def look(self) -> tuple[EndState, bool]:
         """Return the state as it is, and whether work is unfinished."""
