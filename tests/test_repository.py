@@ -24,6 +24,7 @@ SCRIPTS = (
     "scripts/install-pinned",
     "scripts/mutants",
     ".ci/run",
+    ".ci/environment",
     ".ci/lowest",
     ".ci/manual",
     ".ci/newest",
