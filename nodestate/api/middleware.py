@@ -41,7 +41,7 @@ from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import caller_of, client_of
 from nodestate.calls.options import NO_QUERY, Query
-from nodestate.calls.permissions import NODE_SECRET, Agents
+from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import INTERNAL, Problem, ProblemError, problem_of
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
@@ -214,15 +214,12 @@ class Guards:
         """Whether `admit` has anything to check."""
 
     def admit(self, call: HttpCall, route: Route) -> None:
-        """Refuse a request over a rate limit, or a user's write while an enforced log fails."""
+        """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
         problem = self._rates.judge_connection(call.connection())
         if problem is None and route.name != "agent.health":  # each watcher probes it
             problem = self._rates.judge_client(client_of(call))
         if problem is None and route.takes_audit_line and self.audit is not None:
-            is_from_agent = route.need is NODE_SECRET or (
-                route.need.agents is Agents.OWN and call.has_node_secret()
-            )
-            problem = None if is_from_agent else self.audit.problem()
+            problem = self.audit.problem()
         if problem is not None:
             raise ProblemError(problem)
 
@@ -258,7 +255,7 @@ class Guards:
                 request_id=headers.get(X_REQUEST_ID, ""),
             )
         )
-        if audit.is_enforced and route is not None and route.takes_audit_line:
+        if audit.is_enforced and route is not None and route.awaits_audit_line:
             await audit.wait_until_written()
 
     async def close(self) -> None:

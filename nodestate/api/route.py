@@ -13,7 +13,7 @@ import msgspec
 from nodestate.api.call import HttpCall
 from nodestate.api.replies import Reply
 from nodestate.calls.audit import Audit
-from nodestate.calls.permissions import Need
+from nodestate.calls.permissions import NODE_SECRET, Need
 from nodestate.query.paging import PER_PAGE_MAX
 
 Schema = dict[str, Any]
@@ -134,8 +134,14 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def takes_audit_line(self) -> bool:
-        """Say whether `audit_enforced` applies to this route."""
+        """Say whether an enforced audit log must be writable for this route."""
         return self.is_write and self.audit is Audit.WRITES
+
+    @property
+    def awaits_audit_line(self) -> bool:
+        """Say whether the answer waits for its line while an enforced audit log works."""
+        is_agents_write = self.audit is Audit.HARMLESS and self.need is NODE_SECRET
+        return self.takes_audit_line or is_agents_write
 
 
 class _Mark:

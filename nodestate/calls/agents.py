@@ -341,7 +341,11 @@ async def _propose_registrations(
     with, and its registration is no heartbeat. If all nodes can be refused here (see
     `is_refused_early`), no entry is written, and the outcome's index is 0.
     """
-    _check_audit_log(caller.services, registrations)
+    # A known node may register while the audit log fails. A refusal would hold up its agent's
+    # heartbeats, and the node would go down.
+    state = caller.services.view.state()
+    if any(refuse_agent(state, one.key, one.secret_sha256) for one in registrations):
+        caller.check_audit_log()
     may_add = await may_add_nodes(caller, (one.key for one in registrations))
     is_agent = caller.joins_as_agent()
     registrations = tuple(
@@ -382,19 +386,6 @@ async def _propose_registrations(
         for one, has_timer in zip(registrations, is_timed, strict=True)
     )
     return accepted, ttls_ns
-
-
-def _check_audit_log(services: Backend, registrations: Sequence[Registration]) -> None:
-    """Refuse new and external nodes while an enforced audit log fails.
-
-    A known node is let through: its agent registers after each restart, and has work to keep up.
-    """
-    problem = services.audit.problem() if services.audit else None
-    if problem is None:
-        return
-    nodes = services.view.state().nodes
-    if any(one.node.external or one.key not in nodes for one in registrations):
-        raise ProblemError(problem)
 
 
 async def _as_permitted(

@@ -145,12 +145,12 @@ class Audit(Enum):
     """
 
     WRITES = "writes"
-    """Writes are audited, and are refused while an enforced log cannot be written.
-
-    Those of a registered node's agent are served even then: a refusal would stop healthy work.
-    """
+    """Writes are audited, and are refused while an enforced log cannot be written."""
     HARMLESS = "harmless"
-    """Audited, but served even if the log fails: a dry run, or a prober's heartbeats."""
+    """Audited, but served even if the log fails.
+
+    For a dry run, a prober's heartbeats, and those writes of agents that running work depends on.
+    """
     ROUTINE = "routine"
     """Not audited: agents call all the time, and a full disk must not take their nodes down."""
     SECRETS = "secrets"

@@ -456,11 +456,6 @@ class Caller(ABC):
         accessor_id = f"{AGENT_PREFIX}{state.nodes[keys[0]].id}"
         return Identity(ACLToken(accessor_id=accessor_id, type=CLIENT), OF_AGENTS)
 
-    def has_node_secret(self) -> bool:
-        """Say whether the token is the secret of the node that the request names."""
-        keys = nodes_with_secret(self.services.view.state(), self.token())
-        return any(map(self._path_names, keys))
-
     def _path_names(self, key: NodeKey) -> bool:
         """Say whether the request's path has the id of this node."""
         try:
@@ -483,6 +478,12 @@ class Caller(ABC):
         return _known_node_key(self.id_text)
 
     # Time
+
+    def check_audit_log(self) -> None:
+        """Raise `ProblemError` while an enforced audit log cannot be written."""
+        audit = self.services.audit
+        if audit is not None and (problem := audit.problem()):
+            raise ProblemError(problem)
 
     def remaining_s(self) -> float:
         """Return the time until the request's deadline, always above zero."""

@@ -526,10 +526,7 @@ class ServerConfig(
         int, _number("audit files kept, including the current one", ge=1, le=999)
     ] = 8
     audit_enforced: Annotated[
-        bool,
-        _switch(
-            "refuse users' writes and new nodes while the audit log cannot be written"
-        ),
+        bool, _switch("refuse writes while the audit log cannot be written")
     ] = False
     # certificates and keys: files in PEM, or a key that all servers of a cluster have
     cluster_key_file: Annotated[

@@ -179,6 +179,9 @@ async def register(call: RpcCall) -> Message:
         except OversizeError as error:
             sent = _cut_node(sent, known)
             cut = {"field": error.where, "reason": error.reason}
+        if known and not is_restart and (sent.meta or {}) != (known.meta or {}):
+            # This is a user's `node meta apply`. The agent retries, and its heartbeats go on.
+            call.check_audit_log()
     await call.wait_for_leader()
     if call.services.view.state().version < DEPLOYMENTS_VERSION:
         # A new or half-upgraded cluster cannot store the node's networks yet.
@@ -922,26 +925,21 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[object]]]] = {
     "Variables.List": list_variables,
     "Variables.Read": read_variable,
 }
-_AGENTS_WRITES: Final = frozenset(
+WRITES: Final = frozenset(
     {
+        "Node.Deregister",
         "Node.EmitEvents",
+        "Node.Evaluate",
         "Node.Register",
         "Node.UpdateAlloc",
+        "Node.UpdateDrain",
+        "Node.UpdateEligibility",
         "ServiceRegistration.DeleteByID",
         "ServiceRegistration.Upsert",
     }
 )
-WRITES: Final = _AGENTS_WRITES | {
-    "Node.Deregister",
-    "Node.Evaluate",
-    "Node.UpdateDrain",
-    "Node.UpdateEligibility",
-}
 """The calls that the audit log records. Heartbeats are left out, as in HTTP."""
-
-
-def is_users_write(call: RpcCall, method: str) -> bool:
-    """Say whether a call is a write that the agent passes on for a user of its HTTP port."""
-    if method == "Node.UpdateDrain":  # also the agent's own `drain_on_shutdown`
-        return not call.has_node_secret()
-    return method in WRITES and method not in _AGENTS_WRITES
+HARMLESS_WRITES: Final = frozenset(
+    {"Node.Register", "Node.UpdateAlloc", "ServiceRegistration.Upsert"}
+)
+"""Served even if an enforced audit log fails, like their HTTP routes: see `Audit.HARMLESS`."""

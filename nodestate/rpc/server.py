@@ -12,7 +12,6 @@ from nodestate.calls.problems import (
     INTERNAL,
     NO_LEADER,
     Problem,
-    ProblemError,
     problem_of,
 )
 from nodestate.calls.waiting import is_fresh
@@ -31,7 +30,7 @@ from nodestate.rpc.codec import (
     encode_in_pieces,
 )
 from nodestate.rpc.connection import Stream
-from nodestate.rpc.endpoints import ENDPOINTS, WRITES, is_users_write
+from nodestate.rpc.endpoints import ENDPOINTS, HARMLESS_WRITES, WRITES
 from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
 
@@ -185,7 +184,9 @@ class RpcServer:
         pieces: Iterable[bytes] = _NO_BODY
         problem, index = None, 0
         try:
-            self._admit(call, method)
+            self._admit(body)
+            if is_write and method not in HARMLESS_WRITES:
+                call.check_audit_log()
             reply = await ENDPOINTS[method](call)
             fields = reply if isinstance(reply, dict) else {}
             index = fields.get("Index", 0)
@@ -212,16 +213,13 @@ class RpcServer:
         self._errors.add(1.0, method)
         return problem.text, pieces
 
-    def _admit(self, call: RpcCall, method: str) -> None:
+    def _admit(self, body: Message) -> None:
         backend = self._backend
         if backend.is_stopping:
             # Blocking calls return at once during shutdown, so the agent would spin.
             raise NoLeaderError(NO_LEADER)
-        if call.body.get("Region") not in (None, "", backend.config.region):
+        if body.get("Region") not in (None, "", backend.config.region):
             raise RequestError(NO_SUCH_REGION)
-        problem = backend.audit.problem() if backend.audit else None
-        if problem is not None and is_users_write(call, method):
-            raise ProblemError(problem)
 
 
 def refuse_streaming(header: object) -> bytes:

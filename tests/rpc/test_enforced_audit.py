@@ -39,12 +39,9 @@ async def test_an_agent_is_served_over_rpc_and_audited_later(
     instance = instance_body(allocation_id)
     calls = {
         "ServiceRegistration.Upsert": {"Services": [instance]},
-        "ServiceRegistration.DeleteByID": {"ID": instance["ID"]},
         "Node.UpdateAlloc": {
             "Alloc": [{"ID": allocation_id, "ClientStatus": "running"}]
         },
-        "Node.EmitEvents": {"NodeEvents": {NODE_ID: EVENTS}},
-        "Node.UpdateDrain": {"DrainStrategy": DRAIN},
     }
 
     await served.join()
@@ -56,7 +53,7 @@ async def test_an_agent_is_served_over_rpc_and_audited_later(
     await served.api.until(lambda: not served.api.gauge("nodestate_api_audit_failing"))
     await served.api.services.audit.wait_until_written()
     lines = (tmp_path / "audit").read_text().splitlines()
-    assert [json.loads(line)["route"] for line in lines[-6:]] == [
+    assert [json.loads(line)["route"] for line in lines[-3:]] == [
         "Node.Register",
         *calls,
     ]
@@ -67,11 +64,6 @@ async def test_an_agent_is_served_over_http(failing):
     bodies = {
         "services": {"Services": [instance_body(allocation_id)]},
         "allocations": {"Alloc": [{"ID": allocation_id, "ClientStatus": "running"}]},
-        "task-tokens": {"AllocID": allocation_id},
-        "events": {"NodeEvents": EVENTS},
-        "condition/disk": {"Healthy": True},
-        "drain": {"DrainSpec": DRAIN},
-        "shutdown": DRAIN,
     }
 
     for name, body in bodies.items():
@@ -81,6 +73,42 @@ async def test_an_agent_is_served_over_http(failing):
     await served.api.register()
 
 
+async def test_an_agent_is_refused_what_running_work_does_not_need(failing):
+    served, agent, allocation_id = failing
+    before = len(served.api.proposer.commands)
+    bodies = {
+        "task-tokens": {"AllocID": allocation_id},
+        "events": {"NodeEvents": EVENTS},
+        "condition/disk": {"Healthy": True},
+        "drain": {"DrainSpec": DRAIN},
+        "shutdown": DRAIN,
+    }
+    calls = {
+        "ServiceRegistration.DeleteByID": {"ID": instance_body(allocation_id)["ID"]},
+        "Node.EmitEvents": {"NodeEvents": {NODE_ID: EVENTS}},
+        "Node.UpdateDrain": {"DrainStrategy": DRAIN},
+    }
+
+    for name, body in bodies.items():
+        headers = {"X-Nomad-Token": SECRET}
+        answer = await served.api.ask("PUT", f"{NODE_PATH}/{name}", body, headers)
+        assert answer.status == 503, name
+    for method, fields in calls.items():
+        with pytest.raises(RpcError, match="audit_enforced"):
+            await agent.call(method, **fields)
+
+    assert len(served.api.proposer.commands) == before
+
+
+async def test_nomads_agent_may_change_its_metadata_only_as_it_starts(failing):
+    served, _, _ = failing
+
+    await served.join(Status="initializing", Meta={"rack": "1"})
+    await served.join(Status="ready", Meta={"rack": "1"})
+    with pytest.raises(RpcError, match="audit_enforced"):
+        await served.join(Status="ready", Meta={"rack": "2"})
+
+
 async def test_users_and_new_nodes_are_refused(failing):
     served, agent, _ = failing
     before = len(served.api.proposer.commands)
@@ -88,6 +116,7 @@ async def test_users_and_new_nodes_are_refused(failing):
     for path, body, token in (
         ("/v1/nodes", {"Node": node_body(OTHER_ID)}, SECRET),
         ("/v1/nodes", {"Nodes": [node_body(NODE_ID), node_body(OTHER_ID)]}, ""),
+        ("/v1/nodes", {"Node": node_body(NODE_ID, SecretID=OTHER_SECRET)}, ""),
         ("/v1/nodes", {"Node": EXTERNAL}, ""),
         (f"{NODE_PATH}/drain", {"DrainSpec": DRAIN}, ""),
         (f"/v1/node/{OTHER_ID}/drain", {"DrainSpec": DRAIN}, SECRET),

@@ -127,6 +127,8 @@ ROUTES: Final = (
         report_allocations,
         NODE_SECRET,
         write_of("Report allocation status", AllocationsReported, body=ReportSent),
+        # Without reports, finished batch work may run again, and healthy deployments revert.
+        audit=Audit.HARMLESS,
     ),
     Route(
         WRITES,

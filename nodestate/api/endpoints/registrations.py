@@ -10,6 +10,7 @@ from nodestate.api.replies import Reply
 from nodestate.api.request import parse_body, read_cas
 from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
+from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.sent_nodes import read_node, unused_node_keys
@@ -192,5 +193,6 @@ ROUTES: Final = (
                 body=RegistrationSent,
             )
         ),
+        audit=Audit.HARMLESS,  # only for known nodes: `calls.agents` refuses the others
     ),
 )

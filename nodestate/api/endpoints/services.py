@@ -372,6 +372,7 @@ ROUTES: Final = (
             ServicesUpdated,
             body=ServicesSent,
         ),
+        audit=Audit.HARMLESS,  # the agent sends no report until this has succeeded
     ),
     Route(
         WRITES,
