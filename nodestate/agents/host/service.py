@@ -64,9 +64,12 @@ TWIN_S_MAX: Final = 60.0
 _NO_FILE: Final = "no-such-file"
 """To remove it changes nothing, but waits for a frozen disk as any write does."""
 _OTHER_CLUSTER: Final = (
-    "tasks keep running until the node's cluster is back or restored; to join this one "
-    "and lose them, stop the agent, remove servers.json from its data directory, start it"
+    "tasks keep running; if that cluster was restored from a backup with this node, the "
+    "next heartbeat joins it. If this error goes on, bring the node's cluster back; or, "
+    "to join the other one and lose the tasks, stop the agent, remove servers.json from "
+    "its data directory, start it"
 )
+"""Only a heartbeat or a registration finds out whether the other cluster knows the node."""
 
 log = structlog.get_logger()
 
