@@ -26,7 +26,7 @@ class Admission:
 
     def is_turn_full(self, now_s: float) -> bool:
         """Say whether a request that arrives now has to `wait`."""
-        if self._waiting:  # else busy clients could overtake a heartbeat for seconds
+        if self._waiting:  # else busy clients could overtake the others for seconds
             return True
         if self._full_at_s is None:
             self._full_at_s = now_s + TURN_S_MAX

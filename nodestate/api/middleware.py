@@ -42,9 +42,15 @@ from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import caller_of, client_of
 from nodestate.calls.options import NO_QUERY, Query
 from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import INTERNAL, Problem, ProblemError, problem_of
+from nodestate.calls.problems import (
+    INTERNAL,
+    NO_LEADER,
+    Problem,
+    ProblemError,
+    problem_of,
+)
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, NoLeaderError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.model.text import SHOWN_MAX
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
@@ -305,6 +311,9 @@ NANOSECONDS: Final = 1_000_000_000
 WAITING: Final = ".waiting"
 KEPT_TARGETS_MAX: Final = 20_000
 KEPT_TARGET_LENGTH_MAX: Final = 80
+HEARTBEAT_ROUTES: Final = frozenset({"node.heartbeat", "nodes.heartbeat"})
+"""These have a queue of their own. The leader's timers run on during a burst of requests, so a
+heartbeat that waited behind the burst would let a living node go down."""
 X_CLUSTER: Final = istr(CLUSTER_HEADER)
 OTHER_CLUSTER: Final = Problem(
     421, f"this server is not of the cluster that {CLUSTER_HEADER} names"
@@ -347,6 +356,7 @@ class Middleware:
         self._services = services
         self._routes, self._parameter_checks = _routing(services.config.region)
         self._admission = Admission()
+        self._heartbeat_admission = Admission()
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -367,15 +377,20 @@ class Middleware:
     async def handle(self, request: web.BaseRequest) -> Sent:
         """Answer one request; errors become answers, too."""
         services = self._services
-        started_at_s = services.clock.monotonic_s()
-        if self._admission.is_turn_full(started_at_s):
-            await self._wait_for_turn(request)
+        arrived_at_s = started_at_s = services.clock.monotonic_s()
         target = self._targets.get(request.raw_path) or self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
         query = target.query
         cluster_id = request.headers.get(X_CLUSTER)
-        problem = self._problem_with(request, query, cluster_id)
+        is_heartbeat = route is not None and route.name in HEARTBEAT_ROUTES
+        admission = self._heartbeat_admission if is_heartbeat else self._admission
+        problem = None
+        if admission.is_turn_full(arrived_at_s):
+            problem = await self._wait_for_turn(request, admission)
+            # A write whose deadline had passed in the queue would get an unknown outcome.
+            started_at_s = services.clock.monotonic_s()
+        problem = problem or self._problem_with(request, query, cluster_id)
         call: HttpCall | None = None
         if problem is not None:
             is_write = route is not None and route.is_write
@@ -404,20 +419,14 @@ class Middleware:
                 reply.headers += REPLAYED
             if cluster_id := cluster_id or (index_of and services.admin.cluster_id):
                 reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
-        if ORIGIN in request.headers:
-            self._page.share(request, reply)
-        if services.is_stopping:
-            reply.closes = True
-        request_id = request.headers.get(X_REQUEST_ID)
-        if request_id is not None:
-            reply.headers += _request_id_line(request_id)
+        self._finish_headers(request, reply)
         if self._guards.audit is not None:
             await self._guards.record(request, reply, route=route, call=call)
         sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
         label = NO_ROUTE if route is None else route.name
         if target.may_wait or type(reply) in _ENDLESS:
             label += WAITING
-        took_s = services.clock.monotonic_s() - started_at_s
+        took_s = services.clock.monotonic_s() - arrived_at_s
         self._latency.observe(took_s, label)
         self._answers.add(1.0, _STATUS_LABELS[reply.status])
         if self._is_debugging or services.logs.has_debug:
@@ -428,11 +437,29 @@ class Middleware:
         """Close the audit log, after the last connection has ended."""
         await self._guards.close()
 
-    async def _wait_for_turn(self, request: web.BaseRequest) -> None:
-        """Put a request off; a read that nobody awaits any more ends there."""
-        await self._admission.wait()
+    async def _wait_for_turn(
+        self, request: web.BaseRequest, admission: Admission
+    ) -> Problem | None:
+        """Put a request off; a read that nobody awaits any more ends there.
+
+        Returns a refusal if the server is stopping by then. A long queue would outlast the
+        shutdown, and its clients would not learn whether their writes were applied.
+        """
+        await admission.wait()
         if request.transport is None and request.method in SAFE_METHODS:
             raise ConnectionResetError("the client has gone")
+        if self._services.is_stopping:
+            return problem_of(NoLeaderError(NO_LEADER))
+        return None
+
+    def _finish_headers(self, request: web.BaseRequest, reply: Reply) -> None:
+        if ORIGIN in request.headers:
+            self._page.share(request, reply)
+        if self._services.is_stopping:
+            reply.closes = True
+        request_id = request.headers.get(X_REQUEST_ID)
+        if request_id is not None:
+            reply.headers += _request_id_line(request_id)
 
     def _problem_with(
         self, request: web.BaseRequest, query: Query | None, cluster_id: str | None

@@ -8,7 +8,7 @@ import pytest
 
 from nodestate.api.admission import TURN_S_MAX, WAITING_PER_TURN, Admission
 from nodestate.api.middleware import Middleware
-from tests.api.conftest import NODE_PATH, read_answer, request_bytes
+from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
 
 CLIENTS = 3 * WAITING_PER_TURN + 1
 
@@ -86,7 +86,7 @@ async def test_requests_keep_their_order_even_if_one_is_cancelled():
     ("method", "path", "is_carried_out"),
     [("GET", NODE_PATH, False), ("PUT", f"{NODE_PATH}/purge", True)],
 )
-async def test_only_a_read_is_dropped_if_its_client_has_gone_meanwhile(
+async def test_a_read_is_not_begun_if_its_client_has_gone_meanwhile(
     api, monkeypatch, method, path, is_carried_out
 ):
     steps = []
@@ -110,3 +110,51 @@ async def test_only_a_read_is_dropped_if_its_client_has_gone_meanwhile(
     await api.until(lambda: "admitted" in steps)
 
     assert ("carried out" in steps) == is_carried_out
+
+
+@pytest.mark.parametrize("path", [f"{NODE_PATH}/heartbeat", "/v1/nodes/heartbeat"])
+async def test_a_heartbeat_does_not_wait_behind_other_requests(api, monkeypatch, path):
+    queues = []
+    monkeypatch.setattr(Admission, "is_turn_full", lambda one, _: queues.append(one))
+
+    await api.get("/v1/nodes")
+    await api.put("/v1/var/heartbeat", {})
+    await api.put(path, {"SecretID": SECRET})
+
+    of_read, of_write, of_heartbeat = queues
+    assert of_write is of_read
+    assert of_heartbeat is not of_read
+
+
+def put_requests_off(monkeypatch, meanwhile):
+    async def wait(_):
+        meanwhile()
+
+    monkeypatch.setattr(Admission, "is_turn_full", lambda *_: True)
+    monkeypatch.setattr(Admission, "wait", wait)
+
+
+async def test_the_wait_does_not_use_up_the_deadline_of_a_write(api, monkeypatch):
+    deadlines_s = []
+    propose = api.proposer.propose
+
+    def note_deadline(command, **options):
+        deadlines_s.append(options["deadline_s"])
+        return propose(command, **options)
+
+    monkeypatch.setattr(api.proposer, "propose", note_deadline)
+    put_requests_off(monkeypatch, lambda: api.clock.pause(60))
+
+    await api.register()
+
+    assert deadlines_s == [api.services.config.propose_timeout_s]
+
+
+async def test_a_stopping_server_refuses_the_requests_that_wait(api, monkeypatch):
+    await api.register()
+    put_requests_off(monkeypatch, api.services.stop)
+
+    answer = await api.ask("PUT", f"{NODE_PATH}/purge")
+
+    assert (answer.status, answer.outcome) == (503, "none")
+    assert api.replica.state().nodes
