@@ -14,6 +14,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.fork_server import load_ahead
+
 REQUEST_BYTES_MAX = 1 << 18
 _CALLER = """#!{python} -IS
 import os, socket, sys
@@ -50,6 +52,7 @@ def serve(path):
     from nodestate.cli.main import all_commands, main  # noqa: PLC0415
 
     all_commands()
+    load_ahead(["job", "run", "any.hcl"])
 
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX) as listener:
