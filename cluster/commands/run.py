@@ -255,11 +255,10 @@ def play_seeds(
 ) -> list[Played]:
     """Play the scenarios of some seeds, with the garbage collector off.
 
-    It runs once afterwards, and skips the objects that existed before.
+    It runs once afterwards, on the youngest generation, which has all objects made meanwhile.
     """
     be_quiet()
     gc.disable()
-    gc.freeze()
     try:
         return [
             play_one(draw_scenario(seed, server_count, kinds, duration_ms))
@@ -267,8 +266,7 @@ def play_seeds(
         ]
     finally:
         gc.enable()
-        gc.collect()
-        gc.unfreeze()
+        gc.collect(0)
 
 
 def in_workers(
