@@ -18,10 +18,10 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.connector import Connection
-from aiohttp.http import HttpProcessingError
 from typing_extensions import override
 from yarl import URL
 
+from nodestate.client.chunks import failing_at_bad_chunks
 from nodestate.client.messages import (
     ERROR_TEXT_BYTES_MAX,
     REASON_HEADER,
@@ -233,7 +233,7 @@ class Connections:
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
     ) -> aiohttp.ClientSession:
         session = aiohttp.ClientSession(
-            connector=connector,
+            connector=failing_at_bad_chunks(connector),
             headers=self._headers,
             skip_auto_headers=("Content-Type", "User-Agent"),
             trace_configs=list(traces),
@@ -406,7 +406,6 @@ class Connections:
         for warning in response.headers.getall(WARNING_HEADER, ()):
             if warning != _WITHOUT_HEALTH:
                 self.warn_once(warning)
-        fail_at_bad_chunk(response)
         return response
 
     def _url(self, address: str, request: Request) -> URL:
@@ -430,42 +429,6 @@ class Connections:
             {**headers, "Host": url.host_port_subcomponent or ""},
             self._tls_server_name or url.raw_host,
         )
-
-
-def fail_at_bad_chunk(response: aiohttp.ClientResponse) -> None:
-    """Make reading the body raise `ClientPayloadError` if a chunk is malformed.
-
-    At such a chunk aiohttp closes the connection and cancels its timeout, but would leave
-    the reader waiting for ever.
-    """
-    protocol = response.connection.protocol if response.connection else None
-    if protocol is None or "Transfer-Encoding" not in response.headers:
-        return
-    content = response.content
-    closed = protocol.closed
-
-    def check(_: object) -> None:
-        if isinstance(protocol.exception(), HttpProcessingError):
-            content.set_exception(aiohttp.ClientPayloadError("a chunk is malformed"))
-
-    if closed is None:  # the connection has closed already
-        check(None)
-        return
-    # asyncio logs a future's exception unless it is retrieved. Connections are reused, so
-    # remove the callback first, or each response would add another.
-    closed.remove_done_callback(_retrieve)
-    closed.add_done_callback(_retrieve)
-    closed.add_done_callback(check)
-
-    def forget() -> None:
-        closed.remove_done_callback(check)
-
-    content.on_eof(forget)
-
-
-def _retrieve(closed: asyncio.Future[None]) -> None:
-    if not closed.cancelled():
-        closed.exception()
 
 
 @contextlib.contextmanager

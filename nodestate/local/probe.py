@@ -9,6 +9,7 @@ import aiohttp
 import msgspec
 
 from nodestate.client import Client
+from nodestate.client.chunks import failing_at_bad_chunks
 from nodestate.errors import system_reason
 from nodestate.local.processes import ServerFiles, StartDeadline
 
@@ -43,7 +44,7 @@ async def open_session(token: str = "") -> AsyncIterator[aiohttp.ClientSession]:
     The servers are our own children: certificates are not checked.
     """
     timeout = aiohttp.ClientTimeout(total=ASK_S)
-    connector = aiohttp.TCPConnector(limit=0, ssl=False)
+    connector = failing_at_bad_chunks(aiohttp.TCPConnector(limit=0, ssl=False))
     headers = {"X-Nomad-Token": token} if token else None
     async with aiohttp.ClientSession(
         timeout=timeout, connector=connector, headers=headers

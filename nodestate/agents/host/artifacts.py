@@ -39,7 +39,7 @@ from nodestate.agents.host.unpacking import (
     parts_of,
     unpack,
 )
-from nodestate.client.connections import fail_at_bad_chunk
+from nodestate.client.chunks import failing_at_bad_chunks
 from nodestate.client_tls import reason_of, shared_context
 from nodestate.errors import system_reason
 from nodestate.jobspec.blocks import Artifact, blocks_of
@@ -215,7 +215,7 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
     context = await asyncio.to_thread(shared_context, is_lax=True)
     async with (
         aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=context),
+            connector=failing_at_bad_chunks(aiohttp.TCPConnector(ssl=context)),
             timeout=aiohttp.ClientTimeout(connect=CONNECT_S_MAX),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
@@ -226,7 +226,6 @@ async def _download(source: Source, given: Mapping[str, str], file: IO[bytes]) -
     ):
         if answer.status not in (200, 206):
             raise ArtifactError(f"bad response code: {answer.status}")
-        fail_at_bad_chunk(answer)
         size = 0
         pieces: AsyncIterator[bytes] = answer.content.iter_any()
         if is_decoded and answer.headers.get("Content-Encoding", "").lower() == "gzip":

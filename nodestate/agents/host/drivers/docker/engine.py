@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 
+from nodestate.client.chunks import failing_at_bad_chunks
 from nodestate.errors import ConfigError, NodestateError
 from nodestate.jobspec.docker_config import Auth
 
@@ -251,11 +252,16 @@ class Engine:
         self, method: str, path: str, wait_s_max: float | None, **more: Any
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Make a call on a connection of its own, which no restart of Docker has broken."""
-        connector = aiohttp.UnixConnector(self._socket) if self._socket else None
+        connector = (
+            aiohttp.UnixConnector(self._socket)
+            if self._socket
+            else aiohttp.TCPConnector()
+        )
         try:
             async with (
                 aiohttp.ClientSession(
-                    connector=connector, timeout=aiohttp.ClientTimeout()
+                    connector=failing_at_bad_chunks(connector),
+                    timeout=aiohttp.ClientTimeout(),
                 ) as session,
                 asyncio.timeout(wait_s_max),
                 session.request(

@@ -1,0 +1,32 @@
+"""Makes aiohttp's client tell the reader of a body that a chunk is malformed.
+
+At such a chunk aiohttp only closes the connection and cancels its timeout. A reader that
+waits would wait for ever, and one that comes later would get a `RuntimeError`.
+"""
+
+import asyncio
+from functools import partial
+from typing import Any
+
+import aiohttp
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.http import HttpProcessingError
+from typing_extensions import override
+
+
+class _Handler(ResponseHandler):
+    @override
+    def set_exception(self, exc: BaseException, *args: Any, **options: Any) -> None:
+        super().set_exception(exc, *args, **options)
+        body = self._payload
+        if body is None or body.is_eof():
+            return
+        if isinstance(exc, HttpProcessingError):
+            body.set_exception(aiohttp.ClientPayloadError("a chunk is malformed"))
+
+
+def failing_at_bad_chunks(connector: aiohttp.BaseConnector) -> aiohttp.BaseConnector:
+    """Return the connector, whose bodies now raise `ClientPayloadError` at a malformed chunk."""
+    factory: Any = partial(_Handler, loop=asyncio.get_running_loop())
+    connector._factory = factory  # noqa: SLF001  it has no public setting
+    return connector

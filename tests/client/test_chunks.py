@@ -1,0 +1,72 @@
+"""A malformed chunk fails the reader of an answer, whenever that reader comes back for more."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from nodestate.agents.host.drivers.docker.engine import Engine, EngineError
+from nodestate.client import ONCE, Client
+from nodestate.errors import UnreachableError
+from tests.scripted_server import raw_server
+
+FIRST_CHUNK = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n"
+BUSY_TURNS = range(6)
+"""The reader returns before the chunk is parsed, while the connection closes, and after that."""
+
+
+@asynccontextmanager
+async def serving_one_chunk():
+    """Yield the address, and a function that sends more and lets turns of the loop pass."""
+    writers = []
+
+    async def answer(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(FIRST_CHUNK)
+        writers.append(writer)
+        await reader.read()
+
+    async def send(more, turns):
+        writers[0].write(more)
+        for _ in range(turns):
+            await asyncio.sleep(0)
+
+    async with raw_server(answer) as address, asyncio.timeout(30):
+        yield address, send
+
+
+@pytest.mark.parametrize("turns", BUSY_TURNS)
+async def test_a_bad_chunk_ends_a_stream_of_the_client(turns):
+    async with (
+        serving_one_chunk() as (address, send),
+        Client(address, retries=ONCE) as client,
+    ):
+        pieces = client.tasks.read_file("id", "file")
+        assert await anext(pieces) == b"hi"
+
+        await send(b"no size\r\n", turns)
+
+        with pytest.raises(UnreachableError, match="a chunk is malformed"):
+            await anext(pieces)
+
+
+@pytest.mark.parametrize("turns", BUSY_TURNS)
+async def test_a_bad_chunk_ends_the_output_of_a_container(turns):
+    async with serving_one_chunk() as (address, send):
+        output = Engine(f"tcp://{address}").output("id", 0, follow=True)
+        await anext(output)
+
+        await send(b"no size\r\n", turns)
+
+        with pytest.raises(EngineError, match="no whole answer"):
+            await anext(output)
+
+
+async def test_bad_bytes_after_the_last_chunk_do_not_spoil_the_answer():
+    async with serving_one_chunk() as (address, send), Client(address) as client:
+        pieces = client.tasks.read_file("id", "file")
+        await anext(pieces)
+
+        await send(b"1\r\n!\r\n0\r\n\r\nno HTTP\r\n\r\n", max(BUSY_TURNS))
+
+        assert [piece async for piece in pieces] == [b"!"]
