@@ -14,7 +14,6 @@ from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
-from nodestate.api.admission import Admission
 from nodestate.api.call import (
     HttpCall,
     Services,
@@ -31,9 +30,11 @@ from nodestate.api.ignored import (
     warn_of_pause,
     warning_lines,
 )
+from nodestate.api.locks import RENEW
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
+from nodestate.api.request_queue import RequestQueue
 from nodestate.api.route import READS, Route
 from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
@@ -48,6 +49,7 @@ from nodestate.calls.problems import (
     Problem,
     ProblemError,
     problem_of,
+    too_many,
 )
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError, NoLeaderError
@@ -312,8 +314,6 @@ WAITING: Final = ".waiting"
 KEPT_TARGETS_MAX: Final = 20_000
 KEPT_TARGET_LENGTH_MAX: Final = 80
 HEARTBEAT_ROUTES: Final = frozenset({"node.heartbeat", "nodes.heartbeat"})
-"""These have a queue of their own. The leader's timers run on during a burst of requests, so a
-heartbeat that waited behind the burst would let a living node go down."""
 X_CLUSTER: Final = istr(CLUSTER_HEADER)
 OTHER_CLUSTER: Final = Problem(
     421, f"this server is not of the cluster that {CLUSTER_HEADER} names"
@@ -349,14 +349,27 @@ def _routing(region: str) -> tuple[RouteTable, Mapping[str, ParameterCheck]]:
     return table, {one.name: ParameterCheck(one, region) for one in table.routes}
 
 
+def _is_heartbeat(route: Route | None, query: Query | None) -> bool:
+    """Say whether a request keeps a node or a lock alive; such requests have their own queue.
+
+    The leader's timers run on during a burst of requests. Behind the burst, a living node would
+    go down, and a lock would be lost.
+    """
+    if route is None:
+        return False
+    if route.name == "variable.write":
+        return query is not None and RENEW in query
+    return route.name in HEARTBEAT_ROUTES
+
+
 class Middleware:
     """Takes each request from aiohttp, and answers it."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
         self._routes, self._parameter_checks = _routing(services.config.region)
-        self._admission = Admission()
-        self._heartbeat_admission = Admission()
+        self._queue = RequestQueue()
+        self._heartbeat_queue = RequestQueue()
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -373,6 +386,11 @@ class Middleware:
         self._answers = services.metrics.counter(
             "nodestate_api_answers_total", "Answers sent, by status.", "status"
         )
+        services.metrics.gauge(
+            "nodestate_api_queued_requests",
+            "Requests that have not begun yet, because the server is overloaded.",
+            lambda: len(self._queue) + len(self._heartbeat_queue),
+        )
 
     async def handle(self, request: web.BaseRequest) -> Sent:
         """Answer one request; errors become answers, too."""
@@ -383,11 +401,10 @@ class Middleware:
         route = None if resource is None else resource.by_method.get(request.method)
         query = target.query
         cluster_id = request.headers.get(X_CLUSTER)
-        is_heartbeat = route is not None and route.name in HEARTBEAT_ROUTES
-        admission = self._heartbeat_admission if is_heartbeat else self._admission
+        queue = self._heartbeat_queue if _is_heartbeat(route, query) else self._queue
         problem = None
-        if admission.is_turn_full(arrived_at_s):
-            problem = await self._wait_for_turn(request, admission)
+        if queue.is_turn_full(arrived_at_s):
+            problem = await self._wait_for_turn(request, queue)
             # A write whose deadline had passed in the queue would get an unknown outcome.
             started_at_s = services.clock.monotonic_s()
         problem = problem or self._problem_with(request, query, cluster_id)
@@ -438,14 +455,19 @@ class Middleware:
         await self._guards.close()
 
     async def _wait_for_turn(
-        self, request: web.BaseRequest, admission: Admission
+        self, request: web.BaseRequest, queue: RequestQueue
     ) -> Problem | None:
         """Put a request off; a read that nobody awaits any more ends there.
 
-        Returns a refusal if the server is stopping by then. A long queue would outlast the
-        shutdown, and its clients would not learn whether their writes were applied.
+        Returns a refusal if the queue is full, or if the server is stopping after the wait. A long
+        queue would outlast the shutdown, and its clients would not learn whether their writes
+        were applied.
         """
-        await admission.wait()
+        # Each connection queues one request, but the request stays if its client hangs up.
+        limit = self._services.config.connections_max
+        if len(queue) >= limit:
+            return problem_of(too_many("queued requests", "connections_max", limit))
+        await queue.wait()
         if request.transport is None and request.method in SAFE_METHODS:
             raise ConnectionResetError("the client has gone")
         if self._services.is_stopping:

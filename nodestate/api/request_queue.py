@@ -15,14 +15,17 @@ WAITING_PER_TURN: Final = 32
 """How many of the requests that were put off begin in each later turn."""
 
 
-class Admission:
-    """Puts requests off to later turns. It refuses none; each connection has at most one here."""
+class RequestQueue:
+    """Puts requests off to later turns."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._full_at_s: float | None = None
         """From when this turn begins no more requests; `None` until its first request."""
         self._waiting: deque[asyncio.Future[None]] = deque()
+
+    def __len__(self) -> int:
+        return len(self._waiting)
 
     def is_turn_full(self, now_s: float) -> bool:
         """Say whether a request that arrives now has to `wait`."""

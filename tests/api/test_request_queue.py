@@ -6,11 +6,13 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from nodestate.api.admission import TURN_S_MAX, WAITING_PER_TURN, Admission
+from nodestate.api import request_queue
 from nodestate.api.middleware import Middleware
+from nodestate.api.request_queue import TURN_S_MAX, WAITING_PER_TURN, RequestQueue
 from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
 
 CLIENTS = 3 * WAITING_PER_TURN + 1
+QUEUED = "nodestate_api_queued_requests"
 
 
 async def send_burst(api, monkeypatch, cost_s):
@@ -47,7 +49,7 @@ async def test_a_burst_of_slow_requests_is_answered_in_several_turns(api, monkey
 
 
 async def test_no_request_of_a_quick_burst_waits(api, monkeypatch):
-    monkeypatch.delattr(Admission, "wait")
+    monkeypatch.delattr(RequestQueue, "wait")
 
     counts = await send_burst(api, monkeypatch, TURN_S_MAX / CLIENTS / 2)
 
@@ -55,31 +57,31 @@ async def test_no_request_of_a_quick_burst_waits(api, monkeypatch):
 
 
 async def test_each_turn_has_its_own_time():
-    admission = Admission()
-    assert not admission.is_turn_full(0)
-    assert admission.is_turn_full(2 * TURN_S_MAX)
+    queue = RequestQueue()
+    assert not queue.is_turn_full(0)
+    assert queue.is_turn_full(2 * TURN_S_MAX)
 
     await asyncio.sleep(0)
 
-    assert not admission.is_turn_full(2 * TURN_S_MAX)
+    assert not queue.is_turn_full(2 * TURN_S_MAX)
 
 
 async def test_requests_keep_their_order_even_if_one_is_cancelled():
-    admission = Admission()
+    queue = RequestQueue()
     admitted = []
 
     async def wait(number):
-        await admission.wait()
+        await queue.wait()
         admitted.append(number)
 
     first, *others = [asyncio.create_task(wait(n)) for n in range(CLIENTS)]
     await asyncio.sleep(0)
     first.cancel()
-    assert admission.is_turn_full(0)
+    assert queue.is_turn_full(0)
     await asyncio.gather(*others)
 
     assert admitted == list(range(1, CLIENTS))
-    assert not admission.is_turn_full(0)
+    assert not queue.is_turn_full(0)
 
 
 @pytest.mark.parametrize(
@@ -101,8 +103,8 @@ async def test_a_read_is_not_begun_if_its_client_has_gone_meanwhile(
         steps.append("carried out")
         return answer(*arguments)
 
-    monkeypatch.setattr(Admission, "is_turn_full", lambda *_: True)
-    monkeypatch.setattr(Admission, "wait", wait_until_gone)
+    monkeypatch.setattr(RequestQueue, "is_turn_full", lambda *_: True)
+    monkeypatch.setattr(RequestQueue, "wait", wait_until_gone)
     monkeypatch.setattr(Middleware, "_answer", note_answer)
     async with api.connected() as (_, writer):
         writer.write(request_bytes(method, path))
@@ -112,13 +114,15 @@ async def test_a_read_is_not_begun_if_its_client_has_gone_meanwhile(
     assert ("carried out" in steps) == is_carried_out
 
 
-@pytest.mark.parametrize("path", [f"{NODE_PATH}/heartbeat", "/v1/nodes/heartbeat"])
+@pytest.mark.parametrize(
+    "path", [f"{NODE_PATH}/heartbeat", "/v1/nodes/heartbeat", "/v1/var/a?lock-renew"]
+)
 async def test_a_heartbeat_does_not_wait_behind_other_requests(api, monkeypatch, path):
     queues = []
-    monkeypatch.setattr(Admission, "is_turn_full", lambda one, _: queues.append(one))
+    monkeypatch.setattr(RequestQueue, "is_turn_full", lambda one, _: queues.append(one))
 
-    await api.get("/v1/nodes")
-    await api.put("/v1/var/heartbeat", {})
+    await api.get("/v1/nodes?lock-renew")
+    await api.put("/v1/var/heartbeat?lock-acquire", {})
     await api.put(path, {"SecretID": SECRET})
 
     of_read, of_write, of_heartbeat = queues
@@ -130,8 +134,8 @@ def put_requests_off(monkeypatch, meanwhile):
     async def wait(_):
         meanwhile()
 
-    monkeypatch.setattr(Admission, "is_turn_full", lambda *_: True)
-    monkeypatch.setattr(Admission, "wait", wait)
+    monkeypatch.setattr(RequestQueue, "is_turn_full", lambda *_: True)
+    monkeypatch.setattr(RequestQueue, "wait", wait)
 
 
 async def test_the_wait_does_not_use_up_the_deadline_of_a_write(api, monkeypatch):
@@ -158,3 +162,28 @@ async def test_a_stopping_server_refuses_the_requests_that_wait(api, monkeypatch
 
     assert (answer.status, answer.outcome) == (503, "none")
     assert api.replica.state().nodes
+
+
+async def test_a_full_queue_refuses_at_once_but_takes_heartbeats(make_api, monkeypatch):
+    """A request stays queued when its client hangs up, so the connections are no bound."""
+
+    async def ask_and_hang_up(path):
+        before = api.gauge(QUEUED)
+        async with api.connected() as (_, writer):
+            writer.write(request_bytes("PUT", path))
+            await api.until(lambda: api.gauge(QUEUED) == before + 1)
+        await api.until(lambda: not api.gauge("nodestate_api_connections"))
+
+    api = await make_api(connections_max=2)
+    monkeypatch.setattr(RequestQueue, "is_turn_full", lambda *_: True)
+    monkeypatch.setattr(request_queue, "WAITING_PER_TURN", 0)
+    await ask_and_hang_up(f"{NODE_PATH}/evaluate")
+    await ask_and_hang_up(f"{NODE_PATH}/evaluate")
+    await ask_and_hang_up(f"{NODE_PATH}/heartbeat")
+
+    refused = await api.ask("PUT", f"{NODE_PATH}/purge")
+
+    assert (refused.status, refused.outcome) == (429, "none")
+    assert "queued requests: at most 2 at once (connections_max)" in refused.text
+    monkeypatch.undo()
+    await api.until(lambda: not api.gauge(QUEUED))
