@@ -140,11 +140,12 @@ REPEATABLE = {
     "operator raft list-peers": ("operator/raft/configuration", "Failed to retrieve raft configuration"),
     "server members": ("agent/members", "Error querying servers"),
     f"node heartbeat -secret-id s {NODE_ID}": (f"{NODE}/heartbeat", "Error sending heartbeat"),
-    "node register": ("nodes", "Error registering node"),
+    "node register -external -name a": ("nodes", "Error registering node"),
     "system gc": ("system/gc", "Error running system garbage-collection"),
     "system reconcile summaries": ("system/reconcile/summaries", "Error running system summary reconciliation"),
 }  # fmt: skip
 WRITES = {
+    "node register": ("nodes", "Error registering node"),
     "acl bootstrap": ("acl/bootstrap", "Error bootstrapping"),
     "acl policy apply p -": ("acl/policy/p", "Error writing ACL policy"),
     "acl policy delete p": ("acl/policy/p", "Error deleting ACL policy"),

@@ -139,6 +139,35 @@ async def test_flags_describe_the_node(registering, run):
     }
 
 
+@pytest.mark.parametrize(
+    "flags", ["", f"-id {NODE_ID}", f"-secret-id {SECRET}", "-file -"]
+)
+async def test_a_lost_answer_to_a_registration_is_an_unknown_outcome(
+    scripted, run, flags
+):
+    of_proxy = Answer("Bad Gateway", 502, headers={"X-Nodestate-Outcome": ""})
+    scripted.on("/v1/nodes", of_proxy)
+
+    ran = await run(f"node register {flags}", typed=f'[{{"ID": "{NODE_ID}"}}]')
+
+    assert ran.code == 3
+    assert "whether it was done before you repeat it" in ran.hint
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        f"-id {NODE_ID} -secret-id {SECRET}",
+        f"-file - -secret-id {SECRET}",
+        "-external -name db1",
+    ],
+)
+async def test_a_registration_that_can_be_repeated_has_no_key(registering, run, flags):
+    await run(f"node register {flags}", typed=f'{{"ID": "{NODE_ID}"}}')
+
+    assert "Idempotency-Key" not in registering.asked[0].headers
+
+
 async def test_without_flags_this_machine_is_registered(registering, run):
     ran = await run("node register")
 

@@ -74,18 +74,30 @@ async def _register(session: Session, client: Client) -> int:
     nodes, is_batch = _nodes_to_register(session)
     secret_id = _given_secret_id(session)
     generated = [_ensure_secret(session, node, secret_id) for node in nodes]
+    has_given_ids = session.args.id or session.args.file or session.args.external
+    # A second run would generate other ids or secrets, so it would not repeat this write.
+    # With an idempotency key, the client reports a lost answer as an unknown outcome.
+    needs_key = any(generated) or not has_given_ids
+
+    def new_key() -> str:
+        return session.ids.new_id() if needs_key else ""
+
     results: list[NodeRegistered] = []
     try:
         if is_batch:
             for start in range(0, len(nodes), _BATCH_NODES):
                 batch = nodes[start : start + _BATCH_NODES]
-                results += (await client.agents.register_batch(batch)).results
+                answer = await client.agents.register_batch(
+                    batch, idempotency_key=new_key()
+                )
+                results += answer.results
         elif session.args.cas is not None:
             results = [
                 await client.nodes.register_external(nodes[0], cas=session.args.cas)
             ]
         else:
-            results = [_as_result(await client.agents.register(nodes[0]), nodes[0])]
+            written = await client.agents.register(nodes[0], idempotency_key=new_key())
+            results = [_as_result(written, nodes[0])]
     finally:
         # If a later batch fails, the secrets of the earlier ones must still be shown.
         if not session.args.json:
