@@ -13,7 +13,8 @@ from nodestate.errors import (
 )
 
 NO_SERVER: Final = (
-    "'nodestate up' starts servers here; -address or NODESTATE_ADDR names another"
+    "'nodestate up' starts servers here, and 'nodestate local heal' brings back a killed one; "
+    "-address or NODESTATE_ADDR names another"
 )
 NO_ANSWER: Final = (
     "check -address or NODESTATE_ADDR, the network, and on the server's machine "

@@ -32,4 +32,5 @@ def test_only_a_local_address_is_told_to_start_servers_here(address, is_local):
     hint = advice(error, "node status")
 
     assert (hint == NO_SERVER) == is_local
+    assert ("nodestate local heal" in hint) == is_local
     assert ("systemctl status nodestate" in hint) != is_local
