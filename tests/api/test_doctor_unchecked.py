@@ -46,6 +46,19 @@ async def test_a_missing_right_is_noted_and_never_hides_a_duplicate_agent(make_a
     assert await severities(api, "token") == told_to_anybody
 
 
+async def test_several_hidden_namespaces_get_one_note(make_api):
+    api = await make_api(acl_enabled=True)
+    guarded = await guard(api)
+    management = {"X-Nomad-Token": KINDS["management"]}
+    made = await api.ask("PUT", "/v1/namespace/b", {"Name": "b"}, management)
+    assert made.status == 200
+    monitor = {"X-Nomad-Token": guarded.may(agent=AGENT_READ)}
+
+    answer = await api.ask("GET", "/v1/status/doctor", None, monitor)
+
+    assert [one["Title"] for one in answer.json["Findings"]].count(JOBS) == 1
+
+
 async def test_lag_is_unknown_if_the_leader_does_not_tell_it(api, monkeypatch):
     async def health(deadline_s):
         raise OutcomeUnknownError("no answer")

@@ -135,3 +135,30 @@ async def test_users_and_new_nodes_are_refused(failing):
         await served.join(OTHER_ID, OTHER_SECRET)
 
     assert len(served.api.proposer.commands) == before
+
+
+@pytest.mark.parametrize(
+    ("is_enforced", "path", "body", "is_awaited"),
+    [
+        (True, f"{NODE_PATH}/evaluate", {}, True),
+        (True, f"{NODE_PATH}/allocations", {"SecretID": SECRET, "Alloc": []}, True),
+        (True, f"{NODE_PATH}/heartbeat", {"SecretID": OTHER_SECRET}, False),
+        (True, "/v1/search", {"Context": "nodes"}, False),
+        (False, f"{NODE_PATH}/evaluate", {}, False),
+    ],
+)
+async def test_only_an_enforced_write_waits_for_its_line(
+    *, serve, tmp_path, monkeypatch, is_enforced, path, body, is_awaited
+):
+    served = await serve(audit_file=str(tmp_path / "audit"), audit_enforced=is_enforced)
+    await served.join()
+    waits = []
+
+    async def note_wait():
+        waits.append(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(served.api.services.audit, "wait_until_written", note_wait)
+        await served.api.put(path, body)
+
+    assert bool(waits) == is_awaited

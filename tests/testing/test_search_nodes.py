@@ -175,6 +175,20 @@ def test_a_node_is_purged_before_a_read_only_if_the_program_does_not_hold_it():
     assert names == ["purge@1", "purge@2", "purge@2.1:/v1/nodes"]
 
 
+def test_a_node_is_purged_before_a_read_only_after_the_first_drain():
+    def program(bed):
+        for node in ("n1", "n2"):
+            bed.drain(node)
+            bed.read()
+        return 0
+
+    bed = Bed(program)
+    bed.search.learn()
+
+    names = [one.name for one in bed.search.trials(["purge"])]
+    assert names == ["purge@1", "purge@2", "purge@1.1:/v1/nodes"]
+
+
 def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
     def program(bed):
         bed.close("n1")
