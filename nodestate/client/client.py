@@ -139,8 +139,10 @@ class Client:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._calls.close()
-        await self._connections.close()
+        try:
+            await self._calls.close()
+        finally:  # the caller may be cancelled meanwhile
+            await self._connections.close()
 
     @property
     def namespace(self) -> str:

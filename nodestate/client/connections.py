@@ -197,7 +197,7 @@ class Connections:
         self._once_session: aiohttp.ClientSession | None = None
         self._socket_session: aiohttp.ClientSession | None = None
         self._probe_session: aiohttp.ClientSession | None = None
-        self._sessions: list[aiohttp.ClientSession] = []
+        self._sessions = contextlib.AsyncExitStack()
         self._idle: WeakSet[ResponseHandler] = WeakSet()
 
     def open(self) -> None:
@@ -238,13 +238,12 @@ class Connections:
             skip_auto_headers=("Content-Type", "User-Agent"),
             trace_configs=list(traces),
         )
-        self._sessions.append(session)
+        self._sessions.push_async_callback(session.close)
         return session
 
     async def close(self) -> None:
-        """Close all connections; harmless if there are none."""
-        while self._sessions:
-            await self._sessions.pop().close()
+        """Close all connections, even if cancelled meanwhile; harmless if there are none."""
+        await self._sessions.aclose()
 
     def close_idle(self) -> None:
         """Make the next requests open new connections.
