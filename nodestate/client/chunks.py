@@ -22,7 +22,11 @@ class _Handler(ResponseHandler):
         if body is None or body.is_eof():
             return
         if isinstance(exc, HttpProcessingError):
-            body.set_exception(aiohttp.ClientPayloadError("a chunk is malformed"))
+            error = aiohttp.ClientPayloadError("a chunk is malformed")
+            body.set_exception(error)
+            # The end of the chunk before may just have woken the reader without data. That
+            # reader waits again and does not look for an error, so it has to be told again.
+            self._loop.call_soon(body.set_exception, error)
 
 
 def failing_at_bad_chunks(connector: aiohttp.BaseConnector) -> aiohttp.BaseConnector:

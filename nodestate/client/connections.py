@@ -18,6 +18,7 @@ import aiohttp
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.client_reqrep import ConnectionKey
 from aiohttp.connector import Connection
+from aiohttp.http import HttpProcessingError
 from typing_extensions import override
 from yarl import URL
 
@@ -53,6 +54,8 @@ CONNECTION_WAIT_S: Final = 10.0
 """Longest wait for a free connection in the pool."""
 CONNECTIONS_MAX: Final = 100
 SOCKET_CLOSE_S_MAX: Final = 0.5
+_NO_REPLY: Final = (TimeoutError, aiohttp.ClientError, HttpProcessingError)
+"""The last is what aiohttp raises for a malformed chunk if it has no compiled parser."""
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these methods by itself when a keep-alive connection breaks."""
@@ -270,7 +273,7 @@ class Connections:
                 async with response:
                     content = await response.read()
                     return Reply(response.status, response.headers, content)
-        except (TimeoutError, aiohttp.ClientError) as error:
+        except _NO_REPLY as error:
             self._note_failure(error)
             raise _failure(request, url, error, silence_s) from error
 
@@ -285,7 +288,7 @@ class Connections:
         url = self._url(address, request)
         try:
             response = await self._ask(url, request, None, request.timeout_s)
-        except (TimeoutError, aiohttp.ClientError) as error:
+        except _NO_REPLY as error:
             self._note_failure(error)
             raise _failure(request, url, error, request.timeout_s) from error
 
@@ -333,7 +336,7 @@ class Connections:
                 )
         except aiohttp.WSServerHandshakeError as error:
             raise ResponseError(error.status, f"no WebSocket at {url}") from None
-        except (TimeoutError, aiohttp.ClientError) as error:
+        except _NO_REPLY as error:
             self._note_failure(error)
             raise _failure(request, url, error, request.timeout_s) from error
 
@@ -508,7 +511,7 @@ class Stream:
     ) -> None:
         """Release the connection; it is closed unless the body was fully read."""
         self.response.release()
-        if isinstance(error, (TimeoutError, aiohttp.ClientError)):
+        if isinstance(error, _NO_REPLY):
             self._when_broken(error)
             request = self._request
             url = self.response.url
