@@ -152,6 +152,30 @@ async def test_a_lost_answer_to_a_registration_is_an_unknown_outcome(
 
     assert ran.code == 3
     assert "whether it was done before you repeat it" in ran.hint
+    (body,) = scripted.bodies("/v1/nodes")
+    (asked,) = body.get("Nodes") or [body["Node"]]
+    assert f'Node "{asked["ID"]}": outcome unknown' in ran.out
+    assert (asked["SecretID"] in ran.out) == (SECRET not in flags)
+
+
+async def test_only_the_batch_whose_answer_was_lost_is_in_doubt(
+    scripted, run, monkeypatch
+):
+    monkeypatch.setattr("nodestate.cli.node.registration._BATCH_NODES", 1)
+    lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
+    scripted.on("/v1/nodes", Answer({"Results": [{"ID": "a"}]}), lost)
+
+    ran = await run(
+        "node register -json -file -", typed=json.dumps([{"ID": id_} for id_ in "abc"])
+    )
+
+    first, second = (body["Nodes"][0] for body in scripted.bodies("/v1/nodes"))
+    assert [
+        (one["ID"], one["SecretID"], one["Error"]) for one in json.loads(ran.out)
+    ] == [
+        ("a", first["SecretID"], ""),
+        ("b", second["SecretID"], "outcome unknown"),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from nodestate.cli.node.node_choice import (
 from nodestate.cli.node.node_files import read_nodes
 from nodestate.cli.session import CommandError, Session, as_json, command, failing
 from nodestate.client import Client
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, OutcomeUnknownError
 from nodestate.model.decoding import value_at
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import format_duration, quoted
@@ -33,6 +33,12 @@ _SECRET_ID_FLAGS: Final = [
     ),
     Flag("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'"),
 ]
+
+
+class _InDoubt(NodeRegistered, frozen=True, kw_only=True):
+    """A node whose answer was lost. It may be registered, so its id and secret are shown."""
+
+    error: str = "outcome unknown"
 
 
 @command(
@@ -98,6 +104,11 @@ async def _register(session: Session, client: Client) -> int:
         else:
             written = await client.agents.register(nodes[0], idempotency_key=new_key())
             results = [_as_result(written, nodes[0])]
+    except OutcomeUnknownError:
+        if needs_key:
+            sent = nodes[len(results) :][:_BATCH_NODES]
+            results += [_InDoubt(id=str(value_at(node, "ID"))) for node in sent]
+        raise
     finally:
         # If a later batch fails, the secrets of the earlier ones must still be shown.
         if not session.args.json:
@@ -270,6 +281,13 @@ def _report_registration(
     session: Session, node: dict[str, Any], result: NodeRegistered, secret_id: str
 ) -> None:
     name = str(value_at(node, "Name") or "")
+    if isinstance(result, _InDoubt):
+        session.console.output(
+            f"Node {quoted(result.id)}: outcome unknown; repeat with the same ID and secret"
+        )
+        if secret_id:
+            session.console.output(f"Secret ID     = {secret_id}")
+        return
     if result.error:
         session.console.error(
             f"Node {quoted(result.id or name)} refused: {result.error}"
