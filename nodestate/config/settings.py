@@ -256,7 +256,12 @@ class ServerConfig(
         int, _number("longest request line, and longest header", ge=1024, le=_MIB)
     ] = 16 << 10
     connections_max: Annotated[
-        int, _number("most open connections of clients", ge=1, le=1_000_000)
+        int,
+        _number(
+            "most open connections of clients, and most queued requests",
+            ge=1,
+            le=1_000_000,
+        ),
     ] = 8192
     watchers_max: Annotated[
         int, _number("most blocking queries that wait at once", ge=1, le=1_000_000)

@@ -123,10 +123,12 @@ async def test_a_heartbeat_does_not_wait_behind_other_requests(api, monkeypatch,
 
     await api.get("/v1/nodes?lock-renew")
     await api.put("/v1/var/heartbeat?lock-acquire", {})
+    await api.put("/v1/var/a?" + "&".join(["a=1"] * 1000), {})  # too many to be read
+    await api.get("/v1/nothing")
     await api.put(path, {"SecretID": SECRET})
 
-    of_read, of_write, of_heartbeat = queues
-    assert of_write is of_read
+    of_read, *of_others, of_heartbeat = queues
+    assert of_others == [of_read] * 3
     assert of_heartbeat is not of_read
 
 
