@@ -16,14 +16,14 @@ from typing_extensions import override
 
 class _Handler(ResponseHandler):
     @override
-    def set_exception(self, exc: BaseException, *args: Any, **options: Any) -> None:
-        super().set_exception(exc, *args, **options)
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
         body = self._payload
         if body is None or body.is_eof():
             return
-        if isinstance(exc, HttpProcessingError):
-            error = aiohttp.ClientPayloadError("a chunk is malformed")
-            body.set_exception(error)
+        if isinstance(self.exception(), HttpProcessingError):
+            body.set_exception(aiohttp.ClientPayloadError("a chunk is malformed"))
+        if error := body.exception():
             # The end of the chunk before may just have woken the reader without data. That
             # reader waits again and does not look for an error, so it has to be told again.
             self._loop.call_soon(body.set_exception, error)

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import aiohttp
 import msgspec
+from aiohttp.http import HttpProcessingError
 
 from nodestate.client import Client
 from nodestate.client.chunks import failing_at_bad_chunks
@@ -71,7 +72,7 @@ async def ask_server(
     except aiohttp.ClientConnectorError as error:
         reason = system_reason(error.os_error)
         return ServerAnswer(problem=f"{NO_ANSWER}: {reason}")
-    except aiohttp.ClientError as error:
+    except (aiohttp.ClientError, HttpProcessingError) as error:
         return ServerAnswer(problem=f"{NO_ANSWER}: {error}")
     return ServerAnswer(leader, "" if leader else "knows no leader")
 
@@ -81,7 +82,7 @@ async def ask_leader(
 ) -> ServerFiles | None:
     """Return the first of these servers that says it leads; this needs no token."""
     for files in servers:
-        with suppress(aiohttp.ClientError, TimeoutError):
+        with suppress(aiohttp.ClientError, HttpProcessingError, TimeoutError):
             async with session.get(f"{files.url}/v1/status/leader?stale") as answer:
                 if answer.status == 200 and await answer.json() == files.peer:
                     return files
@@ -152,7 +153,13 @@ async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
             if answer.status != 200:
                 return Standing()
             raft: dict[str, Any] = (await answer.json())["stats"]["raft"]
-    except (aiohttp.ClientError, TimeoutError, KeyError, ValueError):
+    except (
+        aiohttp.ClientError,
+        HttpProcessingError,
+        TimeoutError,
+        KeyError,
+        ValueError,
+    ):
         return Standing()
     return Standing(
         role=raft["state"].lower(),

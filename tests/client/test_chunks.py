@@ -1,6 +1,7 @@
 """A malformed chunk fails the reader of an answer, whenever that reader comes back for more."""
 
 import asyncio
+import gzip
 from contextlib import asynccontextmanager
 
 import pytest
@@ -25,13 +26,13 @@ def parser(request, monkeypatch):
 
 
 @asynccontextmanager
-async def serving_one_chunk():
+async def serving_one_chunk(first=FIRST_CHUNK):
     """Yield the address, and a function that sends more and lets turns of the loop pass."""
     writers = []
 
     async def answer(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(FIRST_CHUNK)
+        writer.write(first)
         writers.append(writer)
         await reader.read()
 
@@ -67,6 +68,20 @@ async def test_a_bad_chunk_ends_the_output_of_a_container(turns):
         await anext(output)
 
         await send(b"\r\nno size\r\n", turns)
+
+        with pytest.raises(EngineError, match="no whole answer"):
+            await anext(output)
+
+
+async def test_a_chunk_that_is_no_gzip_ends_the_output_of_a_container():
+    packed = gzip.compress(b"hi")[:-8]  # without its checksum
+    more = b"\r\nContent-Encoding: gzip\r\n\r\n%x\r\n%b" % (len(packed), packed)
+    head, _, _ = FIRST_CHUNK.partition(b"\r\n\r\n")
+    async with serving_one_chunk(head + more) as (address, send):
+        output = Engine(f"tcp://{address}").output("id", 0, follow=True)
+        await anext(output)
+
+        await send(b"\r\n8\r\nno check\r\n", 0)
 
         with pytest.raises(EngineError, match="no whole answer"):
             await anext(output)
