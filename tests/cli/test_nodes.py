@@ -1,5 +1,6 @@
 """Commands that change a node, other than `node drain`."""
 
+import asyncio
 import json
 import platform
 
@@ -156,6 +157,44 @@ async def test_a_lost_answer_to_a_registration_is_an_unknown_outcome(
     (asked,) = body.get("Nodes") or [body["Node"]]
     assert f'Node "{asked["ID"]}": outcome unknown' in ran.out
     assert (asked["SecretID"] in ran.out) == (SECRET not in flags)
+
+
+async def test_a_file_in_doubt_says_how_to_repeat_each_node(scripted, run):
+    lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
+    scripted.on("/v1/nodes", lost)
+    nodes = [
+        {"ID": "a"},
+        {"ID": "b", "secretid": SECRET},
+        {"External": True, "Name": "c"},
+    ]
+
+    ran = await run("node register -file -", typed=json.dumps(nodes))
+
+    assert ran.out.splitlines() == [
+        'Node "a": outcome unknown; to repeat, first put this SecretID into the file',
+        f"Secret ID     = {FIRST_ID}",
+        'Node "b": outcome unknown',
+        'Node "c": outcome unknown',
+    ]
+
+
+async def test_an_interrupted_registration_shows_its_secret(run, monkeypatch):
+    async def interrupt(*_, **__):
+        raise asyncio.CancelledError
+
+    shown = []
+    monkeypatch.setattr("nodestate.client.nodes.Agents.register", interrupt)
+    monkeypatch.setattr(
+        "nodestate.cli.terminal.Console.output", lambda _, line: shown.append(line)
+    )
+
+    with pytest.raises(asyncio.CancelledError):
+        await run("node register")
+
+    assert shown == [
+        f'Node "{FIRST_ID}": outcome unknown; to repeat, give this -id and the same secret',
+        f"Secret ID     = {SECOND_ID}",
+    ]
 
 
 async def test_only_the_batch_whose_answer_was_lost_is_in_doubt(

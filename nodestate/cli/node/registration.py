@@ -1,5 +1,6 @@
 """`node register` and `node heartbeat`: for external nodes, or an agent's calls made by hand."""
 
+import asyncio
 import platform
 from collections import Counter
 from typing import Any, Final
@@ -104,10 +105,10 @@ async def _register(session: Session, client: Client) -> int:
         else:
             written = await client.agents.register(nodes[0], idempotency_key=new_key())
             results = [_as_result(written, nodes[0])]
-    except OutcomeUnknownError:
+    except (OutcomeUnknownError, asyncio.CancelledError):  # the latter is Ctrl-C
         if needs_key:
             sent = nodes[len(results) :][:_BATCH_NODES]
-            results += [_InDoubt(id=str(value_at(node, "ID"))) for node in sent]
+            results += [_InDoubt(id=str(value_at(node, "ID") or "")) for node in sent]
         raise
     finally:
         # If a later batch fails, the secrets of the earlier ones must still be shown.
@@ -245,7 +246,7 @@ def _ensure_secret(session: Session, node: dict[str, Any], secret_id: str) -> st
         return ""
     if secret_id:
         node["SecretID"] = secret_id
-    elif not node.get("SecretID"):
+    elif not value_at(node, "SecretID"):
         node["SecretID"] = session.ids.new_id()
         return str(node["SecretID"])
     return ""
@@ -282,9 +283,12 @@ def _report_registration(
 ) -> None:
     name = str(value_at(node, "Name") or "")
     if isinstance(result, _InDoubt):
-        session.console.output(
-            f"Node {quoted(result.id)}: outcome unknown; repeat with the same ID and secret"
-        )
+        line = f"Node {quoted(result.id or name)}: {result.error}"
+        if session.args.file is None:
+            line += "; to repeat, give this -id and the same secret"
+        elif secret_id:
+            line += "; to repeat, first put this SecretID into the file"
+        session.console.output(line)
         if secret_id:
             session.console.output(f"Secret ID     = {secret_id}")
         return
