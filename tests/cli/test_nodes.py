@@ -176,6 +176,7 @@ async def test_a_file_in_doubt_says_how_to_repeat_each_node(scripted, run):
         'Node "b": outcome unknown',
         'Node "c": outcome unknown',
     ]
+    assert "refused" not in ran.err
 
 
 async def test_an_interrupted_registration_shows_its_secret(run, monkeypatch):
