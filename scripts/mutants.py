@@ -323,7 +323,7 @@ class Trial:
     def _run(self, numbers: list[int]) -> Iterator[tuple[int, bool]]:
         """Run tests, and yield whether each passed. One that hangs ends the process."""
         config, items = self.session.config, [self.items[one] for one in numbers]
-        factory = config._tmp_path_factory  # noqa: SLF001  as in tests/workers.py
+        factory = config._tmp_path_factory  # noqa: SLF001  as in tests/runner/workers.py
         with tempfile.TemporaryDirectory(
             dir=factory.getbasetemp(), ignore_cleanup_errors=True
         ) as folder:

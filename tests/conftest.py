@@ -16,16 +16,21 @@ with loading():
     import structlog
 
 from nodestate.agents.host.folders import unmount_secrets
-from tests import fork_server
+from tests.runner import fork_server
 
-pytest_plugins = ["tests.sweeps", "tests.costs", "tests.skips", "tests.workers"]
+pytest_plugins = [
+    "tests.runner.sweeps",
+    "tests.runner.costs",
+    "tests.runner.skips",
+    "tests.runner.workers",
+]
 
 LONGEST_FILES = (
     "tests/testing/test_own_commands.py",
     "tests/simulation/test_mutants.py",
     "tests/test_upgrade.py",
-    "tests/test_readme.py",
-    "tests/test_proxies.py",
+    "tests/manual/test_readme.py",
+    "tests/manual/test_proxies.py",
 )
 """Each keeps a worker for several minutes, and would be among the last by its name."""
 WAITING_FOLDERS = (

@@ -15,7 +15,7 @@ PLUGIN = "nodestate.pytest_plugin"
 ROOT = Path(__file__).parent.parent
 FORKING = f"""
 import runpy
-forking = runpy.run_path({str(ROOT / "tests/fork_server.py")!r})["forking"]()
+forking = runpy.run_path({str(ROOT / "tests/runner/fork_server.py")!r})["forking"]()
 forking.__enter__()
 """
 

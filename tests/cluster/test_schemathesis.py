@@ -15,13 +15,13 @@ from schemathesis.checks import CHECKS
 
 from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from nodestate.local.processes import take_free_ports
-from tests import sweeps
 from tests.api.closed_document import closed_document
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM
 from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body
 from tests.cluster.running import STEADY
 from tests.real_server import running_server
+from tests.runner import sweeps
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

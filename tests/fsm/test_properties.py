@@ -19,12 +19,12 @@ from nodestate.model.command import RegisterNodes
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Accepted
 from nodestate.planning.drains import drain_commands, plan_drains
-from tests import sweeps
 from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
 from tests.fsm.replay import digests
 from tests.fsm.saving import load, pieces_of, restoring, set_offset
+from tests.runner import sweeps
 from tests.steps import finish
 from tests.strategies import NOW_NS, registrations, sequences, versions
 from tests.waiting import WORK_DEADLINE_S

@@ -26,13 +26,14 @@ from nodestate.model.event import StateRestored
 from nodestate.model.node import compute_class
 from nodestate.model.node_rule import Action, Budget, Relapses, Repair, Standing
 from nodestate.planning.node_rules import standing_command, step_command
-from tests import build, sweeps
+from tests import build
 from tests.build import SECOND_NS, key, new_state
 from tests.fsm import entries, invariants, work
 from tests.fsm.entries import SEED, START_NS
 from tests.fsm.images import decode_state, encode_state
 from tests.fsm.ruling import plan_rule, put_rule, report
 from tests.fsm.saving import load, pieces_of, restoring
+from tests.runner import sweeps
 
 NODES = tuple(map(key, range(1, 7)))
 NAMES = ("disk", "gpu")

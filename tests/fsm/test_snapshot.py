@@ -25,7 +25,6 @@ from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.node_rule import RuleCase
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
-from tests import sweeps
 from tests.build import key, new_state, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
@@ -48,6 +47,7 @@ from tests.fsm.saving import (
 from tests.fsm.states import full_state
 from tests.fsm.test_golden import WHOLE
 from tests.fsm.work import WEB, WorkLog, placement, register_job, stop_job
+from tests.runner import sweeps
 
 FIELDS = record_fields(State.tables, LATEST_VERSION)
 

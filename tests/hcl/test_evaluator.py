@@ -12,8 +12,8 @@ import pytest
 
 from nodestate.hcl.functions import FUNCTIONS
 from nodestate.hcl.syntax import HclError
-from tests import sweeps
 from tests.jobspec.reading import FILES, evaluated, read, task_with
+from tests.runner import sweeps
 
 
 @pytest.mark.parametrize(

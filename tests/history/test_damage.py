@@ -13,12 +13,12 @@ from nodestate.history.chunks import Packed, key_hashes
 from nodestate.history.file import PAGE_BYTES
 from nodestate.history.reading import Wanted, When, reading
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
-from tests import sweeps
 from tests.build import key
 from tests.fsm.entries import purge, register, registration
 from tests.history.keeping import SHOWN_TABLES
 from tests.history.test_copying import Peers, refuse
 from tests.history.test_file import overwrite, run_sql
+from tests.runner import sweeps
 
 KEYS = [key(number) for number in range(10, 16)]
 ROUNDS = 80

@@ -7,9 +7,9 @@ import pytest
 from nodestate.config.settings import ServerConfig
 from nodestate.model.command import SetOverallBudget
 from nodestate.model.node_rule import Action, Budget
-from tests import sweeps
 from tests.leader.test_node_rules import DAY_S, Fleet, service
 from tests.leader.worlds import World, started
+from tests.runner import sweeps
 
 GROWTH_MAX = 13
 RULES = {

@@ -10,7 +10,6 @@ from nodestate.model.job import Constraint, JobType, MigrateStrategy, Reschedule
 from nodestate.planning.drains import view_drain
 from nodestate.planning.moves import missing_work
 from nodestate.planning.preview import TURN_WORK_MIN, preview_in_turns, private_copy
-from tests import sweeps
 from tests.build import SECOND_NS
 from tests.planning.clusters import roomy
 from tests.planning.rolling import home, with_group
@@ -24,6 +23,7 @@ from tests.planning.test_preview import (
     sized,
 )
 from tests.planning.test_start_first import STICKY, Moving, configured, web
+from tests.runner import sweeps
 from tests.steps import finish
 
 FIRST = replace(HOUR, start_first=True)

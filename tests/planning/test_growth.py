@@ -18,10 +18,10 @@ from nodestate.planning.reconcile import in_order
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
-from tests import sweeps
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling, service, with_group
 from tests.planning.works import SECOND_NS, group, job
+from tests.runner import sweeps
 
 GROWTH = sweeps.size(4, 2)
 NODE_COUNTS = (110, 110 * GROWTH)

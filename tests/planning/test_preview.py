@@ -12,10 +12,10 @@ from nodestate.model.node import DrainStrategy
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
 from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
 from nodestate.planning.reconcile import in_order
-from tests import sweeps
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.flaky import disconnected
 from tests.planning.works import SECOND_NS, group, job
+from tests.runner import sweeps
 from tests.steps import finish
 
 HOUR = DrainStrategy(deadline=3600 * SECOND_NS)

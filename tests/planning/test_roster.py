@@ -9,12 +9,12 @@ from msgspec.structs import replace
 from nodestate.model.command import EvaluateJob, MarkAllocations
 from nodestate.model.job import JobKey, JobType
 from nodestate.planning.views import JobViews
-from tests import sweeps
 from tests.build import VERSIONS
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import Rolling, running, service, with_group
 from tests.planning.test_rollout_stories import NODE_COUNT, Story
+from tests.runner import sweeps
 from tests.steps import finish
 
 

@@ -13,11 +13,11 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.versions import CLOSED_GAPS_VERSION
 from nodestate.planning import plan, roster
 from nodestate.planning.scheduling import Scheduling
-from tests import sweeps
 from tests.build import new_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, home, running, with_group
 from tests.planning.works import SECOND_NS, group, job, with_command
+from tests.runner import sweeps
 from tests.steps import finish
 
 JUDGING = {"nodestate.version": "1", "nodestate.features": "system_health"}

@@ -35,7 +35,7 @@ OPTIONS = [
     "-q",
     *("-p", "no:cacheprovider"),
     *("-p", "no:faulthandler"),
-    *("-p", "no:tests.sweeps"),
+    *("-p", "no:tests.runner.sweeps"),
     *("-p", "no:unraisableexception"),
     *("-p", "no:warnings"),
 ]

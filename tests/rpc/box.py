@@ -22,7 +22,7 @@ from cluster.bench.nomad import (
 )
 from nodestate.local.processes import take_free_ports
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.fork_server import is_forking
+from tests.runner.fork_server import is_forking
 
 WAIT_S_MAX = 60
 
@@ -33,7 +33,8 @@ def play_in_box(story, directory, box=BOX, wait_s_max=600):
         pytest.skip(missing)
     program = (
         f"import pathlib, sys; from {story.__module__} import {story.__name__} as story\n"
-        + "from tests.fork_server import forking\nwith forking(): " * is_forking()
+        + "from tests.runner.fork_server import forking\nwith forking(): "
+        * is_forking()
         + "story(pathlib.Path(sys.argv[1]))"
     )
     ran = subprocess.run(

@@ -7,12 +7,12 @@ import pytest
 
 from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
+from tests.manual.test_documentation import commands_of, text_of
+from tests.manual.test_readme import Reader
 from tests.rpc.test_guides import DOCKER_GUIDE, docker_with_busybox
 from tests.rpc.test_without_consul import start
-from tests.test_documentation import commands_of, text_of
-from tests.test_readme import Reader
+from tests.runner.warm_command_line import prepared
 from tests.waiting import until
-from tests.warm_command_line import prepared
 
 SECURITY_GUIDE = "docs/operate/security.md"
 SHARING_A_CLUSTER = (

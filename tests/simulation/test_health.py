@@ -6,7 +6,7 @@ import pytest
 
 from cluster.commands.run import play_seeds
 from cluster.scenarios.generator import HEALTH
-from tests import sweeps
+from tests.runner import sweeps
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from cluster.workload.operations import (
     RestartTask,
     SetChecks,
 )
-from tests import sweeps
+from tests.runner import sweeps
 
 SEEDS = range(1, 41)
 EFFECTS = {

@@ -25,7 +25,7 @@ from cluster.workload.operations import (
     SaveState,
     StopJob,
 )
-from tests import sweeps
+from tests.runner import sweeps
 
 GROUPS = [(1, 3, 8), (105, 5, 4), (201, 1, 6)]
 

@@ -14,7 +14,7 @@ from cluster.checkers.locks import (
 )
 from cluster.commands.run import play_seeds
 from cluster.scenarios.generator import HEALTH_LOCKS, LOCKS
-from tests import sweeps
+from tests.runner import sweeps
 
 pytestmark = pytest.mark.slow
 

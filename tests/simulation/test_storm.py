@@ -40,7 +40,7 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.storm import play
 from cluster.workload.operations import Workload
 from nodestate.model.versions import LATEST_VERSION
-from tests import sweeps
+from tests.runner import sweeps
 from tests.waiting import WORK_DEADLINE_S
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"

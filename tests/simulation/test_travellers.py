@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.commands.run import play_one
 from cluster.flaws.museum import read_directed
-from tests import sweeps
+from tests.runner import sweeps
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,6 @@ from nodestate.storage.records import (
     LogBase,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests import sweeps
 from tests.fakes import FakeClock, FakeMetrics
 from tests.replication.journals import (
     SEGMENT_BYTES,
@@ -31,6 +30,7 @@ from tests.replication.journals import (
     segment_names,
     writing,
 )
+from tests.runner import sweeps
 
 CRASH_SEEDS = 150
 

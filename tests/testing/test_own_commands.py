@@ -16,8 +16,8 @@ import pytest
 from cluster.bench.nomad import BOX, NOMAD, ROOT, missing_for_box
 from nodestate.local.processes import tied_group
 from nodestate.testing.trials import BASIC_FAULTS
-from tests.fork_server import is_forking
-from tests.test_docs_for_python import examples
+from tests.manual.test_docs_for_python import examples
+from tests.runner.fork_server import is_forking
 
 pytestmark = pytest.mark.slow
 
@@ -105,7 +105,7 @@ def searches(request, tmp_path_factory):
     (parent / "web.hcl").write_text(WEB)
     (parent / "controller.py").write_text(*examples("integrate/controller.md"))
     program = (
-        "import os, runpy, sys; from tests.fork_server import forking\n"
+        "import os, runpy, sys; from tests.runner.fork_server import forking\n"
         "os.chdir(sys.argv.pop(1))\n"
         + "with forking(): " * is_forking()
         + "runpy.run_module('nodestate', run_name='__main__')"

@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 
 from tests.cli.conftest import run_command
 from tests.local.running import running_up
-from tests.test_documentation import commands_of
+from tests.manual.test_documentation import commands_of
 from tests.waiting import until
 from tests.web.driving import assert_accessible, click, headline, main
 

@@ -20,7 +20,7 @@ from nodestate.tls.contexts import (
     warnings_about_names,
 )
 
-DOCS = Path(__file__).parents[1] / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 TWO_SCREENS = 105
 
 

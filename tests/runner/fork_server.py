@@ -23,7 +23,7 @@ import threading
 from importlib import import_module
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 MODULES = ("nodestate",)
 FORK_SERVERS = 3
 SERVER_NUMBER = re.compile(r"server([2-9])\.toml")

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.fork_server import load_ahead
+from tests.runner.fork_server import load_ahead
 
 REQUEST_BYTES_MAX = 1 << 18
 _CALLER = """#!{python} -IS
@@ -37,7 +37,7 @@ def prepared(program):
     program.chmod(0o755)
     with subprocess.Popen(
         [sys.executable, "-m", __name__, str(path)],
-        cwd=Path(__file__).parents[1],
+        cwd=Path(__file__).parents[2],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         process_group=0,

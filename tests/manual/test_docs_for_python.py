@@ -19,7 +19,7 @@ from tests.test_pytest_plugin import run
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.slow
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 ADDRESS = "http://127.0.0.1:4646"
 
 

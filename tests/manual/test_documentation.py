@@ -30,10 +30,10 @@ from nodestate.local.processes import tied_group
 from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
 from tests.local.running import DONE_S
+from tests.runner.warm_command_line import prepared
 from tests.waiting import until
-from tests.warm_command_line import prepared
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGES = (
     "README.md",
     *sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("docs/**/*.md")),
@@ -72,10 +72,10 @@ PLAYED_ELSEWHERE = (
     "docs/integrate/nodes-api.md",
     "docs/integrate/inventory.md",
 )
-"""tests/test_readme.py plays the first two, and tests/machines/test_production.py the third.
+"""tests/manual/test_readme.py plays the first two, and tests/machines/test_production.py the third.
 
 tests/rpc/test_guides.py plays those of `jobs/`, tests/web/test_broken_cluster.py the next, and
-tests/test_docs_for_nodes.py and tests/test_docs_for_inventory.py the last two.
+tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py the last two.
 """
 
 _BLOCK = re.compile(

@@ -4,7 +4,7 @@ from multiprocessing import Pipe
 
 import pytest
 
-from tests import workers
+from tests.runner import workers
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from nodestate.model.node import NodeStatus
 from nodestate.testing import running_cluster
 from tests.cluster.running import STEADY
 from tests.local.running import DONE_S
-from tests.test_documentation import commands_of, text_of
+from tests.manual.test_documentation import commands_of, text_of
 
 PAGE = "docs/integrate/nodes-api.md"
 

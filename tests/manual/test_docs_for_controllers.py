@@ -11,7 +11,7 @@ import pytest
 
 from nodestate.local.processes import tied_group
 from nodestate.testing import running_cluster
-from tests.test_docs_for_python import examples
+from tests.manual.test_docs_for_python import examples
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from nodestate.local.processes import tied_group
-from tests import fork_server
+from tests.runner import fork_server
 
 pytestmark = [
     pytest.mark.slow,

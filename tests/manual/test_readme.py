@@ -19,8 +19,8 @@ from nodestate.client import SyncClient
 from nodestate.local.node import loopback_interface
 from nodestate.local.processes import tied_group
 from tests.local.running import DONE_S, is_alive, running_up
-from tests.test_docs_for_nodes import assert_shows
-from tests.test_documentation import ROOT, commands_of, text_of
+from tests.manual.test_docs_for_nodes import assert_shows
+from tests.manual.test_documentation import ROOT, commands_of, text_of
 from tests.waiting import until
 
 pytestmark = [

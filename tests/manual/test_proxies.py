@@ -21,7 +21,7 @@ from tests.agents.hosts import agent, kill_all_in, script
 from tests.real_server import running_server
 from tests.waiting import DEADLINE_S, read_soon, soon, until
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/operate/servers.md"
 NGINX_FOLDERS = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 REST_S = 150

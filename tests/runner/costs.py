@@ -12,7 +12,7 @@ from collections import Counter
 import psutil
 import pytest
 
-from tests import sweeps
+from tests.runner import sweeps
 
 MARKS = ("slow", "sweep")
 """A test counts for the first of these marks that it has."""

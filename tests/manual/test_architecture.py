@@ -10,7 +10,7 @@ import pytest
 from nodestate.fsm import machine, nodes
 from nodestate.model import command as commands
 
-TESTS = Path(__file__).parent
+TESTS = Path(__file__).parents[1]
 PAGE = (TESTS.parent / "docs/internals/architecture.md").read_text("utf-8")
 RULES = {**machine.DECIDE, commands.RegisterNodes: nodes.decide_register}
 

@@ -21,9 +21,9 @@ import pytest
 import yaml
 
 from nodestate.local.processes import take_free_ports, tied_group
-from tests.test_documentation import ROOT, script_of, surroundings_of, text_of
+from tests.manual.test_documentation import ROOT, script_of, surroundings_of, text_of
+from tests.runner.warm_command_line import prepared
 from tests.waiting import DEADLINE_S, read_until
-from tests.warm_command_line import prepared
 
 PAGE = "docs/integrate/inventory.md"
 PROMETHEUS = ROOT / ".data/prometheus/bin/prometheus"
