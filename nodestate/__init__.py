@@ -1,3 +1,3 @@
 """nodestate keeps a live record of your machines, and serves it as Nomad's Nodes API."""
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
