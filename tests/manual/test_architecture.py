@@ -1,4 +1,4 @@
-"""The tables of the architecture page name what the code really has."""
+"""The architecture page and the package's design note name what the code really has."""
 
 import re
 from operator import attrgetter
@@ -7,6 +7,7 @@ from pkgutil import resolve_name
 
 import pytest
 
+import nodestate
 from nodestate.fsm import machine, nodes
 from nodestate.model import command as commands
 
@@ -24,13 +25,30 @@ def rows_under(heading):
     ]
 
 
+def is_defined_in(path, name):
+    module = "nodestate." + path.removesuffix(".py").replace("/", ".")
+    return attrgetter(name)(resolve_name(module)).__module__ == module
+
+
 def test_each_step_of_a_drain_names_a_function_of_its_file():
     steps = rows_under("One drain request, through the files")
 
     assert len(steps) == 10
     for _, [path], [name], _ in steps:
-        module = "nodestate." + path.removesuffix(".py").replace("/", ".")
-        assert attrgetter(name)(resolve_name(module)).__module__ == module
+        assert is_defined_in(path, name)
+
+
+def test_the_design_note_names_only_files_and_functions_that_exist():
+    quoted = set(re.findall("`(.+?)`", nodestate.__doc__))
+    paths = {one for one in quoted if one.endswith((".py", "/"))}
+    path_by_name = dict(re.findall(r"`(\S+)`\s+in\s+`(\S+)`", nodestate.__doc__))
+
+    assert RULES[commands.SetDrain].__name__ in path_by_name
+    assert quoted - paths == path_by_name.keys()
+    for path in paths:
+        assert (TESTS.parent / "nodestate" / path).exists()
+    for name, path in path_by_name.items():
+        assert is_defined_in(path, name)
 
 
 @pytest.mark.parametrize("number", range(8))
