@@ -1,7 +1,7 @@
 """Commands: everything that can be asked of the state machine, and enters the log.
 
-Append new commands, with `since`; never reuse a tag; mark each new field with `Since`
-(see `versions`). A command carries every value that could differ between servers.
+Add a new command under its heading, with `since`; never reuse a tag; mark each new field with
+`Since` (see `versions`). A command carries every value that could differ between servers.
 """
 
 from typing import Annotated, ClassVar, Literal
@@ -105,6 +105,9 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
         )
 
 
+# Nodes: registration, admission and join tokens
+
+
 class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """One node as its agent sent it, validated, with its computed class.
 
@@ -181,6 +184,9 @@ class DeleteJoinToken(_Command, frozen=True, kw_only=True, tag="join_token.delet
     since: ClassVar[int] = JOIN_TOKENS_VERSION
 
     id: str
+
+
+# Nodes: status, heartbeats and node events
 
 
 class UpdateNodeStatus(_Command, frozen=True, kw_only=True, tag="node.status"):
@@ -268,6 +274,9 @@ class SetForeignIndex(_Command, frozen=True, kw_only=True, tag="node.foreign_ind
     seed: bytes
 
 
+# Nodes: drain, eligibility, evaluate, purge and metadata
+
+
 class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     """Start, change or stop a drain.
 
@@ -317,6 +326,22 @@ class SetEligibility(_Command, frozen=True, kw_only=True, tag="node.eligibility"
     cas_index: Annotated[int | None, Since(5)] = None
 
 
+class EvaluateNode(_Command, frozen=True, kw_only=True, tag="node.evaluate"):
+    """Create an evaluation for each job that concerns a node."""
+
+    key: NodeKey
+    seed: bytes
+
+
+class PurgeNodes(_Command, frozen=True, kw_only=True, tag="node.purge"):
+    """Remove nodes, all or none."""
+
+    keys: tuple[NodeKey, ...]
+    seed: bytes
+    reason: str = ""
+    cas_index: Annotated[int | None, Since(5)] = None
+
+
 class ApplyNodeMeta(_Command, frozen=True, kw_only=True, tag="node.meta"):
     """Set keys of the metadata of a node without a real agent; `None` removes a key."""
 
@@ -327,6 +352,9 @@ class ApplyNodeMeta(_Command, frozen=True, kw_only=True, tag="node.meta"):
     seed: bytes
     reason: str = ""
     cas_index: int | None = None
+
+
+# Node holds and conditions
 
 
 class SetHold(_Command, frozen=True, kw_only=True, tag="node.hold"):
@@ -413,6 +441,9 @@ class ExpireConditions(
     keys: tuple[NodeKey, ...]
 
 
+# Node rules
+
+
 class UpsertNodeRule(_Command, frozen=True, kw_only=True, tag="node_rule.upsert"):
     """Create or replace a node rule; a `cas_index` of 0 only creates."""
 
@@ -483,20 +514,26 @@ class TakeRuleStep(_Command, frozen=True, kw_only=True, tag="node_rule.step"):
     census: Census | None = None
 
 
-class EvaluateNode(_Command, frozen=True, kw_only=True, tag="node.evaluate"):
-    """Create an evaluation for each job that concerns a node."""
-
-    key: NodeKey
-    seed: bytes
+# Node pools
 
 
-class PurgeNodes(_Command, frozen=True, kw_only=True, tag="node.purge"):
-    """Remove nodes, all or none."""
+class UpsertNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.upsert"):
+    """Write node pools, all or none; indexes are set when it is applied."""
 
-    keys: tuple[NodeKey, ...]
-    seed: bytes
-    reason: str = ""
-    cas_index: Annotated[int | None, Since(5)] = None
+    since: ClassVar[int] = NODE_POOLS_VERSION
+
+    pools: tuple[NodePool, ...]
+
+
+class DeleteNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.delete"):
+    """Remove empty node pools, all or none."""
+
+    since: ClassVar[int] = NODE_POOLS_VERSION
+
+    names: tuple[str, ...]
+
+
+# Restoring a snapshot
 
 
 class BeginRestore(_Command, frozen=True, kw_only=True, tag="restore.begin"):
@@ -525,6 +562,9 @@ class AbandonRestore(_Command, frozen=True, kw_only=True, tag="restore.abandon")
     """Discard a restore that is in progress."""
 
     restore_id: str
+
+
+# Jobs
 
 
 class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
@@ -653,6 +693,17 @@ class DispatchJob(_Command, frozen=True, kw_only=True, tag="job.dispatch"):
     """The child's priority; 0 stands for the parent's."""
 
 
+class EraseJob(_Command, frozen=True, kw_only=True, tag="job.erase"):
+    """Have every server erase what a job and its children were until now from its history."""
+
+    since: ClassVar[int] = ERASURES_VERSION
+
+    key: JobKey
+
+
+# Deployments
+
+
 class DeploymentCommand(_Command, frozen=True, kw_only=True):
     """What an operator asks of one active deployment."""
 
@@ -701,6 +752,9 @@ class AdvanceDeployments(_Command, frozen=True, kw_only=True, tag="deployment.ad
 
     ids: tuple[str, ...]
     seed: bytes
+
+
+# Allocations and their services
 
 
 class AgentReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -767,6 +821,9 @@ class StartAllocation(_Command, frozen=True, kw_only=True, tag="allocation.start
     id: str
 
 
+# Plans and evaluations
+
+
 class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
     """Apply the parts of a plan that still fit, and create its follow-up evaluations.
 
@@ -815,6 +872,9 @@ class DeleteEvaluations(_Command, frozen=True, kw_only=True, tag="evaluation.del
     ids: tuple[str, ...]
 
 
+# Garbage collection
+
+
 class SeenJob(msgspec.Struct, frozen=True, gc=False):
     """A job to collect, unless it has changed since `modify_index`."""
 
@@ -839,6 +899,9 @@ class CollectGarbage(_Command, frozen=True, kw_only=True, tag="garbage.collect")
     deployment_ids: Annotated[tuple[str, ...], Since(4)] = ()
     expired_keys_index: Annotated[int, Since(4)] = 0
     """Expire the idempotency keys first used at or before this index."""
+
+
+# ACL policies, tokens and roles
 
 
 class UpsertPolicies(_Command, frozen=True, kw_only=True, tag="acl.policy.upsert"):
@@ -943,20 +1006,7 @@ class UseOneTimeToken(_Command, frozen=True, kw_only=True, tag="acl.one_time.use
     secret_sha256: SecretBytes
 
 
-class UpsertNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.upsert"):
-    """Write node pools, all or none; indexes are set when it is applied."""
-
-    since: ClassVar[int] = NODE_POOLS_VERSION
-
-    pools: tuple[NodePool, ...]
-
-
-class DeleteNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.delete"):
-    """Remove empty node pools, all or none."""
-
-    since: ClassVar[int] = NODE_POOLS_VERSION
-
-    names: tuple[str, ...]
+# Namespaces
 
 
 class UpsertNamespace(_Command, frozen=True, kw_only=True, tag="namespace.upsert"):
@@ -974,6 +1024,9 @@ class DeleteNamespace(_Command, frozen=True, kw_only=True, tag="namespace.delete
 
     name: str
     region: str = ""  # for the text of a refusal
+
+
+# Variables, locks and root keys
 
 
 class PutVariable(_Command, frozen=True, kw_only=True, tag="variable.put"):
@@ -1095,6 +1148,9 @@ class RekeyVariables(_Command, frozen=True, kw_only=True, tag="variable.rekey"):
     variables: tuple[Rekeyed, ...]
 
 
+# The cluster: state version, members, settings, and records set aside
+
+
 class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
     """Apply the entries that follow by the rules of that version.
 
@@ -1115,14 +1171,6 @@ class AskOfMember(_Command, frozen=True, kw_only=True, tag="member.ask"):
 
     server_id: str
     asked: Literal["add", "remove", "lead"]
-
-
-class EraseJob(_Command, frozen=True, kw_only=True, tag="job.erase"):
-    """Have every server erase what a job and its children were until now from its history."""
-
-    since: ClassVar[int] = ERASURES_VERSION
-
-    key: JobKey
 
 
 class UpdateSetting(_Command, frozen=True, kw_only=True, tag="setting.update"):
@@ -1151,6 +1199,8 @@ class ExplainStatus(_Command, frozen=True, kw_only=True, tag="status.explain"):
     node_key: NodeKey | None = None
     reasons: dict[str, str]
 
+
+# All commands
 
 Restoring = BeginRestore | AddRestorePiece | FinishRestore | AbandonRestore
 
