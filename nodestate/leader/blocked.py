@@ -1,13 +1,13 @@
 """Blocked evaluations, and when each is worth another attempt.
 
-Evaluations with the same demand wait in one queue, called a line. A line opens when capacity may
-have been freed. Then only its first evaluation is called, that is, handed to the broker. The next
-is called as soon as a worker takes the first. An evaluation that finds no room closes its line
-again. So freed capacity costs one attempt for each job that fits, and a few more for each line,
-however long the lines are.
+Evaluations with the same demand wait in one queue. When capacity may have been freed, only the
+queue's first evaluation is woken, that is, handed to the broker. The next is woken as soon as a
+worker takes the first. Once an evaluation finds no room, the rest of its queue keeps waiting. So
+freed capacity costs one attempt for each job that fits, and a few more for each queue, however
+long the queues are.
 
-If none of the changed nodes can take a line's demand, the line is passed over: it stays closed
-until `unblock_passed` has it tried on all nodes.
+If a queue's demand fits none of the changed nodes, the queue is skipped: it waits for the next
+vacancy, or until `unblock_skipped` has it tried on all nodes.
 """
 
 from bisect import bisect_left, insort
@@ -34,51 +34,52 @@ _Place = tuple[JobKey, str]
 
 
 @dataclass(slots=True)
-class _Line:
+class _Queue:
     """The blocked evaluations that have the same demand, sorted by rank.
 
-    `latest` is the member that was planned on the newest state; it may have left the line since.
+    `latest` is the member that was planned on the newest state; it may have left the queue since.
     Its failure counts for all members, because they ask for the same. `room_index` is the last
-    index at which capacity may have been freed for the line.
+    index at which capacity may have been freed for the queue.
     """
 
     demand: Hashable
     latest: Evaluation
     ranks: list[Rank] = field(default_factory=list)
     room_index: int = 0
-    called_id: str = ""
-    """The member that was called, and that no worker has taken yet."""
-    passed_index: int = 0
+    woken_id: str = ""
+    """The member that was woken, and that no worker has taken yet."""
+    skipped_index: int = 0
     """No vacancy up to this index fits the demand."""
 
     @property
     def seen_index(self) -> int:
-        return max(self.latest.snapshot_index, self.passed_index)
+        return max(self.latest.snapshot_index, self.skipped_index)
 
     @property
-    def is_open(self) -> bool:
+    def is_awake(self) -> bool:
+        """Whether capacity may have been freed since the queue's last attempt."""
         return self.latest.snapshot_index < self.room_index
 
 
 class _Waiting(NamedTuple):
     evaluation: Evaluation
-    line: _Line
+    queue: _Queue
 
 
 class BlockedEvaluations:
     """The evaluations that wait for capacity.
 
-    A line opens when capacity may have been freed after the `snapshot_index` of all its members.
+    A queue wakes when capacity may have been freed after the `snapshot_index` of all its members.
     Comparing indexes also catches changes between planning and blocking. The caller of an
-    `unblock` method has to pass each returned evaluation to `call_next` in the end. Otherwise
-    the rest of that evaluation's line is never called.
+    `unblock` method has to pass each returned evaluation to `wake_next` in the end. Otherwise
+    the rest of that evaluation's queue is never woken.
     """
 
     def __init__(self) -> None:
         self._waiting: dict[str, _Waiting] = {}
         self._places: dict[_Place, Evaluation] = {}
-        self._lines: dict[Hashable, _Line] = {}
-        self._called: dict[str, _Line] = {}
+        self._queues: dict[Hashable, _Queue] = {}
+        self._woken: dict[str, _Queue] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -87,17 +88,17 @@ class BlockedEvaluations:
         return eval_id in self._waiting
 
     def seen_index(self) -> int:
-        """Return the index up to which every line is known to find no room; 0 without lines."""
-        return min((one.seen_index for one in self._lines.values()), default=0)
+        """Return the index up to which every queue is known to find no room; 0 without queues."""
+        return min((one.seen_index for one in self._queues.values()), default=0)
 
     def block(
         self, evaluation: Evaluation, demand: Hashable | None = None
     ) -> Evaluation | None:
-        """Add an evaluation to its demand's line; return a duplicate that is dropped, if any.
+        """Add an evaluation to its demand's queue; return a duplicate that is dropped, if any.
 
         Of two evaluations for the same job and node, the one that was created or planned at the
         later index stays; on a tie, the new one stays. So the dropped one may be `evaluation`
-        itself. Without a demand the evaluation has a line of its own.
+        itself. Without a demand the evaluation has a queue of its own.
         """
         known = self._places.get(_place_of(evaluation))
         is_duplicate = known is not None and known.id != evaluation.id
@@ -106,14 +107,14 @@ class BlockedEvaluations:
                 return evaluation
             self.untrack([known.id])
         demand = demand or evaluation.id
-        line = self._lines.get(demand)
-        if line is None:
-            line = _Line(demand, evaluation)
-            self._lines[demand] = line
-        elif evaluation.snapshot_index > line.latest.snapshot_index:
-            line.latest = evaluation
-        insort(line.ranks, rank_of(evaluation))
-        self._waiting[evaluation.id] = _Waiting(evaluation, line)
+        queue = self._queues.get(demand)
+        if queue is None:
+            queue = _Queue(demand, evaluation)
+            self._queues[demand] = queue
+        elif evaluation.snapshot_index > queue.latest.snapshot_index:
+            queue.latest = evaluation
+        insort(queue.ranks, rank_of(evaluation))
+        self._waiting[evaluation.id] = _Waiting(evaluation, queue)
         self._places[_place_of(evaluation)] = evaluation
         return known if is_duplicate else None
 
@@ -121,78 +122,78 @@ class BlockedEvaluations:
         for eval_id in eval_ids:
             if eval_id not in self._waiting:
                 continue
-            evaluation, line = self._waiting.pop(eval_id)
+            evaluation, queue = self._waiting.pop(eval_id)
             del self._places[_place_of(evaluation)]
-            del line.ranks[bisect_left(line.ranks, rank_of(evaluation))]
-            if not line.ranks:
-                del self._lines[line.demand]
+            del queue.ranks[bisect_left(queue.ranks, rank_of(evaluation))]
+            if not queue.ranks:
+                del self._queues[queue.demand]
 
     def waiting(self) -> list[Evaluation]:
         """Return all blocked evaluations, the oldest first."""
         return sorted(self._places.values(), key=_order)
 
-    def pass_over(
+    def skip_queues(
         self, state: State, vacancies: Vacancies, after_index: int, index: int
     ) -> Steps[bool]:
-        """Note that a closed line has no room up to `index`, if its demand fits no vacancy.
+        """Skip each waiting queue whose demand fits no vacancy: it has no room up to `index`.
 
-        `vacancies` has to have all vacancies from `after_index` to `index`. A line without a
-        `Demand` is never passed over in this way. Returns whether any line was.
+        `vacancies` has to have all vacancies from `after_index` to `index`. A queue without a
+        `Demand` is never skipped. Returns whether any queue was skipped.
         """
-        has_passed = False
-        for line in list(self._lines.values()):
-            seen_index = line.seen_index
-            if line.is_open or not isinstance(line.demand, Demand):
+        has_skipped = False
+        for queue in list(self._queues.values()):
+            seen_index = queue.seen_index
+            if queue.is_awake or not isinstance(queue.demand, Demand):
                 continue
-            # A line that was blocked during the search may have missed vacancies from before
+            # A queue that was blocked during the search may have missed vacancies from before
             # `after_index`, which the search did not collect.
             if not after_index <= seen_index < vacancies.newest_index:
                 continue
-            may_fit = yield from _may_fit(state, line.demand, vacancies, seen_index)
+            may_fit = yield from _may_fit(state, queue.demand, vacancies, seen_index)
             if not may_fit:
-                line.passed_index = index
-                has_passed = True
-        return has_passed
+                queue.skipped_index = index
+                has_skipped = True
+        return has_skipped
 
     def unblock(self, vacancies: Vacancies) -> list[Evaluation]:
-        """Remove and return the first evaluation of each line that may find room now.
+        """Remove and return the first evaluation of each queue that may find room now.
 
-        A line is left out while its previous evaluation has not been passed to `call_next`. A
+        A queue is left out while its previous evaluation has not been passed to `wake_next`. A
         system job's evaluation waits for a vacancy on its own node only.
         """
 
-        def room_index(line: _Line) -> int:
-            index = _last_vacancy_index(line.latest, vacancies)
-            return index if index > line.passed_index else 0
+        def room_index(queue: _Queue) -> int:
+            index = _last_vacancy_index(queue.latest, vacancies)
+            return index if index > queue.skipped_index else 0
 
-        return self._open(room_index)
+        return self._wake_queues(room_index)
 
-    def unblock_passed(self) -> list[Evaluation]:
-        """Remove and return the first evaluation of each line that `pass_over` has kept closed.
+    def unblock_skipped(self) -> list[Evaluation]:
+        """Remove and return the first evaluation of each queue that was skipped.
 
-        The first evaluations of lines that were open already are returned too.
+        The first evaluations of queues that were awake already are returned too.
 
         Room can come without a vacancy: an allocation is lost on a node that is ready again, or a
         node that raised an exception in the last search no longer does.
         """
-        return self._open(lambda line: line.passed_index)
+        return self._wake_queues(lambda queue: queue.skipped_index)
 
     def unblock_kept_off(self, reason: str, index: int) -> list[Evaluation]:
-        """Remove and return the first evaluation of each line that `reason` kept off some nodes.
+        """Remove and return the first evaluation of each queue that `reason` kept off some nodes.
 
-        `reason` is a key of `constraint_filtered` in the line's last attempt, and `index` is when
-        it may have ceased to apply. Only a line whose last attempt was before `index` is opened.
-        The first evaluations of lines that were open already are returned too.
+        `reason` is a key of `constraint_filtered` in the queue's last attempt, and `index` is when
+        it may have ceased to apply. Only a queue whose last attempt was before `index` is woken.
+        The first evaluations of queues that were awake already are returned too.
         """
 
-        def room_index(line: _Line) -> int:
-            metrics = (line.latest.failed_tg_allocs or {}).values()
+        def room_index(queue: _Queue) -> int:
+            metrics = (queue.latest.failed_tg_allocs or {}).values()
             is_kept_off = any(
                 reason in (one.constraint_filtered or ()) for one in metrics
             )
             return index if is_kept_off else 0
 
-        return self._open(room_index)
+        return self._wake_queues(room_index)
 
     def unblock_failed(self, *, is_early: bool = False) -> list[Evaluation]:
         """Remove and return the evaluations that were blocked by repeated plan conflicts.
@@ -209,36 +210,36 @@ class BlockedEvaluations:
         self.untrack(one.id for one in failed)
         return sorted(failed, key=_order)
 
-    def call_next(self, eval_id: str) -> Evaluation | None:
-        """Remove and return the next evaluation in the line from which `eval_id` was called.
+    def wake_next(self, eval_id: str) -> Evaluation | None:
+        """Remove and return the next evaluation in the queue from which `eval_id` was woken.
 
-        The result is `None` if `eval_id` came from no line, or the line is empty or closed.
+        The result is `None` if `eval_id` came from no queue, or the queue is empty or not awake.
         """
-        line = self._called.pop(eval_id, None)
-        if line is None:
+        queue = self._woken.pop(eval_id, None)
+        if queue is None:
             return None
-        line.called_id = ""
-        return self._call(line)
+        queue.woken_id = ""
+        return self._wake_first(queue)
 
-    def _open(self, room_index: Callable[[_Line], int]) -> list[Evaluation]:
-        called = []
-        for line in list(self._lines.values()):
-            line.room_index = max(line.room_index, room_index(line))
-            first = self._call(line)
+    def _wake_queues(self, room_index: Callable[[_Queue], int]) -> list[Evaluation]:
+        woken = []
+        for queue in list(self._queues.values()):
+            queue.room_index = max(queue.room_index, room_index(queue))
+            first = self._wake_first(queue)
             if first is not None:
-                called.append(first)
-        return sorted(called, key=_order)
+                woken.append(first)
+        return sorted(woken, key=_order)
 
-    def _call(self, line: _Line) -> Evaluation | None:
-        """Remove and return the first of an open line, unless an earlier call is still pending."""
-        if line.called_id or not (line.ranks and line.is_open):
+    def _wake_first(self, queue: _Queue) -> Evaluation | None:
+        """Remove and return an awake queue's first evaluation, unless `woken_id` is still set."""
+        if queue.woken_id or not (queue.ranks and queue.is_awake):
             return None
-        *_, eval_id = line.ranks[0]
+        *_, eval_id = queue.ranks[0]
         evaluation = self._waiting[eval_id].evaluation
         self.untrack([eval_id])
-        if line.ranks:
-            line.called_id = eval_id
-            self._called[eval_id] = line
+        if queue.ranks:
+            queue.woken_id = eval_id
+            self._woken[eval_id] = queue
         return evaluation
 
 

@@ -149,7 +149,7 @@ class Scheduler(LeaderService):
         self._room_index = -1
         """Capacity changes up to this index have been searched for vacancies."""
         self._is_queue_moving = False
-        """Whether a blocked evaluation has completed since lines were last called or passed."""
+        """Whether a blocked evaluation has completed since a queue was last woken or skipped."""
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
         self._retry_at_s = math.inf
         self._system_first_from_s = -math.inf
@@ -334,7 +334,7 @@ class Scheduler(LeaderService):
         if now_s >= self._unblock_at_s:
             self._unblock_at_s = now_s + UNBLOCK_FAILED_S
             self._enqueue_all(self._blocked.unblock_failed())
-            self._enqueue_all(self._blocked.unblock_passed())
+            self._enqueue_all(self._blocked.unblock_skipped())
         if now_s >= self._retry_at_s:
             self._retry_at_s = math.inf
             self._enqueue_all(self._blocked.unblock_failed(is_early=True))
@@ -357,13 +357,13 @@ class Scheduler(LeaderService):
         # A node or a job that raises here will raise again when a worker plans with it, and is
         # set aside then.
         with suppress(Exception):
-            passing = self._blocked.pass_over(state, vacancies, seen_index, index)
-            if await in_slices(passing, self._term.clock):
+            skipping = self._blocked.skip_queues(state, vacancies, seen_index, index)
+            if await in_slices(skipping, self._term.clock):
                 self._is_queue_moving = False
-        called = self._blocked.unblock(vacancies)
-        if called:
+        woken = self._blocked.unblock(vacancies)
+        if woken:
             self._is_queue_moving = False
-            self._enqueue_all(called)
+            self._enqueue_all(woken)
 
     def _enqueue_all(self, evaluations: list[Evaluation]) -> None:
         for evaluation in evaluations:
@@ -372,8 +372,8 @@ class Scheduler(LeaderService):
     def _enqueue(self, evaluation: Evaluation | None) -> None:
         """Give an unblocked evaluation to the broker.
 
-        If the evaluation has ended, or is not ready for a worker yet, the next one in its line
-        of blocked evaluations follows. Otherwise the whole line would wait for it.
+        If the evaluation has ended, or is not ready for a worker yet, the next one in its queue
+        of blocked evaluations follows. Otherwise the whole queue would wait for it.
         """
         while evaluation is not None:
             stored = self._stored(evaluation)
@@ -381,7 +381,7 @@ class Scheduler(LeaderService):
                 self._broker.enqueue(stored)
             if self._broker.is_ready(evaluation.id):
                 return
-            evaluation = self._blocked.call_next(evaluation.id)
+            evaluation = self._blocked.wake_next(evaluation.id)
 
     async def _end_failed(self) -> bool:
         """Fail the evaluations at their delivery limit, each with a delayed follow-up.
@@ -461,9 +461,9 @@ class Scheduler(LeaderService):
             await self._is_ready.wait()
             return
         try:
-            # If this evaluation came from a line of blocked ones, enqueue the line's next now.
-            # The broker then has the first of every open line, and can choose among them all.
-            self._enqueue(self._blocked.call_next(delivery.evaluation.id))
+            # If this evaluation came from a queue of blocked ones, enqueue the queue's next now.
+            # The broker then has the first of every awake queue, and can choose among them all.
+            self._enqueue(self._blocked.wake_next(delivery.evaluation.id))
             await self._process(delivery)
         except (
             NoLeaderError,

@@ -166,23 +166,23 @@ def test_a_line_is_called_one_by_one_in_the_order_of_its_jobs():
 
     assert [one.id for one in blocked.unblock(room(20))] == ["a"]
     assert blocked.unblock(room(21)) == []
-    assert blocked.call_next("a").id == "b"
-    assert blocked.call_next("a") is None
+    assert blocked.wake_next("a").id == "b"
+    assert blocked.wake_next("a") is None
 
 
-def in_line(blocked, id_, snapshot_index):
+def enqueue(blocked, id_, snapshot_index):
     blocked.block(evaluation(id_, job_id=id_, snapshot_index=snapshot_index), "demand")
 
 
 def test_an_open_line_stays_open_until_a_member_finds_no_room():
     blocked = BlockedEvaluations()
     for id_ in "abc":
-        in_line(blocked, id_, 10)
+        enqueue(blocked, id_, 10)
     blocked.unblock(room(20))
 
     blocked.unblock_kept_off("another reason", 30)
-    assert blocked.call_next("a").id == "b"
+    assert blocked.wake_next("a").id == "b"
 
-    in_line(blocked, "a", 20)
-    in_line(blocked, "late", 10)
-    assert blocked.call_next("b") is None
+    enqueue(blocked, "a", 20)
+    enqueue(blocked, "late", 10)
+    assert blocked.wake_next("b") is None

@@ -48,7 +48,7 @@ def attempts(office):
     return sum(office.metrics.evaluations.counts.values())
 
 
-async def line_up(office, *jobs):
+async def register_in_order(office, *jobs):
     for one in jobs:
         office.register(one)
         await office.run(FOLLOW_REST_S / 5)
@@ -63,7 +63,7 @@ async def end(office, *allocations):
 @pytest.mark.parametrize("count", [10, 60])
 async def test_an_ending_costs_the_same_however_many_wait(office, count):
     office.add(roomy(1, cpu=100))
-    await line_up(office, *(batch(f"{number:02}") for number in range(count)))
+    await register_in_order(office, *(batch(f"{number:02}") for number in range(count)))
     before = attempts(office)
 
     await end(office)
@@ -84,7 +84,9 @@ async def test_an_ending_costs_the_same_however_many_wait(office, count):
 )
 async def test_a_node_that_cannot_help_costs_no_attempt(office, useless):
     group = sized(200, constraints=ELSEWHERE)
-    await line_up(office, batch("a", group, datacenters=(roomy(1).datacenter,)))
+    await register_in_order(
+        office, batch("a", group, datacenters=(roomy(1).datacenter,))
+    )
     before = attempts(office)
 
     office.add(useless)
@@ -98,7 +100,7 @@ async def test_a_node_that_cannot_help_costs_no_attempt(office, useless):
 
 
 async def test_a_node_that_takes_one_group_of_two_is_tried(office):
-    await line_up(office, batch("a", sized(2000), sized(100, name="small")))
+    await register_in_order(office, batch("a", sized(2000), sized(100, name="small")))
 
     office.add(roomy(1))
     await office.run(1)
@@ -107,7 +109,7 @@ async def test_a_node_that_takes_one_group_of_two_is_tried(office):
 
 
 async def test_a_new_node_without_consul_takes_a_job_with_a_service(office):
-    await line_up(office, fit.job({}, **fit.SERVICE))
+    await register_in_order(office, fit.job({}, **fit.SERVICE))
 
     office.add(*fit.nodes(fit.NOMAD))
     await office.run(1)
@@ -118,7 +120,7 @@ async def test_a_new_node_without_consul_takes_a_job_with_a_service(office):
 async def test_a_slow_core_takes_a_task_that_asks_for_one_core(office):
     (task,) = sized(100).tasks
     task = replace(task, resources=replace(task.resources, cores=1))
-    await line_up(office, batch("a", replace(sized(100), tasks=(task,))))
+    await register_in_order(office, batch("a", replace(sized(100), tasks=(task,))))
 
     office.add(roomy(1, cpu=50, attributes={"cpu.numcores": "1"}))
     await office.run(1)
@@ -128,7 +130,7 @@ async def test_a_slow_core_takes_a_task_that_asks_for_one_core(office):
 
 async def test_a_line_whose_check_raises_is_tried(office, monkeypatch):
     monkeypatch.setattr(Demand, "may_fit", lambda *_: 1 / 0)
-    await line_up(office, batch("a"))
+    await register_in_order(office, batch("a"))
 
     office.add(roomy(1))
     await office.run(1)
@@ -138,7 +140,7 @@ async def test_a_line_whose_check_raises_is_tried(office, monkeypatch):
 
 async def test_room_that_no_vacancy_announces_is_found_within_a_minute(office):
     office.add(roomy(1, cpu=100))
-    await line_up(office, batch("first"), batch("a"), batch("b"))
+    await register_in_order(office, batch("first"), batch("a"), batch("b"))
     (first,) = running(office)
     office.state.put(State.allocations, replace(first, client_status="lost"))
 
@@ -152,12 +154,12 @@ async def test_room_that_no_vacancy_announces_is_found_within_a_minute(office):
     assert attempts(office) == before
 
 
-def passed_over(cluster, blocked, after_index):
-    """Return the waiting evaluations after a pass with the vacancies since `after_index`."""
+def after_skipping(cluster, blocked, after_index):
+    """Return the waiting evaluations after `skip_queues` with the vacancies since `after_index`."""
     waiting = BlockedEvaluations()
     waiting.block(blocked, demand_of(cluster.state, blocked))
     vacancies = finish(find_vacancies(cluster.state, after_index))
-    finish(waiting.pass_over(cluster.state, vacancies, after_index, cluster.index))
+    finish(waiting.skip_queues(cluster.state, vacancies, after_index, cluster.index))
     return waiting
 
 
@@ -176,7 +178,7 @@ def test_a_useless_node_does_not_hide_that_other_nodes_have_come_to_fit(reason):
     blocked = replace(blocked, failed_tg_allocs=metrics)
     cluster.add(roomy(1, cpu=10))
 
-    waiting = passed_over(cluster, blocked, 0)
+    waiting = after_skipping(cluster, blocked, 0)
 
     assert waiting.unblock_kept_off(reason, cluster.index) == [blocked]
 
@@ -187,12 +189,12 @@ def test_a_line_is_not_passed_over_with_only_the_later_vacancies():
     after_index = cluster.add(roomy(1)).index
     cluster.add(roomy(2, cpu=10))
 
-    assert passed_over(cluster, blocked, after_index).seen_index() < after_index
+    assert after_skipping(cluster, blocked, after_index).seen_index() < after_index
 
 
 async def test_priority_comes_first_and_then_age_across_all_sizes(office):
     office.add(roomy(1, cpu=400))
-    await line_up(
+    await register_in_order(
         office,
         batch("first", sized(400)),
         *(batch(f"low{number}", sized(99), priority=10) for number in range(3)),
@@ -212,7 +214,7 @@ async def test_priority_comes_first_and_then_age_across_all_sizes(office):
 async def test_a_job_that_is_evaluated_again_keeps_its_place_across_lines(office):
     office.add(roomy(1, cpu=100))
     young = (batch(f"young{number}", sized(99)) for number in range(3))
-    await line_up(office, batch("first"), batch("old"), batch("next"), *young)
+    await register_in_order(office, batch("first"), batch("old"), batch("next"), *young)
     old = office.state.job(JobKey(("default", "old")))
     office.put(
         "again",
@@ -235,7 +237,7 @@ async def test_tasks_that_take_turns_do_not_wait_behind_the_same_ones_at_once(of
     beside = replace(main, name="other")
     before = replace(beside, lifecycle=Lifecycle(hook="prestart"))
     office.add(roomy(1, cpu=100))
-    await line_up(
+    await register_in_order(
         office,
         batch("first"),
         *(batch(f"{n}", replace(sized(100), tasks=(main, beside))) for n in range(5)),
@@ -250,7 +252,7 @@ async def test_tasks_that_take_turns_do_not_wait_behind_the_same_ones_at_once(of
 async def test_a_small_job_is_not_kept_waiting_by_large_ones_that_do_not_fit(office):
     office.add(roomy(1, cpu=100))
     large = (batch(f"large{number}", sized(101), priority=90) for number in range(5))
-    await line_up(office, batch("first"), *large, batch("small"))
+    await register_in_order(office, batch("first"), *large, batch("small"))
 
     await end(office)
 
@@ -259,7 +261,7 @@ async def test_a_small_job_is_not_kept_waiting_by_large_ones_that_do_not_fit(off
 
 async def test_a_line_goes_on_past_a_job_whose_other_evaluation_is_under_way(office):
     office.add(roomy(1, cpu=100))
-    await line_up(office, batch("first"), batch("busy"), batch("next"))
+    await register_in_order(office, batch("first"), batch("busy"), batch("next"))
     busy = JobKey(("default", "busy"))
     office.scheduler._broker._slots[busy] = "another"
 
@@ -270,7 +272,7 @@ async def test_a_line_goes_on_past_a_job_whose_other_evaluation_is_under_way(off
 
 async def test_a_queue_that_moves_does_not_wait_for_more_capacity_changes(office):
     office.add(roomy(1, cpu=100))
-    await line_up(office, batch("a"), batch("b"), batch("c"))
+    await register_in_order(office, batch("a"), batch("b"), batch("c"))
     await end(office)
 
     office.report(*running(office), client_status="complete")
@@ -281,7 +283,7 @@ async def test_a_queue_that_moves_does_not_wait_for_more_capacity_changes(office
 
 async def test_capacity_changes_are_batched_again_once_the_queue_stands_still(office):
     office.add(roomy(1, cpu=100))
-    await line_up(office, batch("a"), batch("b"), batch("large", sized(101)))
+    await register_in_order(office, batch("a"), batch("b"), batch("large", sized(101)))
     await end(office)
     await end(office)
     before = attempts(office)
@@ -295,7 +297,7 @@ async def test_capacity_changes_are_batched_again_once_the_queue_stands_still(of
 
 @pytest.mark.parametrize("is_seen", [True, False])
 async def test_an_evaluation_that_is_removed_waits_no_more(office, is_seen):
-    await line_up(office, batch("a"))
+    await register_in_order(office, batch("a"))
     blocked = office.only("blocked")
     if not is_seen:
         office.scheduler._ended_waits.close()  # as after an installed snapshot
@@ -343,11 +345,11 @@ async def test_a_job_that_lost_its_node_and_then_found_no_room_waits_for_room(
     reject_plans(office, monkeypatch, 1)
     office.add(roomy(1, cpu=110)).register(batch("loser"))
     await office.run(FOLLOW_REST_S / 5)
-    await line_up(office, batch("winner"))
+    await register_in_order(office, batch("winner"))
     before = attempts(office)
 
     reject_plans(office, monkeypatch, 1)
-    await line_up(office, batch("small", sized(10)))
+    await register_in_order(office, batch("small", sized(10)))
 
     assert names(office) == ["small", "winner"]
     assert attempts(office) - before == 2
@@ -488,8 +490,8 @@ def test_a_failure_says_nothing_of_a_later_version():
 
 async def test_a_system_job_waits_for_each_node_by_itself(office):
     office.add(roomy(1, cpu=100), roomy(2, cpu=100), roomy(3, cpu=100))
-    await line_up(office, batch("first", sized(100, 3)))
-    await line_up(office, batch("everywhere", kind=JobType.SYSTEM))
+    await register_in_order(office, batch("first", sized(100, 3)))
+    await register_in_order(office, batch("everywhere", kind=JobType.SYSTEM))
     failed = {"web": AllocMetric()}  # as after an attempt of its own
 
     waiting = office.evaluations("blocked")

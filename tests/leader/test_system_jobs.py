@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nodestate.config.settings import ServerConfig
 from nodestate.model.command import ApplyPlan
 from nodestate.model.job import JobType
-from tests.leader.test_queue import batch, line_up, names
+from tests.leader.test_queue import batch, names, register_in_order
 from tests.leader.worlds import Clients, World, ask, heartbeat_of
 from tests.planning.clusters import roomy
 from tests.planning.test_system_rollouts import system, versions
@@ -23,7 +23,7 @@ async def queue_up(office, kind=JobType.BATCH, priority=50):
     office.add(roomy(1, cpu=200)).set_eligibility(1, "ineligible")
     daemons = (batch(name, kind=JobType.SYSTEM) for name in "xy")
     waiting = (batch(name, kind=kind, priority=priority) for name in "abc")
-    await line_up(office, *waiting, *daemons)
+    await register_in_order(office, *waiting, *daemons)
 
 
 @pytest.mark.parametrize("how", ARRIVALS)
@@ -73,13 +73,13 @@ async def test_a_system_job_that_hangs_holds_other_work_up_only_for_a_while(
 
     monkeypatch.setattr(proposer, "propose_as_leader", hang)
     daemon = batch("x", kind=JobType.SYSTEM)
-    await line_up(office.add(roomy(1)), daemon, *map(batch, "abcdefgh"))
+    await register_in_order(office.add(roomy(1)), daemon, *map(batch, "abcdefgh"))
     assert names(office) == []
     await office.run(2)
     assert names(office) == [*"abcdefgh"], "the wait is not paid for each plan"
 
     await office.run(2)
-    await line_up(office, batch("i"))
+    await register_in_order(office, batch("i"))
     assert "i" not in names(office)
 
 
