@@ -91,7 +91,7 @@ def purge_job(api, id_="web"):
 # The list
 
 
-async def test_the_list_has_an_entry_for_each_by_id(working):
+async def test_the_allocation_list_has_stubs_sorted_by_id(working):
     answer = await working.get("/v1/allocations")
 
     assert answer.each("ID") == placed(working)
@@ -99,7 +99,7 @@ async def test_the_list_has_an_entry_for_each_by_id(working):
     assert "Job" not in answer.json[0]
 
 
-async def test_a_prefix_is_part_of_the_list_and_waits_for_its_own(working):
+async def test_an_allocation_prefix_list_wakes_on_a_matching_allocation(working):
     first, second = placed(working)
     prefix = first.replace("-", "")[:10]
     path = f"/v1/allocations?prefix={prefix.upper()}&index={table_index(working)}"
@@ -117,7 +117,7 @@ async def report_one(api, id_):
     assert answer.status == 200, answer.text
 
 
-async def test_a_change_elsewhere_does_not_end_the_wait_of_a_prefix(working):
+async def test_an_allocation_prefix_list_does_not_wake_on_other_allocations(working):
     first, second = placed(working)
     prefix = first.replace("-", "")[:10]
     index = table_index(working)
@@ -137,7 +137,7 @@ async def other_and_time(api, id_):
         await api.clock.step(0.05)
 
 
-async def test_pages_filters_and_more_fields(working):
+async def test_the_allocation_list_supports_pages_filters_and_optional_fields(working):
     first, second = placed(working)
 
     page = await working.get("/v1/allocations?per_page=1")
@@ -170,7 +170,7 @@ async def test_an_allocation_is_read_in_full_at_its_own_index(working):
     assert answer.index == answer.json["ModifyIndex"] < table_index(working)
 
 
-async def test_an_allocation_waits_for_itself_alone(working):
+async def test_a_blocking_read_of_an_allocation_ignores_other_allocations(working):
     first, second = placed(working)
     index = (await working.get(f"/v1/allocation/{first}")).index
     await submit_and_schedule(working, "later")
@@ -189,7 +189,7 @@ async def test_an_allocation_waits_for_itself_alone(working):
 # Those of an evaluation
 
 
-async def test_allocations_that_an_evaluation_made_are_entries_by_id(working):
+async def test_allocations_of_an_evaluation_are_sorted_by_id(working):
     (evaluation,) = evaluations(working)
     await submit_and_schedule(working, "other")
 
@@ -202,7 +202,7 @@ async def test_allocations_that_an_evaluation_made_are_entries_by_id(working):
     assert (none.status, none.body) == (200, b"[]")
 
 
-async def test_allocations_of_an_evaluation_wait_for_their_own(working):
+async def test_allocations_of_an_evaluation_do_not_wake_on_other_allocations(working):
     (evaluation,) = evaluations(working)
     path = f"/v1/evaluation/{evaluation.id}/allocations?index={table_index(working)}"
 
@@ -225,7 +225,7 @@ def placed_of(api, job_id):
 
 
 @rows("A4")
-async def test_the_list_of_a_node_is_empty_and_never_at_index_0(api):
+async def test_a_node_without_allocations_has_an_empty_list_at_index_1(api):
     await api.register()
 
     answer = await api.get(NODE_LIST, {"X-Nomad-Token": SECRET})
@@ -235,7 +235,7 @@ async def test_the_list_of_a_node_is_empty_and_never_at_index_0(api):
 
 
 @pytest.mark.row("AL16")
-async def test_a_node_that_is_unknown_has_none_at_the_tables_index(working):
+async def test_an_unknown_node_has_no_allocations_at_the_tables_index(working):
     answer = await working.get(f"/v1/node/{UNKNOWN_ID}/allocations")
 
     assert (answer.status, answer.body) == (200, b"[]")
@@ -262,7 +262,7 @@ async def test_allocations_of_a_node_are_in_full_with_their_job(working):
 
 
 @rows("A1")
-async def test_their_index_is_that_of_the_latest_of_them(working):
+async def test_the_index_of_a_nodes_allocations_is_their_highest_modify_index(working):
     before = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
     await submit(working, "sys", Type="system", TaskGroups=[group_body(Count=1)])
@@ -272,7 +272,7 @@ async def test_their_index_is_that_of_the_latest_of_them(working):
     assert listed.index == max(one["ModifyIndex"] for one in listed.json) > before
 
 
-async def test_their_index_is_not_moved_by_what_happens_elsewhere(working):
+async def test_the_index_of_a_nodes_allocations_ignores_other_nodes(working):
     before = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
     await working.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
@@ -282,7 +282,7 @@ async def test_their_index_is_not_moved_by_what_happens_elsewhere(working):
 
 
 @pytest.mark.row("AL17")
-async def test_what_is_over_comes_last(working):
+async def test_a_nodes_stopped_allocations_are_listed_last(working):
     await working.put(f"/v1/allocation/{placed(working)[0]}/stop")
     schedule(working)
 
@@ -296,7 +296,7 @@ async def test_what_is_over_comes_last(working):
 @pytest.mark.row("AL15")
 @pytest.mark.row("AL18")
 @rows("A12")
-async def test_allocations_of_a_node_wait_for_what_its_agent_says(working):
+async def test_allocations_of_a_node_wake_on_an_agents_report(working):
     index = (await working.get(NODE_LIST)).index
     id_, _ = placed(working)
 
@@ -310,7 +310,7 @@ async def test_allocations_of_a_node_wait_for_what_its_agent_says(working):
     assert answer.index == changed["ModifyIndex"] > index
 
 
-async def test_allocations_of_a_node_do_not_wait_for_another_nodes(working):
+async def test_allocations_of_a_node_do_not_wake_on_other_nodes_allocations(working):
     index = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
 
@@ -323,7 +323,9 @@ async def test_allocations_of_a_node_do_not_wait_for_another_nodes(working):
     await working.read_during(f"{NODE_LIST}?index={index}", write)
 
 
-async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working):
+async def test_garbage_collection_wakes_a_nodes_allocations_at_the_tables_index(
+    working,
+):
     purge_job(working)
     report(working, "complete")
     first, second = placed(working)
@@ -337,7 +339,7 @@ async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working):
     assert answer.index == table_index(working) > index
 
 
-async def test_a_restore_moves_the_index_only_of_what_it_brought_back_alive(working):
+async def test_a_restore_moves_the_alloc_modify_index_of_live_allocations_only(working):
     ended, live = placed(working)
     sent = {"SecretID": SECRET, "Alloc": [{"ID": ended, "ClientStatus": "complete"}]}
     await working.put(NODE_LIST, sent)
@@ -369,7 +371,9 @@ async def test_a_malformed_id_of_a_node_is_refused(api, node_id):
 
 
 @pytest.mark.row("AL20")
-async def test_an_allocation_is_marked_and_its_job_looked_at_in_one_entry(working):
+async def test_a_stop_marks_the_allocation_and_creates_an_evaluation_in_one_entry(
+    working,
+):
     id_, other = placed(working)
 
     answer = await working.put(f"/v1/allocation/{id_}/stop")
@@ -413,7 +417,7 @@ async def test_a_replacement_says_what_it_waits_for_and_can_be_started(working):
     assert needless.json == {"EvalID": "", "Index": 0}
 
 
-async def test_an_allocation_that_is_over_is_left_alone(working):
+async def test_stopping_a_stopped_allocation_writes_nothing(working):
     id_, _ = placed(working)
     await working.put(f"/v1/allocation/{id_}/stop")
     schedule(working)
@@ -446,7 +450,7 @@ def all_ids(api):
     return [one.id for one in sorted(known, key=lambda one: (one.create_index, one.id))]
 
 
-async def test_the_list_of_evaluations_has_all_in_full_by_creation(evaluated):
+async def test_the_evaluation_list_has_full_records_in_creation_order(evaluated):
     answer = await evaluated.get("/v1/evaluations")
 
     assert answer.each("ID") == all_ids(evaluated)
@@ -468,13 +472,13 @@ async def test_the_list_of_evaluations_has_all_in_full_by_creation(evaluated):
         ("namespace=none", []),
     ],
 )
-async def test_some_evaluations_can_be_asked_for(evaluated, query, jobs):
+async def test_query_parameters_filter_the_evaluation_list(evaluated, query, jobs):
     answer = await evaluated.get(f"/v1/evaluations?{query}")
 
     assert answer.each("JobID") == jobs
 
 
-async def test_a_prefix_and_pages_are_parts_of_the_list(evaluated):
+async def test_the_evaluation_list_supports_prefix_and_pages(evaluated):
     first, second, *_ = ids = all_ids(evaluated)
     prefix = first.replace("-", "")[:10]
 
@@ -507,14 +511,14 @@ async def test_pages_go_on_though_the_next_one_was_removed(evaluated, reverse):
     assert [one["ID"] for one in first.json + rest.json] == [ids[0], *ids[2:]]
 
 
-async def test_a_prefix_takes_the_id_of_any_token(evaluated):
+async def test_an_evaluation_prefix_list_uses_only_the_id_of_a_page_token(evaluated):
     id_ = all_ids(evaluated)[0]
     path = f"/v1/evaluations?prefix={id_[:8]}&next_token=7.{id_}"
 
     assert (await evaluated.get(path)).each("ID") == [id_]
 
 
-async def test_an_id_as_token_goes_on_by_id(evaluated):
+async def test_a_plain_id_as_token_pages_evaluations_in_id_order(evaluated):
     by_id = sorted(all_ids(evaluated))
 
     page = await evaluated.get(f"/v1/evaluations?per_page=1&next_token={by_id[1]}")
@@ -523,7 +527,7 @@ async def test_an_id_as_token_goes_on_by_id(evaluated):
     assert page.headers["x-nomad-nexttoken"] == by_id[2]
 
 
-async def test_a_prefix_waits_for_its_own(evaluated):
+async def test_an_evaluation_prefix_list_wakes_only_on_matching_evaluations(evaluated):
     state = evaluated.replica.state()
     (blocked,) = state.blocked_evaluations()
     prefix = blocked.id.replace("-", "")[:10]
@@ -554,7 +558,7 @@ async def test_an_evaluation_is_read_at_its_own_index(evaluated):
     assert pretty.body.startswith(b"{\n    ")
 
 
-async def test_an_evaluation_waits_for_itself_alone(evaluated):
+async def test_a_blocking_read_of_an_evaluation_ignores_other_evaluations(evaluated):
     await submit(evaluated, "late")
     evaluation = evaluations(evaluated, "late")[-1]
     index = evaluation.modify_index

@@ -39,7 +39,7 @@ async def purge(api):
 
 @rows("B2", "B3", "B4", "B6", "B7", "B9", "B10", "B16")
 @pytest.mark.parametrize("write", [drain, go_down, purge, emit])
-async def test_the_list_wakes_on_any_change_and_so_does_a_read(api, write):
+async def test_any_node_write_wakes_blocking_lists_and_reads(api, write):
     index = (await api.register()).index
     reading = asyncio.gather(
         api.get(f"/v1/nodes?index={index}"), api.get(f"{NODE_PATH}?index={index}")
@@ -90,7 +90,7 @@ async def test_a_read_waits_though_another_node_has_changed_since(api):
     assert answer.json["SchedulingEligibility"] == "ineligible"
 
 
-async def test_a_read_of_a_job_with_its_allocations_wakes_for_those_too(working):
+async def test_a_blocking_read_of_job_scale_wakes_on_an_allocation_change(working):
     path = f"/v1/job/web/scale?index={working.replica.applied_index()}"
 
     answer = await working.read_during(path, lambda: report(working, "running"))
@@ -119,7 +119,7 @@ async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
 
 
 @rows("C56")
-async def test_a_filtered_list_that_is_woken_has_moved_on(api):
+async def test_a_woken_filtered_list_returns_a_higher_index(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
     path = f"/v1/nodes?filter=Name+==+alpha&per_page=1&index={index}"
@@ -128,7 +128,9 @@ async def test_a_filtered_list_that_is_woken_has_moved_on(api):
 
 
 @rows("B13")
-async def test_an_index_from_the_future_waits_and_shows_what_is(api):
+async def test_a_future_index_blocks_until_the_timeout_and_returns_the_current_state(
+    api,
+):
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index + 1000}&wait=1s"))
     await api.until_waiting()
@@ -149,7 +151,7 @@ async def test_an_index_from_the_future_waits_and_shows_what_is(api):
         for query in ("index=0&wait=10s", "wait=10s", "index=1", f"index={1:030}")
     ],
 )
-async def test_without_an_index_to_pass_nothing_waits(api, query):
+async def test_a_query_without_an_index_to_wait_for_does_not_block(api, query):
     await api.register()
 
     assert (await api.get(f"/v1/nodes?{query}")).status == 200
@@ -170,7 +172,9 @@ async def test_without_an_index_to_pass_nothing_waits(api, query):
         case("C53", "", 300),
     ],
 )
-async def test_a_wait_lasts_as_asked_and_a_little_longer(api, wait, seconds):
+async def test_a_blocking_query_times_out_after_its_wait_plus_jitter(
+    api, wait, seconds
+):
     """The fake jitter is a half, of at most a sixteenth of the wait."""
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index}&wait={wait}"))
@@ -197,7 +201,7 @@ async def test_a_change_between_waking_and_reading_is_not_lost(api):
 
 
 @rows("C95")
-async def test_one_reader_too_many_is_told_so(make_api):
+async def test_a_blocking_query_over_the_limit_gets_429(make_api):
     api = await make_api(watchers_max=2)
     index = (await api.register()).index
     path = f"/v1/nodes?index={index}"
@@ -213,7 +217,7 @@ async def test_one_reader_too_many_is_told_so(make_api):
     assert [answer.status for answer in await asyncio.gather(*waiting)] == [200, 200]
 
 
-async def test_a_client_at_its_limit_keeps_no_other_from_waiting(make_api):
+async def test_the_per_client_limit_of_blocking_queries_spares_other_clients(make_api):
     guarded = await guard(await make_api(acl_enabled=True, watchers_per_client_max=1))
     api = guarded.api
 
@@ -228,7 +232,7 @@ async def test_a_client_at_its_limit_keeps_no_other_from_waiting(make_api):
         assert [one.status for one in await waiting] == [200, 200]
 
 
-async def test_a_reader_that_goes_away_is_forgotten(api):
+async def test_a_disconnected_client_leaves_no_waiter(api):
     index = (await api.register()).index
     async with api.connected() as (_, writer):
         writer.write(
@@ -241,7 +245,7 @@ async def test_a_reader_that_goes_away_is_forgotten(api):
     assert api.replica.watch.waiter_count() == 0
 
 
-async def test_a_server_that_stops_answers_who_waits(api):
+async def test_shutdown_answers_pending_blocking_queries(api):
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index}"))
     await api.until_waiting()
@@ -283,7 +287,7 @@ async def cut_off(api, query=""):
     return reading
 
 
-async def test_who_waited_is_not_shown_what_is_long_overtaken(api):
+async def test_a_blocking_query_on_a_cut_off_server_waits_for_leader_contact(api):
     reading = await cut_off(api)
     assert not reading.done()
     index = await close(api)
@@ -295,7 +299,7 @@ async def test_who_waited_is_not_shown_what_is_long_overtaken(api):
     assert (answer.status, answer.index) == (200, index)
 
 
-async def test_who_waited_is_refused_if_no_leader_is_heard_again(api):
+async def test_a_blocking_query_gets_503_if_leader_contact_does_not_return(api):
     reading = await cut_off(api)
 
     await api.pass_time(reading, 10)
@@ -303,7 +307,7 @@ async def test_who_waited_is_refused_if_no_leader_is_heard_again(api):
     assert told(await reading) == (503, "No cluster leader")
 
 
-async def test_who_waited_for_what_may_be_stale_gets_it(api):
+async def test_a_stale_blocking_query_is_answered_without_leader_contact(api):
     assert (await (await cut_off(api, "&stale"))).status == 200
 
 
@@ -321,7 +325,9 @@ def contact(answer):
 @pytest.mark.parametrize(
     "path", ["/v1/nodes", "/v1/nodes?os=true", NODE_PATH, f"{NODE_PATH}/allocations"]
 )
-async def test_a_consistent_read_asks_once_and_is_as_fresh_as_the_leaders(api, path):
+async def test_a_consistent_read_uses_one_read_index_and_reports_zero_last_contact(
+    api, path
+):
     await api.register()
     api.leadership.lose("server2")
     api.leadership.last_contact_s = 3.5
@@ -335,7 +341,7 @@ async def test_a_consistent_read_asks_once_and_is_as_fresh_as_the_leaders(api, p
     assert len(api.replica.linearizable_deadlines_s) == 1
 
 
-async def test_a_consistent_read_needs_no_contact_of_its_own(api):
+async def test_a_consistent_read_needs_no_recent_leader_contact(api):
     """A server whose leader was silent for too long refuses plain reads only."""
     await api.register()
     api.leadership.last_contact_s = 60.0
@@ -343,7 +349,7 @@ async def test_a_consistent_read_needs_no_contact_of_its_own(api):
     assert (await api.get("/v1/nodes?consistent")).status == 200
 
 
-async def test_a_consistent_read_shows_what_was_applied_while_it_asked(api):
+async def test_a_consistent_read_includes_entries_applied_during_read_index(api):
     await api.register()
     api.replica.read_gate.clear()
     reading = asyncio.create_task(api.get(f"{NODE_PATH}?consistent"))
@@ -358,7 +364,7 @@ async def test_a_consistent_read_shows_what_was_applied_while_it_asked(api):
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
-async def test_a_consistent_read_that_cannot_be_known_has_no_leader(api, error):
+async def test_a_consistent_read_gets_503_if_read_index_fails(api, error):
     await api.register()
     api.replica.read_errors.append(error)
 
@@ -368,14 +374,14 @@ async def test_a_consistent_read_that_cannot_be_known_has_no_leader(api, error):
     assert "x-nodestate-outcome" not in answer.headers
 
 
-async def test_a_consistent_read_that_need_not_wait_asks_once(api):
+async def test_a_consistent_read_that_does_not_block_uses_one_read_index(api):
     index = (await api.register()).index
 
     assert (await api.get(f"/v1/nodes?consistent&index={index - 1}")).index == index
     assert len(api.replica.linearizable_deadlines_s) == 1
 
 
-async def test_a_consistent_read_that_was_woken_asks_again(api):
+async def test_a_woken_consistent_read_repeats_read_index(api):
     """What was written between its waking and its answer is in the answer."""
     index = (await api.register()).index
     path = f"{NODE_PATH}?consistent&index={index}"
@@ -393,7 +399,7 @@ async def test_a_consistent_read_that_was_woken_asks_again(api):
     assert contact(answer) == KNOWN_NOW
 
 
-async def test_a_consistent_read_whose_wait_ran_out_has_time_to_ask_again(api):
+async def test_a_timed_out_consistent_read_repeats_read_index_with_a_full_deadline(api):
     index = (await api.register()).index
     path = f"/v1/nodes?consistent&index={index}&wait=60s"
     reading = asyncio.create_task(api.get(path))
@@ -405,7 +411,7 @@ async def test_a_consistent_read_whose_wait_ran_out_has_time_to_ask_again(api):
     assert api.replica.linearizable_deadlines_s == [4.0, 4.0]
 
 
-async def test_a_consistent_wait_that_loses_its_leader_ends_without_an_answer(api):
+async def test_a_consistent_blocking_query_gets_503_if_the_leader_is_lost(api):
     index = (await api.register()).index
     path = f"/v1/nodes?consistent&index={index}&wait=1s"
     reading = asyncio.create_task(api.get(path))
@@ -422,7 +428,9 @@ async def test_a_consistent_wait_that_loses_its_leader_ends_without_an_answer(ap
     ("query", "count"),
     [("", 1), ("?pretty", 1), ("?stale=false", 1), ("?stale", 0), ("?consistent=0", 0)],
 )
-async def test_reads_that_do_not_say_are_as_the_setting_says(make_api, query, count):
+async def test_the_read_consistency_setting_is_the_default_mode_of_reads(
+    make_api, query, count
+):
     api = await make_api(read_consistency="consistent")
     await api.register()
 

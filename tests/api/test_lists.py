@@ -139,7 +139,7 @@ async def test_only_a_costly_list_waits_its_turn(api, monkeypatch, query, turn_c
     assert turns == [api.clock] * turn_count
 
 
-async def test_a_list_shows_what_may_be_seen_when_its_turn_has_come(
+async def test_a_queued_list_uses_the_permissions_in_force_after_its_wait(
     guarded, monkeypatch
 ):
     async def take_turn(_):
@@ -353,7 +353,7 @@ async def test_a_whole_list_is_sorted_and_of_the_tables_index():
     assert ids_in(made.body.plain) == [id_of(1), id_of(2), id_of(3)]
 
 
-async def test_a_list_is_made_once_per_index_by_whoever_comes_first():
+async def test_concurrent_readers_share_one_list_per_index():
     encode = Encoder()
     lists, state = fresh_lists(encode), state_of(*range(1000))
 
@@ -365,7 +365,7 @@ async def test_a_list_is_made_once_per_index_by_whoever_comes_first():
     assert encode.count == 1000
 
 
-async def test_only_what_has_changed_is_encoded_again():
+async def test_only_changed_records_are_encoded_again():
     encode = Encoder()
     lists, state = fresh_lists(encode), state_of(*range(100))
     await lists.whole(state, "default")
@@ -378,7 +378,7 @@ async def test_only_what_has_changed_is_encoded_again():
     assert msgspec.json.decode(made.body.plain)[7] == [id_of(7), "complete"]
 
 
-async def test_so_many_lists_are_kept(monkeypatch):
+async def test_the_number_of_cached_lists_is_bounded(monkeypatch):
     monkeypatch.setattr(api_lists, "LISTS_MAX", 2)
     lists, state = fresh_lists(), state_of(1)
 
@@ -388,7 +388,7 @@ async def test_so_many_lists_are_kept(monkeypatch):
     assert await lists.whole(state, "a") is not one
 
 
-async def test_the_list_that_was_made_longest_ago_goes_first(monkeypatch):
+async def test_the_least_recently_built_list_is_evicted_first(monkeypatch):
     monkeypatch.setattr(api_lists, "LISTS_MAX", 2)
     lists, later = fresh_lists(), state_of(1, index=6)
     for name in ("a", "b"):
@@ -400,7 +400,7 @@ async def test_the_list_that_was_made_longest_ago_goes_first(monkeypatch):
     assert await lists.whole(later, "a") is renewed
 
 
-async def test_a_list_that_fails_is_made_by_another_who_waits():
+async def test_a_waiting_reader_rebuilds_a_list_whose_build_failed():
     is_broken = True
 
     def encode(evaluation):
@@ -419,7 +419,7 @@ async def test_a_list_that_fails_is_made_by_another_who_waits():
     assert [isinstance(one, ArithmeticError) for one in found] == [True, False, False]
 
 
-async def test_a_list_whose_maker_goes_away_is_made_by_another():
+async def test_a_waiting_reader_rebuilds_a_list_whose_build_was_cancelled():
     lists, state = fresh_lists(clock=SlowClock()), state_of(1)
     making = asyncio.create_task(lists.whole(state, "default"))
     joining = asyncio.create_task(lists.whole(state, "default"))
@@ -432,7 +432,7 @@ async def test_a_list_whose_maker_goes_away_is_made_by_another():
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.sets(st.integers(0, 300), max_size=40), min_size=1, max_size=6))
-def test_ids_stay_sorted_whatever_comes_and_goes(tables):
+def test_ids_stay_sorted_as_records_are_added_and_removed(tables):
     """Also where the order of the table says nothing, as after a restore."""
 
     async def play():
@@ -455,7 +455,7 @@ class SlowClock(FakeClock):
         return super().monotonic_s()
 
 
-async def test_a_list_is_of_one_moment_though_others_have_their_turn():
+async def test_a_list_shows_one_index_despite_concurrent_writes():
     lists = fresh_lists(clock=SlowClock())
     state = state_of(*range(300))
 
@@ -483,7 +483,7 @@ async def test_a_whole_list_of_evaluations_is_in_the_order_of_creation():
     assert ids_in(made.body.plain) == [id_of(2), id_of(1)]
 
 
-async def test_a_short_page_copies_no_more_than_it_has():
+async def test_a_short_page_does_not_copy_the_table():
     state = state_of(*range(1000))
     state.evaluations = Uncopied(state.evaluations)
 
@@ -548,7 +548,7 @@ async def test_a_page_that_ends_with_the_list_is_the_last():
     assert await page_of(state_of(1, 2), per_page=2) == ([id_of(1), id_of(2)], "")
 
 
-async def test_only_what_is_wanted_is_counted():
+async def test_per_page_counts_only_records_that_match_the_filter():
     wanted = {id_of(number) for number in range(0, 1000, 10)}
 
     found = await page_of(
@@ -558,7 +558,7 @@ async def test_only_what_is_wanted_is_counted():
     assert found == ([id_of(number) for number in range(0, 600, 10)], id_of(600))
 
 
-async def test_a_prefix_is_a_part_of_the_list():
+async def test_a_prefix_selects_records_by_id():
     state = state_of(0x10, 0x1100, 0x11FF, 0x12)
 
     assert (await page_of(state, prefix="000011"))[0] == [id_of(0x1100), id_of(0x11FF)]
@@ -566,7 +566,7 @@ async def test_a_prefix_is_a_part_of_the_list():
     assert (await page_of(state, prefix="ff"))[0] == []
 
 
-async def test_what_may_not_be_seen_is_not_counted_either():
+async def test_per_page_does_not_count_records_hidden_from_the_caller():
     state = state_of(1, 2, 3)
     hidden = Evaluation(id=id_of(0), namespace="hidden")
     state.put(State.evaluations, hidden)
@@ -577,7 +577,7 @@ async def test_what_may_not_be_seen_is_not_counted_either():
     assert (await page_of(state, sees=lambda _: False))[0] == []
 
 
-async def test_a_page_begins_with_its_token_though_that_has_gone():
+async def test_a_token_of_a_missing_record_starts_the_page_at_the_next_id():
     state = state_of(1, 2, 0x11, 0x12)
 
     assert (await page_of(state, token=id_of(3)))[0] == [id_of(0x11), id_of(0x12)]
@@ -592,7 +592,7 @@ async def test_a_page_begins_with_its_token_though_that_has_gone():
 # Entries
 
 
-async def test_entries_are_kept_while_there_is_room_for_them(monkeypatch):
+async def test_a_full_entry_cache_keeps_its_earlier_entries(monkeypatch):
     """What is kept stays: a list is read from one end to the other."""
     encode = Encoder()
     lists, state = fresh_lists(encode), state_of(*range(10))
@@ -608,7 +608,7 @@ async def test_entries_are_kept_while_there_is_room_for_them(monkeypatch):
     assert encode.count == 10 + 6
 
 
-async def test_entries_of_records_that_are_gone_make_room(monkeypatch):
+async def test_cached_entries_of_removed_records_are_evicted(monkeypatch):
     encode = Encoder()
     lists, state = fresh_lists(encode), state_of(*range(10))
     size = len(Encoder()(Evaluation(id=id_of(0))))
@@ -642,7 +642,7 @@ class Made:
         return b"", Body(b"%d" % number)
 
 
-async def test_a_list_is_made_once_for_all_who_ask_the_same_of_the_same_index():
+async def test_equal_queries_at_one_index_share_one_list():
     lists, make, index = SharedLists(), Made(), 5
     asking = [
         asyncio.create_task(lists.at(lambda: index, asked, make)) for asked in "aaab"
@@ -660,7 +660,7 @@ async def test_a_list_is_made_once_for_all_who_ask_the_same_of_the_same_index():
     assert make.count == 3
 
 
-async def test_who_waited_for_a_shared_list_gets_it_though_the_index_has_moved():
+async def test_a_waiting_reader_gets_the_shared_list_though_the_index_has_moved():
     lists, make, index = SharedLists(), Made(), 5
     asking = asyncio.gather(*(lists.at(lambda: index, "a", make) for _ in range(2)))
     await asyncio.sleep(0)
@@ -671,7 +671,7 @@ async def test_who_waited_for_a_shared_list_gets_it_though_the_index_has_moved()
     assert [one.plain for one in await asking] == [b"1", b"1"]
 
 
-async def test_a_shared_list_that_nobody_has_any_more_is_forgotten():
+async def test_an_unreferenced_shared_list_is_dropped():
     lists, make = SharedLists(), Made()
     make.gate.set()
 
@@ -681,7 +681,7 @@ async def test_a_shared_list_that_nobody_has_any_more_is_forgotten():
     assert make.count == 2
 
 
-async def test_a_shared_list_whose_maker_goes_away_is_made_by_another():
+async def test_a_waiting_reader_rebuilds_a_shared_list_whose_build_was_cancelled():
     lists, make = SharedLists(), Made()
     making, waiting = (
         asyncio.create_task(lists.at(lambda: 5, "a", make)) for _ in range(2)
@@ -708,7 +708,7 @@ def test_slices_cover_everything_once(length, count):
 # JSON that is kept for as long as its records are the same.
 
 
-def test_what_is_encoded_is_encoded_once_for_the_same_records():
+def test_the_record_cache_reuses_a_body_only_for_identical_records():
     cache = RecordCache()
     one, summary, calls = Job(id="a"), JobSummary(), []
 
@@ -725,7 +725,7 @@ def test_what_is_encoded_is_encoded_once_for_the_same_records():
     assert cache.body("b", encode, one, None).plain == b"x5"
 
 
-def test_the_oldest_go_once_there_is_no_room():
+def test_a_full_record_cache_evicts_the_oldest_body():
     cache = RecordCache(bytes_max=10)
     records = [Job(id=str(number)) for number in range(4)]
     encoded = []
@@ -748,7 +748,7 @@ def test_the_oldest_go_once_there_is_no_room():
     assert encoded[4:] == [0, 3, 2]
 
 
-def test_one_that_has_no_room_at_all_is_kept_until_the_next():
+def test_an_oversized_body_stays_cached_until_the_next_body():
     cache = RecordCache(bytes_max=1)
     record = Job()
 
@@ -782,7 +782,7 @@ def test_an_allocation_has_the_version_of_its_job_that_it_runs():
     assert json.loads(body.plain)["Job"]["Meta"] == {"which": "this"}
 
 
-def test_an_allocation_is_encoded_once_for_as_long_as_it_is_the_same_record():
+def test_an_allocation_is_encoded_again_only_when_its_record_changes():
     kept, state = AllocationCache(), state_with_jobs(JOB)
 
     body = kept.body(state, ALLOCATION)
@@ -824,7 +824,7 @@ def test_an_allocation_shows_a_change_of_its_job_within_one_version():
     ]
 
 
-def test_one_whose_job_is_gone_is_shown_all_the_same():
+def test_an_allocation_whose_job_is_gone_has_a_null_job():
     body = AllocationCache().body(state_with_jobs(), ALLOCATION)
 
     assert json.loads(body.plain)["Job"] is None

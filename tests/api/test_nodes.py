@@ -37,7 +37,7 @@ async def test_the_list_has_every_node_by_the_bytes_of_its_id(api):
 
 
 @rows("L3", "L4", "L5", "L11")
-async def test_prefixes(api):
+async def test_a_prefix_selects_nodes_by_id_at_the_tables_index(api):
     await api.register("11110000" + NODE_ID[8:])
     await api.register("11220000" + NODE_ID[8:])
     index = (await api.register(OTHER_ID)).index
@@ -80,7 +80,7 @@ async def test_a_malformed_prefix_is_refused(api, prefix, text):
         )
     ],
 )
-async def test_hyphens_and_case_do_not_matter(api, prefix):
+async def test_a_prefix_ignores_hyphens_and_case(api, prefix):
     await api.register()
 
     assert await ids(api, f"prefix={prefix}") == [NODE_ID]
@@ -126,7 +126,7 @@ async def six(api):
 
 
 @rows("L17")
-async def test_a_page_goes_on_behind_a_slice_of_work(api):
+async def test_a_page_longer_than_one_slice_omits_no_node(api):
     """Reading is cut into slices; the page must not show where."""
     everyone = [f"{number:08x}{NODE_ID[8:]}" for number in range(300)]
     for start in range(0, 300, 100):
@@ -152,12 +152,12 @@ async def test_a_page_goes_on_behind_a_slice_of_work(api):
         case("L19", 'Status != "ready"', [0, 1, 2]),
     ],
 )
-async def test_a_filter_looks_at_the_record(api, six, expression, found):
+async def test_a_filter_is_evaluated_on_the_full_node(api, six, expression, found):
     assert await ids(api, f"filter={quote(expression)}") == [six[n] for n in found]
 
 
 @rows("L19")
-async def test_a_page_is_full_of_matches(api, six):
+async def test_per_page_counts_only_nodes_that_match_the_filter(api, six):
     expression = quote('Status != "ready"')
 
     answer = await api.get(f"/v1/nodes?filter={expression}&per_page=2")
@@ -170,7 +170,7 @@ async def test_a_page_is_full_of_matches(api, six):
 @pytest.mark.parametrize(
     "word", [case("C79", word) for word in ("true", "True", "TRUE", "t", "T", "1")]
 )
-async def test_stubs_show_more_when_asked(api, word):
+async def test_the_os_and_resources_parameters_add_fields_to_stubs(api, word):
     await api.register(Attributes={"os.name": "debian", "x": "y"})
 
     (with_os,) = (await api.get(f"/v1/nodes?os={word}")).json
@@ -188,7 +188,7 @@ async def test_stubs_show_more_when_asked(api, word):
     "word",
     [case("C79", word) for word in ("false", "False", "FALSE", "f", "F", "0", "")],
 )
-async def test_stubs_are_short_otherwise(api, word):
+async def test_stubs_omit_os_and_resources_unless_requested(api, word):
     await api.register()
 
     (stub,) = (await api.get(f"/v1/nodes?os={word}&resources={word}")).json
@@ -250,7 +250,7 @@ async def test_a_malformed_id_is_refused(api, node_id, text):
 
 
 @rows("R9")
-async def test_an_id_may_be_written_otherwise(api):
+async def test_a_node_id_ignores_case_and_the_position_of_hyphens(api):
     await api.register()
 
     for other in (NODE_ID.upper(), f"{NODE_ID.replace('-', '')}----"):
@@ -258,7 +258,7 @@ async def test_an_id_may_be_written_otherwise(api):
 
 
 @rows("R12", "V33", "V53")
-async def test_what_was_not_registered_is_null_or_zero(api):
+async def test_fields_omitted_at_registration_are_null_or_zero(api):
     await api.register()
 
     node = await api.read()
@@ -324,7 +324,7 @@ async def test_a_write_to_a_malformed_id_is_400(api, tail):
 
 @rows("E2", "E7")
 @pytest.mark.parametrize("body", [case("E9", None), case("E9", "garbage")])
-async def test_nothing_to_evaluate_writes_nothing(api, body):
+async def test_evaluating_a_node_without_jobs_writes_nothing(api, body):
     await api.register()
 
     answer = await api.put(f"{NODE_PATH}/evaluate", body)
@@ -380,7 +380,7 @@ async def test_a_write_names_the_evaluations_that_it_makes(
 
 
 @pytest.mark.parametrize("tail", ["drain", "eligibility", "purge"])
-async def test_the_reason_in_a_body_goes_before_the_headers_and_has_a_limit(api, tail):
+async def test_the_reason_in_the_body_overrides_the_header_and_has_a_limit(api, tail):
     body = {"DrainSpec": {}, "Eligibility": "ineligible"}
 
     async def write(**reason):
@@ -398,7 +398,7 @@ async def test_the_reason_in_a_body_goes_before_the_headers_and_has_a_limit(api,
     )
 
 
-async def test_only_the_reason_makes_a_purge_another_request(api):
+async def test_an_idempotent_purge_compares_only_the_reason_of_its_body(api):
     await api.register()
 
     answers = [
@@ -466,7 +466,7 @@ async def test_a_drain_starts(api, deadline):
 
 
 @pytest.mark.parametrize(("length", "status"), [(65_528, 200), (65_529, 400)])
-async def test_what_is_remembered_of_a_drain_has_a_size(api, length, status):
+async def test_drain_meta_has_a_size_limit(api, length, status):
     await api.register()
     body = {"DrainSpec": {}, "Meta": {"a": "x" * length}}
 
@@ -484,7 +484,7 @@ async def test_what_is_remembered_of_a_drain_has_a_size(api, length, status):
 @pytest.mark.parametrize(
     "body", [case("D6", '{"DrainSpec":null}'), case("D14", "null"), case("D10", "{}")]
 )
-async def test_a_drain_stops_and_the_node_stays_closed(api, body):
+async def test_a_canceled_drain_leaves_the_node_ineligible(api, body):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
 
@@ -496,7 +496,7 @@ async def test_a_drain_stops_and_the_node_stays_closed(api, body):
 
 
 @rows("D11", "D12")
-async def test_mark_eligible_opens_when_stopping_alone(api):
+async def test_mark_eligible_applies_only_when_a_drain_is_canceled(api):
     await api.register()
 
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}, "MarkEligible": True})
@@ -545,7 +545,7 @@ async def test_a_body_for_the_same_node_is_fine(api, tail):
         *(case("D17", word, False) for word in ("false", "False", "0", "f")),
     ],
 )
-async def test_the_old_parameter_needs_no_body(api, word, drains):
+async def test_the_legacy_enable_parameter_ignores_the_body(api, word, drains):
     await api.register()
     await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
 
@@ -566,7 +566,9 @@ async def test_the_old_parameter_needs_no_body(api, word, drains):
         case("D19", "", "Request body is empty"),
     ],
 )
-async def test_an_old_parameter_that_is_no_boolean_is_refused(api, word, text):
+async def test_a_legacy_enable_parameter_that_is_not_boolean_is_refused(
+    api, word, text
+):
     await api.register()
 
     assert told(await api.put(f"{NODE_PATH}/drain?enable={word}")) == (400, text)
@@ -587,7 +589,7 @@ async def test_an_old_parameter_that_is_no_boolean_is_refused(api, word, text):
         case("G4", "null", '""'),
     ],
 )
-async def test_a_word_that_is_none_is_refused(api, body, word):
+async def test_an_invalid_eligibility_is_refused(api, body, word):
     await api.register()
 
     answer = await api.put(f"{NODE_PATH}/eligibility", body)
@@ -611,7 +613,7 @@ async def test_a_draining_node_stays_closed(api):
 
 
 @rows("G6")
-async def test_an_unchanged_word_writes_nothing(api):
+async def test_unchanged_eligibility_writes_nothing(api):
     await api.register()
     before = (await api.get(NODE_PATH)).body
 
@@ -631,7 +633,7 @@ async def test_a_node_event_in_the_body_is_refused(api):
     assert told(answer) == (400, "node event must not be set")
 
 
-async def test_a_short_page_copies_no_more_than_it_has(api):
+async def test_a_short_page_does_not_copy_the_node_table(api):
     state = api.replica.state()
     for number in range(300):
         key = NodeKey(f"{number:032x}")

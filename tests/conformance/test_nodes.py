@@ -21,7 +21,7 @@ ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0
 @pytest.mark.parametrize(
     "deadline", [10_000_000_000, 600_000_000_000, 0, -1, -5_000_000_000, 1, 1000]
 )
-def test_an_empty_node_drains_at_once_and_stays_closed(server, deadline):
+def test_an_empty_node_drains_at_once_and_stays_ineligible(server, deadline):
     agent = registered(server)
 
     answer = agent.drain({"Deadline": deadline})
@@ -39,7 +39,7 @@ def test_an_empty_node_drains_at_once_and_stays_closed(server, deadline):
 
 
 @rows("G1", "G2", "G7")
-def test_a_node_is_closed_and_opened(server):
+def test_each_eligibility_change_adds_a_node_event_and_returns_the_new_index(server):
     """V9: the answer has the node's new index."""
     agent = registered(server)
 
@@ -61,7 +61,7 @@ def test_a_node_is_closed_and_opened(server):
 
 
 @rows("G1")
-def test_a_node_that_is_down_can_be_closed(server):
+def test_a_down_node_can_be_marked_ineligible(server):
     agent = registered(server, Status="down")
 
     agent.set_eligibility("ineligible")

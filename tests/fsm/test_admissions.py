@@ -55,7 +55,9 @@ def join(node_key, secret=b"j", pool="default"):
     ("version", "is_over_http", "is_noted"),
     [(LATEST_VERSION, False, False), (7, True, True), (6, True, False)],
 )
-def test_an_agent_is_admitted_with_the_way_it_came(version, is_over_http, is_noted):
+def test_an_admission_records_whether_the_agent_came_over_http(
+    version, is_over_http, is_noted
+):
     log = Log(register(registration(N2), registration(N3)), version=version)
     shown = {N2: SECRET, N3: OTHER_SECRET, key(4): SECRET}
 
@@ -75,7 +77,7 @@ def test_an_agent_is_admitted_with_the_way_it_came(version, is_over_http, is_not
     assert list(log.state.task_keys.values()) == [b"first"]
 
 
-def test_the_upgrade_takes_our_own_agents_and_bound_ones_for_those_over_http():
+def test_the_upgrade_marks_nodestate_agents_and_pool_bound_agents_as_over_http():
     ours = {"nodestate.version": "1"}
     log = Log(
         agent(N1, ours),
@@ -95,7 +97,7 @@ def test_the_upgrade_takes_our_own_agents_and_bound_ones_for_those_over_http():
     }
 
 
-def test_a_join_token_admits_so_many_new_nodes_to_its_pool():
+def test_a_join_token_admits_new_nodes_within_its_uses_pool_and_expiry():
     log = Log(register(), create(uses=2, node_pool="gpu"), create(b"old", START_NS))
 
     def refusal(command):
@@ -122,7 +124,9 @@ def test_a_join_token_admits_so_many_new_nodes_to_its_pool():
     )
 
 
-def test_a_new_join_token_drops_expired_ones_and_used_ones_only_for_room(monkeypatch):
+def test_a_new_join_token_evicts_expired_tokens_and_at_the_limit_used_tokens(
+    monkeypatch,
+):
     monkeypatch.setattr(join_tokens, "JOIN_TOKENS_MAX", 3)
     log = Log(
         create(b"old", START_NS), create(b"j"), join(N1), create(b"a"), create(b"b")
@@ -147,7 +151,7 @@ def foreign(index, secret=SECRET):
     )
 
 
-def test_a_foreign_agent_closes_its_node_and_loses_what_has_not_started():
+def test_a_foreign_agent_gets_its_node_held_and_its_pending_allocations_lost():
     log = WorkLog(register_job())
     log.place(placement("a-1"), placement("a-2"))
     log.accept(SetHold(at_ns=1, key=N1, owner="oncall", seed=SEED))

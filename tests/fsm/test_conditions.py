@@ -73,7 +73,7 @@ def test_a_node_whose_last_condition_is_cleared_has_none():
         (TTL, -101, True),
     ],
 )
-def test_a_repeat_is_written_only_to_renew(ttl, after_s, is_written):
+def test_a_repeated_report_is_written_only_to_renew_the_ttl(ttl, after_s, is_written):
     log = Ruled(1)
     log.accept(report(ttl=ttl))
 
@@ -83,7 +83,7 @@ def test_a_repeat_is_written_only_to_renew(ttl, after_s, is_written):
     assert log.node().condition("disk").since.ns == START_NS
 
 
-def test_a_condition_becomes_unknown_once_and_a_report_ends_that():
+def test_an_expired_condition_is_unknown_until_the_next_report():
     log = Ruled(1)
     log.accept(report(ttl=TTL))
     log.accept(report(name="lasting"))
@@ -138,7 +138,7 @@ def test_a_cluster_with_older_servers_takes_no_condition():
 
 
 @pytest.mark.parametrize("ttl", [-(2**63), -1, TTL_NS_MAX + 1, 2**63 - 1])
-def test_no_life_time_keeps_a_state_from_being_saved(ttl):
+def test_a_condition_ttl_out_of_range_is_refused(ttl):
     log = Ruled(1)
 
     assert log.refuse(report(ttl=ttl)).code is RefusalCode.INVALID
@@ -217,7 +217,7 @@ def test_a_condition_is_unhealthy_while_any_of_its_alerts_fires():
     assert alert("", a=None) == ("healthy", "", {}, UNSET)
 
 
-def test_the_alerts_that_came_first_stay_at_the_limit():
+def test_at_the_alert_limit_the_earliest_alerts_are_kept():
     log = Ruled(1)
     keys = [f"a{number:02}" for number in range(ALERTS_MAX)]
     log.accept(report(alerts={"z": "first"}))

@@ -60,7 +60,7 @@ def ended(log, **fields):
 
 @pytest.mark.row("EV11")
 @rows("D1", "D2", "D3", "D4", "D21", "S4")
-def test_a_drain_closes_the_node_and_counts_from_now():
+def test_a_drain_marks_the_node_ineligible_and_starts_its_deadline():
     log = Log(register())
     log.put_system_job()
     before = log.node()
@@ -114,7 +114,7 @@ def test_a_drain_closes_the_node_and_counts_from_now():
         case("D1", INT64_MAX, Timestamp(START_NS + INT64_MAX)),
     ],
 )
-def test_only_a_deadline_ahead_is_a_point_in_time(deadline, force_deadline):
+def test_only_a_positive_deadline_sets_a_force_deadline(deadline, force_deadline):
     log = Log(register(), drain(deadline))
 
     assert log.node().drain_strategy == DrainStrategy(
@@ -125,7 +125,7 @@ def test_only_a_deadline_ahead_is_a_point_in_time(deadline, force_deadline):
 
 
 @rows("D12")
-def test_marking_eligible_means_nothing_when_a_drain_starts():
+def test_mark_eligible_is_ignored_when_a_drain_starts():
     log = Log(register(), drain(0, mark_eligible=True))
 
     assert log.node().is_draining
@@ -140,7 +140,7 @@ def test_a_node_that_is_down_can_be_drained():
     assert log.node().status is NodeStatus.DOWN
 
 
-def test_times_of_the_command_are_not_taken():
+def test_a_drain_ignores_the_timestamps_sent_in_its_strategy():
     claimed = DrainStrategy(
         deadline=5, force_deadline=Timestamp(1), started_at=Timestamp(2)
     )
@@ -158,7 +158,7 @@ def test_times_of_the_command_are_not_taken():
 @pytest.mark.row("DR62", "D11")
 @rows("D5")
 @pytest.mark.parametrize("first_s", [10, 3600])
-def test_a_change_keeps_the_start_and_counts_the_deadline_anew(first_s):
+def test_a_drain_update_keeps_the_start_time_and_restarts_the_deadline(first_s):
     log = Log(register(), drain(first_s * SECOND_NS))
 
     log.accept(drain(20 * SECOND_NS, at_ns=LATER_NS))
@@ -175,7 +175,7 @@ def test_a_change_keeps_the_start_and_counts_the_deadline_anew(first_s):
     assert log.node().modify_index == log.index
 
 
-def test_a_change_that_changes_nothing_is_written():
+def test_an_identical_drain_update_is_still_written():
     log = Log(register(), drain(), drain())
 
     assert log.node().modify_index == FIRST_INDEX + 2
@@ -190,7 +190,9 @@ def test_a_change_that_changes_nothing_is_written():
         case("D33", "", {}, LastDrain(accessor_id="first", meta={"a": "1"})),
     ],
 )  # fmt: skip
-def test_who_and_why_are_replaced_only_by_something(accessor_id, meta, kept):
+def test_a_drain_update_replaces_accessor_and_meta_only_if_given(
+    accessor_id, meta, kept
+):
     log = Log(register(), drain(accessor_id="first", meta={"a": "1"}))
 
     log.accept(drain(at_ns=LATER_NS, accessor_id=accessor_id, meta=meta))
@@ -203,7 +205,7 @@ def test_who_and_why_are_replaced_only_by_something(accessor_id, meta, kept):
     )
 
 
-def test_a_node_that_registered_draining_has_its_drain_written_down_at_the_change():
+def test_a_node_that_registered_draining_gets_a_last_drain_on_update():
     log = Log(register(registration(drain=True, drain_strategy=DrainStrategy())))
 
     log.accept(drain(at_ns=LATER_NS))
@@ -214,7 +216,7 @@ def test_a_node_that_registered_draining_has_its_drain_written_down_at_the_chang
     assert log.messages()[-1] == "Node drain strategy updated"
 
 
-def test_the_next_drain_is_another_one():
+def test_a_new_drain_resets_last_drain():
     log = Log(register(), drain(meta={"a": "1"}), stop_drain())
 
     log.accept(drain(at_ns=LATER_NS))
@@ -256,7 +258,7 @@ def test_a_drain_that_is_stopped_leaves_the_node_closed():
     assert after.status_updated_at == LATER_NS // SECOND_NS
 
 
-def test_who_stopped_it_is_written_down():
+def test_last_drain_records_the_accessor_and_meta_of_a_cancellation():
     log = Log(register(), drain(accessor_id="first", meta={"a": "1"}))
 
     log.accept(stop_drain(accessor_id="second", meta={"b": "2"}))
@@ -266,7 +268,7 @@ def test_who_stopped_it_is_written_down():
     assert last_drain.meta == {"b": "2"}
 
 
-def test_a_node_that_registered_draining_can_be_stopped():
+def test_a_node_that_registered_draining_can_have_its_drain_canceled():
     log = Log(register(registration(drain=True, drain_strategy=DrainStrategy())))
 
     log.accept(stop_drain())
@@ -278,7 +280,7 @@ def test_a_node_that_registered_draining_can_be_stopped():
 
 @pytest.mark.row("EV15")
 @rows("D8", "D17", "S5")
-def test_a_drain_that_is_stopped_can_open_the_node():
+def test_canceling_a_drain_can_mark_the_node_eligible():
     log = Log(register(), drain())
     log.put_system_job()
 
@@ -299,7 +301,7 @@ def test_a_drain_that_is_stopped_can_open_the_node():
 @pytest.mark.row("DR63")
 @rows("D9", "D10", "D34")
 @pytest.mark.parametrize("mark_eligible", [False, True])
-def test_stopping_what_is_stopped_moves_the_index_alone(mark_eligible):
+def test_canceling_a_canceled_drain_moves_only_the_modify_index(mark_eligible):
     log = Log(register(), drain(), stop_drain(mark_eligible=True))
     log.put_system_job()
     before = log.node()
@@ -390,7 +392,7 @@ def test_a_complete_drain_leaves_the_node_closed():
 
 
 @rows("D27", "D28")
-def test_a_drain_cut_short_says_so():
+def test_the_node_event_says_that_a_drain_reached_its_deadline():
     log = Log(register(), drain())
 
     log.accept(complete(ended(log, deadline_reached=True)))
@@ -398,7 +400,7 @@ def test_a_drain_cut_short_says_so():
     assert log.node().events[-1].details == {"deadline_reached": "true"}
 
 
-def test_a_node_that_registered_draining_can_be_complete():
+def test_a_node_that_registered_draining_can_complete_its_drain():
     log = Log(register(registration(drain=True, drain_strategy=DrainStrategy())))
 
     log.accept(complete(ended(log)))
@@ -423,7 +425,7 @@ def test_a_late_completion_cannot_end_another_drain(change):
 
 
 @rows("S6")
-def test_several_drains_are_over_in_one_entry():
+def test_several_drains_complete_in_one_entry():
     log = Log(
         register(registration(N1), registration(N2), registration(N3)),
         drain(),
@@ -463,7 +465,7 @@ def run_drainer(log):
         log.accept(command)
 
 
-def test_c06_an_agent_that_restarts_undoes_nothing():
+def test_c06_an_agent_restart_keeps_drain_and_eligibility():
     log = drained_log()
     log.accept(register(registration(N2)))
     log.accept(eligibility("ineligible", N2))
@@ -535,7 +537,7 @@ def test_c43_a_node_that_goes_down_finishes_its_drain():
     assert log.node().last_drain.status == "complete"
 
 
-def test_c93_a_drain_changes_nothing_else():
+def test_c93_a_drain_leaves_unrelated_node_fields_unchanged():
     fields = {
         "meta": {"rack": "1"},
         "links": {"consul": "x"},
@@ -569,7 +571,7 @@ def test_c93_a_drain_changes_nothing_else():
 
 @pytest.mark.row("DR64")
 @pytest.mark.parametrize("word", ["eligible", "ineligible"])
-def test_a_drain_that_never_was_is_stopped_without_a_trace(word):
+def test_canceling_without_a_drain_keeps_eligibility_and_node_events(word):
     log = Log(register(registration(scheduling_eligibility=word)))
     lines = log.messages()
 
@@ -580,7 +582,7 @@ def test_a_drain_that_never_was_is_stopped_without_a_trace(word):
 
 
 @pytest.mark.row("DR65")
-def test_a_drain_that_changes_opens_nothing():
+def test_mark_eligible_is_ignored_when_a_drain_is_updated():
     log = Log(register(), drain(), drain(mark_eligible=True))
 
     assert log.node().is_draining
@@ -588,7 +590,7 @@ def test_a_drain_that_changes_opens_nothing():
 
 
 @pytest.mark.row("W3", "DR71")
-def test_a_node_that_is_gone_spoils_no_others_end():
+def test_a_purged_node_does_not_keep_other_drains_from_completing():
     log = Log(register(registration(N1), registration(N2)), drain())
     log.accept(drain(node_key=N2))
     ends = [CompletedDrain(each, log.node(each).modify_index) for each in (N2, N1)]

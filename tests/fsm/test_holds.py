@@ -186,7 +186,7 @@ def test_the_node_opens_with_the_last_hold_and_wakes_system_jobs():
 @pytest.mark.parametrize(
     "opening", [eligibility("eligible"), stop_drain(mark_eligible=True), purge()]
 )
-def test_whoever_would_open_a_held_node_is_told_who_holds_it(opening):
+def test_making_a_held_node_eligible_is_refused_with_the_owners_of_its_holds(opening):
     log = log_of(hold(reason="packet loss", until_ns=END_NS), hold("ci"))
 
     refused = log.refuse(opening)
@@ -209,13 +209,13 @@ FOREIGN = SetForeignIndex(
         ({"key": N2}, RefusalCode.NOT_FOUND),
     ],
 )
-def test_only_its_own_agent_has_a_node_closed_as_foreign(fields, code):
+def test_only_a_nodes_own_agent_can_set_its_foreign_index(fields, code):
     assert log_of().refuse(replace(FOREIGN, **fields)).code is code
 
 
 @pytest.mark.parametrize("closing", [eligibility("ineligible"), drain(), FOREIGN])
 @pytest.mark.parametrize("is_first", [True, False])
-def test_eligibility_is_one_more_owner(closing, is_first):
+def test_ineligibility_counts_as_a_hold_owned_by_eligibility(closing, is_first):
     log = log_of(*((closing, hold()) if is_first else (hold(), closing)))
     assert owners(log) == ["eligibility", "oncall"]
     strategy = log.node().drain_strategy
@@ -251,7 +251,7 @@ def test_the_hold_of_eligibility_says_who_closed_the_node(
     assert log.accept(eligibility("ineligible")).index == 0
 
 
-def test_a_node_that_registered_closed_is_held_by_eligibility_since_no_time():
+def test_a_node_registered_ineligible_gets_an_eligibility_hold_without_a_start():
     log = Log(register(registration(scheduling_eligibility="ineligible")), hold())
 
     assert log.node().holds[0] == Hold(owner="eligibility")
@@ -307,7 +307,7 @@ def test_the_drain_of_a_hold_is_the_nodes_last_drain(reason, ending, accessor_id
     assert (last.status, last.accessor_id, last.meta) == ("canceled", accessor_id, meta)
 
 
-def test_the_earliest_deadline_counts_for_as_long_as_its_hold_is_there():
+def test_a_drain_uses_the_earliest_deadline_of_the_remaining_holds():
     log = log_of(
         hold("a", deadline=0, ignores=True),
         hold("b", deadline=HOUR_NS, ignores=True),
@@ -400,7 +400,7 @@ def test_an_agent_that_drains_itself_under_a_hold_leaves_the_node_open_after_it(
     assert is_open(log)
 
 
-def test_a_held_node_outlasts_a_reboot_and_its_holds_see_it_return():
+def test_holds_survive_a_reboot_and_record_the_nodes_ready_index():
     log = log_of(hold(), miss())
     assert not is_seen_node_gone(log.state, SeenNode(N1, log.node().modify_index))
 

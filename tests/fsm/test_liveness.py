@@ -76,7 +76,7 @@ def marks(state):
 
 @around(LIVENESS_VERSION)
 @pytest.mark.parametrize("command", [suspect(N1), end_doubt(N1)])
-def test_the_new_commands_wait_for_their_version(command, version, is_new):
+def test_liveness_commands_need_their_state_version(command, version, is_new):
     assert (machine.check(two_nodes(version).state, command) is None) == is_new
 
 
@@ -106,7 +106,7 @@ def test_a_suspected_node_keeps_its_status_and_is_reached_again_when_heard():
         ([], end_doubt(N1, N3)),
     ],
 )
-def test_what_is_repeated_late_or_anothers_changes_nothing(before, command):
+def test_repeated_late_or_inapplicable_liveness_commands_write_nothing(before, command):
     log = two_nodes()
     for one in before:
         log.accept(one)
@@ -123,7 +123,9 @@ FOREIGN_REPORTS = [
 
 @around(OWN_VERDICTS_VERSION)
 @pytest.mark.parametrize("foreign", FOREIGN_REPORTS)
-def test_the_verdict_replaces_another_sources_condition(foreign, version, is_new):
+def test_a_suspicion_replaces_another_sources_unreachable_condition(
+    foreign, version, is_new
+):
     log = two_nodes(version)
     log.accept(SetConditions(at_ns=START_NS, key=N1, reports=(foreign,)))
 
@@ -206,7 +208,7 @@ def test_only_the_end_of_a_suspicion_makes_evaluations():
 @pytest.mark.parametrize(
     "back", [status(NodeStatus.READY), register(registration(status=NodeStatus.READY))]
 )
-def test_a_node_that_returns_from_down_is_reached_again(back, version, is_new):
+def test_a_node_that_returns_from_down_is_no_longer_unreachable(back, version, is_new):
     log = two_nodes(version)
     log.accept(report(UNREACHABLE, source=SERVERS_SOURCE))
     log.accept(miss(N1))
@@ -244,7 +246,7 @@ def test_the_event_of_a_missed_heartbeat_replaces_that_of_the_suspicion():
 
 
 @around(LIVENESS_VERSION)
-def test_a_doubt_marks_nodes_from_its_version_on(version, is_new):
+def test_nodes_are_marked_in_doubt_only_from_the_liveness_version_on(version, is_new):
     log = two_nodes(version)
 
     log.accept(cut(N1))
@@ -257,7 +259,7 @@ def test_a_doubt_marks_nodes_from_its_version_on(version, is_new):
     ("doubt_ns", "until_ns"),
     [(0, None), (DOUBT_NS, START_NS + DOUBT_NS), (TIME_NS_MAX, TIME_NS_MAX)],
 )
-def test_the_mark_says_until_when(doubt_ns, until_ns):
+def test_doubted_until_records_the_end_of_a_doubt(doubt_ns, until_ns):
     log = two_nodes()
 
     log.accept(cut(N1, doubt_ns=doubt_ns))
@@ -288,7 +290,9 @@ def test_a_node_that_is_down_already_is_not_doubted():
         ([purge(N1)], ([], [])),
     ],
 )
-def test_in_version_8_a_mark_outlasts_the_return_but_no_certain_end(commands, expected):
+def test_in_version_8_a_doubt_outlasts_the_nodes_return_until_it_is_ended(
+    commands, expected
+):
     log = two_nodes(LIVENESS_VERSION)
     log.accept(cut(N1))
 
@@ -308,7 +312,7 @@ def test_the_doubt_about_a_node_ends_with_its_return(comeback):
     assert marks(log.state) == ([N2], [])
 
 
-def test_an_allocation_says_that_it_is_unknown_for_a_doubt():
+def test_an_allocation_in_doubt_has_a_description_and_no_followup_evaluation():
     cluster = doubting.running(doubting.job()).cut(1, 2)
 
     assert cluster.original.client_description == IN_DOUBT
@@ -334,7 +338,9 @@ def test_version_8_evaluates_when_the_last_returned_node_loses_its_mark():
 
 
 @around(LIVENESS_VERSION)
-def test_a_node_is_down_once_what_was_stopped_while_unknown_is_lost(version, is_new):
+def test_a_disconnected_node_goes_down_once_its_stopped_allocation_is_lost(
+    version, is_new
+):
     wanted = doubting.job(Disconnect={"Replace": False})
     cluster = doubting.running(wanted).miss(1).rest()
     set_version(cluster.state, version)
@@ -347,7 +353,7 @@ def test_a_node_is_down_once_what_was_stopped_while_unknown_is_lost(version, is_
     assert cluster.status == ("down" if is_new else "disconnected")
 
 
-def test_no_rule_closes_a_node_while_it_is_waited_for():
+def test_node_rules_skip_a_node_in_doubt():
     cluster = doubting.running(doubting.job()).cut(1, 2)
     rule, key = NodeRule(name="r", condition=UNREACHABLE), cluster.key(1)
 
@@ -369,7 +375,7 @@ def test_snapshots_and_restores_keep_marks_and_suspicions():
         assert [state.nodes[key].is_unreachable for key in (N1, N2)] == [False, True]
 
 
-def test_a_suspected_nodes_allocations_are_counted_apart_from_their_like():
+def test_the_headcount_separates_the_allocations_of_a_suspected_node():
     cluster = doubting.running(doubting.job("system"))
     (key,) = cluster.state.jobs
 

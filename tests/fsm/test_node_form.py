@@ -66,7 +66,7 @@ def test_an_empty_map_is_unset(sent, stored):
         {"scheduling_eligibility": "elsewhere"},
     ],
 )
-def test_what_is_in_the_form_stays(fields):
+def test_a_canonical_node_is_unchanged(fields):
     assert canonical(node(**fields)) == node(**fields)
 
 
@@ -94,7 +94,7 @@ def test_a_drain_has_a_strategy_and_closes_the_node(
     assert found == expected
 
 
-def test_what_nodes_have_in_common_is_kept_once():
+def test_strings_that_nodes_share_are_interned():
     fields = {
         "datacenter": "a datacenter",
         "node_class": "a class",
@@ -123,7 +123,7 @@ def test_what_nodes_have_in_common_is_kept_once():
 
 @pytest.mark.sweep
 @given(nodes())
-def test_twice_is_as_once_and_in_any_order(sent):
+def test_the_canonical_form_is_idempotent_and_keeps_the_computed_class(sent):
     stored = canonical(sent)
 
     assert canonical(stored) == stored

@@ -65,7 +65,7 @@ def test_steps_that_race_exceed_no_budget(budget, closed):
     assert log.closed() == closed
 
 
-def test_a_share_is_of_the_nodes_that_are_left():
+def test_a_percent_budget_does_not_count_purged_nodes():
     log = Ruled()
     log.accept(put_rule(budget=Budget(percent=20)))
     first, second = closings(log, 1, 2)
@@ -93,7 +93,9 @@ def refit(log, number):
         (lambda log: log.tell(10, name="memory"), True),
     ],
 )
-def test_a_share_is_not_of_nodes_that_have_left_the_filter(meanwhile, is_taken):
+def test_a_percent_budget_does_not_count_nodes_that_left_the_filter(
+    meanwhile, is_taken
+):
     log = Ruled()
     log.accept(put_rule(budget=Budget(percent=20), filter='NodeClass == ""'))
     log.tell(1, 2)
@@ -189,7 +191,7 @@ def test_a_deleted_rule_leaves_the_holds_of_others():
     assert log.node().scheduling_eligibility == "eligible"
 
 
-def test_the_same_rule_again_changes_nothing_and_resumes_nothing():
+def test_upserting_an_unchanged_rule_writes_nothing_and_keeps_its_suspension():
     log = Ruled()
     log.accept(put_rule())
     created = log.index

@@ -106,7 +106,7 @@ def test_a_new_node_is_stored_as_sent():
     assert log.state.table_index("nodes") == FIRST_INDEX
 
 
-def test_history_indexes_and_last_drain_are_not_an_agents_to_say():
+def test_registration_ignores_sent_events_indexes_and_last_drain():
     claimed = {
         "events": (NodeEvent(message="I was here"),),
         "create_index": 3,
@@ -124,7 +124,7 @@ def test_history_indexes_and_last_drain_are_not_an_agents_to_say():
 
 
 @rows("N20")
-def test_registering_again_moves_the_index_and_adds_no_line(log):
+def test_registering_again_moves_the_index_and_adds_no_node_event(log):
 
     log.accept(register(at_ns=LATER_NS))
 
@@ -136,7 +136,7 @@ def test_registering_again_moves_the_index_and_adds_no_line(log):
 
 @pytest.mark.row("DR67")
 @rows("N21", "N23")
-def test_what_operators_set_survives_a_registration():
+def test_drain_and_eligibility_survive_a_registration():
     log = Log(register(), drain())
     before = log.node()
 
@@ -251,7 +251,7 @@ def test_an_agent_is_admitted_in_the_entry_that_registers_its_node(shown, admiss
 
 
 @rows("N19", "NE7")
-def test_a_node_that_was_down_registers_with_a_line():
+def test_a_down_node_that_registers_gets_a_re_registered_event():
     log = Log(register(), miss())
 
     log.accept(register(at_ns=LATER_NS))
@@ -263,7 +263,7 @@ def test_a_node_that_was_down_registers_with_a_line():
     assert line.create_index == log.index
 
 
-def test_a_node_that_was_down_and_stays_so_gets_no_line():
+def test_a_down_node_that_registers_as_down_gets_no_node_event():
     log = Log(register(registration(status=DOWN)))
 
     log.accept(register(registration(status=DOWN)))
@@ -272,7 +272,7 @@ def test_a_node_that_was_down_and_stays_so_gets_no_line():
 
 
 @rows("N10", "N11")
-def test_a_registration_wakes_the_schedulers_when_the_status_calls_for_it():
+def test_a_registration_creates_evaluations_if_the_node_is_down_or_becomes_ready():
     log = Log()
     log.put_system_job()
 
@@ -290,7 +290,7 @@ def test_a_registration_wakes_the_schedulers_when_the_status_calls_for_it():
     ]  # fmt: skip
 
 
-def test_a_new_node_that_initializes_wakes_nobody():
+def test_a_new_initializing_node_creates_no_evaluation():
     log = Log()
     log.put_system_job()
 
@@ -326,7 +326,9 @@ UNHEALTHY = {"docker": Driver(detected=True, healthy=False)}
         ({"links": {"consul": "x"}}, False),
     ],
 )  # fmt: skip
-def test_schedulers_look_again_when_what_jobs_choose_by_has_changed(changes, is_woken):
+def test_a_registration_creates_evaluations_if_scheduling_fields_change(
+    changes, is_woken
+):
     """Later Nomad does so too: a job may fit now, or no longer."""
     log = Log(register(registration(drivers=HEALTHY)))
     log.put_system_job(datacenters=("dc1", "dc2"))
@@ -336,7 +338,7 @@ def test_schedulers_look_again_when_what_jobs_choose_by_has_changed(changes, is_
     assert len(outcome.eval_ids) == is_woken
 
 
-def test_a_node_that_initializes_may_change_what_jobs_choose_by():
+def test_a_renamed_node_creates_evaluations_even_while_initializing():
     """Its status alone calls for nothing, what it has does."""
     log = Log(register(registration(status=INITIALIZING)))
     log.put_system_job()
@@ -347,7 +349,7 @@ def test_a_node_that_initializes_may_change_what_jobs_choose_by():
 
 
 @rows("S12", "S13")
-def test_a_registration_is_stored_in_the_one_form():
+def test_a_registration_is_stored_in_canonical_form():
     log = Log(register(registration(drain=True, scheduling_eligibility="", meta={})))
 
     assert log.node().drain_strategy == DrainStrategy(deadline=-SECOND_NS)
@@ -378,7 +380,7 @@ def test_a_status_that_changes_is_written(log):
 
 
 @rows("N13")
-def test_a_status_that_stays_changes_nothing(log):
+def test_an_unchanged_status_writes_nothing(log):
     before = log.node()
 
     applied = log.apply(status(READY, at_ns=LATER_NS))
@@ -420,7 +422,9 @@ def test_a_down_node_comes_back_by_heartbeat():
         pytest.param(INITIALIZING, INITIALIZING, False, id="6.5:initializing"),
     ],
 )
-def test_which_changes_of_status_wake_the_schedulers(before, after, is_woken):
+def test_the_status_transition_decides_whether_evaluations_are_created(
+    before, after, is_woken
+):
     log = Log(register(registration(status=before)))
     log.put_system_job()
 
@@ -433,7 +437,7 @@ def test_which_changes_of_status_wake_the_schedulers(before, after, is_woken):
 
 
 @rows("N17")
-def test_down_said_twice_wakes_schedulers_and_writes_no_node():
+def test_a_repeated_down_status_creates_evaluations_and_writes_no_node():
     log = Log(register(registration(status=DOWN)))
     log.put_system_job()
     before = log.node()
@@ -448,7 +452,7 @@ def test_down_said_twice_wakes_schedulers_and_writes_no_node():
     assert log.state.table_index("nodes") == FIRST_INDEX
 
 
-def test_down_said_twice_changes_nothing_when_no_job_is_concerned():
+def test_a_repeated_down_status_writes_nothing_without_jobs():
     log = Log(register(registration(status=DOWN)))
 
     assert log.accept(status(DOWN)).index == 0
@@ -456,7 +460,7 @@ def test_down_said_twice_changes_nothing_when_no_job_is_concerned():
 
 @rows("N15")
 @pytest.mark.parametrize("command", [status(READY, N2), emit("x", node_key=N2)])
-def test_an_unknown_node_cannot_say_anything(command, log):
+def test_agent_commands_for_an_unknown_node_are_refused(command, log):
 
     assert log.refuse(command) == Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
 
@@ -464,7 +468,7 @@ def test_an_unknown_node_cannot_say_anything(command, log):
 @pytest.mark.parametrize(
     "command", [status(DOWN, secret=OTHER_SECRET), emit("x", secret=OTHER_SECRET)]
 )
-def test_a_node_writes_only_itself(command, log):
+def test_agent_commands_with_a_wrong_node_secret_are_refused(command, log):
 
     refused = log.refuse(command)
 
@@ -472,7 +476,7 @@ def test_a_node_writes_only_itself(command, log):
 
 
 @rows("S3")
-def test_a_status_that_changes_moves_time_index_and_table(log):
+def test_a_status_change_updates_the_timestamp_and_the_indexes(log):
     log.index = 800
 
     applied = log.apply(miss(at_ns=70 * SECOND_NS))
@@ -512,7 +516,7 @@ def test_a_missed_heartbeat_marks_a_node_down(log):
     assert log.node().events[-1].timestamp == Timestamp(LATER_NS)
 
 
-def test_many_go_down_in_one_entry_and_others_are_passed_over():
+def test_a_batch_of_missed_heartbeats_skips_unknown_and_down_nodes():
     log = Log(
         register(registration(N1), registration(N2), registration(N3, status=DOWN))
     )
@@ -539,7 +543,7 @@ def test_only_work_that_is_to_run_keeps_a_silent_node_disconnected(log, desired,
     assert log.node().status == after
 
 
-def test_missing_only_nodes_that_are_down_changes_nothing():
+def test_a_missed_heartbeat_of_a_down_node_writes_nothing():
     log = Log(register(registration(status=DOWN)))
     log.put_system_job()
 
@@ -550,7 +554,7 @@ def test_missing_only_nodes_that_are_down_changes_nothing():
 
 
 @rows("NE1", "NE4")
-def test_an_agents_line_moves_the_nodes_index(log):
+def test_an_agents_node_event_moves_the_nodes_index(log):
     """The index moves (V11), so that one index never shows two bodies."""
 
     applied = log.apply(emit("docker is unhealthy"))
@@ -566,7 +570,7 @@ def test_an_agents_line_moves_the_nodes_index(log):
 
 
 @pytest.mark.parametrize("details", [{"driver": "docker"}, {}])
-def test_a_line_is_kept_as_it_was_sent(log, details):
+def test_a_node_event_is_stored_as_sent_with_the_entrys_index(log, details):
     sent = NodeEvent(
         message="m",
         subsystem="Driver",
@@ -581,12 +585,12 @@ def test_a_line_is_kept_as_it_was_sent(log, details):
     assert log.node().events[-1] == stored
 
 
-def test_no_lines_change_nothing():
+def test_an_empty_batch_of_node_events_writes_nothing():
     assert Log(register()).accept(emit()).index == 0
 
 
 @rows("NE2", "NE8")
-def test_the_last_ten_lines_are_kept(log):
+def test_the_last_ten_node_events_are_kept(log):
 
     for number in range(20):
         log.accept(emit(f"line {number}"))
@@ -599,7 +603,7 @@ def test_the_last_ten_lines_are_kept(log):
 
 
 @pytest.mark.parametrize("count", [9, 10, 11])
-def test_many_lines_at_once_stay_in_order(count, log):
+def test_a_batch_of_node_events_keeps_its_order(count, log):
     lines = [f"line {number}" for number in range(count)]
 
     log.accept(emit(*lines))
@@ -612,7 +616,7 @@ def test_many_lines_at_once_stay_in_order(count, log):
 
 @pytest.mark.row("EV13")
 @rows("G1", "S7")
-def test_a_node_is_closed_with_a_line_and_no_evaluation(log):
+def test_marking_a_node_ineligible_adds_a_node_event_and_no_evaluation(log):
     log.put_system_job()
 
     applied = log.apply(eligibility("ineligible", at_ns=7 * SECOND_NS + 1))
@@ -642,7 +646,7 @@ def test_a_node_is_closed_with_a_line_and_no_evaluation(log):
         (uuid(1), "", {}),
     ],
 )
-def test_a_reason_is_in_the_node_event_with_who_gave_it(
+def test_a_node_event_records_the_reason_and_the_caller(
     command, asked_by, reason, details
 ):
     log = Log(register(), put_tokens(new_token(1, name="ada")))
@@ -654,7 +658,7 @@ def test_a_reason_is_in_the_node_event_with_who_gave_it(
 
 @pytest.mark.row("EV12", "D12")
 @rows("G2", "G7")
-def test_opening_a_node_wakes_the_schedulers():
+def test_marking_a_node_eligible_creates_evaluations():
     log = Log(register(), eligibility("ineligible"))
     log.put_system_job()
 
@@ -668,7 +672,7 @@ def test_opening_a_node_wakes_the_schedulers():
 
 @rows("G3", "G4")
 @pytest.mark.parametrize("word", ["foo", "ELIGIBLE", ""])
-def test_another_word_is_no_eligibility(word):
+def test_an_invalid_eligibility_is_refused(word):
     refused = Log(register()).refuse(eligibility(word))
 
     assert refused == Refused(RefusalCode.INVALID, INVALID_ELIGIBILITY)
@@ -688,7 +692,7 @@ def test_a_draining_node_stays_closed():
 @pytest.mark.row("EV14", "EV12")
 @rows("G6")
 @pytest.mark.parametrize("word", ["eligible", "ineligible"])
-def test_eligibility_that_stays_changes_nothing(word):
+def test_unchanged_eligibility_writes_nothing(word):
     log = Log(register(registration(scheduling_eligibility=word)))
     log.put_system_job()
     before = log.node()
@@ -697,7 +701,7 @@ def test_eligibility_that_stays_changes_nothing(word):
     assert log.node() is before
 
 
-def test_a_word_of_the_agents_own_can_be_replaced():
+def test_replacing_an_unknown_eligibility_creates_no_evaluation():
     """Nomad stores any word at registration; opening such a node wakes nobody."""
     log = Log(register(registration(scheduling_eligibility="maybe")))
     log.put_system_job()
@@ -722,7 +726,7 @@ def test_an_unknown_node_is_not_found(command, log):
 
 
 @pytest.mark.row("EV5")
-def test_evaluating_wakes_schedulers_and_leaves_the_node(log):
+def test_evaluate_creates_evaluations_and_leaves_the_node_unchanged(log):
     log.put_system_job()
     log.put_allocation()
     before = log.node()

@@ -26,7 +26,7 @@ def in_pool(pool, **fields):
     return register_job(job("web", node_pool=pool, **fields))
 
 
-def test_two_pools_are_always_there_and_in_no_table():
+def test_the_built_in_pools_exist_without_being_stored():
     log = Log()
 
     assert pool_names(log) == ["all", "default"]
@@ -49,7 +49,7 @@ def test_a_pool_keeps_the_index_it_was_created_at(log):
 
 
 @pytest.mark.parametrize("name", ["all", "default"])
-def test_what_is_always_there_is_not_written(log, name):
+def test_a_built_in_pool_cannot_be_modified_or_deleted(log, name):
     written = log.refuse(put_pools("new", name))
     deleted = log.refuse(delete_pools(name))
 
@@ -58,7 +58,7 @@ def test_what_is_always_there_is_not_written(log, name):
     assert deleted.reason == f'deleting node pool "{name}" is not allowed'
 
 
-def test_the_first_node_in_a_pool_makes_it(log):
+def test_registering_the_first_node_of_a_pool_creates_the_pool(log):
     applied = log.apply(
         register(registration(N1, node_pool="gpu"), registration(N2, node_pool="gpu"))
     )
@@ -118,7 +118,7 @@ def test_a_pool_that_is_not_there_cannot_be_deleted(log):
     assert log.refuse(delete_pools("gpu")).code is RefusalCode.NOT_FOUND
 
 
-def test_a_job_is_in_a_pool_that_is_there(log):
+def test_a_job_in_a_nonexistent_pool_is_refused(log):
     refused = log.refuse(in_pool("moon"))
     log.accept(in_pool("default"))
 
@@ -127,7 +127,7 @@ def test_a_job_is_in_a_pool_that_is_there(log):
     assert log.state.jobs[WEB].node_pool == "default"
 
 
-def test_before_there_are_pools_a_node_makes_none_and_jobs_are_for_all():
+def test_in_state_version_0_no_pool_is_created_and_jobs_use_the_all_pool():
     log = Log(register(registration(N1, node_pool="gpu")), in_pool("moon"), version=0)
 
     refused = log.refuse(put_pools("gpu"))

@@ -62,7 +62,7 @@ def test_purging_a_node_without_work_makes_no_evaluation():
 
 
 @rows("P6", "S2")
-def test_two_are_purged_in_one_entry():
+def test_two_nodes_are_purged_in_one_entry():
     log = Log(register(registration(N1), registration(N2), registration(N3)))
 
     applied = log.apply(purge(N1, N3, N1))
@@ -73,7 +73,7 @@ def test_two_are_purged_in_one_entry():
 
 
 @rows("P7")
-def test_one_unknown_node_saves_all(log):
+def test_a_purge_with_one_unknown_node_removes_no_node(log):
 
     log.refuse(purge(N1, N2))
 
@@ -113,7 +113,7 @@ def test_a_purge_asks_for_the_system_jobs_of_each_node():
         (6, True, None, False),
     ],
 )
-def test_only_the_holds_of_rules_yield_and_only_on_a_node_that_is_down(
+def test_a_held_node_is_purged_only_if_down_and_held_by_rules_alone(
     version, is_down, other_owner, is_purged
 ):
     log = Ruled(1, version)

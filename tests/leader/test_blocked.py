@@ -30,7 +30,9 @@ def room(index, **by_node):
     ("snapshot_index", "is_free"),
     [(900, True), (999, True), (1000, False), (1001, False)],
 )
-def test_room_counts_that_came_after_the_look(snapshot_index, is_free):
+def test_only_a_vacancy_after_the_snapshot_index_wakes_an_evaluation(
+    snapshot_index, is_free
+):
     """BL5, BL6, BL7: whether it came before the wait or during it."""
     blocked = BlockedEvaluations()
     blocked.block(evaluation(snapshot_index=snapshot_index))
@@ -50,7 +52,7 @@ def test_room_counts_that_came_after_the_look(snapshot_index, is_free):
         ({"snapshot_index": 7}, "second"),
     ],
 )
-def test_who_knows_more_stays(fields, stays):
+def test_of_two_duplicates_the_evaluation_with_the_later_index_stays(fields, stays):
     """BL3; the newcomer on ties."""
     blocked = BlockedEvaluations()
     blocked.block(evaluation("first", snapshot_index=6))
@@ -61,7 +63,7 @@ def test_who_knows_more_stays(fields, stays):
 
 
 @pytest.mark.row("BL13")
-def test_the_same_one_may_wait_again():
+def test_an_evaluation_that_is_blocked_again_is_no_duplicate():
     blocked = BlockedEvaluations()
     blocked.block(evaluation(snapshot_index=1))
 
@@ -69,7 +71,7 @@ def test_the_same_one_may_wait_again():
     assert blocked.seen_index() == 9
 
 
-def test_jobs_of_one_name_wait_each():
+def test_jobs_of_one_name_in_two_namespaces_are_blocked_separately():
     blocked = BlockedEvaluations()
     for namespace in ("one", "two"):
         assert blocked.block(evaluation(namespace, namespace=namespace)) is None
@@ -78,7 +80,7 @@ def test_jobs_of_one_name_wait_each():
 
 
 @pytest.mark.row("BL14")
-def test_who_lost_to_others_is_tried_now_and_then():
+def test_unblock_failed_wakes_only_evaluations_blocked_by_plan_conflicts():
     blocked = BlockedEvaluations()
     lost = evaluation("lost", triggered_by="max-plan-attempts")
     blocked.block(lost)
@@ -91,7 +93,7 @@ def test_who_lost_to_others_is_tried_now_and_then():
 
 
 @pytest.mark.row("BL15")
-def test_who_waits_no_more_is_forgotten():
+def test_an_untracked_evaluation_leaves_its_queue():
     blocked = BlockedEvaluations()
     blocked.block(evaluation())
 
@@ -112,7 +114,7 @@ def test_a_system_job_waits_for_each_node():
     assert "e2" in blocked
 
 
-def test_the_oldest_are_first():
+def test_the_oldest_evaluations_are_woken_first():
     blocked = BlockedEvaluations()
     for number in (3, 1, 2):
         blocked.block(
@@ -139,7 +141,9 @@ def test_the_oldest_are_first():
         example_of("BL12", {"123": False}, 900),
     ],
 )
-def test_room_of_any_class_is_room(classes, snapshot_index):
+def test_a_vacancy_wakes_an_evaluation_whatever_its_class_eligibility(
+    classes, snapshot_index
+):
     """V44: what a class was good for is not asked; it costs a look in vain."""
     blocked = BlockedEvaluations()
     evaluation = Evaluation(
@@ -156,7 +160,7 @@ def test_room_of_any_class_is_room(classes, snapshot_index):
     assert len(blocked) == 0
 
 
-def test_a_line_is_called_one_by_one_in_the_order_of_its_jobs():
+def test_a_queue_wakes_one_evaluation_at_a_time_oldest_job_first():
     blocked = BlockedEvaluations()
     for id_, age, create_index in (("b", 2, 5), ("a", 1, 9), ("c", 3, 6)):
         one = evaluation(
@@ -174,7 +178,7 @@ def enqueue(blocked, id_, snapshot_index):
     blocked.block(evaluation(id_, job_id=id_, snapshot_index=snapshot_index), "demand")
 
 
-def test_an_open_line_stays_open_until_a_member_finds_no_room():
+def test_a_queue_stays_awake_until_a_member_finds_no_room():
     blocked = BlockedEvaluations()
     for id_ in "abc":
         enqueue(blocked, id_, 10)

@@ -128,7 +128,7 @@ async def test_a_slow_core_takes_a_task_that_asks_for_one_core(office):
     assert names(office) == ["a"]
 
 
-async def test_a_line_whose_check_raises_is_tried(office, monkeypatch):
+async def test_a_queue_whose_fit_check_raises_is_woken(office, monkeypatch):
     monkeypatch.setattr(Demand, "may_fit", lambda *_: 1 / 0)
     await register_in_order(office, batch("a"))
 
@@ -183,7 +183,7 @@ def test_a_useless_node_does_not_hide_that_other_nodes_have_come_to_fit(reason):
     assert waiting.unblock_kept_off(reason, cluster.index) == [blocked]
 
 
-def test_a_line_is_not_passed_over_with_only_the_later_vacancies():
+def test_a_queue_is_not_skipped_if_earlier_vacancies_were_not_searched():
     cluster = Cluster()
     blocked = blocked_on(cluster, batch("a"))
     after_index = cluster.add(roomy(1)).index
@@ -211,7 +211,7 @@ async def test_priority_comes_first_and_then_age_across_all_sizes(office):
     assert names(office) == ["low0", "low1", "young2", "young3"]
 
 
-async def test_a_job_that_is_evaluated_again_keeps_its_place_across_lines(office):
+async def test_a_job_that_is_evaluated_again_keeps_its_place_across_queues(office):
     office.add(roomy(1, cpu=100))
     young = (batch(f"young{number}", sized(99)) for number in range(3))
     await register_in_order(office, batch("first"), batch("old"), batch("next"), *young)
@@ -259,7 +259,7 @@ async def test_a_small_job_is_not_kept_waiting_by_large_ones_that_do_not_fit(off
     assert names(office) == ["small"]
 
 
-async def test_a_line_goes_on_past_a_job_whose_other_evaluation_is_under_way(office):
+async def test_a_job_with_an_outstanding_evaluation_does_not_hold_up_its_queue(office):
     office.add(roomy(1, cpu=100))
     await register_in_order(office, batch("first"), batch("busy"), batch("next"))
     busy = JobKey(("default", "busy"))

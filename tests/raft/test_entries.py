@@ -17,7 +17,7 @@ ORIGIN = Origin("A", "boot", 7)
 COMMAND = PurgeNodes(at_ns=1, keys=(NodeKey("n1"),), seed=bytes(16))
 
 
-def test_a_body_comes_back_as_it_was():
+def test_an_entry_body_survives_the_round_trip():
     formation = Formation("c1", (("A", "a1"),))
 
     body = entries.encode_command(ORIGIN, COMMAND)
@@ -47,14 +47,14 @@ def test_an_election_says_whether_it_ends_an_outage(ends_outage):
 
 
 @pytest.mark.parametrize("last", [b"\xa1\xff", b"\xff", b"\xcf" + b"\xff" * 8, b""])
-def test_whatever_stands_in_the_place_of_the_time_stops_no_server(last):
+def test_a_malformed_time_in_a_noop_entry_reads_as_zero(last):
     body = b"\x01" + (b"\x94" if last else b"\x93") + b"\xa1A\xa0\x00" + last
 
     assert entries.decode_body(body) == Noop(Origin("A", "", 0))
     assert entries.time_of(body) == 0
 
 
-def test_a_body_says_whose_request_it_is():
+def test_a_command_entry_carries_its_origin_floor_and_idempotency_key():
     key = IdempotencyKey("k", bytes(32))
 
     body = entries.encode_command(ORIGIN, COMMAND, floor=5, idempotency=key)
@@ -75,7 +75,7 @@ def test_an_entry_from_before_requests_were_remembered_is_read():
 
 
 @pytest.mark.parametrize("body", [b"", b"\x03", b"\xff", b"\x00", b"\x02", b"\x01\xc0"])
-def test_what_cannot_be_read_is_an_error(body):
+def test_an_undecodable_body_is_a_journal_error(body):
     with pytest.raises(JournalError):
         entries.decode_body(body)
 

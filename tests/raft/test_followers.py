@@ -52,7 +52,7 @@ def ack(sequence, match):
     return AppendReply(3, sequence, True, match, 0, 0)
 
 
-def test_everyone_is_probed_first_and_then_left_in_peace():
+def test_new_followers_are_probed_once_and_then_only_at_heartbeats():
     sent = Sent(journal_of(4))
     sent.followers.set_members({"B": "b", "C": "c"}, 0.0)
 
@@ -61,7 +61,7 @@ def test_everyone_is_probed_first_and_then_left_in_peace():
     assert {peer for peer, _ in sent.send(is_heartbeat_due=True)} == {"B", "C"}
 
 
-def test_whoever_is_not_connected_is_not_sent_to():
+def test_nothing_is_sent_to_a_disconnected_follower():
     sent = Sent(journal_of(4))
     sent.followers.set_members({"B": "b", "C": "c"}, 0.0)
     sent.down.add("B")
@@ -69,7 +69,7 @@ def test_whoever_is_not_connected_is_not_sent_to():
     assert [peer for peer, _ in sent.send()] == ["C"]
 
 
-def test_another_incarnation_begins_anew_and_the_others_go_on():
+def test_a_new_incarnation_resets_only_that_followers_progress():
     sent = Sent(journal_of(4))
     sent.followers.set_members({"B": "b", "C": "c"}, 0.0)
     sent.send()
@@ -99,7 +99,7 @@ def test_only_a_follower_that_answers_and_takes_entries_holds_the_log():
     assert sent.followers.slowest_index(0.0) == 9
 
 
-def test_a_round_of_reads_goes_to_everyone_and_carries_nothing():
+def test_a_read_index_round_sends_an_append_without_entries():
     sent = Sent(journal_of(4))
     sent.followers.set_members({"B": "b"}, 0.0)
     sent.send()
@@ -111,7 +111,7 @@ def test_a_round_of_reads_goes_to_everyone_and_carries_nothing():
     assert (message.prev_index, message.entries) == (0, ())
 
 
-def test_what_waits_for_a_slow_disk_goes_with_the_next_heartbeat_but_is_not_it():
+def test_delayed_entries_follow_the_next_heartbeat_in_a_separate_message():
     journal = journal_of(4)
     sent = Sent(journal)
     sent.followers.set_members({"B": "b"}, 0.0)
@@ -128,7 +128,7 @@ def test_what_waits_for_a_slow_disk_goes_with_the_next_heartbeat_but_is_not_it()
     assert [entry.index for entry in message.entries] == [6]
 
 
-def test_who_lacks_what_the_log_has_no_more_is_kept_alive_and_offered_a_snapshot():
+def test_a_follower_behind_the_compacted_log_gets_heartbeats_and_a_snapshot():
     journal = journal_of(9)
     sent = Sent(journal)
     sent.followers.set_members({"B": "b"}, 0.0)
@@ -147,7 +147,7 @@ def test_who_lacks_what_the_log_has_no_more_is_kept_alive_and_offered_a_snapshot
     assert (message.prev_index, len(message.entries)) == (7, 2)
 
 
-def test_what_cannot_be_true_is_said_so():
+def test_an_acknowledgement_of_an_unsent_index_or_sequence_is_rejected():
     sent = Sent(journal_of(4))
     sent.followers.set_members({"B": "b"}, 0.0)
     sent.send()
@@ -200,7 +200,7 @@ def test_after_a_match_batches_follow_each_other_without_waiting():
     assert not progress.may_send(9)
 
 
-def test_an_early_acknowledgement_does_not_turn_back():
+def test_acknowledging_an_earlier_batch_does_not_lower_next_index():
     progress = replicating()
     note_sent(progress, 2, last=7, byte_count=10)
     note_sent(progress, 3, last=9, byte_count=10)
@@ -211,7 +211,7 @@ def test_an_early_acknowledgement_does_not_turn_back():
     assert progress.next_index == 10
 
 
-def test_what_is_on_its_way_is_bounded_in_bytes():
+def test_in_flight_bytes_are_bounded():
     progress = replicating()
     note_sent(progress, 2, last=7, byte_count=IN_FLIGHT_BYTES_MAX)
     assert not progress.may_send(9)
@@ -222,7 +222,7 @@ def test_what_is_on_its_way_is_bounded_in_bytes():
     assert progress.may_send(9)
 
 
-def test_a_few_small_entries_wait_for_what_is_on_its_way():
+def test_a_few_small_entries_wait_for_the_batch_in_flight():
     progress = replicating()
     first = progress.next_index
     assert progress.may_send(first)
@@ -243,7 +243,7 @@ def test_large_entries_do_not_wait_for_each_other():
     assert progress.may_send(first + 1)
 
 
-def test_what_is_on_its_way_is_bounded_in_messages():
+def test_in_flight_messages_are_bounded():
     progress = replicating()
     for number in range(IN_FLIGHT_MESSAGES_MAX):
         assert progress.may_send(999)
@@ -253,7 +253,7 @@ def test_what_is_on_its_way_is_bounded_in_messages():
     assert progress.has_room()
 
 
-def test_a_rejection_counts_for_the_probe_that_is_out():
+def test_only_a_rejection_of_the_current_probe_moves_next_index():
     progress = Progress(last_index=9, now_s=0.0)
     note_sent(progress, 5)
     progress.on_rejection(4, ConflictHint(2, 0), term_at)
@@ -267,7 +267,7 @@ def test_a_rejection_counts_for_the_probe_that_is_out():
     assert progress.may_send(9)
 
 
-def test_after_a_lost_connection_it_begins_at_what_is_known_to_match():
+def test_probing_after_a_lost_connection_starts_after_match_index():
     progress = replicating()
     note_sent(progress, 2, last=7, byte_count=10)
 
@@ -278,7 +278,7 @@ def test_after_a_lost_connection_it_begins_at_what_is_known_to_match():
     assert progress.may_send(9)
 
 
-def test_a_probe_that_never_matched_stays_where_it_is():
+def test_probing_again_without_a_match_keeps_next_index():
     progress = Progress(last_index=9, now_s=0.0)
     note_sent(progress, 1)
 
@@ -288,7 +288,7 @@ def test_a_probe_that_never_matched_stays_where_it_is():
     assert progress.may_send(9)
 
 
-def test_a_follower_hears_of_a_commit_once():
+def test_a_commit_index_is_sent_to_a_follower_once():
     progress = replicating()
     assert progress.lacks_commit(4, 9)
 
@@ -298,7 +298,7 @@ def test_a_follower_hears_of_a_commit_once():
     assert progress.lacks_commit(5, 9)
 
 
-def test_word_of_a_commit_that_may_be_lost_is_sent_again():
+def test_the_commit_index_is_sent_again_after_a_lost_connection():
     """An answer to an earlier message may be all that the next connection begins with."""
     progress = replicating()
     progress.on_sent(2, last_sent_index=4, commit_index=4, byte_count=0)
@@ -310,7 +310,7 @@ def test_word_of_a_commit_that_may_be_lost_is_sent_again():
     assert progress.lacks_commit(4, 4)
 
 
-def test_a_follower_counts_as_heard_from_when_it_was_asked():
+def test_a_followers_last_contact_is_the_send_time_of_the_answered_message():
     progress = Progress(last_index=4, now_s=0.0)
     progress.contact.on_sent(1, 10.0)
     progress.contact.on_sent(2, 11.0)

@@ -82,7 +82,7 @@ def test_any_two_majorities_around_a_permitted_change_have_a_server_in_common(
     assert quorum_size(len(old)) + quorum_size(len(new)) > everyone
 
 
-def test_what_is_no_single_step_is_refused():
+def test_an_invalid_membership_change_is_refused():
     many = [one(f"s{number:02}", is_voter=False) for number in range(MEMBERS_MAX)]
 
     for after in (
@@ -106,7 +106,7 @@ def test_a_configuration_entry_reads_back():
         entries.check_proposed(body)
 
 
-def test_what_a_snapshot_keeps_reads_back():
+def test_a_snapshots_cluster_image_survives_the_round_trip():
     image = ClusterImage(Formation("c", (("A", "a"),)), ABC)
 
     assert decode_image(encode_image(image)) == image
@@ -114,7 +114,7 @@ def test_what_a_snapshot_keeps_reads_back():
         decode_image(b"\xc1")
 
 
-def test_the_latest_is_in_effect_and_goes_with_its_entry():
+def test_the_latest_configuration_applies_until_its_entry_is_truncated():
     log = ConfigurationLog(1, ABC)
     log.append(5, ABC.without("C"))
     log.append(9, ABC)
@@ -129,7 +129,7 @@ def test_the_latest_is_in_effect_and_goes_with_its_entry():
     assert not log.truncate_from(1)
 
 
-def test_who_the_members_were_at_an_index():
+def test_the_configuration_log_returns_the_members_as_of_an_index():
     log = ConfigurationLog(1, ABC)
     log.append(5, ABC.without("C"))
 

@@ -110,7 +110,7 @@ def test_any_cuts_give_the_same_messages(cuts):
     assert messages == MESSAGES
 
 
-def test_a_stream_cut_at_any_length_gives_what_is_whole():
+def test_a_truncated_stream_yields_only_complete_messages():
     for length in range(len(STREAM)):
         messages = message_reader().feed(STREAM[:length])
         assert messages == MESSAGES[: len(messages)]
@@ -188,7 +188,7 @@ def test_bytes_that_are_no_message_are_refused(body):
         message_reader().feed(frame(body))
 
 
-def test_a_message_is_no_hello():
+def test_the_handshake_reader_refuses_ordinary_messages():
     for message in MESSAGES:
         with pytest.raises(FrameError):
             hello_reader().feed(encode_frame(message))
@@ -282,7 +282,7 @@ def test_a_message_leaves_when_its_position_is_durable():
         ("whatever a newer release says", NoLeaderError),
     ],
 )
-def test_only_what_is_too_much_is_called_that(reason, kind):
+def test_only_overload_reasons_become_too_busy_errors(reason, kind):
     error = not_taken(reason)
 
     assert type(error) is kind

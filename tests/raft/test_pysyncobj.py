@@ -40,7 +40,7 @@ def test_every_override_names_the_fault_it_answers():
         assert re.search(r"\(F\d", value.__doc__), name
 
 
-def test_nothing_of_ours_hides_a_name_of_the_base_by_accident():
+def test_only_declared_overrides_shadow_names_of_syncobj():
     class Plain:
         def __init__(self): ...
 
@@ -51,7 +51,7 @@ def test_nothing_of_ours_hides_a_name_of_the_base_by_accident():
     assert stock & set(vars(SyncObjBase)) == overrides
 
 
-def test_the_core_reads_and_writes_the_state_of_the_base():
+def test_the_engine_keeps_term_and_vote_in_syncobj():
     subject = engine()
 
     subject._set_term(7, "B")
@@ -106,12 +106,12 @@ def engine():
         ("_SyncObj__onReadonlyNodeConnected", ("B",)),
     ],
 )
-def test_what_must_never_run_raises(name, arguments):
+def test_disabled_syncobj_methods_raise(name, arguments):
     with pytest.raises(JournalError):
         getattr(engine(), name)(*arguments)
 
 
-def test_stock_leftovers_do_nothing():
+def test_unused_syncobj_hooks_do_nothing():
     subject = engine()
 
     subject._checkCommandsToApply()
@@ -119,7 +119,7 @@ def test_stock_leftovers_do_nothing():
     assert subject._SyncObj__parseChangeClusterRequest(b"\x02x") is None
 
 
-def test_the_log_as_the_base_sees_it_is_our_journal():
+def test_the_syncobj_log_is_a_view_of_the_journal():
     server = HandCluster("A")["A"]
     view = server.engine._SyncObj__raftLog
 
@@ -135,7 +135,7 @@ def test_the_log_as_the_base_sees_it_is_our_journal():
     assert view.getRaftCommitIndex() == 1
 
 
-def test_the_base_finds_the_end_of_a_log_that_a_snapshot_has_emptied():
+def test_last_index_and_term_survive_compaction_of_the_whole_log():
     a = HandCluster("A").elect("A")
     end = a.journal.last_index(), a.journal.last_term()
 

@@ -33,7 +33,7 @@ def test_a_quorum_is_more_than_half(members, quorum):
     assert rules.quorum_size(members) == quorum
 
 
-def test_a_free_vote_goes_to_an_equal_log():
+def test_an_uncast_vote_is_granted_to_a_candidate_with_an_equal_log():
     assert rules.may_grant_vote(REQUEST, VOTER)
 
 
@@ -56,11 +56,11 @@ def test_no_vote_in_another_term(term):
         (LogPosition(4, 1), True),
     ],
 )
-def test_no_vote_for_a_log_that_may_lack_something(end, is_granted):
+def test_a_vote_needs_a_candidate_log_that_is_up_to_date(end, is_granted):
     assert rules.may_grant_vote(REQUEST._replace(log_end=end), VOTER) is is_granted
 
 
-def test_a_pre_vote_is_for_a_later_term_where_no_leader_is_heard():
+def test_a_pre_vote_needs_a_later_term_an_up_to_date_log_and_no_live_leader():
     request = REQUEST._replace(term=6, is_pre_vote=True)
 
     assert rules.may_grant_pre_vote(request, VOTER)
@@ -71,7 +71,7 @@ def test_a_pre_vote_is_for_a_later_term_where_no_leader_is_heard():
     assert not rules.may_grant_pre_vote(behind, VOTER)
 
 
-def test_a_request_disturbs_a_leader_unless_it_is_a_transfer():
+def test_a_vote_request_under_a_live_leader_is_disruptive_except_in_a_transfer():
     hearing = VOTER._replace(hears_a_leader=True)
 
     assert rules.is_disruptive(REQUEST, hearing)
@@ -79,7 +79,7 @@ def test_a_request_disturbs_a_leader_unless_it_is_a_transfer():
     assert not rules.is_disruptive(REQUEST, VOTER)
 
 
-def test_entries_must_follow_each_other_with_terms_that_can_be():
+def test_entries_need_consecutive_indexes_and_ordered_terms_up_to_the_leaders():
     assert rules.is_well_formed(4, 3, [entry(5, 2), entry(6, 3)])
     assert rules.is_well_formed(4, 3, [])
     assert not rules.is_well_formed(4, 3, [entry(6, 3)])
@@ -88,7 +88,7 @@ def test_entries_must_follow_each_other_with_terms_that_can_be():
     assert not rules.is_well_formed(4, 3, [entry(5, 4)])
 
 
-def test_a_log_matches_where_it_has_that_entry():
+def test_a_log_matches_if_it_has_the_previous_index_and_term():
     term_at = log(1, 1, 2)
 
     def matches(prev_index, prev_term):
@@ -115,14 +115,16 @@ def test_matching_entries_are_not_new():
     assert first_new(entry(3, 2), entry(4, 2)) == 1
 
 
-def test_the_hint_of_a_short_log_is_what_it_lacks_first():
+def test_the_conflict_hint_of_a_short_log_is_its_first_missing_index():
     hint = rules.conflict_hint(9, last_index=3, commit_index=1, term_at=log(1, 1, 2))
 
     assert hint == ConflictHint(4, 0)
 
 
 @pytest.mark.parametrize(("commit_index", "from_index"), [(1, 3), (2, 3), (3, 4)])
-def test_the_hint_of_a_conflict_is_where_its_term_begins(commit_index, from_index):
+def test_the_conflict_hint_is_the_first_uncommitted_index_of_the_conflicting_term(
+    commit_index, from_index
+):
     term_at = log(1, 1, 2, 2, 2)
 
     hint = rules.conflict_hint(
@@ -153,7 +155,7 @@ def test_the_next_probe_goes_back_by_whole_terms(hint, match_index, expected):
     assert index == expected
 
 
-def test_an_acknowledgement_cannot_be_for_more_than_there_is():
+def test_an_acknowledgement_outside_the_log_is_out_of_bounds():
     assert rules.is_ack_within_bounds(0, last_index=7)
     assert rules.is_ack_within_bounds(7, last_index=7)
     assert not rules.is_ack_within_bounds(8, last_index=7)
@@ -164,7 +166,7 @@ def test_an_acknowledgement_cannot_be_for_more_than_there_is():
     ("durable", "index"),
     [([7], 7), ([7, 0], 0), ([9, 5, 0], 5), ([9, 5, 3, 3, 0], 3), ([9, 9, 9, 0], 9)],
 )
-def test_a_majority_has_the_median(durable, index):
+def test_the_majority_index_is_the_median_of_the_durable_indexes(durable, index):
     assert rules.majority_index(durable) == index
 
 
@@ -184,7 +186,7 @@ def test_the_commit_index_never_goes_back():
     assert commit([3, 3, 3], 2, 1, 2, 2, 2, commit_index=4) == 4
 
 
-def test_what_the_leader_has_not_on_disk_does_not_count():
+def test_a_leaders_unsynced_entries_do_not_count_towards_a_commit():
     assert commit([1, 3, 1], 2, 1, 2, 2) == 1
     assert commit([2, 3, 1], 2, 1, 2, 2) == 2
 
@@ -201,7 +203,7 @@ def test_a_follower_commits_only_what_this_message_verified():
     assert follow(1, 9, 2) == 2
 
 
-def test_a_majority_was_heard_when_its_last_member_was():
+def test_quorum_contact_is_the_oldest_contact_of_the_most_recent_majority():
     assert rules.majority_heard_at_s([10.0]) == 10.0
     assert rules.majority_heard_at_s([10.0, 9.0, 2.0]) == 9.0
     assert rules.majority_heard_at_s([10.0, 9.0, 8.0, 2.0, 1.0]) == 8.0
@@ -226,7 +228,7 @@ def from_base(base_index, *terms):
     return term_at
 
 
-def test_what_a_snapshot_covers_matches():
+def test_an_index_before_the_snapshot_always_matches():
     """It is committed, and so the same everywhere, whatever its term was."""
     term_at = from_base(5, 3, 3, 4)
 
@@ -242,7 +244,7 @@ def test_what_a_snapshot_covers_matches():
     assert not matches(8, 4)
 
 
-def test_entries_that_a_snapshot_covers_are_passed_over():
+def test_entries_that_a_snapshot_covers_are_skipped():
     term_at = from_base(5, 3, 3, 4)
     entries = [Entry(b"", index, 3) for index in range(3, 9)]
 
@@ -256,7 +258,7 @@ def test_entries_that_a_snapshot_covers_are_passed_over():
     ) == len(entries[:3])
 
 
-def test_a_probe_never_looks_before_the_base():
+def test_a_probe_reads_no_term_of_a_compacted_entry():
     term_at = from_base(5, 3, 3, 4)
 
     index = rules.next_probe_index(
@@ -266,7 +268,7 @@ def test_a_probe_never_looks_before_the_base():
     assert index <= 5  # it takes a snapshot
 
 
-def test_a_round_is_confirmed_by_a_majority():
+def test_a_read_index_round_is_confirmed_by_a_majority():
     assert rules.has_confirmed([7], 7)
     assert not rules.has_confirmed([7, 6, 5], 7)
     assert rules.has_confirmed([7, 8, 5], 7)
@@ -289,13 +291,13 @@ def election(connected):
     return FirstElection("a", connected.__contains__, heartbeat_s=0.5)
 
 
-def test_it_is_due_once_all_voters_were_there_and_quiet(election):
+def test_the_first_election_is_due_once_all_voters_have_stayed_connected(election):
     assert not election.is_due(10.0, VOTERS)
     assert not election.is_due(10.9, VOTERS)
     assert election.is_due(11.0, VOTERS)
 
 
-def test_the_time_begins_anew_when_one_was_gone(election, connected):
+def test_the_first_election_timer_restarts_when_a_voter_reconnects(election, connected):
     election.is_due(10.0, VOTERS)
     connected.remove("c")
     assert not election.is_due(11.0, VOTERS)
@@ -306,7 +308,7 @@ def test_the_time_begins_anew_when_one_was_gone(election, connected):
     assert election.is_due(12.5, VOTERS)
 
 
-def test_it_is_over_with_the_first_leader_or_election(election):
+def test_the_first_election_is_never_due_once_ended(election):
     election.is_due(10.0, VOTERS)
 
     election.end()
@@ -314,7 +316,7 @@ def test_it_is_over_with_the_first_leader_or_election(election):
     assert not election.is_due(20.0, VOTERS)
 
 
-def test_the_others_stand_later_one_after_the_other():
+def test_voters_stagger_their_first_elections():
     second = FirstElection("b", {"a", "c"}.__contains__, heartbeat_s=0.5)
     second.is_due(10.0, VOTERS)
 
@@ -322,7 +324,7 @@ def test_the_others_stand_later_one_after_the_other():
     assert second.is_due(12.0, VOTERS)
 
 
-def test_who_has_no_vote_does_not_stand(election):
+def test_a_non_voter_does_not_start_the_first_election(election):
     election.is_due(10.0, ("b", "c"))
 
     assert not election.is_due(20.0, ("b", "c"))

@@ -22,10 +22,10 @@ _OTHERS = "test_schedules_faults"
 FAULTS = {
     "F1": {
         f"{_LOG}::test_pipelined_batches_are_sent_once_and_never_cut": log.send_again_what_is_on_its_way,
-        f"{_VOTES}::test_entries_that_came_late_over_an_old_connection_cut_nothing": log.cut_what_matches,
+        f"{_VOTES}::test_a_delayed_append_does_not_truncate_the_log": log.cut_what_matches,
     },
     "F2": {
-        f"{_OTHERS}::test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own": log.commit_own_tail_on_a_sign_of_life,
+        f"{_OTHERS}::test_a_deposed_leader_that_needs_a_snapshot_does_not_commit_its_stale_entries": log.commit_own_tail_on_a_sign_of_life,
         f"{_MEMBERS}::test_a_snapshot_message_moves_no_index": log.commit_own_tail_on_a_chunk,
     },
     "F3": {
@@ -50,7 +50,7 @@ FAULTS = {
     },
     "F6": {
         f"{_VOTES}::test_a_vote_survives_a_crash": log.forget_the_vote,
-        f"{_VOTES}::test_term_and_vote_are_durable_before_they_are_told": log.acknowledge_at_once,
+        f"{_VOTES}::test_term_and_vote_are_durable_before_they_are_sent": log.acknowledge_at_once,
         f"{_OTHERS}::test_a_vote_that_cannot_be_read_stops_the_start": parts.take_damage_for_the_end,
         "test_replica::test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start": parts.take_a_lost_log_for_none,
     },
@@ -61,7 +61,7 @@ FAULTS = {
     "F8": {
         f"{_OTHERS}::test_a_server_whose_snapshot_is_damaged_does_not_start": parts.begin_empty,
         f"{_OTHERS}::test_a_server_whose_snapshot_is_gone_does_not_start": parts.begin_without_what_is_gone,
-        "test_pysyncobj::test_what_must_never_run_raises": parts.load_dumps_as_stock_does,
+        "test_pysyncobj::test_disabled_syncobj_methods_raise": parts.load_dumps_as_stock_does,
     },
     "F9": {
         f"{_OTHERS}::test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment": parts.fail_with_the_caller,
@@ -126,18 +126,18 @@ FAULTS = {
     },
     "F18": {
         f"{_VOTES}::test_a_server_that_was_cut_off_deposes_nobody_on_its_return": log.stand_without_asking,
-        f"{_VOTES}::test_a_vote_request_is_passed_over_while_a_leader_is_heard": log.hear_every_candidate,
-        f"{_VOTES}::test_a_deposed_leader_is_told": log.tell_old_leaders_nothing,
+        f"{_VOTES}::test_a_vote_request_is_ignored_while_a_leader_is_heard": log.hear_every_candidate,
+        f"{_VOTES}::test_a_leader_steps_down_on_a_reply_with_a_higher_term": log.tell_old_leaders_nothing,
     },
     "F19": {
-        f"{_OTHERS}::test_what_is_committed_is_learnt_from_the_leader_alone": log.keep_the_commit_index,
+        f"{_OTHERS}::test_a_restarted_follower_takes_its_commit_index_only_from_the_leader": log.keep_the_commit_index,
         "test_recovery::test_a_mark_does_not_commit_an_entry_of_another_term": log.believe_any_mark,
     },
     "F20": {
         f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot": parts.keep_no_tail,
-        f"{_MEMBERS}::test_who_takes_a_snapshot_is_alive_to_its_leader": log.take_who_installs_for_dead,
+        f"{_MEMBERS}::test_a_snapshot_reply_counts_as_contact_with_the_follower": log.take_who_installs_for_dead,
         "test_snapshot_transfer::test_while_it_verifies_it_answers_that_it_is_alive": parts.install_in_silence,
-        "test_followers::test_what_is_on_its_way_is_bounded_in_bytes": log.send_without_bounds,
+        "test_followers::test_in_flight_bytes_are_bounded": log.send_without_bounds,
         "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more": parts.buffer_without_end,
     },
     "F21": {
@@ -150,8 +150,8 @@ FAULTS = {
         f"{_OTHERS}::test_a_learner_that_is_not_there_yet_stops_no_writes": log.count_whoever_is_added,
         "test_entries::test_a_peer_may_propose_commands_and_barriers_only": parts.take_members_from_anybody,
         f"{_MEMBERS}::test_an_uncommitted_change_is_found_again_after_a_restart": log.ignore_changes_in_the_log,
-        f"{_MEMBERS}::test_members_are_in_effect_when_appended_and_undone_when_cut_off": log.remember_what_was_cut,
-        f"{_MEMBERS}::test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over": log.never_resign,
+        f"{_MEMBERS}::test_a_membership_change_applies_on_append_and_is_undone_on_truncation": log.remember_what_was_cut,
+        f"{_MEMBERS}::test_a_removed_leader_commits_its_removal_without_counting_itself_and_hands_over": log.never_resign,
     },
     "F23": {
         "test_pysyncobj::test_one_tick_applies_a_bounded_number_of_entries": log.apply_all_at_once,
@@ -218,10 +218,10 @@ SCHEDULES = {
     "b1": f"{_LOG}::test_an_acknowledgement_of_an_earlier_term_counts_for_nothing",
     "c1": f"{_VOTES}::test_one_vote_delivered_twice_elects_nobody",
     "c2": f"{_VOTES}::test_a_vote_of_a_stranger_counts_for_nothing",
-    "c3": f"{_VOTES}::test_term_and_vote_are_durable_before_they_are_told",
+    "c3": f"{_VOTES}::test_term_and_vote_are_durable_before_they_are_sent",
     "c4": f"{_OTHERS}::test_a_vote_that_cannot_be_read_stops_the_start",
-    "c5": f"{_VOTES}::test_a_deposed_leader_is_told",
-    "c6": f"{_VOTES}::test_a_vote_is_told_again_to_the_same_candidate",
+    "c5": f"{_VOTES}::test_a_leader_steps_down_on_a_reply_with_a_higher_term",
+    "c6": f"{_VOTES}::test_a_vote_is_granted_again_to_the_same_candidate",
     "d1": f"{_VOTES}::test_nothing_is_acknowledged_before_it_is_durable",
     "d2": f"{_JOURNAL}::test_power_loss_never_takes_what_was_durable",
     "d3": "test_records::test_positions_and_offsets_are_not_limited_to_32_bits",
@@ -232,13 +232,13 @@ SCHEDULES = {
     "e2": f"{_OTHERS}::test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start",
     "e3": f"{_OTHERS}::test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment",
     "e4": f"{_OTHERS}::test_each_entry_is_applied_once_under_its_own_index",
-    "e5": f"{_OTHERS}::test_what_is_committed_is_learnt_from_the_leader_alone",
+    "e5": f"{_OTHERS}::test_a_restarted_follower_takes_its_commit_index_only_from_the_leader",
     "f1": f"{_VOTES}::test_a_server_that_was_cut_off_deposes_nobody_on_its_return",
     "f2": f"{_VOTES}::test_a_leader_without_a_majority_steps_down",
     "g1": f"{_OTHERS}::test_a_server_whose_snapshot_is_damaged_does_not_start",
-    "g2": f"{_OTHERS}::test_what_a_follower_says_of_a_snapshot_vouches_for_no_entry",
+    "g2": f"{_OTHERS}::test_a_snapshot_reply_does_not_advance_match_index",
     "g3": f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot",
-    "g4": f"{_MEMBERS}::test_who_takes_a_snapshot_is_alive_to_its_leader",
+    "g4": f"{_MEMBERS}::test_a_snapshot_reply_counts_as_contact_with_the_follower",
     "g5": "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once",
     "g6": "test_snapshots::test_what_the_disk_has_not_kept_as_written_gets_no_name",
     "g8": "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more",
@@ -260,6 +260,6 @@ SCHEDULES = {
     "r1": f"{_MEMBERS}::test_a_leader_that_is_cut_off_confirms_no_read",
     "r3": f"{_VOTES}::test_a_new_leader_is_not_ready_before_its_own_entry_is_applied",
     "r4": "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer",
-    "s1": f"{_OTHERS}::test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own",
+    "s1": f"{_OTHERS}::test_a_deposed_leader_that_needs_a_snapshot_does_not_commit_its_stale_entries",
 }
 """Where the schedules of the audit are played on ours, by the audit's letters."""

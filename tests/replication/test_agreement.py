@@ -124,7 +124,7 @@ def cluster():
     return Cluster()
 
 
-async def test_who_agrees_goes_on(cluster):
+async def test_servers_with_equal_digests_keep_running(cluster):
     await cluster.apply(100, A=digests(), B=digests(), C=digests())
     cluster.deliver()
 
@@ -133,7 +133,9 @@ async def test_who_agrees_goes_on(cluster):
 
 
 @pytest.mark.parametrize("different", NAMES)
-async def test_who_differs_from_a_majority_stops_the_leader_too(cluster, different):
+async def test_a_server_whose_digest_differs_from_the_majority_stops_even_if_leader(
+    cluster, different
+):
     said = {name: digests() for name in NAMES} | {different: digests(jobs="!")}
 
     await cluster.apply(100, **said)
@@ -163,7 +165,7 @@ async def test_the_first_table_that_differs_is_named(cluster):
     assert "table nodes" in str(cluster["C"].errors[0])
 
 
-async def test_a_slow_server_is_held_to_a_verdict_that_was_there_before_it(cluster):
+async def test_a_slow_server_checks_its_digest_against_an_earlier_verdict(cluster):
     await cluster.apply(100, A=digests(), B=digests())
     cluster.deliver()
     assert cluster.stopped() == []
@@ -173,7 +175,7 @@ async def test_a_slow_server_is_held_to_a_verdict_that_was_there_before_it(clust
     assert cluster.stopped() == ["C"]
 
 
-async def test_a_verdict_that_was_lost_is_told_again_to_who_differs(cluster):
+async def test_a_lost_verdict_is_sent_again_to_a_server_whose_digest_differs(cluster):
     await cluster.apply(100, A=digests(), B=digests())
     cluster["B"].agreement.on_disconnected("C")
     cluster["A"].sent.clear()
@@ -188,7 +190,9 @@ async def test_a_verdict_that_was_lost_is_told_again_to_who_differs(cluster):
     assert cluster.stopped() == ["C"]
 
 
-async def test_where_none_agree_all_say_so_and_go_on(cluster):
+async def test_without_a_majority_digest_all_servers_report_a_dispute_and_keep_running(
+    cluster,
+):
     await cluster.apply(100, A=digests("a"), B=digests("b"), C=digests("c"))
     cluster.deliver()
 
@@ -210,7 +214,7 @@ async def test_a_dispute_ends_when_a_majority_agrees_again(cluster):
     assert cluster["A"].logger.lines[-1] == "a majority has the same state again"
 
 
-async def test_two_that_differ_wait_for_the_third(cluster):
+async def test_two_servers_with_different_digests_wait_for_the_third(cluster):
     await cluster.apply(100, A=digests("a"), B=digests("b"))
     cluster.deliver()
 
@@ -236,7 +240,7 @@ async def test_learners_do_not_count_and_are_held_to_the_verdict():
     assert cluster.stopped() == ["D", "E"]
 
 
-async def test_who_is_no_member_does_not_count(cluster):
+async def test_the_digest_of_a_non_member_is_ignored(cluster):
     leader = cluster["A"].agreement
     leader.on_digest("X", StateDigest(100, digests("!")))
     cluster.voters = (*NAMES, "X")
@@ -256,7 +260,7 @@ async def test_a_server_counts_once_for_an_index(cluster):
     assert cluster["A"].sent == []
 
 
-async def test_a_server_that_came_back_is_heard_anew(cluster):
+async def test_a_reconnected_server_can_report_its_digest_again(cluster):
     leader = cluster["A"].agreement
     leader.on_digest("B", StateDigest(100, digests("b")))
     leader.on_disconnected("B")
@@ -317,7 +321,7 @@ async def test_one_digest_at_a_time(cluster):
     assert member.metrics.count("nodestate_replication_digests_skipped_total") == 1
 
 
-async def test_a_digest_leaves_turns_for_others(cluster, monkeypatch):
+async def test_computing_a_digest_yields_to_the_event_loop(cluster, monkeypatch):
     member = cluster["B"]
     slices = []
 
@@ -340,7 +344,7 @@ async def test_a_defect_in_a_digest_stops_the_server(cluster, monkeypatch):
         await cluster.apply(100, B=digests())
 
 
-async def test_memory_is_bounded(cluster):
+async def test_the_number_of_kept_digests_and_verdicts_is_bounded(cluster):
     leader = cluster["A"].agreement
     for index in range(1, 100):
         leader.on_digest("B", StateDigest(index, digests()))

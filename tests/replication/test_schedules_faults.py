@@ -45,7 +45,9 @@ from tests.replication.tasks import RunningTasks
 # Commit and apply
 
 
-def test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own(cluster):
+def test_a_deposed_leader_that_needs_a_snapshot_does_not_commit_its_stale_entries(
+    cluster,
+):
     """s1: neither pieces of it nor what is sent meanwhile speak of the old leader's tail."""
     c = cluster.elect("C")
     cluster.settle()
@@ -117,7 +119,7 @@ async def test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment(
     assert len(leader.replica.state().node(KEY).events) == 1
 
 
-def test_what_is_committed_is_learnt_from_the_leader_alone(cluster, a):
+def test_a_restarted_follower_takes_its_commit_index_only_from_the_leader(cluster, a):
     """e5: the power took the end of every log, and not what was said to be committed."""
     for number in range(8):
         a.propose(f"v{number}")
@@ -325,7 +327,7 @@ async def test_a_server_whose_snapshot_is_gone_does_not_start(cluster):
         await cluster.start("server1")
 
 
-def test_what_a_follower_says_of_a_snapshot_vouches_for_no_entry(cluster):
+def test_a_snapshot_reply_does_not_advance_match_index(cluster):
     """g2: the end of its old log is not what it has installed."""
     c = cluster.elect("C")
     cluster.isolate("C")

@@ -57,7 +57,7 @@ def lose_disks(cluster, *names):
 
 @pytest.mark.parametrize("joined", [("server2", "server3"), ("server2",)])
 @with_cluster(3, founders=1)
-async def test_who_began_alone_and_lost_its_disk_forms_no_other_cluster(
+async def test_a_sole_founder_that_lost_its_disk_forms_no_second_cluster(
     joined, cluster
 ):
     for name in joined:
@@ -78,7 +78,7 @@ async def test_who_began_alone_and_lost_its_disk_forms_no_other_cluster(
 
 
 @with_cluster(5, founders=3)
-async def test_founders_that_lost_their_disks_form_no_other_cluster_beside_who_joined(
+async def test_founders_that_lost_their_disks_form_no_second_cluster_after_others_joined(
     cluster,
 ):
     for name in ("server4", "server5"):
@@ -136,7 +136,7 @@ async def test_servers_that_have_all_moved_find_each_other_by_their_settings(clu
 
 
 @with_cluster()
-async def test_a_server_that_has_moved_says_where_it_is(cluster):
+async def test_a_moved_server_announces_its_new_address(cluster):
     moved = next(name for name in cluster.servers if name != cluster.leader().server_id)
     move(cluster, moved)
 
@@ -149,7 +149,7 @@ async def test_a_server_that_has_moved_says_where_it_is(cluster):
 
 @pytest.mark.parametrize("has_everyone_moved", [True, False])
 @with_cluster()
-async def test_a_server_that_has_moved_is_taken_back_there_without_its_disk(
+async def test_a_moved_server_rejoins_at_its_new_address_after_losing_its_disk(
     has_everyone_moved, cluster
 ):
     gone = next(name for name in cluster.servers if name != cluster.leader().server_id)
@@ -189,7 +189,7 @@ async def replace_machine(cluster, name, place):
 
 
 @with_cluster(5, founders=3)
-async def test_a_machine_is_replaced_though_one_replaced_before_it_answers_again(
+async def test_a_machine_is_replaced_though_an_earlier_replaced_machine_answers_again(
     cluster,
 ):
     """The new one begins with a log that knows only that one under the leader's name."""
@@ -217,7 +217,7 @@ async def test_a_cluster_elects_a_leader_though_replaced_machines_answer_first(
 
 @pytest.mark.parametrize("has_restarted", [False, True])
 @with_cluster(4, founders=3)
-async def test_the_cluster_may_be_told_of_a_new_machine_before_that_is_there(
+async def test_a_replacement_server_can_be_added_before_it_starts(
     has_restarted, cluster
 ):
     leader = cluster.leader().server_id
@@ -239,7 +239,7 @@ async def test_the_cluster_may_be_told_of_a_new_machine_before_that_is_there(
 
 
 @with_cluster(4, founders=3)
-async def test_everybody_goes_over_to_the_new_machine_though_the_old_one_still_answers(
+async def test_peers_switch_to_a_replacement_server_though_the_old_server_still_answers(
     cluster, leader
 ):
     names = (name for name in cluster.servers if name != leader.server_id)
@@ -264,7 +264,9 @@ async def test_everybody_goes_over_to_the_new_machine_though_the_old_one_still_a
 
 
 @with_cluster(2, founders=1)
-async def test_one_that_began_alone_where_nobody_reaches_it_can_grow(cluster):
+async def test_a_single_server_that_began_at_an_unreachable_address_can_add_members(
+    cluster,
+):
     await register(cluster.leader())
     config = cluster.configs["server1"]
     cluster.configs["server1"] = replace(config, servers=(), peer="127.0.0.1:4701")

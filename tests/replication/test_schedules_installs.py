@@ -306,7 +306,9 @@ async def play(seed):
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_a_follower_gets_there_whatever_happens(seed, monkeypatch):
+def test_a_snapshot_install_survives_random_faults_and_completes_after_them(
+    seed, monkeypatch
+):
     monkeypatch.setattr(snapshot_transfer, "CHUNK_BYTES_MAX", CHUNK_BYTES)
 
     run(play(seed))

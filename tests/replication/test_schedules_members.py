@@ -55,7 +55,7 @@ def test_learners_are_no_majority_however_many_they_are(cluster, a):
     assert a.engine.commit_index() < index
 
 
-def test_a_learner_that_is_given_a_vote_counts_from_the_entry_on():
+def test_a_promoted_learner_counts_towards_the_quorum():
     cluster = HandCluster("AB")
     a = cluster.elect("A")
     add_learner(cluster, a, "C")
@@ -71,7 +71,7 @@ def test_a_learner_that_is_given_a_vote_counts_from_the_entry_on():
     assert cluster["C"].engine.has_vote()
 
 
-def test_a_learner_never_stands(cluster, a):
+def test_a_learner_never_starts_an_election(cluster, a):
     d = add_learner(cluster, a, "D")
     cluster.settle()
     for other in "ABC":
@@ -88,7 +88,7 @@ def test_a_learner_never_stands(cluster, a):
 # One step at a time
 
 
-def test_one_change_at_a_time(cluster, a):
+def test_only_one_membership_change_is_in_progress_at_a_time(cluster, a):
     a.engine.propose_members(a.engine.configuration().with_member(learner("D")))
 
     with pytest.raises(RequestError, match="under way"):
@@ -98,7 +98,7 @@ def test_one_change_at_a_time(cluster, a):
     a.engine.propose_members(a.engine.configuration().with_member(learner("E")))
 
 
-def test_no_change_before_an_entry_of_the_own_term_is_committed(cluster):
+def test_no_membership_change_before_the_leader_commits_an_entry_of_its_term(cluster):
     """The flaw of single-server changes that was found after the thesis was written."""
     a = cluster["A"]
     a.campaign()
@@ -120,7 +120,7 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed(cluster):
         [voter("A"), voter("B"), MemberEntry("C", "another", "", "", True)],
     ],
 )
-def test_no_step_moves_more_than_one_vote(members, cluster, a):
+def test_a_membership_change_of_more_than_one_voter_is_refused(members, cluster, a):
     last_index = a.journal.last_index()
 
     with pytest.raises(RequestError):
@@ -139,7 +139,7 @@ def test_a_follower_does_not_change_the_members(cluster):
 # In effect when appended, undone when cut off, read again at the start
 
 
-def test_members_are_in_effect_when_appended_and_undone_when_cut_off(cluster, a):
+def test_a_membership_change_applies_on_append_and_is_undone_on_truncation(cluster, a):
     before = a.engine.configuration()
     cluster.isolate("A")
     a.engine.propose_members(before.without("C"))
@@ -167,7 +167,7 @@ def test_an_uncommitted_change_is_found_again_after_a_restart(cluster, a):
     assert again.engine.configuration().ids() == ("A", "B", "C", "D")
 
 
-def test_another_data_directory_begins_from_nothing(cluster, a):
+def test_a_new_incarnation_starts_at_match_index_zero(cluster, a):
     """What the old one had acknowledged must not be counted for the new one."""
     for number in range(5):
         a.propose(f"v{number}")
@@ -185,7 +185,7 @@ def test_another_data_directory_begins_from_nothing(cluster, a):
 # Going
 
 
-def test_a_removed_server_hears_of_it_and_stands_no_more(cluster, a):
+def test_a_removed_server_learns_of_its_removal_and_starts_no_election(cluster, a):
     a.engine.propose_members(a.engine.configuration().without("C"))
     cluster.settle()
     c = cluster["C"]
@@ -212,7 +212,7 @@ def test_a_removed_server_is_not_served_by_the_next_leader(cluster, a):
     assert cluster["C"].journal.last_index() == last_index
 
 
-def test_a_removal_that_is_not_committed_when_the_leader_changes_is_still_heard_of(
+def test_a_new_leader_replicates_an_uncommitted_removal_to_the_removed_server(
     cluster, a
 ):
     index, _ = a.engine.propose_members(a.engine.configuration().without("C"))
@@ -234,7 +234,7 @@ def test_a_removal_that_is_not_committed_when_the_leader_changes_is_still_heard_
     assert b.engine.follower("C") is None
 
 
-def test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over(
+def test_a_removed_leader_commits_its_removal_without_counting_itself_and_hands_over(
     cluster, a
 ):
     index, _ = a.engine.propose_members(a.engine.configuration().without("A"))
@@ -274,7 +274,7 @@ def test_a_leader_of_two_that_is_deposed_amid_its_own_removal_finishes_it(cluste
     assert cluster["B"].engine.commit_index() > index
 
 
-def test_a_server_that_knows_of_its_committed_removal_never_stands(cluster, a):
+def test_a_server_that_knows_of_its_committed_removal_starts_no_election(cluster, a):
     a.engine.propose_members(a.engine.configuration().without("A"))
     cluster.settle()
     a.engine._was_asked_for_vote = True
@@ -309,7 +309,7 @@ def test_a_single_server_grows_to_three():
 # Handing over
 
 
-def test_leadership_is_handed_over_without_waiting_for_anyone(cluster, a):
+def test_a_leadership_transfer_waits_for_no_timeout(cluster, a):
     a.propose("before")
     a.engine.begin_transfer("B")
     moment = cluster.clock.now_s
@@ -337,7 +337,7 @@ def test_the_successor_is_asked_only_once_it_has_all_of_the_log(cluster, a):
     assert any(isinstance(m, TimeoutNow) for m in cluster.waiting("A", "B"))
 
 
-def test_a_transfer_that_fails_ends_and_the_leader_leads_on(cluster, a):
+def test_a_leader_takes_proposals_again_after_a_failed_transfer(cluster, a):
     cluster.disconnect("A", "B")
     a.propose("missing at B")
     a.engine.begin_transfer("B")
@@ -350,7 +350,7 @@ def test_a_transfer_that_fails_ends_and_the_leader_leads_on(cluster, a):
     a.propose("again")
 
 
-def test_only_the_leaders_own_word_makes_a_server_stand(cluster, a):
+def test_timeout_now_is_ignored_unless_from_the_current_leader(cluster, a):
     b = cluster["B"]
 
     b.engine.deliver("C", TimeoutNow(a.engine.term()))
@@ -377,7 +377,7 @@ def test_leadership_goes_to_another_voter_only(name, cluster, a):
         a.engine.begin_transfer(name)
 
 
-def test_the_best_successor_is_one_that_was_heard_of_and_has_most(cluster, a):
+def test_the_best_successor_is_the_reachable_voter_with_the_longest_log(cluster, a):
     cluster.disconnect("A", "B")
     a.propose("C has it")
     cluster.settle(2)
@@ -406,7 +406,7 @@ def test_a_read_is_confirmed_by_a_majority_that_answers_after_it(cluster, a):
     assert found[0] >= index
 
 
-def test_an_answer_to_an_older_message_confirms_nothing(cluster, a):
+def test_a_reply_to_an_earlier_heartbeat_confirms_no_read(cluster, a):
     """r1: whoever answered before the read may have voted for another since."""
     cluster.beat(a)
     cluster.deliver("A", "B")
@@ -440,7 +440,7 @@ def test_a_new_leader_confirms_no_read_before_its_own_entry_is_applied(cluster):
     assert begin_read(a) == [None]
 
 
-def test_a_server_alone_confirms_at_once():
+def test_a_single_server_confirms_a_read_at_once():
     cluster = HandCluster("A")
     a = cluster["A"]
     a.step()
@@ -452,7 +452,7 @@ def test_a_server_alone_confirms_at_once():
     assert found == [a.engine.commit_index()]
 
 
-def test_a_round_waits_for_no_disk(cluster, a):
+def test_a_read_index_round_does_not_wait_for_a_followers_sync(cluster, a):
     """Entries that are not durable at a follower yet do not hold up its answer."""
     b = cluster["B"]
     a.propose("not synced at B")
@@ -475,7 +475,9 @@ def test_a_round_waits_for_no_disk(cluster, a):
 # Followers that the log cannot help
 
 
-def test_a_follower_behind_the_log_is_left_to_a_snapshot_and_kept_alive(cluster, a):
+def test_a_follower_behind_the_compacted_log_needs_a_snapshot_and_gets_heartbeats(
+    cluster, a
+):
     cluster.isolate("C")
     for number in range(10):
         a.propose(f"v{number}")
@@ -492,7 +494,7 @@ def test_a_follower_behind_the_log_is_left_to_a_snapshot_and_kept_alive(cluster,
     assert follower[1] < TIMEOUTS.election_s_min
 
 
-def test_after_a_snapshot_the_log_goes_on_behind_it(cluster, a):
+def test_replication_resumes_after_a_snapshot_install(cluster, a):
     cluster.disconnect("A", "C")
     for number in range(10):
         a.propose(f"v{number}")
@@ -520,7 +522,7 @@ def chunk_of(leader, term=None):
     return SnapshotChunk(term or leader.engine.term(), 1, 9, 1, 100, 0, b"x")
 
 
-def test_who_takes_a_snapshot_is_alive_to_its_leader(cluster, a):
+def test_a_snapshot_reply_counts_as_contact_with_the_follower(cluster, a):
     """g4: stock takes a follower that installs one for dead."""
     cluster.clock.now_s += 0.5
 
@@ -532,7 +534,7 @@ def test_who_takes_a_snapshot_is_alive_to_its_leader(cluster, a):
     assert a.snapshot_replies
 
 
-def test_a_leader_that_sends_a_snapshot_is_obeyed_and_an_old_one_told(cluster, a):
+def test_a_snapshot_chunk_counts_as_leader_contact_unless_its_term_is_stale(cluster, a):
     b = cluster["B"]
     cluster.clock.now_s += 0.9
     b.receive("A", chunk_of(a))

@@ -30,7 +30,9 @@ def beat_without_disks(cluster, leader, followers, count):
             cluster.deliver(name, leader.name)
 
 
-def test_a_leader_whose_followers_disks_hang_leads_on_and_counts_nothing(cluster, a):
+def test_a_leader_whose_followers_disks_hang_stays_leader_and_commits_nothing(
+    cluster, a
+):
     term, index = a.engine.term(), a.propose("v0")
     seconds = 3 * TIMEOUTS.election_s_max
 
@@ -72,7 +74,7 @@ def test_reads_are_confirmed_while_disks_hang(cluster, a):
     assert confirmed == [committed]
 
 
-def test_a_term_that_is_not_durable_is_told_to_nobody_however_long_it_takes(cluster):
+def test_a_follower_does_not_answer_until_its_new_term_is_durable(cluster):
     """Else a follower could confirm a leader and then forget that it had."""
     cluster.isolate("C")
     a = cluster.elect("A")
@@ -90,7 +92,7 @@ def test_a_term_that_is_not_durable_is_told_to_nobody_however_long_it_takes(clus
 
 @pytest.mark.parametrize("is_leader_among_them", [True, False])
 @with_cluster()
-async def test_two_of_three_disks_hang_and_nothing_but_writes_waits(
+async def test_only_writes_wait_when_two_of_three_disks_hang(
     is_leader_among_them, cluster, leader, follower
 ):
     others = {s.server_id for s in cluster.servers.values()}
@@ -129,7 +131,7 @@ async def test_two_of_three_disks_hang_and_nothing_but_writes_waits(
     assert not cluster.judge.violations
 
 
-def test_a_leader_takes_no_more_than_it_can_hold_while_nothing_is_committed(
+def test_a_leader_refuses_proposals_over_the_limit_of_uncommitted_bytes(
     monkeypatch,
 ):
     """Callers give up, and ask again: what they have asked before is in the log still."""
@@ -159,7 +161,7 @@ def test_a_leader_takes_no_more_than_it_can_hold_while_nothing_is_committed(
 
 
 @with_cluster()
-async def test_writes_beyond_that_wait_for_their_turn_and_are_applied_once(
+async def test_writes_over_the_uncommitted_limit_wait_and_are_applied_once(
     monkeypatch, cluster, follower
 ):
     monkeypatch.setattr(core, "UNCOMMITTED_BYTES_MAX", 1)
@@ -179,7 +181,7 @@ async def test_writes_beyond_that_wait_for_their_turn_and_are_applied_once(
 
 @pytest.mark.parametrize("sync_s", [0.6, 2.0])
 @with_cluster()
-async def test_disks_slower_than_an_election_timeout_still_let_somebody_win(
+async def test_a_leader_is_elected_with_disks_slower_than_the_election_timeout(
     sync_s, cluster
 ):
     dead = await leader_of(cluster)
@@ -195,7 +197,7 @@ async def test_disks_slower_than_an_election_timeout_still_let_somebody_win(
     assert not cluster.judge.violations
 
 
-def test_a_server_whose_disk_hangs_does_not_stand_and_knows_of_no_leader(cluster):
+def test_a_server_whose_disk_hangs_starts_no_election_and_knows_no_leader(cluster):
     a, b = cluster.elect("A"), cluster["B"]
     cluster.disconnect("A", "B")
     b.engine.deliver("C", RequestVote(a.engine.term() + 1, 99, 9, is_transfer=True))

@@ -43,7 +43,7 @@ def test_a_vote_of_a_stranger_counts_for_nothing(cluster):
 
 
 @pytest.mark.parametrize("is_pre_vote", [False, True])
-def test_a_vote_for_another_machine_of_its_name_counts_for_nothing(
+def test_a_vote_for_another_incarnation_of_the_candidate_is_ignored(
     is_pre_vote, cluster
 ):
     """It was given while that one was connected, and sent once it was durable."""
@@ -66,7 +66,7 @@ def test_a_vote_for_another_machine_of_its_name_counts_for_nothing(
     assert a.engine.role() is (Role.CANDIDATE if is_pre_vote else Role.LEADER)
 
 
-def test_term_and_vote_are_durable_before_they_are_told(cluster):
+def test_term_and_vote_are_durable_before_they_are_sent(cluster):
     """c1.3: neither the request nor the answer leaves before the sync."""
     a, b = cluster["A"], cluster["B"]
     a.engine.campaign_at_once()
@@ -113,7 +113,7 @@ def test_a_vote_that_was_not_durable_was_not_given(cluster):
     assert b.journal.voted_for() is None
 
 
-def test_a_deposed_leader_is_told(cluster, a):
+def test_a_leader_steps_down_on_a_reply_with_a_higher_term(cluster, a):
     """c1.5: a message of a lower term is answered with the higher one."""
     b = cluster["B"]
     b.journal.set_hard_state(9, None)
@@ -127,7 +127,7 @@ def test_a_deposed_leader_is_told(cluster, a):
     assert a.engine.term() == 9
 
 
-def test_a_vote_is_told_again_to_the_same_candidate(cluster):
+def test_a_vote_is_granted_again_to_the_same_candidate(cluster):
     """c1.6: the first answer may have been lost."""
     a = cluster["A"]
     a.campaign()
@@ -164,7 +164,7 @@ def test_a_server_that_was_cut_off_deposes_nobody_on_its_return(cluster, a):
     assert c.engine.leader_id() == "A"
 
 
-def test_a_vote_request_is_passed_over_while_a_leader_is_heard(cluster, a):
+def test_a_vote_request_is_ignored_while_a_leader_is_heard(cluster, a):
     b, term = cluster["B"], a.engine.term()
 
     for server in (a, b):
@@ -212,7 +212,7 @@ def test_a_leader_that_stepped_down_still_knows_when_it_heard_of_a_majority(clus
 # How old what a server has may be. Messages wait in a link while their receiver stands still.
 
 
-def test_a_leader_that_stood_still_takes_no_old_answer_for_a_new_one(cluster, a):
+def test_a_frozen_leader_does_not_count_delayed_replies_as_fresh_contact(cluster, a):
     cluster.beat(a)
     for follower in "BC":
         cluster.deliver("A", follower)
@@ -228,7 +228,9 @@ def test_a_leader_that_stood_still_takes_no_old_answer_for_a_new_one(cluster, a)
 
 
 @pytest.mark.parametrize("frozen", ["A", "C"], ids=["led", "followed"])
-def test_who_stood_still_takes_no_old_word_of_a_leader_for_a_new_one(frozen, cluster):
+def test_a_frozen_server_does_not_count_delayed_heartbeats_as_fresh_contact(
+    frozen, cluster
+):
     cluster.elect("A")
     leader = cluster["B"]
     leader.campaign()
@@ -248,7 +250,7 @@ def test_who_stood_still_takes_no_old_word_of_a_leader_for_a_new_one(frozen, clu
     assert server.engine.state_age_s() <= 3 * TIMEOUTS.heartbeat_s
 
 
-def test_a_follower_is_as_old_as_what_it_lacks(cluster):
+def test_the_state_age_of_a_lagging_follower_grows_despite_heartbeats(cluster):
     """It hears its leader, but is sent no entries: they are in a snapshot only."""
     a, b = cluster.elect("A"), cluster["B"]
     cluster.disconnect("A", "B")
@@ -265,7 +267,9 @@ def test_a_follower_is_as_old_as_what_it_lacks(cluster):
     assert b.engine.state_age_s() >= 5
 
 
-def test_a_new_leader_is_as_old_as_before_until_an_entry_of_its_own_is_applied(cluster):
+def test_a_new_leader_keeps_its_state_age_until_an_entry_of_its_term_is_applied(
+    cluster,
+):
     """What the last one had acknowledged may be in its log, and not be applied yet."""
     cluster.elect("A")
     b = cluster["B"]
@@ -281,7 +285,7 @@ def test_a_new_leader_is_as_old_as_before_until_an_entry_of_its_own_is_applied(c
     assert b.engine.state_age_s() == 0.0
 
 
-def test_who_is_led_by_one_that_is_cut_off_knows_that_it_grows_old():
+def test_a_followers_state_age_grows_under_a_leader_without_a_quorum():
     cluster = HandCluster("ABCDE")
     a, b = cluster.elect("A"), cluster["B"]
     for other in "CDE":
@@ -297,7 +301,7 @@ def test_who_is_led_by_one_that_is_cut_off_knows_that_it_grows_old():
     assert ages_s[-1] >= 30 * TIMEOUTS.heartbeat_s - TIMEOUTS.election_s_min
 
 
-def test_the_word_of_a_leader_of_an_older_release_is_as_new_as_it_is_read(cluster):
+def test_a_heartbeat_from_an_older_release_counts_as_fresh_on_arrival(cluster):
     a, b = cluster.elect("A"), cluster["B"]
     cluster.beat(a)
     (message, *_) = cluster.waiting("A", "B")
@@ -309,7 +313,7 @@ def test_the_word_of_a_leader_of_an_older_release_is_as_new_as_it_is_read(cluste
     assert b.engine.state_age_s() == 0.0
 
 
-def test_followers_elect_another_when_the_leader_dies(cluster, a):
+def test_followers_elect_a_new_leader_when_the_leader_dies(cluster, a):
     a.propose("kept")
     cluster.settle()
     cluster.kill("A")
@@ -398,7 +402,7 @@ def test_a_leader_does_not_count_what_it_has_not_synced(cluster, a):
     assert a.engine.commit_index() == index
 
 
-def test_entries_that_came_late_over_an_old_connection_cut_nothing(cluster, a):
+def test_a_delayed_append_does_not_truncate_the_log(cluster, a):
     """r4."""
     a.propose("first")
     a.step()
@@ -462,7 +466,7 @@ def test_two_leaders_in_one_term_stop_the_server(cluster, a):
         a.tick()
 
 
-def test_a_committed_entry_is_never_cut(cluster):
+def test_a_committed_entry_is_never_truncated(cluster):
     cluster.elect("A")
     b = cluster["B"]
     b.engine.deliver("C", AppendEntries(7, 1, 1, 0, 1, (Entry(b"\x01", 2, 7),)))
@@ -471,7 +475,7 @@ def test_a_committed_entry_is_never_cut(cluster):
         b.tick()
 
 
-def test_an_entry_has_a_limit(cluster, a):
+def test_an_entry_over_the_size_limit_is_refused(cluster, a):
     last_index = a.journal.last_index()
     a.engine.propose(bytes(entries.BODY_BYTES_MAX))
 
@@ -493,7 +497,7 @@ def test_servers_that_start_together_wait_for_no_election_timeout(cluster):
     ]
 
 
-def test_while_a_voter_is_missing_nobody_stands_early(cluster):
+def test_no_early_election_starts_while_a_voter_is_missing(cluster):
     cluster.kill("C")
     cluster.settle()
 
