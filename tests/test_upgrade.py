@@ -48,6 +48,7 @@ RELEASES = (
     Release("b7e7e3b", "0.3.0", 6),
     Release("7e56301", "0.4.0", 7),
     Release("a66e279", "0.5.0", 8),
+    Release("2a48d51", "0.6.0", 9),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {

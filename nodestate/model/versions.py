@@ -10,8 +10,8 @@ Until the state has that version, the field has its default in the log and in th
 is left out of snapshots and digests. The default must mean what older entries meant.
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
-0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, and 0.6.0 has 9. `/v1/agent/self` shows the cluster's
-version as `state_version`, and the newest that the server knows as `state_version_max`.
+0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, and 0.7.0 has 10. `/v1/agent/self` shows the
+cluster's version as `state_version`, and the newest that the server knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -160,7 +160,7 @@ WHOLE_STOPS_VERSION: Final = 9
 """The wait for a lost allocation allows for tasks that stop in turn, and holds on its own node."""
 EXTERNAL_NODES_VERSION: Final = 9
 """Adds external nodes, and the metadata that servers keep for a node."""
-LATEST_VERSION: Final = 9
+LATEST_VERSION: Final = 10
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
