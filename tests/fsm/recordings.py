@@ -33,12 +33,17 @@ SOURCES = (
     "tests/fsm",
     "tests/leader",
     "tests/planning",
-    # Commands that only these apply.
+    # Commands and fields that only these apply.
     "tests/api/test_erasures.py",
+    "tests/api/test_external_apart.py",
+    "tests/api/test_external_registration.py",
     "tests/api/test_first_token.py",
     "tests/api/test_join_tokens.py",
+    "tests/api/test_node_meta.py",
     "tests/api/test_one_time_tokens.py",
     "tests/api/test_root_keys.py",
+    "tests/api/test_start_first.py",
+    "tests/cli/test_external_heartbeats.py",
     "tests/rpc/test_admissions.py",
 )
 LOG_ENTRIES_MAX = 100

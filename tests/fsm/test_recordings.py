@@ -29,6 +29,7 @@ PINNED = {
     "b7e7e3b-v6": (6, 78),
     "7e56301-v7": (7, 78),
     "a66e279-v8": (8, 81),
+    "2a48d51-v9": (9, 84),
 }
 # The records of ed888dc have fewer fields than any later release writes, so its states
 # are compared after loading.
