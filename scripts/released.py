@@ -38,9 +38,25 @@ NOT_OFFERED: Final = {
     # The agent calls this. Programs have `Client(cluster_id=…)`.
     "nodestate.client.Client.stay_with",
     "sync_client.asynchronous.stay_with",
+    # The servers tell the kinds of agent apart by these.
+    "nodestate.model.node.ADOPTED",
+    "nodestate.model.node.OWN_BUILD",
 }
-"""Methods without an underscore that the manual does not offer, and that are not recorded."""
+"""Names without an underscore that the manual does not offer, and that are not recorded."""
+NODE_PROPERTIES: Final = {
+    ".has_own_agent",
+    ".has_real_agent",
+    ".has_simulated_agent",
+    ".host",
+}
 WORDS_NOT_OFFERED: Final = {
+    # The servers derive these from fields, and the manual offers only the fields.
+    "nodestate.model.node.Node": NODE_PROPERTIES,
+    "nodestate.wire.nodes.FullNode": NODE_PROPERTIES,
+    "nodestate.answers.DrainSpec": {".keeps_start_first"},
+    "nodestate.wire.nodes.DrainSpec": {".keeps_start_first"},
+    # These tell the server how to read the body.
+    "nodestate.wire.nodes.ExternalHeartbeatsSent": {".decisive_key", ".lenient_keys"},
     # The cluster's `reboot` reads the secrets.
     "test_agents": {".secrets"},
     # `nodestate test` and the fixtures pass these; they may change with its faults.
@@ -211,6 +227,8 @@ def _python_names() -> Iterator[str]:
 def python() -> Names:
     found: Names = {}
     for name in _python_names():
+        if name in NOT_OFFERED:
+            continue
         words, owner = python_words(name) or set(), _resolve(name)
         for member in _attributes(owner) if inspect.isclass(owner) else ():
             if inspect.isroutine(getattr(owner, member, None)):

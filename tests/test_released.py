@@ -52,6 +52,7 @@ def test_inner_workings_would_not_be_listed():
 
     assert "python test_cluster.slow_drain" in found
     assert "python test_cluster.delay_stops" not in found
+    assert "python nodestate.model.node.OWN_BUILD" not in found
     assert ".is_testbed" not in found["python test_cluster"]
     assert found["python nodestate.client.SyncFollowedNodes"] == {".age_s", ".index"}
 
