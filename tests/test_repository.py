@@ -1,5 +1,6 @@
 """What holds for the repository as a whole."""
 
+import ast
 import importlib
 import json
 import os
@@ -191,6 +192,118 @@ def test_a_page_says_what_the_code_says(name):
     assert is_right, (
         f"docs/{name} is out of date: run .venv/bin/python -m scripts.reference"
     )
+
+
+# The two kinds of node
+
+BEFORE_EXTERNAL = "scans only at state versions that have no external nodes"
+PINNED = "reads a `pinned` state, which has no external nodes"
+SHOWN = "tells the operator what a state holds"
+SCANS_OF_ALL_NODES = {
+    "api/endpoints/alerts.py search": "an alert may name an external node's address",
+    "api/endpoints/drains.py _chosen_keys": "a filter chooses as in the list of nodes",
+    "api/endpoints/snapshots.py _contents": SHOWN,
+    "api/views.py NODES_WITH_USAGE": "the list of nodes has both kinds",
+    "calls/changes.py note": "writes of both kinds fill the log of changes",
+    "cli/cluster/snapshot_files.py contents": SHOWN,
+    "cli/cluster/up.py _read_rehearsal": SHOWN,
+    "fsm/admissions.py decide_first_admissions": BEFORE_EXTERNAL,
+    "fsm/admissions.py decide_http_admissions": BEFORE_EXTERNAL,
+    "fsm/cases.py census_of": BEFORE_EXTERNAL,
+    "fsm/cases.py fleet_size": BEFORE_EXTERNAL,
+    "fsm/node_pools.py decide_delete_node_pools": "both kinds are in pools",
+    "fsm/nodes.py _last_returned": BEFORE_EXTERNAL,
+    "fsm/settings.py _pools_in_use": BEFORE_EXTERNAL,
+    "fsm/settings.py decide_raise_version": BEFORE_EXTERNAL,
+    "leader/node_rules.py matching": PINNED,
+    "planning/node_rules.py _closings": PINNED,
+    "planning/views.py __init__": "a job's view is given only ordinary nodes",
+    "rpc/endpoints.py list_nodes": "the list of nodes has both kinds",
+    "storage/snapshots.py _loaded": "both kinds cost the garbage collector time",
+    "storage/snapshots.py find_misfit": "checks only that each secret has a node",
+    "storage/snapshots.py release": "frees every record",
+    "takeover/rehearsal.py _remove_ttls": "looks for external nodes",
+    "takeover/settling.py _settle_disconnects": "no external node is disconnected",
+}
+"""The functions that count or scan both ordinary and external nodes, each with its reason."""
+ALL_NODES = re.compile(r"(state|state\(\)|view)\.nodes$|\.node_keys$")
+
+
+def scans_all_nodes(function):
+    """Say whether a function does more with the table of nodes than to look up single keys."""
+    parts = list(ast.walk(function))
+    uses = {
+        part
+        for part in parts
+        if isinstance(part, ast.Attribute)
+        and part.attr in {"nodes", "node_keys"}
+        and ALL_NODES.search(ast.unparse(part))
+    }
+    aliases = set()
+    harmless = set()
+    for part in parts:
+        match part:
+            case (
+                ast.Subscript(value=table)
+                | ast.Attribute(value=table, attr="get")
+                | ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[table])
+            ):
+                harmless.add(table)
+            case ast.Assign(targets=[target], value=value):
+                names = getattr(target, "elts", [target])
+                values = getattr(value, "elts", [value])
+                for name, table in zip(names, values, strict=False):
+                    if isinstance(name, ast.Name) and table in uses:
+                        aliases.add(name.id)
+                        harmless.add(table)
+    uses.update(one for one in parts if isinstance(one, ast.Name) and one.id in aliases)
+    return any(isinstance(one.ctx, ast.Load) for one in uses - harmless)
+
+
+def places_that_scan_all_nodes(text):
+    """Yield the names of such functions and methods, and of such constants."""
+    # Parsing all the source takes seconds, so only the definitions that may scan are parsed.
+    may_scan = re.compile(
+        r"\.node(_keys\b|s\b(?!\[|\.get\b)(?<=(state|ate\(\)|.view)\.nodes))"
+    )
+    for block in filter(may_scan.search, text.split("\n\n\n")):
+        lines = block.splitlines()
+        for top in ast.parse(block).body:
+            for one in top.body if isinstance(top, ast.ClassDef) else [top]:
+                own = lines[one.lineno - 1 : one.end_lineno]
+                if any(map(may_scan.search, own)) and scans_all_nodes(one):
+                    yield getattr(one, "name", own[0].split()[0].rstrip(":"))
+
+
+def test_only_the_listed_places_count_or_scan_both_kinds_of_node():
+    """Scheduling, liveness and node rules need `state.ordinary_nodes` or `ordinary_keys`."""
+    found = {
+        f"{path.relative_to(ROOT / 'nodestate').as_posix()} {name}"
+        for path in sources("nodestate")
+        for name in places_that_scan_all_nodes(path.read_text(encoding="utf-8"))
+    }
+
+    assert found == set(SCANS_OF_ALL_NODES)
+
+
+@pytest.mark.parametrize(
+    ("body", "is_scan"),
+    [
+        ("len(state.nodes)", True),
+        ("[key for key in self._state.nodes]", True),
+        ("view.state().nodes.values()", True),
+        ("list(state.node_keys)", True),
+        ("known = state.nodes; len(known)", True),
+        ("self._known = state.nodes", True),
+        ("known = state.nodes; known[key], known.get(key)", False),
+        ("key in state.nodes", False),
+        ("len(state.ordinary_nodes), len(command.nodes)", False),
+    ],
+)
+def test_a_scan_of_all_nodes_is_told_from_a_lookup(body, is_scan):
+    found = list(places_that_scan_all_nodes(f"def planted(): {body}"))
+
+    assert found == (["planted"] if is_scan else [])
 
 
 # The layout of the manual
