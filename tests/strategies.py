@@ -4,6 +4,7 @@ import hashlib
 from functools import cache, partial
 
 from hypothesis import strategies as st
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.model.command import (
@@ -85,7 +86,10 @@ NOW_NS = 1_700_000_000 * 10**9
 INTEGER_MIN = -(2**63)
 INTEGER_MAX = 2**63 - 1
 SECRETS = tuple(hashlib.sha256(text).digest() for text in (b"one", b"two"))
-KEYS = tuple(NodeKey(f"{number:032x}") for number in range(1, 5))
+KEYS = tuple(NodeKey(f"{number:032x}") for number in range(1, 6))
+EXTERNAL_KEY = KEYS[-1]
+EXTERNAL_INDEX = 6
+"""The index at which `worked_state` registers its external node."""
 
 # Time goes backwards between leaders.
 times_ns = st.integers(NOW_NS - 2 * HOUR_NS, NOW_NS + 2 * HOUR_NS)
@@ -93,6 +97,7 @@ timestamps = st.just(NO_TIME) | times_ns.map(Timestamp)
 words = st.sampled_from(("", "a", "b", "linux", "é", "\u2028", "<&>"))
 counts = st.integers(0, 5) | st.sampled_from((INTEGER_MIN, INTEGER_MAX))
 keys = st.sampled_from(KEYS)
+mostly_external_keys = st.just(EXTERNAL_KEY) | keys
 secrets = st.sampled_from((SECRETS[0], SECRETS[0], SECRETS[0], SECRETS[1]))
 seeds = st.binary(min_size=16, max_size=16)
 statuses = st.sampled_from(NodeStatus)
@@ -216,11 +221,44 @@ def nodes(key=KEYS[0]):
     return sent.map(lambda node: replace(node, computed_class=compute_class(node)))
 
 
+@cache
+def external_nodes(key):
+    """Return external nodes as a server proposes them, with their computed class."""
+    sent = st.builds(
+        partial(Node, id=key, external=True),
+        name=st.sampled_from(("db", "a")),
+        address=st.sampled_from((UNSET, "192.0.2.1")),
+        ttl=st.sampled_from((HOUR_NS, UNSET)),
+        datacenter=st.sampled_from(("dc1", "dc2")),
+        node_pool=st.sampled_from(("default", "gpu")),
+        meta=texts(),
+        status=st.sampled_from((NodeStatus.READY, NodeStatus.DOWN)),
+        scheduling_eligibility=st.sampled_from(("eligible", "ineligible")),
+    )
+    return sent.map(lambda node: replace(node, computed_class=compute_class(node)))
+
+
 @st.composite
-def registrations(draw):
-    """Draw one of a node that other commands may mean as well."""
+def ordinary_registrations(draw):
     key = draw(keys)
     return Registration(key, draw(nodes(key)), draw(secrets))
+
+
+@st.composite
+def external_registrations(draw):
+    key = draw(mostly_external_keys)
+    return Registration(
+        key,
+        draw(external_nodes(key)),
+        b"",
+        is_by_name=draw(st.booleans()),
+        cas_index=draw(st.sampled_from((None, None, 0, EXTERNAL_INDEX))),
+    )
+
+
+def registrations():
+    """Return registrations of both kinds of node, on the keys that other commands use too."""
+    return ordinary_registrations() | external_registrations()
 
 
 def command(kind, **fields):
@@ -235,6 +273,11 @@ completed_drains = st.builds(
     key=keys,
     modify_index=st.integers(10, 40),
     deadline_reached=st.booleans(),
+)
+
+# A timer counts only if it has the node's `create_index` and TTL.
+external_timers = st.just((EXTERNAL_INDEX, HOUR_NS)) | st.tuples(
+    st.integers(EXTERNAL_INDEX, 20), st.sampled_from((HOUR_NS, 1))
 )
 
 rule_names = st.sampled_from(("disk", "gpu"))
@@ -282,11 +325,12 @@ rule_commands = st.one_of(
     command(EndDoubt, keys=st.lists(keys, max_size=3).map(tuple), seed=seeds),
     command(
         ReportExternalNodes,
-        keys=st.lists(keys, max_size=3).map(tuple),
+        keys=st.lists(mostly_external_keys, max_size=3).map(tuple),
         is_down=st.booleans(),
     ),
     command(
-        MissExternalHeartbeats, nodes=st.dictionaries(keys, st.just((1, 0)), max_size=3)
+        MissExternalHeartbeats,
+        nodes=st.dictionaries(mostly_external_keys, external_timers, max_size=3),
     ),
     command(UpsertNodeRule, rule=node_rules, cas_index=optional(st.just(0))),
     command(DeleteNodeRule, name=rule_names, seed=seeds),
@@ -310,11 +354,16 @@ rule_commands = st.one_of(
 def commands():
     """Return every kind of command but those of restores, on few keys."""
     few_keys = st.lists(keys, max_size=3).map(tuple)
-    registering = command(
-        RegisterNodes,
-        registrations=st.lists(registrations(), max_size=3).map(tuple),
-        seed=seeds,
-    )
+    # Old state versions refuse a batch with an external node, so not all batches are mixed.
+    batches = (ordinary_registrations(), external_registrations(), registrations())
+    registering = [
+        command(
+            RegisterNodes,
+            registrations=st.lists(one, max_size=3).map(tuple),
+            seed=seeds,
+        )
+        for one in batches
+    ]
     others = (
         command(
             UpdateNodeStatus,
@@ -391,7 +440,7 @@ def commands():
         command(UpsertNodePools, pools=st.lists(pools, max_size=2).map(tuple)),
         command(DeleteNodePools, names=st.lists(pool_names, max_size=2).map(tuple)),
     )
-    return st.one_of(registering, registering, *others, rule_commands)
+    return st.one_of(*registering, *others, rule_commands)
 
 
 versions = st.sampled_from(VERSIONS)

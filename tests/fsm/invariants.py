@@ -9,17 +9,27 @@ from nodestate.model.event import EvaluationCreated
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import INELIGIBLE, NODE_EVENTS_MAX, Node, NodeStatus
 from nodestate.model.outcome import Refused
-from nodestate.model.versions import LATEST_VERSION
-from tests.build import new_state
+from nodestate.model.versions import EXTERNAL_NODES_VERSION, LATEST_VERSION
+from tests.build import external_node, new_state
 from tests.fsm.images import encode_state
-from tests.strategies import KEYS, NOW_NS, SECRETS
+from tests.strategies import (
+    EXTERNAL_INDEX,
+    EXTERNAL_KEY,
+    HOUR_NS,
+    KEYS,
+    NOW_NS,
+    SECRETS,
+)
 
 FIRST_INDEX = 10
 COMMANDS = msgpack_decoder(Command)
 
 
 def worked_state(version=LATEST_VERSION):
-    """Return a state with three nodes of those that the strategies use, and their work."""
+    """Return a state with three nodes of those that the strategies use, and their work.
+
+    A fourth node is external, if the version has such nodes.
+    """
     state = new_state(version=version)
     for job in (
         Job(id="sys", type=JobType.SYSTEM, datacenters=("dc1", "dc2")),
@@ -43,6 +53,16 @@ def worked_state(version=LATEST_VERSION):
         state.put(State.allocations, allocation)
     state.indexes[JOBS] = 3
     state.indexes[ALLOCATIONS] = 4
+    if version >= EXTERNAL_NODES_VERSION:
+        external = external_node(
+            id=EXTERNAL_KEY, name="db", status=NodeStatus.READY, ttl=HOUR_NS
+        )
+        registered = RegisterNodes(
+            at_ns=NOW_NS,
+            registrations=(Registration(EXTERNAL_KEY, external, b""),),
+            seed=bytes(16),
+        )
+        machine.apply(state, EXTERNAL_INDEX, registered)
     statuses = (NodeStatus.READY, NodeStatus.DOWN, NodeStatus.INITIALIZING)
     for index, status in enumerate(statuses, FIRST_INDEX - len(statuses)):
         key = KEYS[index - FIRST_INDEX + len(statuses)]
@@ -98,18 +118,23 @@ def _check_told(outcome, applied, state):
     assert list(outcome.eval_ids) == made
     assert len(set(made)) == len(made)
     assert all(id_ in state.evaluations for id_ in made)
-    assert outcome.node_count == len(state.nodes)
+    assert outcome.node_count == sum(not one.external for one in state.nodes.values())
     assert outcome.eval_create_index == (outcome.index if made else 0)
     assert len(set(applied.keys)) == len(applied.keys)
-    _check_registrations(outcome.registrations, outcome)
+    _check_registrations(outcome.registrations, outcome, state)
 
 
-def _check_registrations(results, outcome):
+def _check_registrations(results, outcome, state):
     for result in results:
-        if result.refused is None:
-            assert result.node_modify_index == outcome.index > 0
-        else:
+        if result.refused is not None:
             assert (result.node_modify_index, result.eval_ids) == (0, ())
+            continue
+        node = next(one for one in state.nodes.values() if one.id == result.node_id)
+        if node.external:  # written only if the registration changes it
+            assert node.create_index <= result.node_modify_index <= node.modify_index
+            assert result.eval_ids == ()
+        else:
+            assert result.node_modify_index == outcome.index > 0
     if results:
         made = [id_ for result in results for id_ in result.eval_ids]
         assert made == list(outcome.eval_ids)

@@ -11,13 +11,19 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from hypothesis import HealthCheck, given, settings, strategies as st
+from hypothesis import HealthCheck, Phase, find, given, settings, strategies as st
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import EVALUATIONS, NODES
-from nodestate.model.command import RegisterNodes
+from nodestate.model.command import (
+    MissExternalHeartbeats,
+    RegisterNodes,
+    ReportExternalNodes,
+)
 from nodestate.model.encoding import MSGPACK
+from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Accepted
+from nodestate.model.versions import EXTERNAL_NODES_VERSION
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.build import new_state
 from tests.fsm.images import decode_state, encode_state
@@ -126,6 +132,8 @@ def test_a_batch_does_what_its_registrations_do_one_by_one(version, applying, ba
     state = apply_all(worked_state(version), applying)
     other = decode_state(encode_state(state))
     index = FIRST_INDEX + len(applying)
+    if state.version < EXTERNAL_NODES_VERSION:  # the whole batch would be refused
+        batch = [one for one in batch if not one.node.external]
 
     together = machine.apply(state, index, registering(*batch))
 
@@ -134,6 +142,40 @@ def test_a_batch_does_what_its_registrations_do_one_by_one(version, applying, ba
         result for applied in alone for result in accepted(applied).registrations
     )
     assert encode_state(state) == encode_state(other)
+
+
+# The strategies reach both kinds of node
+
+FIRST_FOUND = settings(
+    max_examples=1000, derandomize=True, database=None, phases=[Phase.generate]
+)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_external", [False, True])
+def test_a_drawn_registration_adds_a_node_of_either_kind(is_external):
+    def adds_node(registration):
+        state = apply_all(new_state(), [registering(registration)])
+        return [bool(node.external) for node in state.nodes.values()] == [is_external]
+
+    find(registrations(), adds_node, settings=FIRST_FOUND)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [MissExternalHeartbeats, ReportExternalNodes])
+def test_a_drawn_sequence_marks_an_external_node_down(kind):
+    def marks_down(applying):
+        state = worked_state()
+        for index, command in enumerate(applying, FIRST_INDEX):
+            events = machine.apply(state, index, command).events
+            if isinstance(command, kind) and any(
+                event.node.external and event.node.status is NodeStatus.DOWN
+                for event in events
+            ):
+                return True
+        return False
+
+    find(sequences(), marks_down, settings=FIRST_FOUND)
 
 
 # Strings hash differently in every process; the state must not show it
