@@ -231,11 +231,15 @@ class HttpCall(Caller):
         """Say whether `?filter` is so long that parsing it must wait for a turn."""
         return len(self.query.get("filter", "")) > SHORT_FILTER_CHARACTERS_MAX
 
+    def path(self) -> str:
+        """Return the request's path as it was sent, without the query."""
+        return self.request.raw_path.partition("?")[0]
+
     def asked(self) -> Hashable:
         """Return a list's cache key: path, parameters and permissions."""
         permissions = self._identity.permissions
         return (
-            self.request.raw_path.partition("?")[0],
+            self.path(),
             frozenset(item for item in self.query.items() if item[0] not in _WHEN),
             None if permissions.is_management else permissions,
         )
@@ -439,7 +443,7 @@ class HttpCall(Caller):
         if not self._key:
             return None
         fingerprint = api_request.fingerprint(
-            self.request.raw_path.partition("?")[0],
+            self.path(),
             self.query,
             token=self.token(),
             content=self.content,
@@ -668,9 +672,8 @@ async def read_list(
         if (selection.filter or selection.look) and options.index >= FIRST_INDEX:
             seen = replace(selection, sees=sees(call, selection.namespace))
             queues = services.reader_queues
-            await ListChanges(call, view, queues, seen, options.index).wait(
-                options, keys
-            )
+            changes = ListChanges(call, call.path(), view, queues, seen, options.index)
+            await changes.wait(options, keys)
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
     # Taken after the wait: a restore or an install replaces the caches, and a reader that

@@ -79,7 +79,8 @@ async def read_since(
     asked = [services.admin.cluster_id, *map(query.get, _SHAPING)]
     digest = blake2b(ascii(asked).encode(), digest_size=8).hexdigest()
     index = await _index_of_cursor(call, view, digest)
-    changes = ListChanges(call, view, services.reader_queues, selection, index)
+    queues = services.reader_queues
+    changes = ListChanges(call, call.path(), view, queues, selection, index)
     # Beside `index`, `wait=0s` means the default wait, as in Nomad. Alone, it means no wait.
     if options.index or parse_duration_ns(query.get("wait") or "0") > 0:
         blocking = replace(options, index=call.index_of(index))

@@ -2,7 +2,7 @@
 
 A filter may take many milliseconds for one record, and thousands of readers may wait. So no
 filter runs while an entry is applied. The filters run afterwards, one reader after the other,
-and only once for all readers with the same query and index.
+and only once for all readers with the same path, query and index.
 """
 
 import asyncio
@@ -57,6 +57,7 @@ class ListChanges:
     """
 
     call: Caller
+    path: str
     view: View[Any]
     queues: ReaderQueues
     selection: Selection
@@ -154,6 +155,9 @@ class ListChanges:
         selection = self.selection
         sees_all = selection.sees is None
         return (
+            # Routes of one view show different fields: a node's new version alters
+            # `/v1/nodes`, but not `/v1/nodes/prometheus`.
+            self.path,
             self.view,
             self.index,
             selection.namespace,

@@ -81,6 +81,27 @@ async def test_other_watchers_hold_a_large_entrys_rows_one_at_a_time(api, sifted
     assert len(second.json) == 1
 
 
+@pytest.mark.parametrize("has_cursor", [False, True])
+async def test_watchers_of_two_routes_share_no_verdict(api, has_cursor):
+    """Prometheus's targets do not show a node's version, and the list of nodes does."""
+    index = await put_node(api, 1)
+    query = urlencode({"filter": RACK_1, "index": index})
+    cache = Cache(filter=RACK_1)
+    await cache.update(api)
+    path = cache.path(wait="9s") if has_cursor else f"/v1/nodes?{query}"
+    targets = await waiting_for(api, [f"/v1/nodes/prometheus?{query}"])
+    nodes = asyncio.create_task(api.get(path))
+    await api.until_waiting(2)
+
+    await put_node(api, 1, Attributes={"nomad.version": "2.0.0"})
+
+    await api.until(nodes.done)
+    assert [one["Version"] for one in nodes.result().json] == ["2.0.0"]
+    assert not targets.done()
+    await put_node(api, 2)
+    await targets
+
+
 async def test_a_few_changes_do_not_queue_behind_many(api):
     cache = Cache()
     await cache.update(api)
