@@ -2,10 +2,11 @@
 
 The timers follow the state: each ready node with a TTL has one. A heartbeat only notes its time,
 and a timer that then fires too soon is started again. These times are in no log, so an election,
-a restore or a pause of this process gives every node its whole TTL again.
+a restore, a pause of this process or an error in following the state gives every node its whole
+TTL again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from typing_extensions import override
@@ -25,29 +26,76 @@ from nodestate.model.outcome import (
     NotAnswered,
 )
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.guard import of_node
+from nodestate.planning.guard import Guard, of_node
+from nodestate.planning.observers import StateObserver
 
 NODES_PER_PASS_MAX: Final = 256
 """Also the most nodes that one entry of the log marks down."""
+
+
+class _RunningTTLs(StateObserver):
+    """When each ready node with a TTL was last heard, and the node's timer."""
+
+    def __init__(
+        self, guard: Guard, clock: TimerClock, wake: Callable[[], None]
+    ) -> None:
+        self._clock = clock
+        self._wake = wake
+        super().__init__(guard)
+
+    @override
+    def _forget(self) -> None:
+        self._followed_since_s = self._clock.now_s
+        self.timers = NodeTimers(self._clock.now_s)
+        self.heard_s: dict[NodeKey, float] = {}
+        self.unvisited: list[NodeKey] = []
+        """Nodes that may lack their timer."""
+
+    @override
+    def follow(self, state: State) -> bool:
+        is_afresh = super().follow(state)
+        if is_afresh:
+            self._forget()  # also at the first call, so that every TTL begins now
+            self.unvisited += state.external_keys_by_name.values()
+        return is_afresh
+
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        """Start, move or stop a node's timer."""
+        if change.table != NODES:
+            return
+        old_ttl_ns = _running_ttl_ns(change.before)
+        ttl_ns = _running_ttl_ns(change.after)
+        if ttl_ns == old_ttl_ns:
+            return
+        if not ttl_ns:
+            self.timers.stop(change.key)
+            self.heard_s.pop(change.key, None)
+            return
+        if not old_ttl_ns:
+            self._clock.check()
+            self.heard_s[change.key] = self._clock.now_s
+        if not self.timers:
+            self._wake()
+        self.timers.start(change.key, self.due_s(change.key, ttl_ns))
+
+    def due_s(self, key: NodeKey, ttl_ns: int) -> float:
+        heard_s = self.heard_s.get(key, self._followed_since_s)
+        began_s = max(heard_s, self._clock.resumed_s)
+        return began_s + ttl_ns / NANOSECONDS
 
 
 class ExternalHeartbeats(LeaderService):
     """The timers of external nodes in one term. `Heartbeats` keeps `clock` ticking."""
 
     name = "external_heartbeats"
-    # A restore wakes the watchers of any table. Changes of nodes arrive in `_note`.
+    # A restore wakes the watchers of any table. Changes of nodes arrive in `_RunningTTLs`.
     tables: tuple[str, ...] = (SETTINGS,)
 
     def __init__(self, term: LeaderTerm, clock: TimerClock) -> None:
         super().__init__(term)
         self._clock = clock
-        self._followed: State | None = None
-        self._generation: int | None = None
-        self._followed_since_s = clock.now_s
-        self._timers = NodeTimers(clock.now_s)
-        self._heard_s: dict[NodeKey, float] = {}
-        self._unvisited: list[NodeKey] = []
-        """Nodes that may lack their timer."""
+        self._ttls = _RunningTTLs(self._guard, clock, self.wake)
         self._going_down: frozenset[NodeKey] = frozenset()
         """The nodes in a `MissExternalHeartbeats` whose outcome is not known yet."""
 
@@ -63,74 +111,35 @@ class ExternalHeartbeats(LeaderService):
         for key in question.keys:
             node = nodes.get(key)
             if _running_ttl_ns(node):
-                self._heard_s[key] = self._clock.now_s
+                self._ttls.heard_s[key] = self._clock.now_s
             if key in self._going_down or (node is not None and node.is_silent):
                 down.append(key)
         return ExternalAnswer(tuple(down))
 
     @override
     async def look(self) -> float | None:
-        state = self._term.view.state()
+        ttls = self._ttls
         self._clock.check()
-        if state.generation != self._generation:
-            self._follow(state)
-        self._unvisited += [key for _, key in self._retried]
-        keys = self._timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
-        while self._unvisited and len(keys) < NODES_PER_PASS_MAX:
-            keys.append(self._unvisited.pop())
+        ttls.follow(self._term.view.state())
+        ttls.unvisited += [key for _, key in self._retried]
+        keys = ttls.timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
+        while ttls.unvisited and len(keys) < NODES_PER_PASS_MAX:
+            keys.append(ttls.unvisited.pop())
         try:
             await self._guard.each(keys, of_node, self._visit)
         except (NoLeaderError, OutcomeUnknownError) as error:
             self._logger.warning("missed heartbeats not written", error=str(error))
-            self._unvisited += keys
+            ttls.unvisited += keys
             return None
         self._guard.end_retries()
         if len(keys) == NODES_PER_PASS_MAX:
             await give_way(self._term.clock)
             return 0.0
-        return TICK_S if self._timers else IDLE_S_MAX
+        return TICK_S if ttls.timers else IDLE_S_MAX
 
     @override
     def clean_up(self) -> None:
-        if self._followed is not None:
-            self._followed.on_change.remove(self._note)
-        self._followed = None
-        self._generation = None
-
-    def _follow(self, state: State) -> None:
-        """Forget all timers, and begin a TTL for each node of this state."""
-        self.clean_up()
-        state.on_change.append(self._note)
-        self._followed = state
-        self._generation = state.generation
-        self._followed_since_s = self._clock.now_s
-        self._timers = NodeTimers(self._clock.now_s)
-        self._heard_s = {}
-        self._unvisited = list(state.external_keys_by_name.values())
-
-    def _note(self, change: Change) -> None:
-        """Start, move or stop a node's timer. This runs while an entry is applied."""
-        if change.table != NODES:
-            return
-        old_ttl_ns = _running_ttl_ns(change.before)
-        ttl_ns = _running_ttl_ns(change.after)
-        if ttl_ns == old_ttl_ns:
-            return
-        if not ttl_ns:
-            self._timers.stop(change.key)
-            self._heard_s.pop(change.key, None)
-            return
-        if not old_ttl_ns:
-            self._clock.check()
-            self._heard_s[change.key] = self._clock.now_s
-        if not self._timers:
-            self.wake()
-        self._timers.start(change.key, self._due_s(change.key, ttl_ns))
-
-    def _due_s(self, key: NodeKey, ttl_ns: int) -> float:
-        heard_s = self._heard_s.get(key, self._followed_since_s)
-        began_s = max(heard_s, self._clock.resumed_s)
-        return began_s + ttl_ns / NANOSECONDS
+        self._ttls.close()
 
     async def _visit(self, keys: Sequence[NodeKey]) -> bool:
         """Mark those of the nodes down that are overdue, and start the timers of the others."""
@@ -140,9 +149,9 @@ class ExternalHeartbeats(LeaderService):
             ttl_ns = _running_ttl_ns(nodes.get(key))
             if not ttl_ns or self._guard.skips(of_node(key)):
                 continue
-            due_s = self._due_s(key, ttl_ns)
+            due_s = self._ttls.due_s(key, ttl_ns)
             if due_s > self._clock.now_s:
-                self._timers.start(key, due_s)
+                self._ttls.timers.start(key, due_s)
             else:
                 overdue[key] = (nodes[key].create_index, ttl_ns)
         # After an unknown outcome even an empty entry is of use: once it is applied, no earlier

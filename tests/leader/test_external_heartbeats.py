@@ -6,7 +6,7 @@ from msgspec import UNSET
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.leader import external_heartbeats
-from nodestate.leader.timers import TICK_S
+from nodestate.leader.timers import TICK_S, NodeTimers
 from nodestate.model.command import (
     MissExternalHeartbeats,
     RegisterNodes,
@@ -21,6 +21,7 @@ from tests.fsm.saving import restoring
 from tests.leader.worlds import World, ask
 
 TTL_S = 5
+FAILURES = "nodestate_leader_failures_total"
 
 
 @pytest.fixture
@@ -215,6 +216,21 @@ async def test_a_node_that_raises_is_set_aside_and_tried_again(world, monkeypatc
 
     await world.clock.step(10)
     assert world.down() == {1, 2}
+
+
+@pytest.mark.parametrize("old_ttl_s", [0, 60])
+async def test_an_error_in_a_timer_fails_no_entry_and_restarts_the_ttls(
+    world, monkeypatch, old_ttl_s
+):
+    register(world, 1, old_ttl_s)
+    await world.clock.step(2 * TTL_S)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeTimers, "start", lambda *_: 1 / 0)
+        register(world, 1)
+
+    await assert_down_after(world, TTL_S)
+    assert world.metrics.count(FAILURES, "external_heartbeats") == 1
 
 
 async def test_a_heartbeat_of_a_purged_node_needs_no_write(world, services):
