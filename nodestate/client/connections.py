@@ -7,7 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
 from typing import Any, BinaryIO, Final
@@ -162,13 +162,6 @@ class _Connector(aiohttp.TCPConnector):
             protocol.abort()
         super()._release(key, protocol, should_close=should_close)
 
-    @override
-    def _get_ssl_context(self, req: aiohttp.ClientRequest) -> ssl.SSLContext | None:
-        """Default to our shared TLS context, not to the one that aiohttp made at import."""
-        if req.is_ssl() and self._ssl is True:
-            return shared_context()
-        return super()._get_ssl_context(req)
-
 
 class Connections:
     """A connection pool for any number of servers.
@@ -196,8 +189,6 @@ class Connections:
         self._tls = tls
         self._tls_server_name = tls_server_name or None
         self._session: aiohttp.ClientSession | None = None
-        self._tracing_session: aiohttp.ClientSession | None = None
-        self._once_session: aiohttp.ClientSession | None = None
         self._socket_session: aiohttp.ClientSession | None = None
         self._probe_session: aiohttp.ClientSession | None = None
         self._sessions = contextlib.AsyncExitStack()
@@ -205,41 +196,27 @@ class Connections:
 
     def open(self) -> None:
         """Create the pool without connecting."""
-        connector = _Connector(
-            self._idle,
-            limit=self.limit,
-            ssl=self._tls or True,
-            socket_factory=_new_socket,
-        )
+        connector = _Connector(self._idle, limit=self.limit, socket_factory=_new_socket)
         self._session = self._new_session(connector)
-        # Tracing tells `_ask` whether a request had left before aiohttp repeated it. It
-        # adds a fifth to a request's cost, so only the methods of `_SENT_AGAIN` use it.
-        tracing = aiohttp.TraceConfig()
-        tracing.on_request_headers_sent.append(_note_sent)
-        self._tracing_session = self._new_session(connector, tracing)
         # `ws_connect` would follow a redirect, and send the token to its target.
         refusing = aiohttp.TraceConfig()
         refusing.on_request_redirect.append(_refuse_redirect)
         refusing.on_request_end.append(_raise_refusal)
-        self._socket_session = self._new_session(connector, refusing)
-        self._once_session = self._new_session(connector)
-        # aiohttp must repeat neither a `Repeat.NEVER` request nor the opening of a
-        # WebSocket, which may run a command.
-        for session in (self._once_session, self._socket_session):
-            session._retry_connection = False  # noqa: SLF001  it has no public setting
-        # Probes have their own pool, since blocking reads may hold all other connections.
-        self._probe_session = self._new_session(
-            _Connector(self._idle, ssl=self._tls or True)
+        # The opening of a WebSocket may run a command, so aiohttp must not repeat it.
+        self._socket_session = self._new_session(
+            connector, trace_configs=[refusing], middlewares=[_send_once]
         )
+        # Probes have their own pool, since blocking reads may hold all other connections.
+        self._probe_session = self._new_session(_Connector(self._idle))
 
     def _new_session(
-        self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
+        self, connector: aiohttp.TCPConnector, **options: Any
     ) -> aiohttp.ClientSession:
         session = aiohttp.ClientSession(
             connector=failing_at_bad_chunks(connector),
             headers=self._headers,
             skip_auto_headers=("Content-Type", "User-Agent"),
-            trace_configs=list(traces),
+            **options,
         )
         self._sessions.push_async_callback(session.close)
         return session
@@ -333,6 +310,7 @@ class Connections:
                     heartbeat=request.timeout_s,
                     timeout=aiohttp.ClientWSTimeout(ws_close=SOCKET_CLOSE_S_MAX),
                     server_hostname=tls_name,
+                    ssl=self._tls_for(url),
                 )
         except aiohttp.WSServerHandshakeError as error:
             raise ResponseError(error.status, f"no WebSocket at {url}") from None
@@ -355,14 +333,15 @@ class Connections:
         the pool became free. Other failures are raised as aiohttp's errors.
         """
         session = self._probe_session if request is _PROBE else self._session
-        if request.method in _SENT_AGAIN:
-            is_once = request.repeat is Repeat.NEVER
-            session = self._once_session if is_once else self._tracing_session
         if session is None:
             raise RuntimeError(
                 "use the client as a context: `async with Client() as …`"
             )
-        sent: list[bool] = []
+        attempts: list[URL] = []
+        middlewares: list[aiohttp.ClientMiddlewareType] = []
+        if request.method in _SENT_AGAIN:
+            is_once = request.repeat is Repeat.NEVER
+            middlewares = [_send_once if is_once else partial(_note_attempt, attempts)]
         target, headers, tls_name = self._aimed(url, request.headers)
         if reason := _REASON.get():
             headers = {**headers, REASON_HEADER: quote(reason, errors="replace")}
@@ -381,10 +360,11 @@ class Connections:
                 ),
                 allow_redirects=False,
                 server_hostname=tls_name,
-                trace_request_ctx=sent,
+                ssl=self._tls_for(url),
+                middlewares=middlewares,
             )
         except _NOT_SENT as error:
-            if sent:
+            if len(attempts) > 1:
                 # Only aiohttp's retry failed to connect; the first attempt may have
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
@@ -409,6 +389,12 @@ class Connections:
             if warning != _WITHOUT_HEALTH:
                 self.warn_once(warning)
         return response
+
+    def _tls_for(self, url: URL) -> ssl.SSLContext | bool:
+        """Default to our shared TLS context, not to the one that aiohttp made at import."""
+        if url.scheme != "https":
+            return True  # loading the system's CAs would slow the start of each command
+        return self._tls or shared_context()
 
     def _url(self, address: str, request: Request) -> URL:
         query = urlencode({**self.everywhere, **request.parameters}, doseq=True)
@@ -471,12 +457,23 @@ async def _raise_refusal(
         raise Reply(response.status, response.headers, body).error()
 
 
-async def _note_sent(
-    _: aiohttp.ClientSession,
-    context: SimpleNamespace,
-    __: aiohttp.TraceRequestHeadersSentParams,
-) -> None:
-    context.trace_request_ctx.append(True)
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Report a broken connection by an error at which aiohttp does not repeat the request."""
+    try:
+        return await send(request)
+    except _NOT_SENT:
+        raise
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise aiohttp.ClientConnectionError(str(error)) from error
+
+
+async def _note_attempt(
+    attempts: list[URL], request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    attempts.append(request.url)
+    return await send(request)
 
 
 class Stream:
