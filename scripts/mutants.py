@@ -469,6 +469,7 @@ def main() -> int:
             "--capture=no",
             "--tb=line",
             "--assert=plain",
+            "--timeout=0",  # its alarm would replace that of `Trial._run`
             f"--basetemp={folder}",
         ]
         quiet += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]

@@ -23,6 +23,8 @@ pytest_plugins = [
     "tests.runner.costs",
     "tests.runner.skips",
     "tests.runner.workers",
+    "tests.runner.time_limits",
+    "tests.runner.jitter",
 ]
 
 LONGEST_FILES = (

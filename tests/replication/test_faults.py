@@ -36,6 +36,7 @@ OPTIONS = [
     *("-p", "no:cacheprovider"),
     *("-p", "no:faulthandler"),
     *("-p", "no:tests.runner.sweeps"),
+    *("-p", "no:tests.runner.time_limits"),
     *("-p", "no:unraisableexception"),
     *("-p", "no:warnings"),
 ]

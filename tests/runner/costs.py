@@ -1,5 +1,5 @@
 """`--costs N`: the processor time of the N costliest files, of each mark, and of each test
-that takes over a second and is not marked `slow`.
+that takes over `QUICK_S_MAX` in a run without `--all`.
 
 Wall time hides who pays when workers run side by side. A process that a test starts counts
 once it has been waited for: a server that a file's tests share counts for the last of them.
@@ -14,9 +14,9 @@ import pytest
 
 from tests.runner import sweeps
 
-MARKS = ("slow", "sweep")
+MARKS = ("release", "slow", "sweep")
 """A test counts for the first of these marks that it has."""
-QUICK_S_MAX = 1
+QUICK_S_MAX = 0.2
 """For all cases of a test together."""
 
 
@@ -67,7 +67,7 @@ class Costs:
             self.by_file[report.fspath] += seconds
             self.by_mark[mark] += seconds
             # With `--all`, the others have more inputs than they have without it.
-            if mark != "slow" and not sweeps.is_whole:
+            if mark not in {"release", "slow"} and not sweeps.is_whole:
                 self.by_test[report.nodeid.partition("[")[0]] += seconds
 
     def pytest_terminal_summary(self, terminalreporter, config):

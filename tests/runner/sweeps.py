@@ -30,7 +30,7 @@ def size(whole, part):
 
 def pytest_addoption(parser):
     parser.addoption(
-        "--all", action="store_true", help="with slow tests and all inputs"
+        "--all", action="store_true", help="all tests, with all their inputs"
     )
 
 
@@ -40,7 +40,7 @@ def pytest_configure(config):
     is_rerun = config.getoption("lf", False) or any("::" in one for one in config.args)
     is_whole = config.option.all or is_rerun
     if not is_whole and not config.option.markexpr:
-        config.option.markexpr = "not slow"
+        config.option.markexpr = "not slow and not release"
 
 
 @pytest.hookimpl(trylast=True)

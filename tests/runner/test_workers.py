@@ -1,44 +1,26 @@
-"""Which worker gets which file."""
-
-from multiprocessing import Pipe
+"""Workers run every file once, and the death of a worker is never a success."""
 
 import pytest
 
-from tests.runner import workers
+pytestmark = pytest.mark.slow
 
 
-@pytest.fixture
-def busy_percents(monkeypatch):
-    percents = [100, 100]
-    monkeypatch.setattr(workers, "LOOK_S", 0)
-    monkeypatch.setattr("psutil.cpu_percent", lambda **_: percents)
-    return percents
+def test_workers_run_each_file_once_and_report_its_failures(run_planted):
+    passing = {f"test_{number}": "def test_good(): pass" for number in range(4)}
+
+    ran = run_planted("--workers=2", test_bad="def test_bad(): assert 0", **passing)
+
+    assert ran.returncode == 1
+    assert "1 failed, 4 passed" in ran.stdout
 
 
-def test_the_spare_worker_gets_the_last_file_and_only_while_a_core_is_idle(
-    busy_percents,
-):
-    spare, theirs = Pipe()
-    with spare, theirs:
-        queue = workers.Queue(3, spare)
-        queue.asking.add(spare)
+def test_a_test_that_ends_its_worker_fails_and_is_among_the_last_failed(run_planted):
+    exiting = "import os\ndef test_good(): pass\ndef test_exit(): os._exit(0)"
 
-        queue.answer()
-        assert not theirs.poll()
+    ran = run_planted("--workers=2", test_it=exiting)
+    again = run_planted("--last-failed", "--collect-only", "-q")
 
-        busy_percents[0] = 50
-        queue.answer()
-        assert (theirs.recv(), [*queue.numbers]) == (2, [0, 1])
-
-
-@pytest.mark.usefixtures("busy_percents")
-def test_the_spare_worker_is_dismissed_once_the_others_have_all_files():
-    (spare, spares_end), (other, others_end) = Pipe(), Pipe()
-    with spare, spares_end, other, others_end:
-        queue = workers.Queue(1, spare)
-        queue.asking |= {spare, other}
-
-        queue.answer()
-        queue.answer()
-
-        assert (others_end.recv(), spares_end.recv()) == (0, None)
+    assert ran.returncode == 1
+    assert "FAILED test_it.py::test_exit" in ran.stdout
+    assert "test_exit" in again.stdout
+    assert "test_good" not in again.stdout

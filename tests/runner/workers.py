@@ -2,29 +2,19 @@
 
 pytest-xdist has each worker import all test files again, which costs as much as thousands of
 tests. A file stays with one worker, so that its servers start once.
-
-`--spare-worker` adds one that takes files from the end, where the quick ones are, and only while
-the others leave a core idle. An ordinary worker more would raise the highest load, too.
 """
 
 import atexit
 import itertools
 import multiprocessing.connection
 import os
-import time
 import warnings
-from collections import deque
 
-import psutil
 import pytest
-
-LOOK_S = 0.5
-IDLE_CORES_MIN = 0.25
 
 
 def pytest_addoption(parser):
     parser.addoption("--workers", type=int, default=1, help="run files side by side")
-    parser.addoption("--spare-worker", action="store_true", help="use idle cores")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -33,12 +23,16 @@ def pytest_runtestloop(session):
     by_path = itertools.groupby(session.items, lambda item: item.path)
     files = [list(items) for _, items in by_path]
     count = min(config.option.workers, len(files))
-    if count < 2 or session.testsfailed or config.option.collectonly:
+    needs_terminal = config.option.usepdb or config.option.capture == "no"
+    if config.option.workers < 2 or needs_terminal:
+        return None
+    if session.testsfailed or config.option.collectonly:
         return None
     config.pluginmanager.get_plugin("terminalreporter").showfspath = False
-    forks, workers = multiprocessing.get_context("fork"), {}
+    forks = multiprocessing.get_context("fork")
+    workers = {}
     try:
-        for _ in range(count + config.option.spare_worker):
+        for _ in range(count):
             ours, theirs = forks.Pipe()
             directory = config._tmp_path_factory.mktemp("w")
             arguments = (session, files, directory, theirs, [*workers, ours])
@@ -55,60 +49,25 @@ def pytest_runtestloop(session):
     return True
 
 
-class Queue:
-    """The numbers of the files that are left, and the workers that ask for one."""
-
-    def __init__(self, file_count, spare):
-        self.numbers = deque(range(file_count))
-        self.asking = set()
-        self._spare = spare
-        self._looked_s = time.monotonic()
-        self._is_idle = False
-
-    def answer(self):
-        """Send a number to each worker that may have one, or `None` if there are no more."""
-        if time.monotonic() - self._looked_s >= LOOK_S:
-            self._looked_s = time.monotonic()
-            idle_cores = sum(1 - one / 100 for one in psutil.cpu_percent(percpu=True))
-            self._is_idle = idle_cores >= IDLE_CORES_MIN
-        for connection in [*self.asking]:
-            if not self.numbers:
-                number = None
-            elif connection is not self._spare:
-                number = self.numbers.popleft()
-            elif self._is_idle:
-                number = self.numbers.pop()
-            else:
-                continue
-            self.asking.remove(connection)
-            connection.send(number)
-
-
 def _hand_out(session, files, workers):
     """Give each worker that asks a file's number, and pass its reports to pytest."""
     hook = session.config.hook
-    spare = [*workers][-1] if session.config.option.spare_worker else None
-    queue, alive, latest = Queue(len(files), spare), set(workers), {}
+    numbers = iter(range(len(files)))
+    alive = set(workers)
+    running = {}
     while alive:
-        if session.shouldfail:
-            queue.numbers.clear()
-        queue.answer()
-        for connection in multiprocessing.connection.wait(alive, LOOK_S):
+        for connection in multiprocessing.connection.wait(alive):
             try:
                 kind, content = connection.recv()
             except (EOFError, ConnectionError):
                 alive.remove(connection)
-                queue.asking.discard(connection)
-                workers[connection].join()
-                if (code := workers[connection].exitcode) or latest.get(connection):
-                    place = latest.get(connection) or "the end of the session"
-                    session.shouldfail = f"a worker exited with {code} at {place}"
+                _judge_exit(session, workers[connection], running.get(connection))
                 continue
             if kind == "next":
-                latest[connection] = None
-                queue.asking.add(connection)
+                running[connection] = None
+                connection.send(None if session.shouldfail else next(numbers, None))
             elif kind == "start":
-                latest[connection] = content["nodeid"]
+                running[connection] = content
                 hook.pytest_runtest_logstart(**content)
             elif kind == "report":
                 report = hook.pytest_report_from_serializable(
@@ -117,6 +76,21 @@ def _hand_out(session, files, workers):
                 hook.pytest_runtest_logreport(report=report)
             else:
                 hook.pytest_warning_recorded.call_historic(kwargs=content)
+
+
+def _judge_exit(session, worker, test):
+    """Stop the run if a worker died, and fail the test that the worker was running."""
+    worker.join()
+    text = f"a worker exited with {worker.exitcode}"
+    if test:
+        cause = f"{text}: the test crashed or hung; standard error has the stacks"
+        report = pytest.TestReport(
+            **test, keywords={}, outcome="failed", longrepr=cause, when="call"
+        )
+        session.config.hook.pytest_runtest_logreport(report=report)
+        session.shouldfail = f"{text} at {test['nodeid']}"
+    elif worker.exitcode:
+        session.shouldfail = f"{text} at the end of the session"
 
 
 def _work(session, files, directory, connection, foreign_connections):
