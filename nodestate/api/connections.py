@@ -6,7 +6,6 @@ are. At most 32 pipelined requests wait in its parser; then reading pauses.
 
 import asyncio
 import math
-import sys
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -21,7 +20,7 @@ from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
 from nodestate.api.problems import HEADERS_MAX
-from nodestate.api.replies import KEPT_ALIVE, NO_SNIFFING, Reply, Sent, Unsent, send
+from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
 from nodestate.calls.problems import Problem
 from nodestate.calls.sockets import (
     address_of,
@@ -134,27 +133,7 @@ class _Request(web.BaseRequest):
         self.protocol = protocol
         self.raw_path = message.path
         self.version = message.version
-
-
-class _TasklessLoop:
-    """An event loop whose `create_task` returns the coroutine, for aiohttp to await directly.
-
-    Before Python 3.12, aiohttp's task for each request costs two turns of the loop, a good
-    part of a read's time. It only isolates context variables, which are not used here.
-    """
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self.create_future = loop.create_future
-        self.time = loop.time
-        self.call_at = loop.call_at
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loop, name)
-
-    @staticmethod
-    def create_task(coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
-        return coroutine
+        self.protocol.task = task
 
 
 async def _in_turn(handling: Coroutine[Any, Any, Any]) -> Any:
@@ -167,7 +146,8 @@ class Connection(RequestHandler):
     """One client's connection; `on_lost` is called once it has ended.
 
     `address` is the key of per-address limits. `next_request_s` belongs to `RequestRates`,
-    `permitted` to `HttpCall.repeats_permitted`, and `unsent` to `replies.send`.
+    `permitted` to `HttpCall.repeats_permitted`, and `unsent` to `replies.send`. `task` runs the
+    connection's requests, and is known from the first request on.
     """
 
     __slots__ = (
@@ -210,15 +190,6 @@ class Connection(RequestHandler):
             refusal.connection_made(transport)
             return
         super().connection_made(transport)
-        self.task = self._task_handler
-        if sys.version_info < (3, 12):
-            self._loop = self._server.taskless_loop
-
-    @override
-    def resume_reading(self, resume_parser: bool = True) -> None:
-        """Resume only if reading was paused: aiohttp calls this after every body."""
-        if self._reading_paused:
-            super().resume_reading(resume_parser)
 
     @override
     def _handle_request(
@@ -231,15 +202,6 @@ class Connection(RequestHandler):
         return _in_turn(handling) if self._messages else handling
 
     @override
-    async def finish_response(
-        self, request: web.BaseRequest, resp: Any, start_time: float | None
-    ) -> tuple[Any, bool]:
-        """Skip aiohttp's steps if the answer is sent, and no upgrade was declined."""
-        if resp is KEPT_ALIVE and not self._upgraded:
-            return resp, False
-        return await super().finish_response(request, resp, start_time)
-
-    @override
     def data_received(self, data: bytes) -> None:
         """Parse, and limit the size and time of headers that arrive in pieces."""
         is_idle = self._waiter is not None and not self._messages
@@ -249,7 +211,9 @@ class Connection(RequestHandler):
         # That line may have begun in the piece before.
         is_whole = self._messages and (self._head_tail + data).endswith(_EMPTY_LINE)
         if not (is_whole or was_in_body) and self._has_half_a_head():
-            self._count_head(data)
+            # Each read of a body makes aiohttp call this method without data.
+            if data:
+                self._count_head(data)
         elif self._head_timer is not None:
             self._end_head()
 
@@ -418,9 +382,6 @@ class ConnectionServer(web.Server):
         self._on_stopped = on_stopped
         self._counts: Counter[str] = Counter()
         self.unsent = Unsent(config.unsent_bytes_max)
-        self.taskless_loop = cast(
-            asyncio.AbstractEventLoop, _TasklessLoop(asyncio.get_running_loop())
-        )
         self.config = config
         self.judge = judge
         self.refusals = Refusals(header_lines(config.http_response_headers))

@@ -402,6 +402,16 @@ async def test_the_rest_of_a_body_is_no_head(make_api):
         assert (await read_answer(reader)).status == 400
 
 
+@pytest.mark.parametrize("size", [100, 600_000], ids=["small", "pauses reading"])
+async def test_reading_a_body_starts_no_time_limit_for_a_head(api, size):
+    """That limit would end an idle connection with a 408 that answers no request."""
+    async with api.connected() as (reader, writer):
+        writer.write(request_bytes("PUT", "/v1/nodes", b" " * size))
+        await read_answer(reader)
+
+        assert timers_of(api) == 0
+
+
 async def test_half_a_head_waits_for_the_answer_before_it(make_api, skip):
     api = await make_api(http_head_s_max=20)
     await api.register()
