@@ -27,19 +27,12 @@ pytest_plugins = [
     "tests.runner.jitter",
 ]
 
-LONGEST_FILES = (
-    "tests/testing/test_own_commands.py",
-    "tests/simulation/test_mutants.py",
-    "tests/test_upgrade.py",
-    "tests/manual/test_readme.py",
-    "tests/manual/test_proxies.py",
-)
-"""Each keeps a worker for several minutes, and would be among the last by its name."""
 WAITING_FOLDERS = (
     "cluster",
     "compat",
     "conformance",
     "machines",
+    "manual",
     "rpc",
     "testing",
     "web",
@@ -67,13 +60,13 @@ gc.set_threshold(50_000, 20, 50)
 
 
 @pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(items):
     """Begin with the files that may take long, so that no worker ends long after the others."""
     slow = {item.path for item in items if item.get_closest_marker("slow")}
-    longest = {config.rootpath / name for name in LONGEST_FILES}
+    stories = {item.path for item in items if item.get_closest_marker("release")}
     ranks = {
         path: (
-            path not in longest,
+            path not in stories,
             path not in slow,
             path.parent.name not in WAITING_FOLDERS,
         )

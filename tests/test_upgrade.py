@@ -207,7 +207,10 @@ def unpack_release(commit, code):
     compileall.compile_dir(code, quiet=1)
 
 
-@pytest.fixture(params=RELEASES, ids=lambda release: release.commit)
+EARLIER = [pytest.param(one, marks=pytest.mark.release) for one in RELEASES[:-1]]
+
+
+@pytest.fixture(params=[*EARLIER, RELEASES[-1]], ids=lambda release: release.commit)
 def upgrade(request, tmp_path):
     release, code = request.param, tmp_path / "old"
     unpack_release(release.commit, code)

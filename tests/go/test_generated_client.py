@@ -25,7 +25,7 @@ GPU = {
 }
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(
         not (GENERATOR.exists() and shutil.which("java") and shutil.which("go")),
         reason="needs Go, Java and openapi-generator: run .ci/programs",

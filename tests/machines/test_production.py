@@ -20,7 +20,7 @@ from nodestate.agents.host.local import OPEN_FILES
 from nodestate.config.settings import environment_name
 from tests.cluster.running import STEADY
 from tests.machines.network import ROOT, private_network
-from tests.waiting import read_until, until
+from tests.waiting import DEADLINE_S, read_until, until
 
 GUIDES = ROOT / "docs/operate"
 TOKEN = "nsjoin1.…"
@@ -85,7 +85,8 @@ _MARKED_BLOCK = re.compile(r"needs machines -->\n```sh\n(.*?)```", re.DOTALL)
 _DONE = "-- done --"
 
 
-@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.timeout(STORY_S_MAX + DEADLINE_S)
 def test_the_guides_work_and_only_a_reboot_stops_tasks():
     if not all(shutil.which(one, path="/usr/bin") for one in PROGRAMS):
         pytest.skip(f"needs {', '.join(PROGRAMS)} in /usr/bin")

@@ -37,7 +37,7 @@ EOF"""
 FIND = "getent ahosts 0a000001.addr.consul"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(
     not RESOLVED.exists(), reason="needs systemd-resolved: run .ci/programs"
 )

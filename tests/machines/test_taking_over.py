@@ -7,7 +7,7 @@ import pytest
 from tests.machines.network import private_network
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SERVER_BY_HAND = """
 echo '127.0.1.1 one.lan one' >> /etc/hosts

@@ -31,10 +31,10 @@ def play_in_box(story, directory, box=BOX, wait_s_max=600):
     """Run `story(directory)` in a process of its own, in the box."""
     if missing := missing_for_box():
         pytest.skip(missing)
+    forking = "from tests.runner.fork_server import forking\nwith forking(): "
     program = (
         f"import pathlib, sys; from {story.__module__} import {story.__name__} as story\n"
-        + "from tests.runner.fork_server import forking\nwith forking(): "
-        * is_forking()
+        + (forking if is_forking() else "")
         + "story(pathlib.Path(sys.argv[1]))"
     )
     ran = subprocess.run(

@@ -21,7 +21,7 @@ from tests.fsm.work import WorkLog, register_job
 from tests.replication import test_root_keys as keys, test_schedules_log as by_hand
 from tests.replication.clusters import until, with_cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()

@@ -18,10 +18,11 @@ from nodestate.local.processes import tied_group
 from nodestate.testing.trials import BASIC_FAULTS
 from tests.manual.test_docs_for_python import examples
 from tests.runner.fork_server import is_forking
-
-pytestmark = pytest.mark.slow
+from tests.waiting import DEADLINE_S
 
 SEARCH_S_MAX = 1200
+pytestmark = [pytest.mark.release, pytest.mark.timeout(SEARCH_S_MAX + DEADLINE_S)]
+
 PYTHON = shlex.quote(sys.executable)
 NODESTATE = f"{PYTHON} -m nodestate"
 WEB = """

@@ -1,0 +1,107 @@
+"""The order and the verdict of `.ci/run`, with a real pytest and stand-ins for the other steps."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.slow
+
+STEPS = ("programs", "manual", "releases", "lowest", "newest")
+CONFTEST = """
+def pytest_addoption(parser):
+    parser.addoption("--all", action="store_true")
+    parser.addoption("--costs")
+"""
+PASSING = """
+import pytest
+
+def test_quick(): pass
+
+@pytest.mark.release
+def test_story(): pass
+"""
+FLAKY = """
+from pathlib import Path
+
+def test_flaky():
+    is_second_try = Path("tried").exists()
+    Path("tried").touch()
+    assert is_second_try
+"""
+
+
+@pytest.fixture
+def run_ci(pytestconfig, tmp_path):
+    def write_script(name, line):
+        path = tmp_path / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f"#!/bin/sh\n{line}\n")
+        path.chmod(0o755)
+
+    def run(*arguments, tests=PASSING, failing=None):
+        if failing:
+            write_script(failing, "echo the cause; exit 1")
+        (tmp_path / "test_it.py").write_text(tests)
+        return subprocess.run(
+            [tmp_path / ".ci/run", *arguments],
+            env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+            capture_output=True,
+            text=True,
+            check=False,
+            timeout=DEADLINE_S,
+        )
+
+    shutil.copytree(pytestconfig.rootpath / ".ci", tmp_path / ".ci")
+    for step in STEPS:
+        write_script(f".ci/{step}", f'echo ran {step} "$@"')
+    write_script("scripts/environment", "set -euo pipefail")
+    write_script("scripts/check", "true")
+    write_script("scripts/test", '.venv/bin/pytest "$@"')
+    write_script(".venv/bin/pytest", f'"{sys.executable}" -m pytest -p timeout "$@"')
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = release")
+    return run
+
+
+def closing_lines(ran):
+    return re.findall(r"(\d+ (?:passed|failed).*) in [\d.]+s", ran.stdout)
+
+
+@pytest.mark.parametrize(
+    ("flags", "programs", "closing"),
+    [((), "common", "1 passed, 1 deselected"), (("--release",), "all", "2 passed")],
+)
+def test_only_a_release_runs_the_costly_stories(run_ci, flags, programs, closing):
+    ran = run_ci(*flags)
+
+    assert (ran.returncode, closing_lines(ran)) == (0, [closing])
+    assert f"ran programs {programs}" in ran.stdout
+    assert all(f"ran {step}" in ran.stdout for step in STEPS)
+
+
+def test_a_failed_static_check_ends_the_run_before_any_test(run_ci):
+    ran = run_ci(failing="scripts/check")
+
+    assert (ran.returncode, closing_lines(ran)) == (1, [])
+    assert not re.search("ran (releases|lowest|newest)", ran.stdout)
+    assert ran.stdout.endswith("the cause\n")
+
+
+def test_a_failed_kit_leaves_the_run_red_and_is_told_last(run_ci):
+    ran = run_ci(failing=".ci/releases")
+
+    assert (ran.returncode, closing_lines(ran)) == (1, ["1 passed, 1 deselected"])
+    assert ran.stdout.endswith("the step releases, which printed:\nthe cause\n")
+
+
+def test_a_test_that_passes_on_a_second_try_is_named_and_leaves_the_run_red(run_ci):
+    ran = run_ci(tests=FLAKY)
+
+    assert (ran.returncode, closing_lines(ran)) == (1, ["1 failed"])
+    assert "PASSED test_it.py::test_flaky" in ran.stdout
