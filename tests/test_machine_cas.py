@@ -91,6 +91,7 @@ async def refusal_of_client(probe, tls=None):
     return ""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("place", ["ca.pem", "cas/not-hashed.crt"])
 @pytest.mark.parametrize(
     ("trusted", "shown", "refusal"),

@@ -76,6 +76,7 @@ def test_only_macs_are_held_to_older_versions(system, machine, release, capped):
     assert found == capped
 
 
+@pytest.mark.slow
 def test_each_imported_package_is_a_dependency():
     """A package that only comes with another may be dropped by its next release."""
     for_fixtures = SETTINGS["project"]["optional-dependencies"]["pytest"]

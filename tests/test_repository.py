@@ -25,6 +25,7 @@ SCRIPTS = (
     "scripts/install-pinned",
     "scripts/mutants",
     ".ci/run",
+    ".ci/again",
     ".ci/environment",
     ".ci/lowest",
     ".ci/manual",
@@ -74,6 +75,7 @@ def test_every_page_and_file_that_the_documentation_links_to_exists():
             assert (page.parent / target).exists(), f"{page.name} links to {target}"
 
 
+@pytest.mark.slow
 def test_every_heading_that_the_documentation_links_to_exists():
     for page in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]:
         text = page.read_text(encoding="utf-8")
@@ -107,6 +109,7 @@ def test_the_licence_is_the_one_that_the_package_claims():
     assert 'license = "Apache-2.0"' in (ROOT / "pyproject.toml").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_nothing_of_ours_pickles():
     importing = re.compile(r"^\s*(import|from) (pickle|marshal|shelve)\b", re.MULTILINE)
     using = re.compile(r"\b(pickle|marshal|shelve)\.(load|dump|open)s?\(")
@@ -123,6 +126,7 @@ def test_nothing_of_ours_pickles():
     assert users == set()
 
 
+@pytest.mark.slow
 def test_no_module_patches_another_one_of_ours():
     """Virtual time must: it reaches into clients and clocks that the tested tool has made."""
     imports = re.compile(
@@ -141,6 +145,7 @@ def test_no_module_patches_another_one_of_ours():
     assert patching == ["nodestate/testing/simulated/driver.py"]
 
 
+@pytest.mark.slow
 def test_every_state_of_a_test_comes_from_the_builder():
     """The product's empty state has version 0, whose rules no cluster runs."""
     bare = re.compile(r"\bState\(\)|factory\W+State\b")
@@ -348,6 +353,7 @@ def test_users_meet_state_versions_only_on_the_upgrade_page():
     assert naming - {"operate/upgrade.md", "CONTRIBUTING.md"} == set()
 
 
+@pytest.mark.slow
 def test_every_page_that_the_source_names_exists():
     named = {
         name

@@ -24,6 +24,7 @@ either_role = pytest.mark.parametrize("role", ["leader", "follower"])
 either_way = pytest.mark.parametrize("skew_s", [DAY_S, -DAY_S])
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @either_role
 @either_way
@@ -42,6 +43,7 @@ def test_a_drain_gets_the_time_that_was_asked_for(role, skew_s):
         assert [one.desired_status for one in client.allocations.list()] == ["run"] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @either_role
 @either_way
@@ -76,6 +78,7 @@ def test_a_server_that_is_elected_with_its_clock_ahead_collects_no_node_early():
         assert cluster.client.nodes.read(node.id).status == "down"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("skew_s", "side"), [(HOUR_S, "ahead of"), (-HOUR_S, "behind")]
 )

@@ -91,6 +91,7 @@ def alloc(tmp_path, web):
     return Allocation(tmp_path / "allocation", web)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "fields", "path"),
     [
@@ -290,6 +291,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("reason", REFUSED)
 async def test_a_failure_is_told_without_credentials_and_leaves_no_file(alloc, reason):
     name, page, fields = REFUSED[reason]
@@ -310,6 +312,7 @@ async def test_a_source_that_is_no_url_is_not_quoted(alloc, web, source):
     assert "hu" not in str(raised.value)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "packed"),
     [
@@ -325,6 +328,7 @@ async def test_a_part_of_an_archive_is_no_success(alloc, name, packed):
     assert "not a whole" in await alloc.refusal(name, packed)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("module", "limit", "name", "page"),
     [

@@ -154,6 +154,7 @@ async def node(monkeypatch):
         yield node
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("asked", "ids"),
     [

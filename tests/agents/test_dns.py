@@ -90,6 +90,7 @@ async def node(tmp_path, forwarded):
         yield node
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("question", "expected"),
     [

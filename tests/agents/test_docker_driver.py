@@ -208,6 +208,7 @@ async def test_a_pull_that_fails_only_in_its_detail_starts_no_old_image(
         await node.run_once("box")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("left", ["labels", "binds", "folder"])
 async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
     node, engine, tmp_path, left
@@ -232,6 +233,7 @@ async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
     assert set(engine.containers) == foreign
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fate", ["killed", "removed", "restarted"])
 async def test_a_run_fails_with_its_bridge_and_the_next_has_one(node, engine, fate):
     async def end_the_holder(one):
@@ -314,6 +316,7 @@ async def test_a_removal_waits_for_a_long_kill_timeout(node):
     assert limits_s["stop"] > 600
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("start", "expected"),
     [

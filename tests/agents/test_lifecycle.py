@@ -137,6 +137,7 @@ CAUSES = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("cause", CAUSES)
 @virtual
 async def test_every_end_unlists_waits_signals_waits_and_kills(

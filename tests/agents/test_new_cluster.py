@@ -95,6 +95,7 @@ async def test_an_agent_without_allocations_joins_and_gets_work(
     assert {x._client.joined_id for x in site.agent.links} == {"new"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("work", ["running", "pending", "stray", "silent driver"])
 @virtual
@@ -163,6 +164,7 @@ async def test_an_agent_joins_when_its_work_has_ended_and_keeps_what_that_left(n
     assert len(node.times("start")) == 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("others", ["healthy", "silent", "unknown"])
 @pytest.mark.parametrize("given_count", [1, 3])
 @virtual

@@ -290,6 +290,7 @@ async def test_redirects_are_followed_but_not_for_ever():
     assert "Authorization: Basic YTpi" in requests[0]
 
 
+@pytest.mark.slow
 async def test_an_unknown_certificate_fails_unless_the_job_accepts_any(tmp_path):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*write_pair(tmp_path, "task", server_pair(make_authority())))

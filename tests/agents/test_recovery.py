@@ -149,6 +149,7 @@ async def test_a_disk_that_hangs_holds_up_no_stop_for_long(node):
     assert (node.times("stop"), node.status()) == ([7], "complete")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", DAMAGES)
 @pytest.mark.parametrize("fate", ["wanted", "lost", "forgotten"])
 @virtual

@@ -220,6 +220,7 @@ async def test_a_new_agent_and_an_update_in_place_leave_no_gap(node, site):
     assert set(site.told[2:]) == {"pending", "passing"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "code", "status", "is_healthy"),
     [
@@ -386,6 +387,7 @@ async def test_a_failure_counts_while_a_bystander_stops(node, site):
     assert site.writes[2:] == [(11, "critical")]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restart", [False, True])
 @pytest.mark.parametrize(
     ("flag", "of_task", "group", "delay_s"),
@@ -416,6 +418,7 @@ async def test_a_node_that_answers_for_names_gives_readers_time_before_a_signal(
     assert node.times("stop") == [10 + delay_s]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restart", [False, True])
 @pytest.mark.parametrize(
     ("others", "group", "delay_s"),

@@ -188,6 +188,7 @@ async def test_a_shutdown_at_the_agents_start_stops_kept_tasks(node, keeps_tasks
     assert (node.times("stop"), node.times("stop", "proxy")) == ([13], [15])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @pytest.mark.parametrize(
     ("answer", "stop_s"),
@@ -240,6 +241,7 @@ async def test_stop_tasks_needs_no_server_and_fails_no_task(node, monkeypatch):
     assert len(node.machine.alive()) == 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["system", "sysbatch", "service", "batch"])
 @virtual
 async def test_stop_tasks_interrupts_all_jobs_at_once_and_starts_nothing(

@@ -648,6 +648,7 @@ def test_nodes_that_use_rpc_cannot_show_life():
         AgentFleet([], spec, clock=None, ids=None, rpc=[object()])
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_fleet_opens_sockets_and_probes_in_turns(node):
     """All at once, they would make the simulator so slow that each ran into its limit."""
@@ -670,6 +671,7 @@ async def test_a_fleet_opens_sockets_and_probes_in_turns(node):
     assert max(most["connect"], most["probe"]) < OPENINGS_AT_ONCE_MAX
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_fleet_that_shows_life_starts_and_beats_in_turns(node, monkeypatch):
     """A simulator that lags behind its own nodes has them suspected, and never catches up."""

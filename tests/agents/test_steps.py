@@ -135,6 +135,7 @@ class Runner:
         self.turn()
 
 
+@pytest.mark.sweep
 @given(
     st.sampled_from(["service", "batch"]),
     st.lists(st.sampled_from(TASKS), unique_by=lambda one: one["Name"], max_size=4),

@@ -209,6 +209,7 @@ async def test_a_selection_that_would_be_empty_keeps_its_instance(
     assert await registry.starts() == ["1"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "state", "word"),
     [
@@ -264,6 +265,7 @@ async def cut_off(node, seconds=60):
     await asyncio.sleep(seconds)
 
 
+@pytest.mark.sweep
 @both_functions
 @pytest.mark.parametrize("state", ["doubted", "gone", "failing"])
 @virtual
@@ -284,6 +286,7 @@ async def test_after_its_own_cut_a_reader_gives_the_others_time_to_follow(
     assert await registry.starts() == ["12", "2"]
 
 
+@pytest.mark.sweep
 @both_functions
 @pytest.mark.parametrize(
     ("state", "is_agent_new"), [("gone", False), ("gone", True), ("doubted", False)]

@@ -269,6 +269,7 @@ async def test_a_change_waits_for_rest_but_no_longer_than_its_maximum(node, host
     assert host.text("web/local/later") == "WORD=first"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("faulty", "told"),
     [
@@ -537,6 +538,7 @@ async def test_of_two_templates_for_one_destination_the_last_counts(node, host):
     await starts_with(host, "last")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "fault", ['"', "", "alloc/source", "web/other", "web/secrets/nomad_token"]
 )
@@ -669,6 +671,7 @@ async def test_a_read_names_its_namespace_and_trusts_no_404_of_a_proxy(node, hos
     assert asked[0] == ("/v1/var/a", {"namespace": "other", "region": "eu"})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("mode", ["restart", "noop"])
 @virtual
 async def test_services_and_checks_see_the_rendered_environment(
@@ -757,6 +760,7 @@ async def test_a_template_with_once_is_rendered_once_under_any_agent(node, host)
     await starts_with(host, "first", "first")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("left", "word"), [("WORD=first", "first"), (None, "second"), ("?", "second")]
 )

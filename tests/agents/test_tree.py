@@ -76,6 +76,7 @@ USERS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("user", USERS)
 @pytest.mark.parametrize(
     "trap",

@@ -18,6 +18,7 @@ def waits(limit_s=None, id_=OTHER_ID):
     return {"WaitsFor": {"AllocID": id_, "NodeName": "db-1", "Limit": limit}}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("freed", [None, Wait(alloc_id=OTHER_ID, limit=0)])
 @virtual
 async def test_tasks_wait_until_the_servers_free_them_and_say_so(node, freed):

@@ -53,6 +53,7 @@ from tests.fakes import (
     SequentialIds,
     settle,
 )
+from tests.waiting import DEADLINE_S
 
 OTHER_ID = "12345678-aaaa-bbbb-cccc-0123456789ab"
 UNKNOWN_ID = "11111111-2222-3333-4444-555555555555"
@@ -203,7 +204,7 @@ class Api:
 
     async def until(self, is_true):
         """Let the loop run until something has come true."""
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             while not is_true():
                 await settle()
 

@@ -86,6 +86,7 @@ async def test_go_clients_send_a_token_whole(acls):
     assert (await acls.put(TOKEN, sent)).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "text"),
     [

@@ -513,6 +513,7 @@ def padded(byte_count):
     return {"Meta": {**texts, "last": "a" * (byte_count - len(measured))}}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("make", "where", "limit"),
     [
@@ -947,6 +948,7 @@ async def test_an_oversized_allocation_is_cut_and_the_node_says_so(
     assert details["reason"].startswith(f"found {limit + 1} ")
 
 
+@pytest.mark.slow
 async def test_old_task_events_are_cut_before_any_task(working):
     events = [{"Time": number} for number in range(10)]
     states = {f"t{number}": {"Events": events} for number in range(257)}

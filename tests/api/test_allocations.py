@@ -460,6 +460,7 @@ async def test_the_evaluation_list_has_full_records_in_creation_order(evaluated)
     assert answer.index == evaluations_index(evaluated)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "jobs"),
     [
@@ -577,6 +578,7 @@ async def test_a_blocking_read_of_an_evaluation_ignores_other_evaluations(evalua
     assert answer.index == answer.json["ModifyIndex"] > index
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "job_ids"),
     [

@@ -11,6 +11,7 @@ from nodestate.fsm.state import NODES
 from tests.api.bad_bodies import junk, spoilt
 from tests.api.conftest import NODE_ID, SECRET, request_bytes, running_api
 from tests.build import node_body
+from tests.waiting import DEADLINE_S
 
 METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH")
 PARAMETERS = (
@@ -59,6 +60,7 @@ def quoted(text):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(
     max_examples=400,
@@ -87,7 +89,7 @@ async def judge(api, sent):
             # No request of ours: whatever is still missing does not come.
             writer.write_eof()
         ticking = asyncio.create_task(tick(api))
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE_S):
             received = await read_answer_or_head(reader)
         ticking.cancel()
 

@@ -13,7 +13,7 @@ from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
 from tests.api.conftest import NODE_PATH, SECRET, logger_into
 from tests.fakes import FakeClock
-from tests.waiting import soon
+from tests.waiting import DEADLINE_S, soon
 
 INELIGIBLE = {"Eligibility": "ineligible"}
 
@@ -28,7 +28,7 @@ class Disk:
         really_append = AuditFile.append
 
         def append(file, lines):
-            assert self.answers.wait(10)
+            assert self.answers.wait(DEADLINE_S)
             if self.is_full:
                 raise OSError(errno.ENOSPC, "No space left on device")
             return really_append(file, lines)

@@ -65,10 +65,12 @@ from tests.fsm.acls import (
     secret_of,
     uuid,
 )
+from tests.waiting import DEADLINE_S
 
 # Who asks
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "expected"),
     [
@@ -99,6 +101,7 @@ async def test_who_shows_no_token_may_what_the_anonymous_policy_says(guarded):
     assert told(await guarded.get("/v1/nodes", KINDS["deny"])) == DENIED
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -125,6 +128,7 @@ async def test_a_token_in_the_query_is_none(guarded):
 # When
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "body"),
     [
@@ -178,6 +182,7 @@ async def test_a_changed_policy_counts_at_once(guarded):
     assert (await guarded.get("/v1/nodes", WRITER)).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -301,6 +306,7 @@ async def test_the_life_of_a_token_is_within_what_is_set(make_api):
 # Certificates
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "status", "is_warned_of"),
     [
@@ -363,6 +369,7 @@ async def test_all_steps_of_a_restore_say_who_asked(guarded):
 # On a connection that is kept, where what was permitted last is remembered
 
 
+@pytest.mark.slow
 async def test_what_was_asked_before_permits_nothing(guarded):
     secrets = [
         "",
@@ -548,7 +555,7 @@ async def test_a_leader_that_never_answers_makes_a_secret_unavailable(guarded):
     guarded.api.replica.wait_until_linearizable = lose
     asking = guarded.get("/v1/operator/snapshot", KINDS["management"])
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         assert (await guarded.api.within(60, asking)).status == 503
 
 

@@ -39,6 +39,7 @@ from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
 # Nodes
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "status"),
     [
@@ -127,6 +128,7 @@ async def test_a_stranger_does_not_learn_whether_there_is_a_node(guarded, what, 
         assert told(answer) == (403, "node secret ID does not match")
 
 
+@pytest.mark.slow
 async def test_what_may_not_be_seen_is_as_if_it_were_not_there(guarded):
     """Of all routes with an id, for who may do nothing, or something in another namespace."""
     evaluations = guarded.api.replica.state().evaluations.values()
@@ -510,6 +512,7 @@ async def test_a_job_mounts_what_its_author_may(guarded, rule, is_read_only, sta
     assert (await guarded.put("/v1/jobs", secret, body)).status == status
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("policy", "mount", "status"),
     [
@@ -638,6 +641,7 @@ async def test_a_pause_is_told_to_who_may_not_read_the_settings(guarded):
     assert "the scheduler is paused" in view.headers["x-nodestate-warning"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("capability", "path", "status", "is_namesake"),
     [

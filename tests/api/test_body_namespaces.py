@@ -36,6 +36,7 @@ def namespace_written(guarded):
     return named.key[0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("path", WRITES)
 async def test_the_bodys_namespace_counts_unless_the_query_has_one(
     guarded, twins, path
@@ -54,6 +55,7 @@ async def test_the_bodys_namespace_counts_unless_the_query_has_one(
     assert "Namespace" in answer.headers["x-nodestate-warning"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("path", WRITES)
 async def test_without_a_namespace_a_right_elsewhere_is_not_enough(
     guarded, twins, path

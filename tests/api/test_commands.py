@@ -13,6 +13,7 @@ from tests.api.commands import READ_NEW, READ_OLD, TOOLS, drain
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.working import add_node, schedule, submit
 from tests.planning.clusters import Cluster
+from tests.waiting import DEADLINE_S
 
 OTHER_SERVER = ServerAddress("server2", "127.0.0.1:5647", "127.0.0.1:5646")
 DIGEST = sha256(SECRET.encode()).digest()
@@ -114,6 +115,7 @@ async def play(api, step):
     return answer
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("command", TOOLS)
 async def test_a_command_reads_what_it_asks_for(busy, command):
     for step in TOOLS[command]:
@@ -176,7 +178,7 @@ async def test_a_monitor_ends_with_the_drain(busy, is_late):
     assert begun.index == begun.json["NodeModifyIndex"]
     index = (await busy.get(f"/v1/node/{NODE_ID}")).index if is_late else begun.index
 
-    async with asyncio.timeout(10), asyncio.TaskGroup() as loops:
+    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as loops:
         node = loops.create_task(follow_node(busy, index))
         allocations = loops.create_task(follow_allocations(busy))
         await busy.until_waiting(2)
@@ -193,7 +195,7 @@ async def test_a_monitor_ends_when_there_is_nothing_to_drain(busy):
     begun = await play_drain_of_idle_node(busy)
     Moving(busy).rest()
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         assert await follow_node(busy, begun.index) == [False]
         assert await follow_allocations(busy) == 1
 

@@ -324,6 +324,7 @@ async def test_the_list_is_filtered_by_conditions(api, expression, found):
     assert answer.each("ID") == found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [False, True])
 async def test_the_history_has_no_renewals_but_the_past_has(api, is_saved):
     pasts = {}
@@ -401,6 +402,7 @@ def suspect(api):
     api.replica.apply(SuspectNodes(at_ns=1, keys=(KEY,), heard=(), seed=bytes(16)))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("caller", [SECRET, WRITER])
 @pytest.mark.parametrize("name", ["unreachable", "flapping", "disk"])
 @pytest.mark.parametrize("source", ["nodestate-servers", " Nodestate-Servers"])

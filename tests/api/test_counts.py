@@ -55,6 +55,7 @@ async def test_each_route_that_reads_a_job_counts_first(api, path, status):
     assert steps < MANY
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("fields", "what"),
     [
@@ -113,6 +114,7 @@ async def test_an_error_lists_only_the_first_faults_of_a_group(api, extra):
     assert (rules.MORE_FAULTS in answer.text) is bool(extra)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "fields", "status"),
     [

@@ -27,6 +27,7 @@ async def left_behind(api, group, kind="service", spec=HOUR, agents=(OURS, OURS)
     return one["LeftBehind"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("group", "more", "left"),
     [

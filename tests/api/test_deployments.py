@@ -58,6 +58,7 @@ async def test_a_deployment_names_the_allocations_that_it_waits_for(site):
     assert await waits_of(site, id_) == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("job", "reason"),
     [
@@ -78,6 +79,7 @@ def test_every_reason_has_a_text():
     assert set(_WAITS) == set(DeploymentWaits) - {DeploymentWaits.NOTHING}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "body", "words"),
     [
@@ -245,6 +247,7 @@ async def register(guarded, job):
     schedule(guarded.api)
 
 
+@pytest.mark.sweep
 @pytest.mark.row("DP79")
 @pytest.mark.parametrize("call", CALLS)
 async def test_a_call_takes_its_capability_in_the_namespace_of_the_job(guarded, call):

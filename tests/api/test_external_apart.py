@@ -91,6 +91,7 @@ async def test_drains_holds_and_conditions_end_and_no_heartbeat_is_missed():
     assert node["Conditions"]["fan"]["Status"] == "unknown"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", [{}, {"Lost": True}, {"Parallel": 1}, {"Parallel": 5}])
 async def test_a_preview_finds_only_the_work_of_ordinary_nodes(site, monkeypatch, how):
     monkeypatch.setattr("nodestate.api.endpoints.drains.PREVIEW_WORK_MAX", 3000)

@@ -225,6 +225,7 @@ async def test_the_warnings_of_a_batch_are_limited(api):
 # Permission
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("holder", list(Holder))
 async def test_only_node_write_registers_and_strangers_learn_no_name(
     guarded, monkeypatch, holder

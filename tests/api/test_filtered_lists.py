@@ -43,6 +43,7 @@ async def numbers_in(api, **parameters):
     return [int(id_[-12:], 16) for id_ in answer.each("ID")]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("more", [{}, {"fields": "Allocated"}, {"fields": "Name"}])
 async def test_a_repeated_filter_looks_only_at_the_nodes_that_changed(
     api, tested, more
@@ -92,6 +93,7 @@ async def test_a_part_is_scanned_for_until_its_filter_recurs(api, tested, part):
     assert counts[1:] == [FLEET, 0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("picked_max", [10, FLEET])
 async def test_long_answers_and_their_pages_are_right(api, monkeypatch, picked_max):
     monkeypatch.setattr(lists, "PICKED_ROWS_MAX", picked_max)
@@ -335,6 +337,7 @@ async def test_watchers_with_different_rights_do_not_share_a_verdict(guarded, ch
     assert (await unconcerned).json == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("namespace", ["team", "*"])
 @pytest.mark.parametrize("part", [{}, {"per_page": 5}, {"fields": "Name"}])
 async def test_a_filter_never_runs_on_an_allocation_that_its_caller_may_not_see(

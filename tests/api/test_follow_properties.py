@@ -100,6 +100,7 @@ async def servers(request, make_api, monkeypatch):
     return Servers(apis, random.Random(request.param))
 
 
+@pytest.mark.slow
 async def test_a_cache_from_since_equals_the_whole_list_at_the_same_index(servers):
     caches, counts = [Cache(**one) for one in QUESTIONS], Counter()
     indexes = dict.fromkeys(caches, 0)
@@ -116,6 +117,7 @@ async def test_a_cache_from_since_equals_the_whole_list_at_the_same_index(server
     assert min(counts[True], counts[False]) > len(caches)
 
 
+@pytest.mark.slow
 async def test_no_filtered_watcher_misses_a_change(servers):
     question = QUESTIONS[1 + servers.rng.randrange(3)]
     index, shown = await scanned(servers.leader, question)

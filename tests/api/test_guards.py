@@ -49,6 +49,7 @@ async def test_parameters_have_a_limit(api, count, status):
         assert answer.text == f"more than {PARAMETERS_MAX} query parameters"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "path",
     [
@@ -72,6 +73,7 @@ async def test_a_path_leads_where_it_says_or_nowhere(api, path, method):
     assert len(api.proposer.commands) == before
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "query",
     [

@@ -125,6 +125,7 @@ async def test_a_repeated_write_is_told_once_with_its_first_reason(api):
     assert each(await entries(api), "Reason") == ["first", ""]
 
 
+@pytest.mark.slow
 async def test_every_write_to_the_log_takes_a_reason(api):
     await fill(api)
     without = set()
@@ -341,6 +342,7 @@ async def varied(guarded):
 IN_APP = 'namespace "team" { variables { path "app/*" { capabilities = ["list"] } } }'
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rules", "seen"),
     [

@@ -205,6 +205,7 @@ def test_every_route_that_writes_is_tried_here_or_needs_no_key():
     assert names == LOGGED.keys() | OF_WORK.keys() | NOT_LOGGED | ELSEWHERE
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", LOGGED)
 async def test_asking_again_gets_the_first_answer_and_does_nothing(api, name):
     path, body = LOGGED[name]
@@ -236,6 +237,7 @@ async def test_another_request_under_the_key_is_refused(api, name):
     assert REPLAYED not in other.headers
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", OF_WORK)
 async def test_work_that_is_asked_for_again_is_done_once(api, name):
     await add_node(api)

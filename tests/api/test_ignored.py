@@ -215,6 +215,7 @@ def test_a_route_declares_what_works_and_not_what_is_warned_of(name):
     assert not set(NOMAD[name].warned.split()) & declared(name)
 
 
+@pytest.mark.slow
 async def test_a_usual_request_has_no_warning(make_api):
     async for api, method, asked, headers in every_request(make_api):
         path = asked.path({"namespace": "default", "region": "global", "wait": "1s"})
@@ -222,6 +223,7 @@ async def test_a_usual_request_has_no_warning(make_api):
         assert warnings == [], asked.name
 
 
+@pytest.mark.slow
 async def test_each_part_that_has_no_effect_is_named_in_a_warning(make_api):
     answered = set()
     async for api, method, asked, headers in every_request(make_api):
@@ -261,6 +263,7 @@ async def test_what_is_unsupported_is_refused_by_name(make_api):
             assert answer.status in {400, 501}, (asked.name, name)
 
 
+@pytest.mark.slow
 async def test_a_request_with_an_index_waits_or_says_that_it_does_not(make_api):
     silent = set()
     async for api, method, asked, headers in every_request(make_api):

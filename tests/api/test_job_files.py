@@ -65,6 +65,7 @@ async def test_a_flag_is_read_by_its_variables_type_and_wins_over_the_file(api):
     assert (answer.json["Name"], answer.json["Datacenters"]) == ('["b"]', ["b"])
 
 
+@pytest.mark.slow
 async def test_a_server_reads_no_file_and_no_environment(api, tmp_path, monkeypatch):
     (tmp_path / "secret").write_text("s3cr3t")
     monkeypatch.setenv("NOMAD_VAR_a", "s3cr3t")

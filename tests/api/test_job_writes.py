@@ -99,6 +99,7 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
     assert await refused(api, body) == text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("body", "text"),
     [

@@ -270,6 +270,7 @@ async def test_a_batch_takes_no_join_token(guarded):
     assert (await guarded.put("/v1/nodes", "", body)).status == 400
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "fields",
     [

@@ -222,6 +222,7 @@ LISTS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("path", "key"), LISTS.items())
 async def test_every_list_is_paged_reversed_and_filtered(make_api, path, key):
     guarded = await guard(await make_api(acl_enabled=True))
@@ -430,6 +431,7 @@ async def test_a_waiting_reader_rebuilds_a_list_whose_build_was_cancelled():
     assert (await joining).index == 5
 
 
+@pytest.mark.sweep
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.sets(st.integers(0, 300), max_size=40), min_size=1, max_size=6))
 def test_ids_stay_sorted_as_records_are_added_and_removed(tables):

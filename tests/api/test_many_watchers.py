@@ -232,6 +232,7 @@ async def test_unlike_readers_are_judged_one_in_a_turn(
     assert max(calls.values()) <= 4
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "asked", [{}, {"filter": RACK_1}, {"fields": "*"}, {"fields": "Name,Allocated"}]
 )
@@ -282,6 +283,7 @@ async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
     assert sifted == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("changed", [[2], MANY])
 async def test_a_cheap_reader_does_not_queue_behind_costly_ones(api, sifted, changed):
     index = await put_node(api, 1)
@@ -311,6 +313,7 @@ async def test_a_rules_costly_filter_tests_one_node_in_a_step(api):
     assert pause_count == 19
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/allocations", "/v1/jobs"])
 async def test_long_filters_that_arrive_together_are_parsed_one_in_a_turn(
     api, turns, path

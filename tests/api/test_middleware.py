@@ -293,6 +293,7 @@ async def test_gzip_is_not_used_otherwise(api, value):
     assert answer.body == b"[]"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "text"),
     [

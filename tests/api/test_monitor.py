@@ -17,6 +17,7 @@ from tests.api.conftest import NODE_ID, UNKNOWN_ID
 from tests.api.guarding import FREE_NUMBER
 from tests.api.streaming import streaming
 from tests.fsm.acls import delete_tokens, uuid
+from tests.waiting import DEADLINE_S
 
 PATH = "/v1/agent/monitor"
 PLAIN = "plain=true"
@@ -43,7 +44,7 @@ async def monitoring(api, query="", **more):
 async def next_line(api, stream):
     """Return the next line that is no heartbeat, however long that takes."""
     line = b"{}"
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         while line == b"{}":
             reading = asyncio.create_task(stream.raw_line())
             await api.pass_time(reading, 10)
@@ -76,7 +77,7 @@ async def test_a_heartbeat_comes_again_and_again(api):
         assert await stream.raw_line() == b"{}"
         reading = asyncio.create_task(stream.raw_line())
         await api.pass_time(reading, 10)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             assert await reading == b"{}"
 
 

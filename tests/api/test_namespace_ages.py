@@ -125,6 +125,7 @@ async def test_the_next_owner_of_a_name_reads_nothing_of_the_earlier_one(
     assert {("stream", "*"), (f"job/team-web?at_index={leaked[0]}", "team")} <= {*seen}
 
 
+@pytest.mark.slow
 async def test_a_dead_job_that_outlived_its_namespace_leaves_no_past(guarded):
     periodic = {"Enabled": True, "Spec": "@daily", "SpecType": "cron"}
     job = job_body("team-web", Type="batch", Periodic=periodic, Namespace="team")

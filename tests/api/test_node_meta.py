@@ -129,6 +129,7 @@ async def test_bad_input_is_named_and_changes_nothing(api):
     assert await api.read() == before
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("count", "text"), [(501, ""), (9, "x" * 16_000)], ids=["keys", "bytes"]
 )

@@ -25,6 +25,7 @@ from tests.api.following import (
 from tests.api.restoring import restore, snapshot_of
 from tests.build import id_of, key
 from tests.fsm.states import full_state
+from tests.waiting import DEADLINE_S
 
 ANY_VARIABLE = Interest(VARIABLES, table_key(VARIABLES))
 
@@ -117,7 +118,7 @@ async def test_a_cache_that_raises_wakes_the_readers_that_it_may_have_missed(
     with api.replica.watch.waiter(("not touched",)) as waiter:
         await put_node(api, 1)
 
-        await asyncio.wait_for(waiter.wait_until_woken(), 1)
+        await asyncio.wait_for(waiter.wait_until_woken(), DEADLINE_S)
 
 
 async def test_a_read_of_the_past_leaves_the_caches_of_the_present_alone(api):

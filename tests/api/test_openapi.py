@@ -172,6 +172,7 @@ async def test_a_conflict_with_a_lock_is_as_the_document_says(api):
         assert _header_faults(response, answer) + _body_faults(response, answer) == []
 
 
+@pytest.mark.slow
 async def test_it_is_served_as_it_is_described(api):
     answer = await api.get(PATH)
 
@@ -206,6 +207,7 @@ async def test_what_handlers_answer_is_as_the_document_says(make_api, query):
         }
 
 
+@pytest.mark.slow
 async def test_the_index_of_what_is_not_there_is_as_the_document_says(api):
     for route in ROUTES:
         if not ("id" in route.path and route.methods is READS):
@@ -432,6 +434,7 @@ def looked_at(monkeypatch):
     return names
 
 
+@pytest.mark.slow
 async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
     make_api, looked_at
 ):
@@ -454,6 +457,7 @@ async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
     assert found == said
 
 
+@pytest.mark.slow
 async def test_a_key_is_looked_at_where_that_is_said(make_api):
     found = {}
 
@@ -540,6 +544,7 @@ def nulls(answer, paths):
     }
 
 
+@pytest.mark.slow
 async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
     found = {
         (told.asked.name, path)

@@ -253,6 +253,7 @@ async def test_leadership_goes_to_one_voter_only(three, query, status):
 SLICE = replies.WRITE_SLICE_BYTES
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("length", [0, 1, SLICE - 1, SLICE, SLICE + 1, 3 * SLICE + 7])
 async def test_a_snapshot_is_sent_whole_with_its_digest(api, length):
     index = (await api.register()).index

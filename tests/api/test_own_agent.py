@@ -19,6 +19,7 @@ from tests.api.conftest import NODE_PATH, QUESTION, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import KEY, OTHER_SECRET, READER, told
 from tests.api.working import placed
 from tests.build import set_version
+from tests.waiting import DEADLINE_S
 
 OF_OURS = {"nomad.version": "1.6.3+nodestate"}
 
@@ -91,6 +92,7 @@ OPEN = ("eligibility", {"Eligibility": "eligible"})
 SHUT_DOWN = ("shutdown", {"SecretID": SECRET, "Deadline": 1})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("sent", ["eligible", "ineligible"])
 @pytest.mark.parametrize(
     ("writes", "is_closed"),
@@ -279,7 +281,7 @@ async def connect(api):
 async def echo(socket, content=b"hello"):
     """Return what comes back, `None` if the server closes the socket."""
     await socket.send_bytes(content)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE_S):
         message = await socket.receive()
     return message.data if message.type is aiohttp.WSMsgType.BINARY else None
 

@@ -83,6 +83,7 @@ async def test_every_route_answers_as_it_did_after_every_kind_of_write(
     await witness.compare()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_refused", [False, True])
 async def test_no_flag_makes_a_route_read_a_table_that_it_did_not_load(
     make_api, is_refused

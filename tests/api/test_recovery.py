@@ -58,6 +58,7 @@ async def test_a_stale_read_is_refused_at_once_with_the_reason(api, stage, query
     assert "x-nomad-index" not in answer.headers
 
 
+@pytest.mark.slow
 async def test_no_route_answers_a_stale_read_from_the_state(api):
     api.services.agents = QuietAgents()
     await fill(api)

@@ -267,6 +267,7 @@ async def working(api):
     return api
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("what", ["stats", "gc", "metadata"])
 @pytest.mark.parametrize(
     ("query", "expected"),

@@ -67,6 +67,7 @@ def test_a_query_is_split_as_go_does(text, expected):
     assert parse_query(text) == expected
 
 
+@pytest.mark.sweep
 @given(st.text(max_size=60))
 def test_no_query_is_too_odd(text):
     assert isinstance(parse_query(text), dict)
@@ -580,6 +581,7 @@ RECORDS = (
 )
 
 
+@pytest.mark.sweep
 @given(st.one_of(map(values_of, RECORDS)))
 def test_what_we_send_we_take(record):
     assert decode_body(encode_json(record), type(record)) == record

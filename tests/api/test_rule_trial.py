@@ -60,6 +60,7 @@ async def live_through(api, *stories):
     return start_ns
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_the_trial_agrees_with_what_a_live_rule_did(seed):
     rule = {

@@ -123,6 +123,7 @@ async def test_scaling_policies_are_found_in_the_namespace_that_is_asked(api):
 # The answer
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("more", [0, 1])
 async def test_at_most_so_many_are_shown(api, more):
     count = MATCHES_MAX + more

@@ -17,6 +17,7 @@ from tests.api.restoring import restore, snapshot_of
 from tests.api.working import register_services, run_job, still_waits
 from tests.build import instance_body
 from tests.fsm.work import instance
+from tests.waiting import DEADLINE_S
 
 STATUSES = ("critical", "passing", "pending", "", "warning", "passing")
 
@@ -41,6 +42,7 @@ async def watch(api, *names):
     return again
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("is_set", "query", "ports"),
     [
@@ -100,7 +102,7 @@ async def test_a_choice_among_healthy_instances_moves_on_from_each_that_fails(ap
     answer = await api.get(path)
     while answer.json:
         seen.extend(answer.each("Port"))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             answer = await api.read_during(
                 f"{path}&index={answer.index}", lambda: offer(api, seen[-1], "critical")
             )

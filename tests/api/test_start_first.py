@@ -167,6 +167,7 @@ async def starts_first(api):
     return (await api.read())["DrainStrategy"].get("StartFirst", False)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("path", "key"), WAYS)
 @pytest.mark.parametrize("is_held_by_another", [False, True])
 @pytest.mark.parametrize(

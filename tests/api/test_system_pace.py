@@ -59,6 +59,7 @@ async def send_back(api, **of_update):
     assert (await api.put("/v1/jobs", {"Job": job})).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("of_job", "of_group", "seconds"),
     [

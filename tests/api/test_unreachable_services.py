@@ -15,6 +15,7 @@ from tests.api.test_service_health import look_up, offer, watch
 from tests.api.working import run_job
 from tests.build import group_body, new_state
 from tests.fsm.work import instance
+from tests.waiting import DEADLINE_S
 
 
 def suspect(api):
@@ -105,7 +106,7 @@ async def test_a_node_that_looks_a_service_up_gets_the_kept_instances_as_healthy
 
     suspect(api)
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         answers = await waiting, await look_up(api, {"default.http": 0})
     for answer in answers:
         (one,) = answer.json["Names"]["default.http"]["Instances"]
@@ -209,7 +210,7 @@ async def test_a_template_learns_at_once_that_a_suspected_node_is_disconnected(
 
     with patch("nodestate.api.endpoints.services.claims_of", return_value=claims):
         first = await api.get(path)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             second = await api.read_during(
                 f"{path}&index={first.index}", lambda: doubt(api)
             )
@@ -223,7 +224,7 @@ async def test_a_server_that_had_no_blocking_read_yet_tells_of_the_disconnect(ap
     first = await api.get(path)
     doubt(api)
 
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE_S):
         second = await api.get(f"{path}&index={first.index}")
 
     assert second.json[0]["Unheard"] == "doubted"
@@ -236,7 +237,7 @@ async def test_a_lookup_learns_at_once_that_a_suspected_node_is_disconnected(api
 
     doubt(api)
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE_S):
         (one,) = (await waiting).json["Names"]["default.http"]["Instances"]
     assert (one["Health"], one["Unheard"]) == ("passing", "doubted")
 

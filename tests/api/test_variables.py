@@ -44,6 +44,7 @@ async def limited(make_api):
     return guarded, guarded.may(variables=RULES)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "statuses"),
     [

@@ -297,6 +297,7 @@ async def begin(make_api, kind, seed):
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.sweep
 async def test_no_index_goes_back_and_every_change_ends_a_wait(make_api, seed):
@@ -382,6 +383,7 @@ class DeployingWorld(World):
         yield from (f"/v1/allocation/{id_}" for id_ in self.state.allocation_ids[:1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.sweep
 async def test_the_same_holds_for_deployments_and_scaling(make_api, seed):

@@ -70,6 +70,7 @@ PARTS = st.builds(
 )
 
 
+@pytest.mark.sweep
 @given(
     st.builds(
         Whole,

@@ -39,6 +39,7 @@ def everywhere(site, run):
     return everywhere
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "line",
     [
@@ -62,6 +63,7 @@ async def test_the_only_job_with_an_id_is_used_in_its_namespace(site, everywhere
     assert ran.code == 0, ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", ["status same", "stop same", "dispatch same"])
 async def test_jobs_with_one_id_are_listed_with_their_namespaces(everywhere, line):
     ran = await everywhere(f"job {line}")
@@ -80,6 +82,7 @@ async def test_neither_of_two_jobs_with_one_id_is_scaled(everywhere):
     assert (ran.code, "blue, default" in ran.err) == (1, True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "line", ["job status", "alloc status", "deployment list", "node pool jobs default"]
 )

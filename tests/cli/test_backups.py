@@ -175,6 +175,7 @@ EDITORS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("editor", EDITORS)
 async def test_a_keyring_is_the_same_however_an_editor_saved_it(
     old, new, tmp_path, editor
@@ -294,6 +295,7 @@ async def test_a_token_that_may_save_snapshots_gets_no_key(tmp_path):
         assert (await snapshot(api, "save -keyring k", KINDS["management"])).code == 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("is_terminal", "flags", "typed", "is_restored"),
     [

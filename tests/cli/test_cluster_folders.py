@@ -192,6 +192,7 @@ def test_the_file_of_backup_keys_may_have_been_through_an_editor(encoding):
     assert config_of("prod/a").backup_public_keys == keys
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("text", ["", "age1cut", "AGE-SECRET-KEY-1ABC", None])
 def test_a_damaged_or_missing_file_of_backup_keys_is_warned_of(text):
     good(f"cluster init -out prod -server a={LOCAL}")
@@ -254,6 +255,7 @@ def test_secrets_are_private_and_in_no_servers_folder():
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [

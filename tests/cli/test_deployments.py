@@ -85,6 +85,7 @@ async def test_status_says_what_to_do_next(site, line):
     assert f"nodestate deployment promote {id_}" in ran.out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "line", ["deployment promote {}", "job promote -group grp web"]
 )
@@ -116,6 +117,7 @@ async def test_fail_follows_the_rollback(site):
     assert "Auto-reverted to job version 0." in ran.out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("verb", ["promote", "fail", "pause", "resume"])
 async def test_a_refusal_comes_without_its_status_code(site, verb):
     id_ = (await site.deployment())["ID"]
@@ -151,6 +153,7 @@ async def test_a_job_lists_its_own_deployments_or_shows_the_latest(site):
     assert json.loads(as_json.out)["ID"] == second
 
 
+@pytest.mark.slow
 async def test_history_shows_what_scaling_and_reverting_did(site):
     for line in ("job scale web 5", "job revert web 0"):
         assert (await typing(site, line)).out.endswith(SUCCESS)
@@ -195,6 +198,7 @@ async def test_run_can_preserve_counts(site):
     assert [job["TaskGroups"][0]["Count"] for job in json.loads(ran.out)] == [3, 3]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [

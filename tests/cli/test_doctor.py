@@ -140,6 +140,7 @@ def test_a_leader_that_has_just_frozen_is_no_leader():
         assert frozen.files.name not in json.loads(said.text)["Summary"]
 
 
+@pytest.mark.slow
 def test_without_a_majority_it_says_how_many_servers_are_needed():
     with simulated_cluster() as cluster, cluster.kill() as one, cluster.pause() as two:
         (left,) = set(cluster.urls) - {one, two}
@@ -190,6 +191,7 @@ def test_a_majority_that_cannot_elect_has_no_leader():
         assert "although a majority answers" in said["no-leader"]["Title"]
 
 
+@pytest.mark.slow
 def test_a_follower_whose_disk_hangs_falls_behind():
     with simulated_cluster() as cluster:
         operator = cluster.client.operator
@@ -232,6 +234,7 @@ def test_a_removed_server_says_so_and_has_no_vote_when_it_is_added_again():
         assert doctor(cluster.urls).verdict == (OK, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("skew_s", "side"), [(90, "ahead"), (-90, "behind")])
 def test_a_wrong_clock(skew_s, side):
     with (
@@ -301,6 +304,7 @@ def test_a_token_works_without_a_leader():
         assert unknown.verdict == (CRITICAL, [*known.alarms, "token"])
 
 
+@pytest.mark.slow
 def test_root_keys_that_are_lost():
     with simulated_cluster() as cluster:
         cluster.client.variables.put("db", {"password": "hunter2"})
@@ -438,6 +442,7 @@ async def test_a_server_that_waits_to_be_added_shows_beside_a_sound_cluster(tmp_
     assert said["no-leader"]["Title"] == "new is in no cluster yet"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_sealed", [False, True])
 async def test_backups_without_the_keys_of_variables(tmp_path, is_sealed):
     keys = [str(pyrage.x25519.Identity.generate().to_public())] * is_sealed

@@ -85,6 +85,7 @@ WRONG_USAGE = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", WRONG_USAGE)
 async def test_wrong_usage_is_named_and_nothing_is_sent(scripted, run, line):
     command, _ = find(line.split())
@@ -164,6 +165,7 @@ WRITES = {
 }  # fmt: skip
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", REPEATABLE | WRITES)
 async def test_a_refusal_is_quoted_and_an_unknown_outcome_exits_with_3(
     scripted, run, line

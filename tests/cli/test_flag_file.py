@@ -27,6 +27,7 @@ def parse(tmp_path):
     return parsed
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "flag", [name for name in parser().declared if name != "config"]
 )

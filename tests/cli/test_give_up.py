@@ -138,6 +138,7 @@ async def test_a_node_that_is_passed_over_gets_a_warning(api, query, body):
     assert WARNING in answer.headers
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "body"),
     [

@@ -219,6 +219,7 @@ async def test_follow_tells_each_entry_once_and_outlasts_a_failure(
     assert afters == [None, "5", "5", "5", "9"]
 
 
+@pytest.mark.slow
 async def test_status_shows_what_it_showed_then(api, typed):
     await run_job(api)
     await api.register(OTHER_ID, Name="beta")

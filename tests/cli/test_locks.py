@@ -273,6 +273,7 @@ async def test_a_worker_has_the_rest_of_the_lease_to_end_in_order(script):
     assert has_ended(script.worker)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("by", ["limit", "second Ctrl-C"])
 async def test_the_wait_for_a_worker_ends(script, by):
     await script.start()

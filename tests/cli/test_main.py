@@ -132,6 +132,7 @@ def test_help_may_come_first():
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_help_with_an_example_of_itself(name):
     command, words = COMMANDS[name], name.split()

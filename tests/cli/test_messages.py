@@ -56,6 +56,7 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
     assert code == 130
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "meant"),
     [

@@ -3,6 +3,7 @@
 import pytest
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [

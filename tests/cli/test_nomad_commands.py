@@ -164,6 +164,7 @@ async def typing(site, line, *words, typed=""):
     return await run_at(site.url, line, *words, typed=typed)
 
 
+@pytest.mark.slow
 async def test_status_shows_what_the_nouns_own_command_shows(site):
     state = site.api.replica.state()
     ids = {

@@ -176,6 +176,7 @@ async def test_a_terminal_is_told_when_a_stuck_deployment_will_fail(site):
     await site.serving(task)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", ["job revert -wait web 0", "job scale -wait web 2"])
 async def test_revert_and_scale_can_wait_too(site, line):
     await site.deploy(plain())
@@ -315,6 +316,7 @@ async def test_a_placement_failure_is_that_after_a_partial_placement(site):
     assert 'Dimension "cpu" exhausted' in ran.out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", ["job run -", "job plan -", "job status web"])
 @pytest.mark.parametrize(
     ("job", "said"),
@@ -361,6 +363,7 @@ def with_driver(driver, **fields):
     return job_body(TaskGroups=[group_body(Tasks=[task])], **fields)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "system", "sysbatch"])
 @pytest.mark.parametrize(
     ("driver", "advice"), [("docker", "docker only with -docker"), ("exec", "no exec")]

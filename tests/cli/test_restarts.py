@@ -153,6 +153,7 @@ async def test_a_batch_waits_for_a_new_check_and_then_for_the_healthy_time(agent
     ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "times"),
     [
@@ -204,6 +205,7 @@ async def test_a_failed_allocation_ends_the_restart_at_once_with_its_cause(agent
     assert re.match('Allocation "00000002" is failed: .*exited with code 7', ran.err)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fault", ["check", "crash", "silence", "no path"])
 async def test_a_fault_begins_the_healthy_time_again(agents, fault):
     def fate(since_s, at_s):
@@ -223,6 +225,7 @@ async def test_a_fault_begins_the_healthy_time_again(agents, fault):
     assert ((await agents.restart()).code, agents.restarted_s[1]) == (0, 10.5)
 
 
+@pytest.mark.slow
 async def test_an_allocation_that_sickens_while_its_batch_waits_counts(agents):
     agents.fates[0] = lambda since_s, at_s: (hangs if since_s > 10 else recovers)(
         since_s, at_s
@@ -235,6 +238,7 @@ async def test_an_allocation_that_sickens_while_its_batch_waits_counts(agents):
     assert ran.err.startswith('Allocation "00000000" is not healthy')
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("after_s", "count"), [(10, 2), (20, 3)])
 async def test_an_allocation_that_fails_after_its_batch_ends_the_restart(
     agents, after_s, count
@@ -249,6 +253,7 @@ async def test_an_allocation_that_fails_after_its_batch_ends_the_restart(
     assert f"{count - 1} of 3 allocations" in ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sidecar", "status", "awaited"),
     [
@@ -312,6 +317,7 @@ async def test_an_agent_without_results_is_not_taken_for_healthy(agents):
     assert "waits for its checks to begin" in (await agents.restart()).err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "body", "code"),
     [
@@ -368,6 +374,7 @@ async def test_an_allocation_that_is_down_comes_first_and_spares_the_others(agen
     assert (ran.code, agents.restarted_s) == (1, {})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("change", "code", "said"),
     [
@@ -394,6 +401,7 @@ async def test_what_happens_to_an_allocation_before_its_turn(
     assert (2 in agents.restarted_s) == (code == 0)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("outage_s", "code"), [(20, 0), (40, 1)])
 async def test_a_restart_outlasts_an_election_but_not_for_ever(agents, outage_s, code):
     def leaderless(_number):
@@ -486,6 +494,7 @@ async def test_no_batch_begins_once_a_colleague_changes_the_job(agents, said):
     assert re.fullmatch(f"{said}.*: 1 of 3 .*, 2 left alone\n", ran.err)
 
 
+@pytest.mark.sweep
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
     ("flags", "typed", "count"),
@@ -501,6 +510,7 @@ async def test_going_on_after_a_failure_takes_a_yes_and_is_no_success(
     assert (ran.code, len(agents.restarted_s)) == (1, count)
 
 
+@pytest.mark.sweep
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
     ("typed", "times"),
@@ -578,6 +588,7 @@ async def site():
         yield running
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "system", "batch"])
 async def test_reschedule_replaces_the_allocations_of_the_named_group(site, kind):
     (group,) = service(count=1 if kind == "system" else 2)["TaskGroups"]
@@ -631,6 +642,7 @@ async def test_a_stopped_job_is_not_said_to_be_restarted(site):
     assert "job start 'web'" in ran.hint
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("copy_id", "restarted"), [(uuid(1), {1, 2}), ("", {0, 1, 2})])
 async def test_an_allocation_that_serves_until_its_copy_is_healthy_is_skipped(
     agents, copy_id, restarted

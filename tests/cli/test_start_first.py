@@ -93,6 +93,7 @@ async def test_the_flag_is_refused_where_it_would_do_nothing(run, line, text):
     assert (ran.code, text in ran.err) == (1, True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "line",
     [DRAIN, HOLD, "node drain -plan -start-first", "node roll -yes -start-first"],

@@ -151,6 +151,7 @@ async def test_a_files_namespace_yields_only_to_the_flag(var, run):
     assert (await var("list", "-namespace * -out terse")).out == "blue|a\nred|a\n"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rest", "typed", "said"),
     [

@@ -26,6 +26,7 @@ def replace_cluster(cluster, node_count):
         cluster.add_node(Name=f"new{number}")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("node_count", [0, 2, 4])
 def test_loops_go_on_in_a_new_cluster_whatever_its_index(node_count, caplog):
     with simulated_cluster(1) as cluster, SyncClient(cluster.url) as tool:
@@ -73,6 +74,7 @@ def test_a_read_waits_only_in_the_cluster_of_its_index():
             assert (time.monotonic() - began_s >= 2) is waits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_loops_keep_to_their_cluster_while_it_elects_a_leader(fault):
     async def be_another_cluster(reader, writer):
@@ -100,6 +102,7 @@ def test_loops_keep_to_their_cluster_while_it_elects_a_leader(fault):
     assert [set(one.seen_at_s) for one in loops] == [{"new"}, {"new"}]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_ends_without_servers_unless_it_is_to_go_on_forever(kind, caplog):
     with (

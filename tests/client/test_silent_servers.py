@@ -76,6 +76,7 @@ def blind_s(cluster, loops, since_s, name="new"):
     return max(one.sees(name, since_s) for one in loops)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["pause", "isolate"])
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_a_loop_leaves_a_server_that_fails_during_its_wait(fault, is_leader):
@@ -87,6 +88,7 @@ def test_a_loop_leaves_a_server_that_fails_during_its_wait(fault, is_leader):
                 assert blind_s(cluster, loops, time.monotonic()) < BLIND_S_MAX
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fault", ["pause", "isolate"])
 def test_a_loop_begins_although_its_first_server_has_failed(fault):
     with (
@@ -145,6 +147,7 @@ def test_a_loop_with_one_address_waits_for_its_frozen_server():
         assert blind_s(cluster, loops, time.monotonic()) < 1
 
 
+@pytest.mark.slow
 def test_loops_behind_a_balancer_leave_a_frozen_server_in_forty_seconds():
     async def copy(reader, writer):
         with closing(writer), suppress(ConnectionError):
@@ -185,6 +188,7 @@ def test_a_large_answer_arrives_although_it_keeps_each_server_from_its_probes():
             assert next(tool.nodes.watch()) == []
 
 
+@pytest.mark.slow
 def test_a_write_waits_for_its_frozen_server():
     with simulated_cluster() as cluster, SyncClient(cluster.urls) as tool:
         node = cluster.add_node()

@@ -298,6 +298,7 @@ async def test_a_dead_machine_is_not_blamed_on_the_clients_pool(monkeypatch):
             await client.nodes.list()
 
 
+@pytest.mark.slow
 async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
     authority = make_authority()
     certificate, key = write_pair(tmp_path, "http", server_pair(authority))
@@ -323,6 +324,7 @@ async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
                 await client.nodes.evaluate(NODE_ID)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_answered", [True, False])
 async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdown(
     tmp_path, monkeypatch, is_answered

@@ -21,6 +21,7 @@ from tests.fakes import settle
 from tests.rpc.conftest import serve  # noqa: F401  a fixture
 
 
+@pytest.mark.slow
 async def test_a_node_that_was_down_counts_although_it_is_back(serve):  # noqa: F811  the fixture
     served = await serve()
     api, agent = served.api, FleetAgent(0, [served.address], Counter())

@@ -19,6 +19,8 @@ from tests.cluster.running import SERVING_S, RunningCluster
 from tests.real_server import HttpClient
 from tests.waiting import until
 
+pytestmark = pytest.mark.slow
+
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 SECOND_NS = 1_000_000_000
 ANSWER_S = SERVING_S

@@ -58,6 +58,7 @@ def test_a_scenario_reads_back_as_it_was_written():
     assert decode_scenario(encode_scenario(WHOLE)) == WHOLE
 
 
+@pytest.mark.slow
 @given(st.text(), st.text(min_size=80))
 def test_any_text_reads_back_as_it_was_written(name, story):
     exhibit = Exhibit(title=name, story=story, thread="", flaw="", violated="")

@@ -19,6 +19,7 @@ from tests.compat.mapping import IndexMap
 from tests.compat.normal import differences
 from tests.compat.player import read_steps, recorded_answer
 from tests.real_server import Answer
+from tests.waiting import DEADLINE_S
 
 TICK_S = 0.25
 """What passes before each step: the leader acts, and the agent reports."""
@@ -108,7 +109,10 @@ class TodayPlayer:
         recorded = [one for line in step["lines"] for one in line.get("Events", ())]
         last_index = (await self.put("/v1/node/pools", {"Name": "end"})).index
         path = f"{step['path']}&topic=NodePool"
-        async with streaming(self.api, path=path) as stream, asyncio.timeout(10):
+        async with (
+            streaming(self.api, path=path) as stream,
+            asyncio.timeout(DEADLINE_S),
+        ):
             ours = await stream.events()
             while ours[-1]["Index"] < last_index:
                 ours += await stream.events()
@@ -167,7 +171,7 @@ class TodayPlayer:
             text = pattern.sub(lambda found: self.ours.get(found[0], found[0]), text)
         text = _REPEATED.sub(lambda found: found[2] * int(found[1]), text)
         asking = self.api.ask(step["method"], *json.loads(text))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE_S):
             return await asking
 
     def judge(self, number, answer):

@@ -100,6 +100,7 @@ def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path):
     assert (config.name, config.region, config.log_level) == ("a", "us", "warning")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_every_setting_can_be_set_by_the_environment(setting):
     samples = {
@@ -166,6 +167,7 @@ def test_a_ttl_that_is_written_with_its_default_value_keeps_its_meaning(written)
     assert config.short_heartbeat_ttls == bool(written)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_every_setting_refuses_what_is_no_value_of_it(setting):
     text = complaint(None, {environment_name(setting): ""})

@@ -77,6 +77,7 @@ def test_a_filter_cannot_guess_a_secret(server):
     assert answer.status == 400 or agent.id not in answer.text
 
 
+@pytest.mark.slow
 def test_heartbeats_move_no_index_and_write_no_entry(empty_server):
     """C26."""
     server = empty_server

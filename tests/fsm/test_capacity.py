@@ -182,6 +182,7 @@ def test_ports_of_many_parts_are_those_of_each(parts):
     }
 
 
+@pytest.mark.slow
 def test_a_port_that_many_parts_have_costs_no_more_than_once():
     text = ",".join(["0-65535"] * 100_000)
     started_s = time.process_time()

@@ -64,6 +64,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", [table.name for table in State.tables])
 def test_a_change_shows_in_its_table_alone(name):
     state = full_state()
@@ -92,6 +93,7 @@ def test_the_way_to_a_state_does_not_show():
     assert table_digests(restored) == table_digests(full_state())
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, sequences(), st.sets(st.integers(0, 25)))
 def test_what_is_remembered_never_shows(version, applying, digested_at):

@@ -45,6 +45,7 @@ def fed_loader(state):
     return loader
 
 
+@pytest.mark.slow
 def test_loading_inserts_no_row_into_a_sorted_list(states, monkeypatch):
     """Each insertion moves half of the list, which takes quadratic time."""
     state = states[0]
@@ -63,6 +64,7 @@ def test_loading_inserts_no_row_into_a_sorted_list(states, monkeypatch):
         assert getattr(loaded, name) == getattr(state, name), name
 
 
+@pytest.mark.slow
 def test_no_step_of_the_sorting_grows_with_the_state(states):
     longest = []
     for state in states:

@@ -32,8 +32,8 @@ PINNED = {
     "2a48d51-v9": (9, 84),
 }
 # The records of ed888dc have fewer fields than any later release writes, so its states
-# are compared after loading.
-SAME_BYTES = [name for name in PINNED if name != "ed888dc-v3"]
+# are compared after loading. The newest comes first, since a sliced sweep keeps that one.
+SAME_BYTES = [name for name in reversed(PINNED) if name != "ed888dc-v3"]
 OUTCOMES = msgpack_decoder(Outcome)
 
 read = cache(recordings.read)
@@ -65,6 +65,7 @@ def test_every_command_has_an_effect_at_the_version_of_the_file(name):
     assert len(with_effect) == command_count
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", SAME_BYTES)
 def test_a_replay_gives_the_same_outcomes_digests_and_snapshot(name):
     for source, log in read(name).items():
@@ -81,6 +82,7 @@ def test_a_replay_gives_the_same_outcomes_digests_and_snapshot(name):
         assert pieces_of(state) == log.pieces, source
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", SAME_BYTES)
 def test_a_loaded_snapshot_has_the_same_digests_and_bytes(name):
     for source, log in read(name).items():

@@ -450,6 +450,7 @@ def apply_all(state, log, first_index=FIRST_INDEX):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(
     versions, entry_lists(), st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)))
@@ -476,6 +477,7 @@ def test_repeats_anywhere_leave_the_state_as_it_is_without_them(version, log, re
     assert encode_state(state) == encode_state(other)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, entry_lists())
 def test_two_replicas_remember_the_same(version, log):
@@ -491,6 +493,7 @@ def test_two_replicas_remember_the_same(version, log):
     assert encode_state(one) == encode_state(other)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, entry_lists(), st.integers(0, 20))
 def test_a_restored_state_remembers_what_was_answered(version, log, cut):
@@ -507,6 +510,7 @@ def test_a_restored_state_remembers_what_was_answered(version, log, cut):
     assert encode_state(restored) == encode_state(state)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, entry_lists())
 def test_a_key_is_applied_once_for_each_caller(version, log):

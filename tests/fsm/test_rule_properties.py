@@ -233,6 +233,7 @@ def play(seed):
     return player.counts
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 def test_rules_keep_their_promises_on_every_replica():
     counts = sum(map(play, sweeps.sliced(range(30))), Counter())
@@ -249,6 +250,7 @@ def test_rules_keep_their_promises_on_every_replica():
         assert counts[what] > 0 or not sweeps.is_whole, what
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("changed", "promise"),
@@ -284,6 +286,7 @@ def test_the_checker_notices_a_filter_that_is_ignored(monkeypatch):
         list(map(play, range(30)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["nodes", "percent"])
 def test_the_checker_notices_one_node_too_many(monkeypatch, field):
     real = Budget.allowed

@@ -112,6 +112,7 @@ def test_a_late_call_of_an_agent_is_skipped_and_not_refused():
     assert log.followed(late) == []
 
 
+@pytest.mark.slow
 def test_an_allocation_has_a_limited_number_of_instances():
     log = registered()
     many = [instance("a-1", f"s{n}") for n in range(INSTANCES_PER_ALLOCATION_MAX)]

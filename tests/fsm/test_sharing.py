@@ -49,6 +49,7 @@ ALLOCATIONS = st.builds(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [sharing.share_loaded, sharing.share_placed])
 @settings(max_examples=50)
 @given(st.lists(ALLOCATIONS, max_size=4))

@@ -142,6 +142,7 @@ def test_a_snapshot_cut_anywhere_is_refused():
         decode_state(content + b"\0")
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_is_refused_or_read():
     """No other error comes out; that what is read is right is for the file's checksum."""
     content = encode_state(small_log().state)
@@ -379,6 +380,7 @@ def test_an_outcome_without_its_session_is_refused():
         load(pieces)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
     """No other error comes out; that what is read is right is for the file's checksum."""

@@ -88,6 +88,7 @@ def seconds_until_limit(text):
     return time.thread_time() - started_s
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", COSTLY)
 def test_costly_work_reaches_the_limit_about_as_soon_as_plain_work(name, monkeypatch):

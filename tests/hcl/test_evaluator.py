@@ -248,6 +248,7 @@ def is_read(text):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_generated_expressions_give_a_value_or_an_error(seed):
@@ -260,6 +261,7 @@ def test_generated_expressions_give_a_value_or_an_error(seed):
         assert is_read(text) or "1e300" in text, text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_damaged_files_give_a_job_or_an_error(seed):
     chance = random.Random(seed)

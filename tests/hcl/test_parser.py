@@ -160,6 +160,7 @@ def test_depth_has_a_bound():
             parse_rules_text(text)
 
 
+@pytest.mark.slow
 def test_the_number_of_words_has_a_bound():
     most = 'a="b" ' * (TEXT_WORDS_MAX // 3)
     assert len(parse_rules_text(most).items) == TEXT_WORDS_MAX // 3
@@ -199,6 +200,7 @@ HOSTILE = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("text", HOSTILE.values(), ids=HOSTILE)
 def test_no_text_takes_long(text):
     began = time.process_time()

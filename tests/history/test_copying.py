@@ -52,6 +52,7 @@ def refuse():
     raise NoLeaderError("No cluster leader")
 
 
+@pytest.mark.slow
 async def test_a_new_server_gets_what_a_peer_has_also_in_memory(start):
     peer = start("peer")
     await peer.write(copying.COPIED_CHUNKS_MAX + 2, count=2)
@@ -183,6 +184,7 @@ def with_span(**fields):
     return lambda one: [replace(one, span=replace(one.span, **fields))]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "spoil",
     [

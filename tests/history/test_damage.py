@@ -157,6 +157,7 @@ HARMS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("statement", HARMS)
 async def test_a_changed_or_lost_row_gives_the_truth_or_an_error_and_a_new_copy(
@@ -179,6 +180,7 @@ async def test_a_row_that_has_disappeared_is_told(start, sound, tmp_path):
     assert (kept.events(), kept.count("damages")) == (["history index discarded"], 1)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("first", [1, 7])
 @pytest.mark.parametrize("table", ["spans", "chunks"])
 async def test_what_damage_took_is_unavailable_until_peers_were_asked_in_vain(

@@ -47,6 +47,7 @@ HARMS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("harm", HARMS.values(), ids=HARMS)
 async def test_a_file_that_cannot_be_trusted_is_replaced(start, harm):
     kept = await restarted_after(start, harm)
@@ -80,6 +81,7 @@ async def test_a_damaged_page_is_found_by_readers_and_mended_once(start):
     await kept.check_from(16)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "change",
     [

@@ -31,6 +31,7 @@ MIB = 1 << 20
 DAY_S = 86_400
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("covered", [0, 7, 10])
 async def test_a_replay_after_a_crash_doubles_and_misses_nothing(start, covered):
     before = start()
@@ -426,6 +427,7 @@ async def test_the_files_stay_within_their_size(start, byte_count):
     assert (kept.logs, kept.history.gaps()) == ([], [])
 
 
+@pytest.mark.slow
 async def test_a_lower_bound_shrinks_the_file(start):
     before = start()
     await before.write(30, byte_count=30_000)
@@ -449,6 +451,7 @@ async def test_an_entry_that_is_too_large_does_not_push_out_the_rest(start):
     assert "history_bytes_max" in kept.logs[0]["reason"]
 
 
+@pytest.mark.slow
 async def test_the_history_stops_growing_on_a_disk_that_is_nearly_full(start):
     before = start()
     await before.write(14, byte_count=30_000)

@@ -73,6 +73,7 @@ async def test_every_server_packs_its_batches_before_it_writes_them(
         assert all(queued.chunk for queued in waiting)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_wiped", [False, True])
 @with_cluster(**ON)
 async def test_a_server_that_needs_a_snapshot_gets_the_history_too(
@@ -121,6 +122,7 @@ async def test_a_request_to_change_a_member_is_recorded_once(leader):
     assert [one.reason for one in entries if one.operation == "member.ask"] == ["tired"]
 
 
+@pytest.mark.slow
 @with_cluster(**ON)
 async def test_a_history_that_was_off_for_a_while_is_filled(cluster, follower):
     name = follower.server_id

@@ -47,6 +47,7 @@ def disk(monkeypatch, tmp_path):
     return disk
 
 
+@pytest.mark.slow
 async def test_a_history_that_has_stopped_growing_needs_little_working_room(start):
     kept = start(history_free_bytes_min=1 << 50)
     add, sizes = kept.history.file.add, []
@@ -65,6 +66,7 @@ async def test_a_history_that_has_stopped_growing_needs_little_working_room(star
     await kept.check_from((await kept.page()).begins.index + 1)
 
 
+@pytest.mark.slow
 async def test_a_quiet_history_shrinks_when_its_disk_fills_up(start, disk):
     kept = start()
     await kept.write(20, byte_count=40_000)

@@ -114,6 +114,7 @@ IN_THE_HEADER = {"ConsulToken", "VaultToken"}
 """`tests/api` shows their warning, which the API adds."""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "name"),
     [x for x in keys("harmless") if x[1] not in IN_THE_HEADER],

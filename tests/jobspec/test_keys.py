@@ -229,6 +229,7 @@ def with_key(place, key, value):
     return read_submission(job)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("value", [None, 0, False, "", [], {}, {"Cron": None}])
 @pytest.mark.parametrize(("place", "key"), LATER_KEYS)
 def test_a_later_key_that_asks_for_nothing_leaves_the_job_as_it_was(place, key, value):

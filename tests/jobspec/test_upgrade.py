@@ -20,6 +20,7 @@ STORED = json.loads(Path(__file__).with_name("files_as_stored.json").read_text()
 NAMES = sorted(path.stem for path in FILES.glob("*.json") if "-bad-" not in path.stem)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("release", STORED)
 @pytest.mark.parametrize("name", NAMES)
 def test_no_task_restarts_when_its_file_is_sent_again(name, release):

@@ -28,6 +28,7 @@ def drain(world, number, deadline=HOUR_NS):
     Clients(world).do(SetDrain, key=key_of(number), strategy=strategy)
 
 
+@pytest.mark.sweep
 @pytest.mark.row("DR52", "DR52b")
 @pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.DOWN])
 @pytest.mark.parametrize("deadline", [HOUR_NS, 0, -1, 1])

@@ -125,6 +125,7 @@ async def test_much_goes_in_batches_with_rests_between(world, services, monkeypa
     assert await asked == CollectedAnswer(is_whole=False)
 
 
+@pytest.mark.slow
 async def test_what_stays_is_not_looked_at_again_for_each_batch(
     world, services, monkeypatch
 ):

@@ -99,6 +99,7 @@ async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
     assert world.down() == {1}
 
 
+@pytest.mark.sweep
 @pytest.mark.row("HB1")
 @pytest.mark.parametrize(
     ("count", "low_s", "high_s"),
@@ -136,6 +137,7 @@ async def test_a_new_leader_gives_every_node_a_full_period(world):
     assert len(missed) == 1
 
 
+@pytest.mark.slow
 async def test_a_large_fleet_has_longer_than_the_failover_ttl():
     """At one heartbeat per second 200 nodes were given TTLs of up to 400 s."""
     world = World(config=ServerConfig(heartbeats_per_second_max=1.0))
@@ -149,6 +151,7 @@ async def test_a_large_fleet_has_longer_than_the_failover_ttl():
     assert len(world.down()) == 200
 
 
+@pytest.mark.slow
 async def test_silent_nodes_are_marked_down_in_bounded_batches(world):
     count = 2 * MISSED_BATCH_MAX
     world.register(*range(1, count + 1))

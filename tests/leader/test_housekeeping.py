@@ -53,6 +53,7 @@ async def test_a_restore_that_nobody_goes_on_with_is_given_up(world, services):
     assert (entry.asked_by, entry.restore_id) == (SERVER, "r")
 
 
+@pytest.mark.slow
 async def test_a_slow_restore_goes_on_for_as_long_as_it_takes(world, services):
     pieces = [piece for piece in encode_pieces(full_state()) if piece]
     begin(world, sum(map(len, pieces)))
@@ -175,6 +176,7 @@ async def pass_hours(world, count):
         await world.clock.step(0.1)
 
 
+@pytest.mark.slow
 async def test_a_key_lasts_a_day_whatever_the_wall_clock_says(world, services):
     state, index = world.replica.state(), world.replica.apply(WRITE).index
     requests.evolve_key_used(state, KEY, WRITE, Accepted(), index)
@@ -188,6 +190,7 @@ async def test_a_key_lasts_a_day_whatever_the_wall_clock_says(world, services):
     assert len(world.proposer.commands) == 1
 
 
+@pytest.mark.slow
 async def test_nothing_is_proposed_before_every_server_is_upgraded(world, services):
     set_version(world.replica.state(), 3)
     requests.evolve_key_used(world.replica.state(), KEY, WRITE, Accepted(), 1)

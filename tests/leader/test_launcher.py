@@ -72,6 +72,7 @@ async def test_children_come_on_time_and_a_change_counts_at_once(clocked):
     assert clocked.launches() == [60, 80, 100]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("away_s", "launches"),
     [(50, [60, 120]), (70, [60, 120]), (120, [120, 180]), (190, [190, 240, 300])],
@@ -192,6 +193,7 @@ async def test_a_restored_timetable_replaces_the_one_before(world, clocked):
 EVERY_S = 20
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(2))
 def test_each_launch_has_one_child_whenever_its_leader_fails(seed):

@@ -253,6 +253,7 @@ def check_drains(realm):
         assert len(realm.live(service.key)) == service.task_groups[0].count, "9"
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=40, deadline=None)
 @given(st.lists(events, min_size=10, max_size=30))

@@ -132,6 +132,7 @@ async def longest_turn(story, count):
     return turns.longest
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "story",
     [

@@ -138,6 +138,7 @@ async def test_a_node_is_closed_and_opened_on_time(fleet):
     assert (await fleet.closed_after(119.9), await fleet.closed_after(0.2)) == ([1], [])
 
 
+@pytest.mark.slow
 async def test_at_rest_nothing_is_written_and_only_changed_nodes_are_filtered(
     fleet, filtered
 ):
@@ -156,6 +157,7 @@ async def test_at_rest_nothing_is_written_and_only_changed_nodes_are_filtered(
     assert (filtered, fleet.steps()) == (["node-5"], [Step.CLOSE])
 
 
+@pytest.mark.slow
 async def test_a_check_that_fails_on_all_nodes_at_once_closes_none(fleet):
     fleet.start(1000, **DRAINING)
     await fleet.step(1)
@@ -172,6 +174,7 @@ async def test_a_check_that_fails_on_all_nodes_at_once_closes_none(fleet):
     assert suspended() == 0
 
 
+@pytest.mark.slow
 async def test_a_check_that_spreads_over_all_nodes_closes_the_budget(fleet):
     fleet.start(1000)
 
@@ -183,6 +186,7 @@ async def test_a_check_that_spreads_over_all_nodes_closes_the_budget(fleet):
     assert fleet.state.node_rules["disk"].standing == "suspended"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("step", [Step.CLOSE, Step.DRAIN, Step.DISPATCH, Step.RELEASE])
 async def test_a_failover_at_any_step_dispatches_the_job_once(
@@ -447,6 +451,7 @@ def previews(monkeypatch):
     return keys
 
 
+@pytest.mark.slow
 async def test_a_node_without_room_is_only_held_until_room_comes(fleet, previews):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
@@ -568,6 +573,7 @@ async def test_two_nodes_do_not_count_on_the_same_room(fleet, name):
     assert (len(fleet.drained()), fleet.state.blocked_evaluations()) == (1, [])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("free_count", [0, 1, 3, 5])
 async def test_as_many_nodes_are_drained_at_once_as_have_room(
     fleet, previews, free_count

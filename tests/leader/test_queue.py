@@ -60,6 +60,7 @@ async def end(office, *allocations):
     await office.run(1)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("count", [10, 60])
 async def test_an_ending_costs_the_same_however_many_wait(office, count):
     office.add(roomy(1, cpu=100))
@@ -386,6 +387,7 @@ def random_job(rng, name):
     return batch(name, *groups, kind=kind, priority=rng.choice((50, 60)))
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(6))
 async def test_at_rest_nothing_waits_that_would_fit(office, seed):

@@ -55,6 +55,7 @@ async def calls_to_drain_work(count):
     return sum(one.callcount for one in profile.getstats())
 
 
+@pytest.mark.slow
 async def test_drains_of_nodes_with_work_grow_with_that_work():
     sizes = sweeps.size((2, 6, 60), (2, 4, 40))
     _, few, many = [await calls_to_drain_work(count) for count in sizes]
@@ -62,6 +63,7 @@ async def test_drains_of_nodes_with_work_grow_with_that_work():
     assert many / few < 15
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 async def test_ten_times_the_nodes_take_about_ten_times_the_work(name):
     await call_counts(2, RULES[name])  # the first filter builds the parser

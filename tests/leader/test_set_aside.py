@@ -324,6 +324,7 @@ CASES = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("case", CASES)
 async def test_a_record_that_raises_is_set_aside_until_it_works(
     world, site, defect, case
@@ -406,6 +407,7 @@ async def test_a_forced_drain_is_not_complete_while_work_could_not_be_marked(
     assert (done(), [*site.state.draining_keys]) == ([True] * 3, [])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "place",
     [

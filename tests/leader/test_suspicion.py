@@ -357,6 +357,7 @@ async def test_a_node_that_is_silenced_on_purpose_goes_down_unsuspected(fleet):
     assert (await fleet.report("a", 1)).counted == (key(1),)
 
 
+@pytest.mark.slow
 async def test_suspicions_reach_the_log_in_batches_at_a_bounded_rate():
     async with living(heartbeats_per_second_max=1000.0) as fleet:
         await fleet.join(*range(1, 2 * NODES_PER_COMMAND_MAX + 1), kind="script")

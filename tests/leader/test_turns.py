@@ -111,6 +111,7 @@ async def longest_turns(story, count, monkeypatch):
     return {name: one.longest for name, one in turns.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", [usual_days, all_nodes_in_trouble])
 async def test_no_turn_of_a_service_grows_with_the_fleet(story, monkeypatch):
     # The fake clock stands still, so a slice would otherwise end only after many steps.

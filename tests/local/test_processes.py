@@ -145,6 +145,7 @@ def test_a_port_that_somebody_listens_at_is_not_free():
     assert is_port_free(address)
 
 
+@pytest.mark.slow
 def test_a_port_is_taken_once_even_if_nobody_listens_yet():
     command = (
         "from nodestate.local.processes import _claim_port; print(_claim_port({}))"

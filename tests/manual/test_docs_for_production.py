@@ -72,6 +72,7 @@ def test_a_server_that_is_set_up_by_hand_is_trusted_on_each_port(
     assert_trusted(load_config(path, {}, {}), number)
 
 
+@pytest.mark.slow
 def test_the_servers_of_the_guides_are_trusted_on_each_port(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     guides = ("production", "add-nodes", "servers")

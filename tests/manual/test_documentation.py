@@ -275,6 +275,7 @@ def test_what_is_not_run_is_spelt_right():
                 parse(shlex.split(line, comments=True))
 
 
+@pytest.mark.slow
 def test_commands_that_stand_in_sentences_have_these_flags():
     for page in PAGES:
         prose = re.sub(r"(?s)```.*?```|<!-- Written by scripts/.*", "", text_of(page))

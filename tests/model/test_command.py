@@ -216,6 +216,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tag", COMMANDS)
 def test_a_command_reads_back_by_its_tag(tag):
     content = MSGPACK.encode(COMMANDS[tag])

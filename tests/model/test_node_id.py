@@ -114,6 +114,7 @@ def test_what_is_no_prefix_is_refused(text, error):
     assert str(caught.value) == LOOKUP + error
 
 
+@pytest.mark.sweep
 @settings(max_examples=50)
 @given(st.text() | st.text(alphabet="0123456789abcdefABCDEF-", max_size=40))
 def test_any_text_is_a_key_or_refused(text):

@@ -119,6 +119,7 @@ def test_a_system_job_passes_over_a_node_that_was_closed_meanwhile():
     assert sorted(map(home, cluster.live())) == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(100, 110))
 def test_rollouts_keep_their_limits_in_short_plans(seed, monkeypatch):

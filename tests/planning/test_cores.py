@@ -171,6 +171,7 @@ def test_a_stale_plan_is_refused_a_core_that_was_taken_since():
     assert rejected.reason == "cores"
 
 
+@pytest.mark.sweep
 @settings(max_examples=30)
 @given(STALE_STEPS)
 def test_only_a_successor_shares_a_core_under_stale_plans(steps):

@@ -388,6 +388,7 @@ def test_missing_devices_are_told_before_a_missing_feature():
     assert failure(cluster).constraint_filtered == {"missing devices": 1}
 
 
+@pytest.mark.sweep
 @settings(max_examples=30)
 @given(STALE_STEPS)
 def test_only_a_successor_shares_an_instance_under_stale_plans(steps):
@@ -403,6 +404,7 @@ def test_only_a_successor_shares_an_instance_under_stale_plans(steps):
         assert "1" not in held
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("version", [DEVICES_VERSION, LATEST_VERSION])
 @pytest.mark.parametrize(
     "name", ["nvidia/gpu/T4-16", "NVIDIA/gpu/T4", "nvidia/card/T4"]

@@ -290,6 +290,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.sweep
 @example(old=[False], new=[0])
 @given(old=anything, new=anything)
 def test_what_is_only_kept_may_be_anything(old, new):

@@ -180,6 +180,7 @@ def force_a_drain(cluster):
     cluster.drain(1, deadline_s=-1)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("end", [Doubting.back, Doubting.end_doubt])
 @pytest.mark.parametrize("change", [stop_and_run, scale_down_and_up, force_a_drain])
 @pytest.mark.parametrize("fields", [STICKY, BATCH])
@@ -319,6 +320,7 @@ def test_version_8_marks_no_node_that_is_suspected_only_after_the_cut():
     assert not cluster.state.returned_keys
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("back_before_count", [0, 1, 2, 3])
 @pytest.mark.parametrize("fields", [STATELESS, SYSTEM, *AWAITED])
 def test_an_upgrade_during_a_doubt_stops_and_places_nothing(fields, back_before_count):

@@ -72,6 +72,7 @@ def any_gpu(task):
     return asked and tuple(replace(one, name="gpu") for one in asked)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "batch", "system", "sysbatch"])
 @pytest.mark.parametrize(
     "place",

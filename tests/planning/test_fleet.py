@@ -236,6 +236,7 @@ def test_the_least_recently_used_survey_goes_first(monkeypatch, limit):
     assert survey("b") is not second
 
 
+@pytest.mark.slow
 def test_what_one_search_remembers_changes_no_other_search():
     """Each job differs from the first in one thing that a node's fit or score depends on."""
     port = NetworkResource(ip="10.0.0.1", reserved_ports=[Port(label="http", value=80)])

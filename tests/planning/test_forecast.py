@@ -351,6 +351,7 @@ NOT_NODE_0 = (
 )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("stored", "change", "wanted", "expected"),
     [

@@ -83,6 +83,7 @@ def drawn(seed, advice=""):
     return cluster, strategy, numbers, rng
 
 
+@pytest.mark.slow
 def test_the_verdict_is_what_the_drain_does_and_the_advice_helps():
     seen = set()
     for seed in range(sweeps.size(120, 40)):
@@ -111,6 +112,7 @@ def within(seconds):
 START_FIRST = "start replacements first (-start-first)."
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("cluster", "strategy", "before", "least", "advice"),
     [
@@ -250,6 +252,7 @@ def test_a_preview_that_was_given_up_promises_nothing():
     assert (said.gap, said.advice) == ("unknown", "")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("parallel", [1, 2, 3])
 @pytest.mark.parametrize(("strategy", "gap"), [(HOUR, "fewer"), (FIRST, "none")])
 def test_nodes_in_turn_open_again_and_wait_for_room(parallel, strategy, gap):

@@ -146,6 +146,7 @@ def test_a_batch_has_its_limit(log):
     assert log.state.jobs == {}
 
 
+@pytest.mark.slow
 def test_a_batch_of_jobs_with_long_names_is_smaller():
     """An entry has a limit, and a name may have none that is in the log for long."""
     log = WorkLog()

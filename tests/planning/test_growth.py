@@ -167,6 +167,7 @@ def measured():
         return [measure(count) for count in NODE_COUNTS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -230,6 +231,7 @@ def drain_cost(node_count, **asked):
     return cluster.call_count / (cluster.reported_count - node_count * PER_NODE)
 
 
+@pytest.mark.slow
 def test_a_drain_that_starts_first_costs_little_more_and_grows_with_the_work():
     small, large = (drain_cost(count, start_first=True) for count in NODE_COUNTS)
 

@@ -131,6 +131,7 @@ jobs = st.builds(
 )
 
 
+@pytest.mark.sweep
 @settings(max_examples=60)
 @given(st.lists(jobs | st.none(), max_size=8), st.sampled_from(("system", "service")))
 def test_a_port_is_shared_only_with_a_predecessor_that_is_stopping(steps, type_):

@@ -185,6 +185,7 @@ def test_whatever_happens(version, history, placements_max):
     check_rest(cluster.state)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.row("M18")
 @settings(max_examples=100, deadline=None)
@@ -212,6 +213,7 @@ def look_at_what_waits(cluster):
     cluster.rest()
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=200, deadline=None)
 @given(

@@ -162,6 +162,7 @@ def block(name="http", tags=("new",), canary=("canary",)):
     return {"Name": name, "Tags": [*tags], "CanaryTags": [*canary]}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_of_task", [False, True])
 @pytest.mark.parametrize(
     ("version", "blocks", "tags"),
@@ -231,6 +232,7 @@ def previewed(old=OURS, new=OURS, version=8, strategy=FIRST, service=None, **fie
     return verdict(cluster, strategy)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("options", "need"),
     [

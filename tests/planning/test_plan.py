@@ -361,6 +361,7 @@ def test_a_plan_is_cut_by_its_bytes(change, monkeypatch):
     assert len(cluster.live()) == 3
 
 
+@pytest.mark.slow
 def test_plans_of_much_explained_placements_fit_into_entries():
     """Each says which constraints left nodes out, which is 36 KB of them here."""
     racks = range(1, 101)

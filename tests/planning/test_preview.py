@@ -117,6 +117,7 @@ def check(cluster, rng, numbers, *, has_lots):
     return {one.fate for one in found.prospects}
 
 
+@pytest.mark.slow
 def test_without_lots_every_allocation_goes_where_the_preview_says():
     """No two nodes score alike, and no two jobs have one priority."""
     seen = set()
@@ -144,6 +145,7 @@ def test_without_lots_every_allocation_goes_where_the_preview_says():
     assert seen == set(Fate) - {Fate.UNKNOWN}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("node_count", [8, SCORE_ALL_NODES_MAX + 20])
 def test_with_lots_one_group_finds_the_room_that_the_preview_says(node_count):
     seen = set()

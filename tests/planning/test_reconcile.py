@@ -407,6 +407,7 @@ ANY = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.sweep
 @given(
     count=st.integers(0, 6),
     there=st.lists(st.tuples(st.integers(0, 8), ANY, st.booleans()), max_size=12),

@@ -195,6 +195,7 @@ def early_ids(state):
     return {one.id for one in state.jobs.values() if state.is_early(one)}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("version", [6, 7, 8, 9, LATEST_VERSION])
 def test_a_restore_into_a_new_cluster_remembers_the_jobs_of_0_3_0(version):
     cluster = restored_from(with_a_long_log(version))

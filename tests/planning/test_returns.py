@@ -159,6 +159,7 @@ CALLED_OFF = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", CALLED_OFF)
 def test_work_that_was_called_off_meanwhile_is_not_taken_back(name):
     cluster = alone(job())

@@ -161,6 +161,7 @@ class Story(Rolling):
         raise AssertionError(f"it still waits for {self.waits()}")
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(60))
 def test_enough_keeps_running_and_every_deployment_ends(seed):

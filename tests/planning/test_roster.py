@@ -89,6 +89,7 @@ class Compared(Story):
         Rolling.propose(self, scheduling, command)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "seed_count"),
     [

@@ -71,6 +71,7 @@ def test_a_shuffle_has_each_item_once(count, seed):
     assert sorted(shuffled(range(count), SeededRandom(seed))) == list(range(count))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("spreads", [None, spread(RACK), spread(NAME)])
 def test_the_one_node_that_an_affinity_asks_for_is_found(spreads, seed):
@@ -159,6 +160,7 @@ def test_a_failure_accounts_for_every_node(spreads):
     assert failed.metrics.dimension_exhausted == {"cpu": 20}
 
 
+@pytest.mark.sweep
 @settings(max_examples=15)
 @given(
     st.lists(
@@ -235,6 +237,7 @@ def work(monkeypatch):
     return counts
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "fields",
     [
@@ -277,6 +280,7 @@ def test_a_plan_meets_a_full_node_once(work, size):
     assert work["visit"] <= size + 2 * 50
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize(
     "fields",
@@ -317,6 +321,7 @@ def test_jobs_of_one_size_search_a_full_fleet_once(work, size):
     assert work["visit"] == size
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=20)
 @given(st.randoms(use_true_random=True))

@@ -276,6 +276,7 @@ ENDS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize(("kind", "fields"), STAYING[:3])
 def test_work_is_lost_when_the_wait_ends(kind, fields, end):

@@ -229,6 +229,7 @@ def test_the_deadline_stops_the_old_allocation_and_keeps_the_copy(others):
     assert not cluster.state.draining_keys
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "lose",
     [
@@ -275,6 +276,7 @@ def test_the_copy_takes_over_when_the_old_allocation_cannot_stay(end):
     assert (cluster.live(), len(cluster.state.allocations)) == ([cluster.copy], 2)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "cancel",
     [
@@ -321,6 +323,7 @@ def test_scaling_takes_pairs_for_one_instance(count):
     assert len(cluster.rest().live()) == count
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("other", ["running", "failed", "complete"])
 @pytest.mark.parametrize("copy", ["failed", "complete"])
 @pytest.mark.parametrize("seconds", [0, 120])
@@ -437,6 +440,7 @@ KINDS = (
 )
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(KINDS.split()), st.integers(0, 3)), min_size=8)
 )

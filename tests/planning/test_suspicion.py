@@ -241,6 +241,7 @@ def test_an_original_runs_on_while_its_healthy_copy_is_suspected():
     assert hear(cluster, number).lead().old.is_server_terminal
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("strategy", [LOST, replace(HOUR, deadline=-1)])
 @pytest.mark.parametrize(("number", "least"), [(0, 1), (1, 0)])
 def test_a_preview_does_not_count_on_a_suspected_instance(strategy, number, least):

@@ -103,6 +103,7 @@ def test_a_halted_deployment_replaces_nothing_and_keeps_nodes_served(
     assert versions(cluster.add(roomy(4)).rest()) == [1, 0, 0, 0, newcomers]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("how", "number"), [("drain", 0), ("drain", 3), ("purge", 3), ("set_status", 3)]
 )
@@ -112,6 +113,7 @@ def test_a_node_that_leaves_is_not_waited_for(how, number):
     assert outcome(cluster.rest()) == ("successful", 3, [1, 1, 1])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("number", [0, 1], ids=["healthy", "unjudged"])
 @pytest.mark.parametrize("how", ["closed", "moved", "full", "ruled out"])
 def test_work_that_ended_where_nothing_replaces_it_is_not_waited_for(how, number):
@@ -281,6 +283,7 @@ def test_a_step_does_not_look_at_the_nodes_that_wait(monkeypatch):
     assert finish(kept.to_reconcile()) == ([], {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sweeps.size(8, 3)))
 def test_an_update_never_takes_more_than_max_parallel_nodes_down(seed, monkeypatch):
     rng = random.Random(seed)

@@ -70,6 +70,7 @@ def test_what_is_over_on_a_closed_node_makes_none(cluster):
     assert found(cluster, before) == Vacancies(0, {})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(5))
 def test_remembered_endings_give_what_a_search_of_all_allocations_gives(seed):
     story, endings = Story(seed), Endings()

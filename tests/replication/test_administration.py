@@ -212,6 +212,7 @@ async def test_a_server_that_moved_is_in_the_log_where_it_is_now(cluster):
     await until(lambda: cluster.leader() is not None and all_vote(cluster))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["server4", "server2", "server1"])
 @with_cluster(4, founders=3)
 async def test_no_member_is_where_a_server_of_another_cluster_is(on, name, cluster):
@@ -228,6 +229,7 @@ async def test_no_member_is_where_a_server_of_another_cluster_is(on, name, clust
     assert on_leader(cluster).membership().index == 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("server_id", "address", "reason"),
     [
@@ -360,6 +362,7 @@ async def test_a_dead_member_is_removed_where_that_is_set(
     assert is_there is not is_set
 
 
+@pytest.mark.slow
 @with_cluster(VOTERS_MAX + 1, founders=VOTERS_MAX)
 async def test_a_spare_takes_the_place_of_a_dead_voter(monkeypatch, cluster, follower):
     """With as many votes as there can be it has none until that one is removed."""

@@ -119,6 +119,7 @@ async def test_backups_come_at_the_interval_and_the_newest_stay(rig):
     assert [rig.gauge(one) for one in ("files", "failing", "age_seconds")] == [2, 0, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rig", [True], indirect=True)
 async def test_the_first_record_of_a_kind_is_saved_early_and_displaces_no_backup(rig):
     await rig.after(0)
@@ -327,6 +328,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_failure_shows_costs_no_backup_and_is_tried_again(
     rig, monkeypatch, fault
@@ -581,6 +583,7 @@ async def test_one_file_and_the_private_key_make_a_new_cluster(
         await running.end()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("content", "said"),
     [

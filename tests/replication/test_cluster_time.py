@@ -71,6 +71,7 @@ def test_one_clock_moves_no_time_beyond_the_others(right, wrong, data):
     assert min(right) <= allowed.nearest(held) <= max(right)
 
 
+@pytest.mark.sweep
 @either_way
 @pytest.mark.parametrize("role", ["leader", "follower"])
 @with_cluster()
@@ -221,6 +222,7 @@ async def test_an_isolated_server_keeps_the_time(cluster, follower):
     assert errors_s(cluster) == {0}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("pause_s", [4, 60])
 @with_cluster()
 async def test_answers_that_waited_for_a_frozen_server_move_no_time(

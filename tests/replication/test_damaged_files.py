@@ -103,6 +103,7 @@ async def test_a_mended_snapshot_is_not_written_again(cluster, leader):
     assert disk.sync_count == sync_count
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("harm", HARMS)
 @with_cluster(**SMALL)
 async def test_a_peer_joins_a_leader_whose_snapshot_is_damaged(
@@ -158,6 +159,7 @@ async def test_a_restore_puts_the_mending_off(cluster, leader):
     assert has_sound_snapshots(disk)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 @with_cluster(**SMALL)
 async def test_a_leader_hands_on_no_flipped_bit_of_any_file(

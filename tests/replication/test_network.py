@@ -223,6 +223,7 @@ def test_both_ends_know_the_other():
     assert (accepted.peer_name, dialled.peer_name) == ("server2", "server1")
 
 
+@pytest.mark.sweep
 @settings(max_examples=30, deadline=None)
 @given(
     messages=st.lists(st.binary(max_size=100_000), max_size=4),

@@ -219,6 +219,7 @@ class Tampering:
         }[self._name]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("tampering", "delivered"),
     [
@@ -271,6 +272,7 @@ async def test_a_recorded_conversation_is_refused_when_it_is_repeated(site, prox
     await assert_a_peer_still_gets_through(site)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("record_number", range(3))
 async def test_a_handshake_that_is_changed_on_the_way_comes_to_nothing(
     site, proxy, record_number
@@ -359,6 +361,7 @@ def stranger(tmp_path, kind):
     return context
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "kind",
     [

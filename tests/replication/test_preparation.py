@@ -4,6 +4,7 @@ import asyncio
 from collections import defaultdict
 from functools import partial
 
+import pytest
 from msgspec.structs import replace
 
 from nodestate.errors import JournalError
@@ -113,6 +114,7 @@ async def test_reads_between_the_steps_see_all_of_a_plan_or_nothing(cluster, lea
     assert [*seen.values()] == [[*[(index, 0, 0)] * 3, whole]] * 3
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_an_entry_that_a_snapshot_overtakes_is_not_taken_for_the_next(
     cluster, leader, follower

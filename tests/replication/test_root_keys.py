@@ -78,6 +78,7 @@ async def empty(cluster, name):
     )
 
 
+@pytest.mark.slow
 @with_cluster(3, founders=1)
 async def test_a_lone_server_is_replaced_twice_and_the_variable_opens(cluster):
     variable = await first_variable(cluster)
@@ -184,6 +185,7 @@ async def test_a_removal_first_fetches_the_key_that_only_the_leaver_has(cluster)
     assert [key_ids(cluster, one) for one in voters(cluster)] == [{cipher.key_id}] * 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "damage",
     [
@@ -296,6 +298,7 @@ async def test_an_emptied_voter_counts_for_no_majority(cluster, leader):
         await leader.services.keyring.cipher_for_writing()
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_a_server_that_was_away_fetches_a_key_that_nothing_uses(cluster, leader):
     away, _ = followers(cluster)

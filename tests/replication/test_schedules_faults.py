@@ -452,6 +452,7 @@ async def fall_behind_and_install(cluster, leader, follower):
     return filled
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("loses_power", [False, True])
 @with_cluster(snapshot_tail_entries=2, segment_bytes=4096)
 async def test_an_install_frees_the_segments_that_it_supersedes(

@@ -77,6 +77,7 @@ async def test_a_sole_founder_that_lost_its_disk_forms_no_second_cluster(
     assert has_node(first) == bool(leaders) == (len(joined) > 1)
 
 
+@pytest.mark.slow
 @with_cluster(5, founders=3)
 async def test_founders_that_lost_their_disks_form_no_second_cluster_after_others_joined(
     cluster,

@@ -615,6 +615,7 @@ async def test_a_crash_at_any_step_says_nothing_and_leaves_nothing_half_done():
         assert not any(reply.is_installed for _, reply in follower.replies)
 
 
+@pytest.mark.sweep
 @settings(max_examples=25)
 @given(st.integers(0, SIZE * 8 - 1))
 def test_a_flipped_bit_is_found_and_nothing_is_touched(bit):

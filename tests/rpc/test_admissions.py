@@ -90,6 +90,7 @@ async def tokens(agent, id_, **more):
     return [token for one in found for token in one["SignedIdentities"].values()]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", [None, PERSON, UNNAMED])
 async def test_node_write_registers_a_node_and_opens_no_variable(site, name):
     site = await site(has_tls=name is not None)

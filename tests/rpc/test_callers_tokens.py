@@ -121,6 +121,7 @@ async def test_a_node_that_joined_over_http_gets_no_token(start, monkeypatch, pr
     assert not await is_sent_token(server, await posing_as_nomad(server))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", [None, AGENT, UNNAMED, PERSON])
 async def test_nomads_agent_gets_the_token_but_not_a_person_with_its_secret(
     start, name

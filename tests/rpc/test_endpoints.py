@@ -24,7 +24,7 @@ from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
 from tests.planning import test_devices as devices
 from tests.rpc.scripted import scripted_agent
-from tests.waiting import until
+from tests.waiting import DEADLINE_S, until
 
 
 async def blocked(served, agent):
@@ -175,7 +175,7 @@ async def test_an_agent_waits_for_its_predecessor_until_the_limit(
     await api.until_waiting()
     await api.clock.step(3)
 
-    assert (await asyncio.wait_for(waiting, 5))["Alloc"] is None
+    assert (await asyncio.wait_for(waiting, DEADLINE_S))["Alloc"] is None
 
 
 async def test_an_agent_brings_devices_and_is_told_their_ids(served):
@@ -228,6 +228,7 @@ async def test_a_server_that_loses_the_cluster_ends_waits_with_an_error(served):
         await asyncio.wait_for(waiting, 20)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("saved_version", [3, LATEST_VERSION])
 async def test_indexes_rise_over_a_restore_into_a_shorter_log(serve, saved_version):
     old, new = await serve(), await serve()

@@ -212,6 +212,7 @@ def defects(served):
     return [line for line in served.api.logs if line["level"] == "error"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("layer", ["connection", "frames", "messages"])
 async def test_arbitrary_bytes_cost_their_connection_only(served, layer):
     good, chance = await served.join(), random.Random(layer)
@@ -267,6 +268,7 @@ def with_odd_values(chance, value):
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", ENDPOINTS)
 async def test_arbitrary_arguments_are_answered(served, method):
     agent, chance = await served.join(), random.Random(method)
@@ -316,6 +318,7 @@ async def test_with_tls_only_a_certificate_of_the_authority_lets_in(with_tls):
     assert served.api.replica.state().nodes
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("acl_enabled", [False, True])
 async def test_only_an_agents_certificate_joins_as_a_node(with_tls, acl_enabled):
     served = await with_tls(acl_enabled=acl_enabled)

@@ -372,6 +372,7 @@ def token_with(secured, *capabilities):
     return secured.guarded.may(p=f'namespace "default" {{ capabilities = [{listed}] }}')
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "too_little", "more"),
     [

@@ -211,6 +211,7 @@ async def test_an_agent_that_asks_for_too_many_ids_gets_all_of_its_allocations(s
     assert [one["ID"] for one in reply["Allocs"]] == [first, last]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "more",
     [

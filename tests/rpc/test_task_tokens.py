@@ -118,6 +118,7 @@ async def test_a_task_from_nomad_keeps_its_token_and_no_other_jwt_counts(task):
     assert state.nomad_task_tokens == {}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("scope", "fits"),
     [
@@ -262,6 +263,7 @@ async def test_a_stored_false_parent_lends_no_identity(task, id_, kind):
     assert (await claims_in(guarded, id_)).job_id == id_
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_purged", [False, True])
 @pytest.mark.parametrize(
     ("fields", "actions"),

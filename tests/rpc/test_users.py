@@ -132,6 +132,7 @@ async def test_a_call_on_a_new_connection_waits_for_the_agents_heartbeat(served)
     assert (await calling)["Nodes"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", OVER_HTTP)
 async def test_each_kind_of_token_is_judged_as_over_http(serve, method):
     served = await serve(acl_enabled=True)

@@ -208,6 +208,7 @@ async def test_the_services_of_a_job_or_allocation_wake_for_their_own(
     await world.check(read, elsewhere, lambda: world.register(world.instance("web", 0)))
 
 
+@pytest.mark.sweep
 async def test_a_choice_wakes_only_if_it_changes(world):
     best, second, third, *worse = world.ranked("web")
     read = service("web", Choose="2|k")
@@ -225,6 +226,7 @@ async def test_a_choice_wakes_only_if_it_changes(world):
     await world.check(read, other, lambda: world.register(removed=[second]))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("part", [{"Filter": "Port == 81"}, {"PerPage": 1}])
 async def test_a_choice_from_a_part_of_the_instances_misses_no_change(with_acls, part):
     world, choice = with_acls, Choice(1, "k")
@@ -306,6 +308,7 @@ async def test_a_templates_list_of_services_wakes_for_names_and_tags(
     await world.check(names(namespace), other, lambda: world.register(tagged))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("namespace", ["default", "*"])
 async def test_any_other_list_of_services_wakes_for_each_instance(with_acls, namespace):
     """A proxy may wait on the list alone, and then read each service again."""
@@ -342,6 +345,7 @@ async def test_a_variable_wakes_for_its_lock_and_not_for_a_renewal(with_acls):
         del lock["ID"]
 
 
+@pytest.mark.sweep
 async def test_a_variable_wakes_for_itself_whether_it_exists_or_not(world):
     def other(number):
         return world.write(f"{OWN}/{number}")
@@ -352,6 +356,7 @@ async def test_a_variable_wakes_for_itself_whether_it_exists_or_not(world):
         )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("namespace", ["default", "*"])
 async def test_a_list_of_variables_wakes_for_its_prefix(world, namespace):
     async def other(_):
@@ -436,6 +441,7 @@ READS = [service("web"), service("web", Choose="1|k"), names()]
 READS += [variable(OWN), variables(OWN)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", ["restore", "install"])
 async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
     world, replica = with_acls, with_acls.api.replica

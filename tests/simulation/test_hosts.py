@@ -57,6 +57,7 @@ EFFECTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 def test_real_agents_keep_their_promises_and_each_fault_strikes():
     verdicts = play_seeds(sweeps.sliced(SEEDS), 0, AGENTS)

@@ -30,6 +30,7 @@ from tests.runner import sweeps
 GROUPS = [(1, 3, 8), (105, 5, 4), (201, 1, 6)]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("first", "server_count", "count"), GROUPS)
 def test_work_is_done_and_drains_end_whatever_happens_to_leaders(
@@ -123,6 +124,7 @@ def test_the_agent_of_a_purged_node_registers_again():
     assert verdict.counts["event node.registered"] == 3 + len(SPARES)
 
 
+@pytest.mark.sweep
 @either_agent
 def test_a_task_that_completes_while_it_is_wanted_is_replaced(is_nomad):
     ends = (CompleteTask(at_ms=3000, node=one) for one in NODES)
@@ -135,6 +137,7 @@ def test_a_task_that_completes_while_it_is_wanted_is_replaced(is_nomad):
     assert placed_count == 2 + verdict.counts["complete_task done"]
 
 
+@pytest.mark.slow
 @either_agent
 def test_a_broken_version_is_rescheduled_until_an_operator_mends_it(is_nomad):
     broken = replace(WEB, at_ms=3000, op=2, is_broken=True)

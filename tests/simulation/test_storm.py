@@ -185,12 +185,14 @@ def broken_promises() -> set[str]:
     return {one.promise for one in play(SCENARIO).violations}
 
 
+@pytest.mark.slow
 def test_what_readers_and_watchers_are_shown_is_held_against_the_log(monkeypatch):
     monkeypatch.setattr(sender, "state_of", lambda _: "ready eligible")
 
     assert broken_promises() >= {TRUTH, SHOWN}
 
 
+@pytest.mark.slow
 def test_a_node_that_differs_in_anything_at_one_index_is_found(monkeypatch):
     sums = iter(range(10_000))
     monkeypatch.setattr(sender, "crc32", lambda _: next(sums))

@@ -113,6 +113,7 @@ def test_where_files_cannot_be_mapped_only_a_stop_leaves_a_mark():
     assert found(disk) == AppliedMark(11, 2, is_exact=True)
 
 
+@pytest.mark.slow
 def test_a_real_mark_survives_sigkill(tmp_path):
     program = (
         "import os, pathlib, sys\n"

@@ -185,6 +185,7 @@ LIVES = st.lists(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(lives=LIVES)
 @settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.too_slow])

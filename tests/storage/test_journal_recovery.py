@@ -93,6 +93,7 @@ async def test_no_flipped_bit_matters_across_segments(disk):
                 assert contents(again) == truth, (name, bit)
 
 
+@pytest.mark.slow
 async def test_a_file_cut_at_any_length_is_refused(disk):
     await written(disk, entries(1, 3), entries(4, 2))
     data = disk.read_file(FIRST)

@@ -303,6 +303,7 @@ LOADS = [
 ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("load", LOADS, ids=["sliced", "at once"])
 async def test_a_damaged_file_is_refused_with_its_name_and_what_to_do(load):
     disk = MemoryDisk()
@@ -363,6 +364,7 @@ async def test_a_file_that_is_gone_is_an_error(load):
 # Written in vain
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("action", ["write", "sync", "read"])
 async def test_a_failing_disk_leaves_what_was_there(action):
     disk = MemoryDisk()
@@ -421,6 +423,7 @@ async def test_what_the_disk_has_not_kept_as_written_gets_no_name(monkeypatch):
     assert store.newest() is None
 
 
+@pytest.mark.slow
 async def test_a_crash_anywhere_leaves_whole_snapshots_only():
     """With power loss at every await: what has a name can be loaded."""
     found, state = set(), full_state()
@@ -469,6 +472,7 @@ async def written(state):
     return disk.read_file(info.name) or b""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("size", [50, 100_000])
 async def test_what_is_received_is_what_was_sent(disk, size):
     store = store_on(disk)
@@ -610,6 +614,7 @@ async def upload_of(content, disk, size=100):
     return upload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 100, len(FILE)])
 async def test_what_comes_in_slices_is_summed_up_and_read_back(size):
     upload = await upload_of(FILE, MemoryDisk(), size)

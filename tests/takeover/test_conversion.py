@@ -486,6 +486,7 @@ def deep(depth):
     return json.loads("[" * depth + "]" * depth)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "change", "text"),
     [

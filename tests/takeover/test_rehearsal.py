@@ -65,6 +65,7 @@ def test_no_secret_of_nomads_snapshot_is_kept():
     assert [one for one in secrets_of_nomad() if one in content] == []
 
 
+@pytest.mark.slow
 def test_no_secret_of_our_snapshot_is_kept(tmp_path):
     path = save_fleet(tmp_path / "our.snap", has_acls=True)
     before = read_snapshot(path).state

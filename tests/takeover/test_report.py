@@ -88,6 +88,7 @@ def test_unknown_fields_are_named_where_they_are_set(edited):
     assert not report.risks
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("field", "value", "why"),
     [
@@ -182,6 +183,7 @@ def test_timetable_that_cannot_be_read_is_disabled_in_every_version(edited):
     assert not any(one.launches for one in imported.state.job_versions.values())
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("periodic", "note"),
     [

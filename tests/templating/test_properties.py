@@ -68,6 +68,7 @@ def test_any_text_renders_or_fails_at_one_of_its_lines(words):
         assert 1 <= line <= 1 + text.count("\n")
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=10)
 @given(st.lists(st.sampled_from(OPERANDS), min_size=4, max_size=4))
@@ -91,6 +92,7 @@ def test_any_format_prints_or_is_refused(form, operand):
         assert text.startswith("\n<")
 
 
+@pytest.mark.sweep
 @given(st.text().filter(lambda text: "{{" not in text))
 def test_text_without_an_action_stays_as_it_is(text):
     assert text_of(text) == text
@@ -109,6 +111,7 @@ def test_any_bytes_come_back_from_quotes_and_from_base64(string):
     assert text_of(f"{{{{ {quoted} | base64Encode | base64Decode }}}}") == text
 
 
+@pytest.mark.sweep
 @given(
     DOCUMENTS, st.sampled_from(sorted(one for one in FUNCTIONS if "JSON" in one)[1:])
 )

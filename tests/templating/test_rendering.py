@@ -117,6 +117,7 @@ def test_an_item_in_place_of_a_string_gets_a_hint():
     assert error.cause.endswith("an item's text is its .Value")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(FUNCTIONS))
 def test_no_error_of_a_function_shows_a_value(name):
     known = {DB: variable(a=f"({SECRET}@@")}

@@ -46,6 +46,7 @@ def busy(cluster):
     return node_id
 
 
+@pytest.mark.slow
 def test_a_drain_is_slow_only_in_a_block_and_anew_in_each(cluster, busy):
     def with_work_again():
         cluster.client.nodes.set_eligibility(busy, "eligible")
@@ -59,6 +60,7 @@ def test_a_drain_is_slow_only_in_a_block_and_anew_in_each(cluster, busy):
         assert 5 < with_work_again() < 6.5
 
 
+@pytest.mark.slow
 def test_the_allocations_of_a_node_share_one_delay(cluster):
     (first,) = cluster.run_agents(speed=100).node_ids
     start_work(cluster, count=4)
@@ -81,6 +83,7 @@ def test_work_outlasts_a_forced_drain_until_the_delay_is_ended(cluster, busy):
     assert running_on(cluster, busy) == 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("between", "left"), [(5, 0), (0, 1)])
 def test_only_a_delay_of_zero_forgets_when_a_delay_began(cluster, between, left):
     (node_id,) = cluster.run_agents(speed=100).node_ids
@@ -103,6 +106,7 @@ def test_the_stop_of_a_job_is_not_delayed(cluster, busy):
         assert running_on(cluster, busy) == 0
 
 
+@pytest.mark.slow
 def test_a_rewind_ends_the_delay(cluster, busy):
     cluster.checkpoint()
     cluster.delay_stops(5)
@@ -151,6 +155,7 @@ def test_a_reboot_does_not_end_a_silence(cluster, busy):
         assert cluster.client.nodes.read(busy).status == "down"
 
 
+@pytest.mark.slow
 def test_adopted_nodes_drain_slowly_and_reboot(tmp_path):
     with simulated_cluster(1, snapshot=save_fleet(tmp_path / "our.snap")) as cluster:
         web = cluster.client.jobs.allocations("web")

@@ -36,6 +36,7 @@ def test_a_failure_is_shrunk_and_the_printed_test_fails_too(capsys):
         names["lists_replayed"]()
 
 
+@pytest.mark.slow
 def test_as_many_schedules_as_asked_for_run_on_empty_clusters():
     played = []
 
@@ -130,6 +131,7 @@ def test_bad_arguments_are_refused():
         given_faults(asks_once)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_the_leader_is_found_though_a_server_comes_back_during_the_election(seed):
     steps = [At(1, "kill", seconds=0.01), At(1, "isolate")]

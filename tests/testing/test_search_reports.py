@@ -59,6 +59,7 @@ def replay_line(ran):
     return ran.out.rpartition("  replay: ")[2].rpartition("\n\n")[0].split("\n\nNot")[0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "code"),
     [

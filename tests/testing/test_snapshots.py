@@ -51,6 +51,7 @@ def changed_since(cluster, index):
     return sorted(names)
 
 
+@pytest.mark.slow
 def test_the_adoption_of_nomads_node_changes_nothing_but_ends_batch_work():
     with simulated_cluster(1, snapshot=OF_NOMAD, settings=OVERDUE) as cluster:
         time.sleep(0.9)
@@ -87,6 +88,7 @@ def test_nodes_stay_as_they_were_and_a_drain_goes_on(ours):
         assert changed_since(cluster, 1000) == ["report.grp[0]", NODES[5].name]
 
 
+@pytest.mark.slow
 def test_new_work_becomes_healthy_and_a_drain_moves_old_work(ours):
     with simulated_cluster(1, snapshot=ours) as cluster:
         client = cluster.client
@@ -119,6 +121,7 @@ def test_a_datacenter_is_lost_and_comes_back(ours):
         assert len(client.jobs.allocations("patient")) == 1
 
 
+@pytest.mark.slow
 def test_a_block_brings_back_only_the_agents_that_it_silenced(ours):
     with simulated_cluster(1, snapshot=ours) as cluster:
         added = cluster.run_agents(1).node_ids
@@ -135,6 +138,7 @@ def test_a_block_brings_back_only_the_agents_that_it_silenced(ours):
             pass
 
 
+@pytest.mark.slow
 def test_a_purged_node_registers_again_as_it_was():
     with simulated_cluster(1, snapshot=OF_NOMAD, settings=OVERDUE) as cluster:
         nodes = cluster.client.nodes
@@ -149,6 +153,7 @@ def test_a_purged_node_registers_again_as_it_was():
             assert getattr(after, name) == getattr(before, name)
 
 
+@pytest.mark.slow
 def test_a_rewind_goes_back_to_the_snapshot_with_its_agents(ours):
     with simulated_cluster(1, snapshot=ours) as cluster:
         client = cluster.client
@@ -175,6 +180,7 @@ def test_logs_and_stats_come_from_no_machine():
             client.tasks.restart(allocation.id)
 
 
+@pytest.mark.slow
 def test_schedules_of_faults_begin_with_the_snapshot():
     seen = []
 

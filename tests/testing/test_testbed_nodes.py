@@ -138,6 +138,7 @@ def test_after_a_rewind_nodes_keep_their_addresses_and_new_nodes_get_others():
         assert addresses(cluster) == before | {added.id: "198.18.0.4"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rejoins", [True, False])
 @pytest.mark.parametrize("is_adopted", [True, False])
 def test_a_purged_node_rejoins_unless_told_not_to(

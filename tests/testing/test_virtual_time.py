@@ -56,6 +56,7 @@ def test_every_state_leaves_out_nothing_silently():
             cluster.every_state()
 
 
+@pytest.mark.slow
 def test_a_server_is_back_when_the_last_of_its_faults_ends():
     with simulated_cluster() as cluster, SyncClient(cluster.url, retries=ONCE) as tool:
         with cluster.pause("server1"):

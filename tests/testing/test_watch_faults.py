@@ -13,6 +13,7 @@ from nodestate.testing import FaultProxy, proxy, simulated_cluster
 from nodestate.testing.control import Control
 from nodestate.testing.faults import HttpFaults
 from nodestate.testing.proxy import Exchange
+from tests.waiting import DEADLINE_S
 
 WATCH = "/v1/nodes?index=7"
 STREAM = "/v1/event/stream"
@@ -264,7 +265,7 @@ async def test_new_index_closes_older_watches_and_ends_inside_its_own(wire):
 
     assert await stream.reader.readline() == b'"ModifyIndex":3}\n'
     # A new cluster never goes on with an old stream, and tools check at a reconnect.
-    assert await asyncio.wait_for(stream.is_closed(), 5)
+    assert await asyncio.wait_for(stream.is_closed(), DEADLINE_S)
     assert await watch.receive() == b'{"Index":3}'
     assert b"X-Nomad-Index: 3\r" in watch.head
 
@@ -274,7 +275,10 @@ async def test_new_index_passes_frames_of_logs_that_have_no_line_end(wire):
         client, server = await wire.stream("/v1/client/fs/logs/a")
         server.writer.write(b'{"Offset":1}')
 
-        assert await asyncio.wait_for(client.reader.read(99), 5) == b'{"Offset":1}'
+        assert (
+            await asyncio.wait_for(client.reader.read(99), DEADLINE_S)
+            == b'{"Offset":1}'
+        )
 
 
 async def test_outside_new_index_a_held_request_keeps_its_bytes(wire):

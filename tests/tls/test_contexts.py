@@ -191,6 +191,7 @@ def test_a_server_of_another_region_is_refused():
         meet(one, two)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("dns_names", "reason"),
     [
@@ -228,6 +229,7 @@ def test_a_certificate_with_a_name_that_is_no_text_is_refused(tmp_path):
         one.peer_name(server)
 
 
+@pytest.mark.slow
 def test_a_name_is_kept_as_it_is(tmp_path):
     ca = make_authority()
     one = certified(tmp_path / "1", server_pair(ca), ca)
@@ -375,6 +377,7 @@ def test_without_a_certificate_http_is_plain():
     assert http_context(ServerConfig()) is None
 
 
+@pytest.mark.slow
 def test_a_client_knows_the_server_by_its_authority(tmp_path):
     ca = make_authority()
     accepting = http_context(http_settings(tmp_path, ca))
@@ -400,6 +403,7 @@ def test_tls_1_2_is_for_clients_only(tmp_path):
     assert accepting.minimum_version is ssl.TLSVersion.TLSv1_2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_required", [True, False])
 def test_a_clients_certificate_is_asked_for_and_checked(tmp_path, is_required):
     ca, other = make_authority(), make_authority()
