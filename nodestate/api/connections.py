@@ -134,6 +134,7 @@ class _Request(web.BaseRequest):
         self.raw_path = message.path
         self.version = message.version
         self.protocol.task = task
+        self.protocol.body = payload
 
 
 async def _in_turn(handling: Coroutine[Any, Any, Any]) -> Any:
@@ -147,7 +148,7 @@ class Connection(RequestHandler):
 
     `address` is the key of per-address limits. `next_request_s` belongs to `RequestRates`,
     `permitted` to `HttpCall.repeats_permitted`, and `unsent` to `replies.send`. `task` runs the
-    connection's requests, and is known from the first request on.
+    connection's requests, and `body` is that of the latest one; the first request sets both.
     """
 
     __slots__ = (
@@ -157,6 +158,7 @@ class Connection(RequestHandler):
         "_server",
         "_write_timer",
         "address",
+        "body",
         "next_request_s",
         "on_lost",
         "permitted",
@@ -172,6 +174,7 @@ class Connection(RequestHandler):
         self._head_timer: asyncio.TimerHandle | None = None
         self._write_timer: asyncio.TimerHandle | None = None
         self.address = ""
+        self.body: StreamReader | None = None
         self.next_request_s = -math.inf
         self.permitted: Any = None
         self.task: asyncio.Task[None] | None = None
@@ -223,8 +226,7 @@ class Connection(RequestHandler):
             return True
         if self._messages:
             return not self._messages[-1][1].is_eof()
-        request = self._current_request
-        return request is not None and not request.content.is_eof()
+        return self.body is not None and not self.body.is_eof()
 
     def _has_half_a_head(self) -> bool:
         """Say whether the last bytes received are part of the next request's headers."""
@@ -234,9 +236,8 @@ class Connection(RequestHandler):
             return not has_length and content.is_eof()
         if self._waiter is not None:
             return not self._waiter.done()
-        request = self._current_request
         # On a new connection, data can arrive before aiohttp has set `_waiter`.
-        return self._request_count == 0 if request is None else request.content.is_eof()
+        return self.body is None or self.body.is_eof()
 
     def _count_head(self, data: bytes) -> None:
         config = self._server.config
@@ -299,6 +300,7 @@ class Connection(RequestHandler):
         """Wake the client's blocking read, if it has one."""
         self._stop_write_timer()
         self._end_head()
+        self.body = None  # which refers back to this connection
         super().connection_lost(exc)
         if self.on_lost is not None:
             self.on_lost()

@@ -390,6 +390,21 @@ async def test_half_a_head_has_the_time_of_a_head(make_api, before):
     assert b"http_head_s_max" in received
 
 
+@pytest.mark.parametrize("turns", range(6))
+async def test_half_a_head_is_timed_in_whichever_turn_of_a_request_it_comes(api, turns):
+    async with api.connected() as (reader, writer):
+        writer.write(GET)
+        await read_answer(reader)
+        await settle()
+        writer.write(GET)
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        writer.write(GET[:20])
+        await read_answer(reader)
+
+        await api.until(lambda: timers_of(api) == 1)
+
+
 async def test_the_rest_of_a_body_is_no_head(make_api):
     api = await make_api(head_bytes_max=1024)
     whole = request_bytes("PUT", "/v1/nodes", b" " * 2048)
