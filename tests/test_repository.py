@@ -205,12 +205,12 @@ BEFORE_EXTERNAL = "scans only at state versions that have no external nodes"
 PINNED = "reads a `pinned` state, which has no external nodes"
 SHOWN = "tells the operator what a state holds"
 SCANS_OF_ALL_NODES = {
-    "api/endpoints/alerts.py search": "an alert may name an external node's address",
+    "api/endpoints/alerts.py _Nodes.search": "an alert may name an external node's address",
     "api/endpoints/drains.py _chosen_keys": "a filter chooses as in the list of nodes",
     "api/endpoints/snapshots.py _contents": SHOWN,
     "api/views.py NODES_WITH_USAGE": "the list of nodes has both kinds",
-    "calls/changes.py note": "writes of both kinds fill the log of changes",
-    "cli/cluster/snapshot_files.py contents": SHOWN,
+    "calls/changes.py ChangeLogs.note": "writes of both kinds fill the log of changes",
+    "cli/cluster/snapshot_files.py SnapshotFile.contents": SHOWN,
     "cli/cluster/up.py _read_rehearsal": SHOWN,
     "fsm/admissions.py decide_first_admissions": BEFORE_EXTERNAL,
     "fsm/admissions.py decide_http_admissions": BEFORE_EXTERNAL,
@@ -220,18 +220,26 @@ SCANS_OF_ALL_NODES = {
     "fsm/nodes.py _last_returned": BEFORE_EXTERNAL,
     "fsm/settings.py _pools_in_use": BEFORE_EXTERNAL,
     "fsm/settings.py decide_raise_version": BEFORE_EXTERNAL,
-    "leader/node_rules.py matching": PINNED,
+    "leader/node_rules.py _NodeMemory.matching": PINNED,
+    "planning/fleet.py _Partition.at": "reads its own copy of the ordinary nodes",
     "planning/node_rules.py _closings": PINNED,
-    "planning/views.py __init__": "a job's view is given only ordinary nodes",
+    "planning/views.py JobView.__init__": "a job's view is given only ordinary nodes",
     "rpc/endpoints.py list_nodes": "the list of nodes has both kinds",
-    "storage/snapshots.py _loaded": "both kinds cost the garbage collector time",
+    "storage/snapshots.py SnapshotStore._loaded": "both kinds cost the garbage collector time",
     "storage/snapshots.py find_misfit": "checks only that each secret has a node",
     "storage/snapshots.py release": "frees every record",
     "takeover/rehearsal.py _remove_ttls": "looks for external nodes",
     "takeover/settling.py _settle_disconnects": "no external node is disconnected",
+    "testing/cluster.py Cluster.start": "reads a checkpoint, which is no state",
 }
 """The functions that count or scan both ordinary and external nodes, each with its reason."""
-ALL_NODES = re.compile(r"(state|state\(\)|view)\.nodes$|\.node_keys$")
+NO_STATES = (
+    "args asynchronous budget _cache calls choice client command endpoints fsm node_pool "
+    "node_pools NodePools outline piece self services spec State status wire"
+)
+"""Names of other things that have `.nodes`. Any further name is taken for that of a state."""
+NODES = r"\.nodes\b" + "".join(rf"(?<!\b{one}\.nodes)" for one in NO_STATES.split())
+ALL_NODES = re.compile(rf"{NODES}$|\.node_keys$")
 
 
 def scans_all_nodes(function):
@@ -268,16 +276,15 @@ def scans_all_nodes(function):
 def places_that_scan_all_nodes(text):
     """Yield the names of such functions and methods, and of such constants."""
     # Parsing all the source takes seconds, so only the definitions that may scan are parsed.
-    may_scan = re.compile(
-        r"\.node(_keys\b|s\b(?!\[|\.get\b)(?<=(state|ate\(\)|.view)\.nodes))"
-    )
+    may_scan = re.compile(rf"{NODES}(?!\[|\.get\b)|\.node_keys\b")
     for block in filter(may_scan.search, text.split("\n\n\n")):
         lines = block.splitlines()
         for top in ast.parse(block).body:
             for one in top.body if isinstance(top, ast.ClassDef) else [top]:
                 own = lines[one.lineno - 1 : one.end_lineno]
                 if any(map(may_scan.search, own)) and scans_all_nodes(one):
-                    yield getattr(one, "name", own[0].split()[0].rstrip(":"))
+                    name = getattr(one, "name", own[0].split()[0].rstrip(":"))
+                    yield name if one is top else f"{top.name}.{name}"
 
 
 def test_only_the_listed_places_count_or_scan_both_kinds_of_node():
@@ -295,6 +302,7 @@ def test_only_the_listed_places_count_or_scan_both_kinds_of_node():
     ("body", "is_scan"),
     [
         ("len(state.nodes)", True),
+        ("len(restored.nodes)", True),
         ("[key for key in self._state.nodes]", True),
         ("view.state().nodes.values()", True),
         ("list(state.node_keys)", True),

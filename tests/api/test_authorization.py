@@ -101,7 +101,6 @@ async def test_who_shows_no_token_may_what_the_anonymous_policy_says(guarded):
     assert told(await guarded.get("/v1/nodes", KINDS["deny"])) == DENIED
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -310,9 +309,9 @@ async def test_the_life_of_a_token_is_within_what_is_set(make_api):
 @pytest.mark.parametrize(
     ("name", "status", "is_warned_of"),
     [
+        ("cli.global.nodestate", 403, False),
         ("client.global.nodestate", 200, False),
         ("web1.example", 200, True),
-        ("cli.global.nodestate", 403, False),
         ("cli.global.nomad", 403, False),
         ("client.mars.nomad", 403, False),
     ],

@@ -188,7 +188,6 @@ async def test_streams_are_limited_in_all_and_for_each_client(make_api):
 # Rights
 
 
-@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "reader", "manager"),
     [

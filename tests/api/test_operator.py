@@ -254,7 +254,7 @@ SLICE = replies.WRITE_SLICE_BYTES
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("length", [0, 1, SLICE - 1, SLICE, SLICE + 1, 3 * SLICE + 7])
+@pytest.mark.parametrize("length", [SLICE + 1, 0, 1, SLICE - 1, SLICE, 3 * SLICE + 7])
 async def test_a_snapshot_is_sent_whole_with_its_digest(api, length):
     index = (await api.register()).index
     content = api.admin.snapshot_bytes = bytes(i % 251 for i in range(length))

@@ -124,7 +124,7 @@ async def test_scaling_policies_are_found_in_the_namespace_that_is_asked(api):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("more", [0, 1])
+@pytest.mark.parametrize("more", [1, 0])
 async def test_at_most_so_many_are_shown(api, more):
     count = MATCHES_MAX + more
     for number in range(count):

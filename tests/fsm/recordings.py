@@ -189,7 +189,8 @@ def _fields_set(value):
 def collect(version):
     """Run the tests; return few logs that reach all that theirs do (greedy set cover)."""
     collector = Collector()
-    options = ["-q", "-m", "not hypothesis and not slow", "-k", "not recordings"]
+    options = ["-q", "--all", "-m", "not hypothesis", "-k", "not recordings"]
+    options += ["--timeout=0"]  # tracing makes the tests many times slower
     options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
     if pytest.main([*options, *SOURCES], plugins=[collector]) != pytest.ExitCode.OK:
         sys.exit("the tests fail: nothing is pinned")

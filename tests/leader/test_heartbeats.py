@@ -103,7 +103,7 @@ async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
 @pytest.mark.row("HB1")
 @pytest.mark.parametrize(
     ("count", "low_s", "high_s"),
-    [(10, 10, 20), (500, 10, 20), (1_000, 20, 40), (5_000, 100, 200)],
+    [(1_000, 20, 40), (10, 10, 20), (500, 10, 20), (5_000, 100, 200)],
 )
 @pytest.mark.parametrize("jitter", [0.0, 0.999_999_999])
 async def test_the_ttl_grows_with_the_fleet(world, count, low_s, high_s, jitter):

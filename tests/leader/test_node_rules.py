@@ -574,7 +574,7 @@ async def test_two_nodes_do_not_count_on_the_same_room(fleet, name):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("free_count", [0, 1, 3, 5])
+@pytest.mark.parametrize("free_count", [3, 0, 1, 5])
 async def test_as_many_nodes_are_drained_at_once_as_have_room(
     fleet, previews, free_count
 ):

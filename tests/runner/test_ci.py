@@ -104,4 +104,4 @@ def test_a_test_that_passes_on_a_second_try_is_named_and_leaves_the_run_red(run_
     ran = run_ci(tests=FLAKY)
 
     assert (ran.returncode, closing_lines(ran)) == (1, ["1 failed"])
-    assert "PASSED test_it.py::test_flaky" in ran.stdout
+    assert "test_it.py::test_flaky PASSED" in ran.stdout

@@ -15,6 +15,20 @@ def test_hang():
 def test_next():
     pass
 """
+HANG_IN_A_CALLBACK = """
+import asyncio, pytest, threading
+
+async def work():
+    asyncio.get_running_loop().call_soon(threading.Event().wait)
+    await asyncio.sleep(0)
+
+@pytest.mark.timeout(0.2, func_only=True)
+def test_hang():
+    asyncio.run(work())
+
+def test_next():
+    pass
+"""
 SWALLOWED_HANG = """
 import asyncio, threading
 
@@ -57,10 +71,14 @@ def test_a_wait_ends_before_the_time_limit_of_its_test(pytestconfig):
 
 
 @pytest.mark.slow
-def test_a_hanging_test_fails_by_its_name_and_the_next_test_runs(run_planted):
-    ran = run_planted("--workers=2", test_it=PLAIN_HANG)
+@pytest.mark.parametrize(
+    "planted", [PLAIN_HANG, HANG_IN_A_CALLBACK], ids=["plain", "callback"]
+)
+def test_a_hanging_test_fails_by_its_name_and_the_next_test_runs(run_planted, planted):
+    ran = run_planted("--workers=2", test_it=planted)
 
-    assert "FAILED test_it.py::test_hang - Failed: Timeout" in ran.stdout
+    assert "FAILED test_it.py::test_hang" in ran.stdout
+    assert "Timeout" in ran.stdout
     assert "PASSED test_it.py::test_next" in ran.stdout
 
 

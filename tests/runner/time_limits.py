@@ -8,7 +8,9 @@ failure of the test.
 """
 
 import faulthandler
+import math
 import os
+from time import monotonic
 
 import pytest
 from pytest_timeout import is_debugging
@@ -43,18 +45,34 @@ class Watchdog:
     def __init__(self, grace_s):
         self._grace_s = grace_s
         self._timeout_s = 0
+        self._deadline_s = math.inf
         self._terminal = os.dup(2)  # pytest captures descriptor 2 during a test
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_protocol(self):
         """Forget the limit of the test before: this test may have none."""
         self._timeout_s = 0
+        self._deadline_s = math.inf
         faulthandler.cancel_dump_traceback_later()
         return (yield)
 
     def pytest_timeout_set_timer(self, settings):
         self._timeout_s = settings.timeout
+        self._deadline_s = monotonic() + settings.timeout
         self._start()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self):
+        """Fail a test that went on only because the swallowed exception broke its hang."""
+        report = yield
+        if monotonic() >= self._deadline_s and not is_debugging():
+            self._deadline_s = math.inf
+            if not report.failed:
+                report.outcome = "failed"
+                report.longrepr = (
+                    "Timeout: something swallowed the exception; see the log"
+                )
+        return report
 
     @pytest.hookimpl(trylast=True)
     def pytest_exception_interact(self):
