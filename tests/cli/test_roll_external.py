@@ -86,7 +86,8 @@ async def test_other_external_nodes_neither_count_nor_are_sent(fleet, monkeypatc
     monkeypatch.setattr(roll_scope, "_list_narrowed", noting)
 
     assert ((await fleet.roll(*ALL)).code, sent) == (0, set())
-    monkeypatch.delattr(Nodes, "preview")
+    # Not `delattr`: the method would return last in its class, and so in the reference.
+    monkeypatch.setattr(Nodes, "preview", None)
     assert ((await fleet.roll("sw1")).code, sent) == (0, {"sw1"})
 
 
