@@ -202,7 +202,7 @@ def control(port, url):
         assert ask(port, "/reset", **{header: "example.com"}) == 403
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.24 or later")
 def test_the_manuals_go_test_passes(tmp_path):
     (text,) = re.findall(r"```go\n(.*?)```", PAGE.read_text(), re.DOTALL)

@@ -95,7 +95,7 @@ def story(_directory):
         assert FLAGS[name] == (flags_of(name) if find(name.split())[0] else set()), name
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_list_is_that_of_the_binary(tmp_path):
     play_in_box(story, tmp_path)
 

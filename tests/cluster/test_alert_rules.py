@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 PROMETHEUS = ROOT / ".data/prometheus/bin/prometheus"
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(not PROMETHEUS.exists(), reason="there is no Prometheus"),
 ]
 

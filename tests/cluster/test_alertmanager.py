@@ -172,7 +172,7 @@ def play(client, post):
     assert [one.id for one in client.nodes.list() if one.conditions] == [node_id]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_alert_has_a_node_drained_repaired_and_opened(tmp_path):
     if not (ALERTMANAGER.exists() and shutil.which("unshare")):
         pytest.skip("needs unshare, and Alertmanager, which .ci/programs fetches")

@@ -290,7 +290,7 @@ def measure(monkeypatch, tmp_path):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_acls_are_measured(measure):
     once = {"ACL_STARTS_QUICK": 1, "ACL_ROUNDS": 1, "ROLES": ["follower"]}
 
@@ -303,7 +303,7 @@ def test_acls_are_measured(measure):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_events_are_measured(measure):
     found = measure("events", requests, EVENT_NODES=8, EVENT_CLIENTS=3, SETTLE_S=0)
 
@@ -311,7 +311,7 @@ def test_events_are_measured(measure):
     assert found["event_watchers_last"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_rolling_restart_is_measured(measure):
     found = measure("rolling", operations, ROLLING_NODES=2, WRITERS=1, CALM_S=0)
 
@@ -320,7 +320,7 @@ def test_a_rolling_restart_is_measured(measure):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_scale_is_measured(measure):
     found = measure("scale", operations, SCALE_NODES=100, REST_S=0, WATCHED_S=0.1)
 
@@ -328,7 +328,7 @@ def test_scale_is_measured(measure):
     assert 0 < found["scale_restart_first"] <= found["scale_restart_level"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_writes_are_compared_with_and_without_the_history(measure):
     tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
@@ -340,7 +340,7 @@ def test_writes_are_compared_with_and_without_the_history(measure):
     assert found["writes_2_rate_this"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_history_is_measured(measure):
     tiny = history.HistorySizes(nodes=4, changes=20)
 
@@ -361,7 +361,7 @@ def test_the_history_is_measured(measure):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_rules_are_measured(measure):
     tiny = {"QUICK_NODES": 10, "RULES": 2, "HOLDS_PER_RULE": 1, "FOR_S": 0.01}
     tiny |= {"QUICK_CLOSED_COUNTS": (2, 4), "LOOK_S": 0.02}
@@ -373,7 +373,7 @@ def test_rules_are_measured(measure):
     assert found.keys() >= {f"rules_rest_{n}" for n in ("with", "without", "entries")}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_work_is_measured(measure):
     tiny = work.WorkSizes(nodes=10, jobs=2, per_job=10, small_jobs=4, rounds=1)
 
@@ -383,7 +383,7 @@ def test_work_is_measured(measure):
     assert found["work_memory_after"] > 10
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_step_of_scheduling_is_measured(measure):
     flags = ("--scale=0.01", "--limit=60", "--slices")
 
@@ -447,7 +447,7 @@ def test_rounds_of_scheduling_take_turns_and_give_medians(monkeypatch):
 TINY_DISPATCHES = dispatches.Sizes(12, 25, wave=5, warm_up=5, collected=5, dead=7)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_queue_is_measured(measure):
     found = measure("queue", dispatches, QUICK=TINY_DISPATCHES, QUEUE_NODES=1)
 
@@ -457,7 +457,7 @@ def test_a_queue_is_measured(measure):
     ] == pytest.approx(25)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_what_children_leave_behind_is_measured(measure, monkeypatch):
     monkeypatch.setattr(scheduling, "REST_S_MAX", 0)
 
@@ -501,7 +501,7 @@ def test_metrics_without_the_children_give_no_figure():
         dispatches._metrics_figures(deposed, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_watchers_are_measured(measure):
     tiny = {"QUICK_NODES": 6, "INSTANCES": 2, "SETTLE_S": 0.2, "CATCH_UP_S_MAX": 40.0}
 
@@ -511,7 +511,7 @@ def test_watchers_are_measured(measure):
     assert found["watchers_answers_this"] > found["watchers_in_vain_this"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypatch):
     never = steps.Step("never", lambda _: asyncio.Event().wait(), ("one_job",))
     monkeypatch.setitem(steps.STEPS, "small_jobs", never)
@@ -527,7 +527,7 @@ def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypat
     }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_nomad_does_the_same_work(tmp_path):
     if missing := nomad.missing_for_box():
         pytest.skip(missing)
@@ -557,7 +557,7 @@ def test_another_connection_from_the_same_port_is_not_the_agents(monkeypatch):
     assert finished_children.received_by(agent) == {(40000, 4646): 5000}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("ss"), reason="needs ss")
 def test_a_real_agent_runs_children_and_its_bytes_are_counted(tmp_path):
     path = tmp_path / "figures.json"
@@ -571,7 +571,7 @@ def test_a_real_agent_runs_children_and_its_bytes_are_counted(tmp_path):
     assert "dispatch_bytes_growth_this" in found
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_agents_are_counted_with_their_helpers_and_without_their_tasks(tmp_path):
     path, has_nomad = tmp_path / "figures.json", not nomad.missing_for_box()
     flags = (
@@ -590,7 +590,7 @@ def test_agents_are_counted_with_their_helpers_and_without_their_tasks(tmp_path)
     assert ("agent_memory_ratio" in found) == has_nomad
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_path):
     if not consul.CONSUL.exists():
         pytest.skip(consul.NEEDS_CONSUL)
@@ -609,7 +609,7 @@ def test_names_are_measured_beside_consul_and_a_change_wakes_only_watchers(tmp_p
     assert found["names_woken"] == found["names_watchers"] == 3  # of six nodes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_gap_of_a_move_is_measured(tmp_path):
     if not consul.CONSUL.exists():
         pytest.skip(consul.NEEDS_CONSUL)
@@ -625,7 +625,7 @@ def test_the_gap_of_a_move_is_measured(tmp_path):
     assert found["moves_1s_median_this"] > moves.QUICK.start_s
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_inventory_is_measured_beside_consul(tmp_path):
     if not consul.CONSUL.exists():
         pytest.skip(consul.NEEDS_CONSUL)
@@ -643,7 +643,7 @@ def test_an_inventory_is_measured_beside_consul(tmp_path):
     assert found["inventory_100_late"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_handovers_are_measured(measure):
     sizes = handovers.Sizes(nodes=(20,), busy_loops=0, term_s=0.3)
 

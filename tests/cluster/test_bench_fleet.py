@@ -21,7 +21,7 @@ from tests.fakes import settle
 from tests.rpc.conftest import serve  # noqa: F401  a fixture
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_a_node_that_was_down_counts_although_it_is_back(serve):  # noqa: F811  the fixture
     served = await serve()
     api, agent = served.api, FleetAgent(0, [served.address], Counter())
@@ -163,7 +163,7 @@ def test_nomad_can_be_given_a_patient_raft():
     assert "server {\n  raft_multiplier = 5" in text
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_fleet_is_measured(measure, monkeypatch):  # noqa: F811  the fixture
     quick = {"heartbeat_ttl_s_min": 0.2, "heartbeat_grace_s": 600.0}
     monkeypatch.setattr(cluster, "SETTINGS", cluster.SETTINGS | quick)

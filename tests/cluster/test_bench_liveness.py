@@ -91,7 +91,7 @@ async def test_a_verdict_counts_although_it_was_undone(serve):  # noqa: F811  th
     assert await find_verdicts(address, ids, now + second) == Verdicts(0, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_step_of_liveness_is_measured(measure, monkeypatch):  # noqa: F811  the fixture
     quick = {"heartbeat_ttl_s_min": 0.4, "failover_heartbeat_ttl_s": 0.4}
     quick |= {"heartbeat_grace_s": 1.0, "network_doubt_s": 0}

@@ -84,7 +84,7 @@ def test_a_fleet_without_enough_nodes_to_write_to_is_refused(capsys):
     assert "at least 1064 nodes" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_watchers_of_nodes_are_measured(measure, monkeypatch):  # noqa: F811  the fixture
     monkeypatch.setattr(scheduling, "REST_S_MAX", 0)
     tiny = Sizes(

@@ -74,7 +74,7 @@ def terminal(request, tmp_path, monkeypatch, capsys):
         yield made
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 @pytest.mark.parametrize("terminal", [3], indirect=True)
 def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
@@ -118,7 +118,7 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
         assert "server stopped" in files.log_path.read_text().splitlines()[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):
     with SyncClient(terminal.servers[0].url) as client:
@@ -139,7 +139,7 @@ def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):
     assert "started server1" in terminal.do("restart", "leader")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_a_server_that_does_not_start_is_reported_with_its_log(terminal):
     path = terminal.servers[0].config_path
@@ -150,7 +150,7 @@ def test_a_server_that_does_not_start_is_reported_with_its_log(terminal):
     assert "propose_timeout_s" in terminal.output()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.unforked
 def test_down_also_stops_a_server_that_was_started_by_hand(terminal):
     server = ServerProcess(terminal.servers[0])

@@ -9,7 +9,7 @@ from cluster.flaws.museum import Piece, look_for, read_pieces, show
 from cluster.scenario import Exhibit, Scenario
 from tests.simulation.conftest import quiet_logs  # noqa: F401  a fixture
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 PIECES = list(read_pieces())
 

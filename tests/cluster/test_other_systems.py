@@ -110,7 +110,7 @@ def test_a_bad_file_is_refused(tmp_path, text, error):
         read_system(tmp_path / "it.toml")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("fault", "result"), [("slow", "inconclusive"), ("kill_all", "violated")]
 )

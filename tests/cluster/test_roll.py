@@ -67,7 +67,7 @@ def servers(tmp_path):
     cluster.destroy()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_a_roll_outlasts_its_own_death_and_the_leaders(servers):
     urls = [f"http://{one.http}" for one in servers.servers]
     fleet = AgentFleet(

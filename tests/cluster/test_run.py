@@ -12,7 +12,7 @@ from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 @pytest.fixture(autouse=True)

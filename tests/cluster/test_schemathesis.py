@@ -24,7 +24,7 @@ from tests.real_server import running_server
 from tests.runner import sweeps
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SEED = 4646
 EXAMPLES = {GenerationMode.POSITIVE: 5, GenerationMode.NEGATIVE: 2}

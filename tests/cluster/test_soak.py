@@ -31,7 +31,7 @@ PASSED = SoakReport(
 OPTIONS = SoakOptions(seconds=60, seed=7)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
     options = SoakOptions(seconds=10, seed=1, snapshot_entries=15)
     storm, calm = soak.draw_pieces(options, {})

@@ -29,7 +29,7 @@ from tests.cluster.asking import asking
 from tests.cluster.running import log_lines
 from tests.waiting import soon
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 
 def reloads(cluster, files):

@@ -17,7 +17,7 @@ from tests.waiting import WORK_DEADLINE_S, read_until
 SOURCE = Path(__file__).parent / "consumer"
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(not shutil.which("go"), reason="needs Go 1.24 or later"),
 ]
 

@@ -14,7 +14,7 @@ MIB = 1 << 20
 OWN_MOUNTS = ["unshare", "--user", "--map-root-user", "--mount"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("megabytes", [16, 24])
 def test_a_disk_that_is_enough_without_a_history_is_enough_with_one(
     tmp_path, megabytes

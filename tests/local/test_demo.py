@@ -104,7 +104,7 @@ def test_a_job_says_why_it_fails_and_another_has_checks_that_pass():
         assert not client.tasks.checks(only_allocation(client, "search", "complete").id)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_demo_lives_and_takes_no_real_work(tmp_path):
     with (
         running_up(tmp_path, "-servers=1", "-demo") as up,

@@ -30,7 +30,7 @@ PROMETHEUS = ROOT / ".data/prometheus/bin/prometheus"
 ANSIBLE = ROOT / ".data/ansible/bin/ansible"
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(
         not (PROMETHEUS.exists() and ANSIBLE.exists() and shutil.which("jq")),
         reason="needs Prometheus, Ansible and jq: .ci/programs fetches them",

@@ -138,6 +138,7 @@ async def test_events_blocking_reads_and_websockets_pass(url):
                 assert not link.closed
 
 
+@pytest.mark.release
 async def test_agents_and_readers_rest_behind_nginx_with_its_defaults(tmp_path):
     grace_s = ServerConfig().heartbeat_grace_s
     with ExitStack() as stack:

@@ -15,7 +15,7 @@ from tests.rpc.test_docker_on_both_agents import container, start_ours
 from tests.rpc.test_real_stories import job, running_site, task
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 INSTANCES = [
     ("web", "10.0.0.1", ["v1.2", "Main"]),

@@ -396,6 +396,6 @@ def containers_run_alike(directory):
         assert docker.run("ps", "-aq", "--filter", "name=foreign")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_containers_run_alike(play_with_docker):
     play_with_docker(containers_run_alike)

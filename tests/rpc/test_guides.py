@@ -18,7 +18,7 @@ from tests.rpc.test_without_consul import skip_without, start
 from tests.runner.warm_command_line import prepared
 from tests.waiting import read_until, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 DOCKER_GUIDE = "docs/jobs/docker.md"
 

@@ -302,7 +302,7 @@ def no_task_restarts(directory):
     assert "Traceback" not in machine.log.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_no_task_restarts_in_an_upgrade_and_a_storm_of_kills(
     play_with_docker, tmp_path, monkeypatch
 ):

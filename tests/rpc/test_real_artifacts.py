@@ -46,7 +46,7 @@ ARTIFACTS = {
 ONCE_MORE = {"Attempts": 1, "Interval": 600 * 10**9, "Delay": 10**6, "Mode": "fail"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_both_agents_fetch_the_same_files_and_keep_the_same_metadata(tmp_path_factory):
     play_in_box(story, tmp_path_factory.mktemp("box"))
 

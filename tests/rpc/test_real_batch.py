@@ -64,6 +64,6 @@ def batch_jobs(directory):
         nomad(url, "job", "stop", "clock")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_kind_of_batch_job_runs_on_a_real_agent(tmp_path):
     play_in_box(batch_jobs, tmp_path)

@@ -165,6 +165,6 @@ def story(directory):
             assert theirs == ours or (kind, theirs) == ("restarted", ours[:-1]), theirs
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_checks_decide_health_alike_on_both_agents(tmp_path):
     play_in_box(story, tmp_path)

@@ -57,6 +57,6 @@ def stops_and_deletions(directory):
         until(lambda: with_status("running"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_stops_skip_the_shutdown_delay_and_evaluations_are_deleted(tmp_path):
     play_in_box(stops_and_deletions, tmp_path)

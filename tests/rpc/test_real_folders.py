@@ -35,7 +35,7 @@ RETURN_S_MAX = 150
 """Nomad's agent may pause for a minute after a call has failed."""
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_nomads_agent_and_command_line_work_with_the_folders(tmp_path):
     play_in_box(story, tmp_path)
 

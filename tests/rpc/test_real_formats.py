@@ -193,7 +193,7 @@ def acls(_directory):
             compare(url, line, token=token)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("story", [work, acls])
 def test_templates_print_what_nomads_print(tmp_path, story):
     play_in_box(story, tmp_path)

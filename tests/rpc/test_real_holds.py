@@ -139,7 +139,7 @@ def nomads_drain_starts_first_where_the_job_asks(site):
     assert process not in processes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "story",
     [

@@ -92,6 +92,6 @@ def blocks_and_disconnect(directory):
         assert log.read_text() == said, "the task was never restarted"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_job_file_runs_as_written_and_outlasts_a_disconnect(tmp_path):
     play_in_box(blocks_and_disconnect, tmp_path)

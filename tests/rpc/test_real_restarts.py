@@ -92,6 +92,6 @@ def story(directory):
             list(pool.map(lambda node: play_on(node, cluster, directory), NODES))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_restart_waits_for_health_on_both_agents(tmp_path):
     play_in_box(story, tmp_path)

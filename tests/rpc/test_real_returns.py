@@ -10,7 +10,7 @@ from nodestate.testing import running_cluster
 from tests.rpc.box import Agent, nomad, open_agents_ports, play_in_box
 from tests.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SETTINGS = {
     "heartbeat_ttl_s_min": 1.0,

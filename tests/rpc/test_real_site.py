@@ -239,7 +239,7 @@ def a_site(directory):
         until(lambda: notes("periodic")[:2] == ["client2", "client2"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_traefik_templates_and_batch_jobs_outlast_a_drain_and_the_leader(tmp_path):
     if not TRAEFIK.exists():
         pytest.skip(f"needs Traefik: {INSTALL}")

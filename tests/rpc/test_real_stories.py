@@ -357,7 +357,7 @@ def an_agent_of_another_cluster_is_held_off_and_keeps_its_tasks(directory):
         site.run("new", 1002)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "story",
     [

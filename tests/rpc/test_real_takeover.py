@@ -389,7 +389,7 @@ def a_cluster_goes_back(directory):
     until(lambda: not tasks_of("system"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "story",
     [

@@ -148,6 +148,6 @@ def both_agents_render_alike(directory):
         assert [x.stat().st_mode & 0o777 for x in directory.glob("*/alloc/*/app/etc/*/*")] == [0o640] * 2  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_both_agents_render_alike(tmp_path):
     play_in_box(both_agents_render_alike, tmp_path)

@@ -138,7 +138,7 @@ def a_task_reads_variables(directory):
         assert "Unknown rpc method" not in agent.log.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_task_reads_variables_with_its_own_token(tmp_path_factory):
     # A short path: agents make Unix sockets below it.
     play_in_box(a_task_reads_variables, tmp_path_factory.mktemp("n"))
@@ -187,7 +187,7 @@ def a_task_keeps_its_token_through_the_upgrade(directory):
     assert (token[:5], run(JOB.replace("600", "601"))[:5]) == ("task1", "task2")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_task_keeps_its_token_through_the_upgrade(tmp_path_factory):
     directory = tmp_path_factory.mktemp("n")
     unpack_release("e2988a8", directory / "old")

@@ -163,7 +163,7 @@ def a_changed_system_job_on_closed_and_draining_nodes(directory):
         until(lambda: len(processes(NEW)) == 2 and len(processes(OLD)) == 1)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "story",
     [

@@ -28,7 +28,7 @@ from tests.rpc.test_unnoticed_roll import requesting, urls_of, visit_by_name
 from tests.rpc.test_without_consul import free_address, start_agent
 from tests.waiting import read_until, until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 NODES = ("client1", "client2", "client3")
 CUT_S = 120

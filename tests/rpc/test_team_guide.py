@@ -82,7 +82,7 @@ def the_docker_guide_of_a_team(directory):
         assert "403" in reader.run("nodestate var put -namespace default a k=v").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_docker_guide_of_a_team(play_with_docker):
     play_with_docker(the_docker_guide_of_a_team)
 

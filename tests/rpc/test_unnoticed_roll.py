@@ -215,7 +215,7 @@ def a_roll_that_starts_first(directory):
     assert set(proxied) == set(named) == set(NODES), (Counter(proxied), Counter(named))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_no_request_fails_in_a_roll_that_starts_first(play_with_docker):
     skip_without(TRAEFIK)
     play_with_docker(a_roll_that_starts_first)

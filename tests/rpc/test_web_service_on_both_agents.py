@@ -210,7 +210,7 @@ def the_life_of_a_web_service(directory):
     assert "Traceback" not in (directory / "ours.log").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_web_service_is_restarted_reverted_and_drained(play_with_docker):
     if not TRAEFIK.exists():
         pytest.skip(f"needs Traefik: {INSTALL}")

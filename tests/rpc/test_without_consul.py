@@ -228,7 +228,7 @@ def jobs_written_for_consul(directory):
         assert "Traceback" not in (directory / f"{name}.log").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_jobs_written_for_consul_are_updated_without_a_failed_request(play_with_docker):
     skip_without(TRAEFIK)
     play_with_docker(jobs_written_for_consul)
@@ -359,7 +359,7 @@ def beside_a_real_consul(directory):
     assert "Traceback" not in (directory / "node1.log").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_traefik_and_prometheus_find_the_same_as_in_consul(tmp_path):
     skip_without(CONSUL, TRAEFIK, PROMETHEUS)
     play_in_box(beside_a_real_consul, tmp_path)
@@ -382,7 +382,7 @@ def load_the_manuals_scrape_config(directory):
     pytest.fail("Prometheus ended without loading the configuration")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_prometheus_loads_the_example_of_the_manual(tmp_path):
     skip_without(PROMETHEUS)
     # In the box, because Prometheus at once asks the example's fixed port.

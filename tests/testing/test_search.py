@@ -244,6 +244,7 @@ def test_a_command_that_talks_to_another_cluster_runs_only_once(testbed, tmp_pat
     assert (tmp_path / "runs").read_text() == "ran\n"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("attempt", range(int(os.environ.get("SEARCH_TRIES", "1"))))
 def test_a_correct_script_has_no_finding(testbed, attempt):
     scale = """api job/web/scale -d '{"Count": 3, "Target": {"Group": "g"}}'"""
@@ -261,6 +262,7 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
     assert [search.play(one).verdict for one in trials] == ["passed"] * 4
 
 
+@pytest.mark.release
 def test_our_own_dispatch_has_no_finding(testbed):
     search = Search(testbed, Tool([*NODESTATE, "job", "dispatch", "backup"]))
     search.learn()

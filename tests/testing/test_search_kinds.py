@@ -19,7 +19,7 @@ from nodestate.testing.testbed import running_testbed
 from nodestate.testing.trials import Trial
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(not shutil.which("curl"), reason="needs curl"),
 ]
 BUSY = "simulated-00000"

@@ -45,7 +45,7 @@ from tests.web.driving import (
     visit,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 
 LISTS_VARIABLES = """namespace "default" {
   variables { path "a/*" { capabilities = ["list"] } }

@@ -28,7 +28,7 @@ from tests.web.driving import (
 )
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.release,
     pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback"),
 ]
 

@@ -22,7 +22,7 @@ from tests.web.driving import (
     visit,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 
 SHOP = """variable "command" {}
 job "shop" {

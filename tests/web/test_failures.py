@@ -30,7 +30,7 @@ from tests.web.driving import (
     visit,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 
 AT_NS = 1_700_000_000 * 10**9
 NEW = tasks.received(AT_NS)

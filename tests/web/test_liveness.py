@@ -8,7 +8,7 @@ from nodestate.testing import running_cluster
 from tests.waiting import until
 from tests.web.driving import assert_accessible, condition, details, job, main
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
 
 SETTINGS = {"heartbeat_ttl_s_min": 0.5, "heartbeat_grace_s": 5.0}
 

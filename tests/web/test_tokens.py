@@ -22,7 +22,7 @@ from tests.web.driving import (
     rows,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 READS_NODES = 'node { policy = "read" }'
 LISTS_SHOP = """namespace "*" {

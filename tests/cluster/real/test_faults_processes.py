@@ -17,7 +17,7 @@ from cluster.scenario import Step
 from nodestate.local.processes import stop_all
 from nodestate.testing.simulated.network import Hindrance
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 LOOP = ("sh", "-c", "while :; do sleep 0.01; done")
 """Stands in for a server: it calls the system over and over, and ends at a signal."""

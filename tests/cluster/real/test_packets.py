@@ -41,7 +41,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_what_arrives_is_what_was_sent():
     reason = examine().reason_against(2)
     if reason:

@@ -16,7 +16,7 @@ from cluster.scenario import Scenario, Step, decode_scenario
 from cluster.workload.fleet import node_id
 from cluster.workload.operations import Follow, Read, Write
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 SCENARIO = """
 name = "a short storm"

@@ -60,7 +60,7 @@ def test_clients_can_do_what_has_a_path_and_a_node():
 WORKLOAD = Workload(clients=4, operations_per_s=200, nodes=6, watchers=2)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 async def test_any_server_is_held_to_the_same_promises(
     make_cluster: Callable[..., RunningCluster], tmp_path
 ):
