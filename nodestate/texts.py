@@ -4,6 +4,7 @@ A byte-order mark is skipped. Only UTF-8 is accepted, but for keys. Errors give 
 """
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
@@ -145,3 +146,8 @@ def _refuse_constant(word: str) -> NoReturn:
 
 
 _STRICT: Final = json.JSONDecoder(parse_constant=_refuse_constant)
+
+
+def setting_in(environment: Mapping[str, str], name: str) -> str:
+    """Return the variable `NODESTATE_name`, or else Nomad's, or else ""."""
+    return environment.get(f"NODESTATE_{name}") or environment.get(f"NOMAD_{name}", "")

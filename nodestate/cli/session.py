@@ -16,7 +16,6 @@ import msgspec
 from nodestate.cli.flags import Flag, Flags, Program, switch, under
 from nodestate.cli.terminal import Console, point_in_time
 from nodestate.cli.times import FORMS, FORMS_AHEAD, is_local, parse_time
-from nodestate.client_tls import client_context
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, OutcomeUnknownError
 from nodestate.model.encoding import encode_json
@@ -24,10 +23,9 @@ from nodestate.model.fields import without_empties
 from nodestate.model.text import (
     NANOSECONDS,
     format_rfc3339,
-    parse_bool,
     parse_duration_ns,
 )
-from nodestate.texts import FILE_BYTES_MAX, decode_text, read_text
+from nodestate.texts import FILE_BYTES_MAX, decode_text, read_text, setting_in
 
 if TYPE_CHECKING:
     from nodestate.client import Client, Query
@@ -47,6 +45,19 @@ MORE_OF_ID: Final = "give more of the id; -verbose shows all of it"
 """The hint for an ambiguous id prefix."""
 NAME_NAMESPACE: Final = "-namespace or NODESTATE_NAMESPACE names one namespace"
 _FORMATTING: Final = "Error formatting the data"
+CLIENT_VARIABLES: Final = {
+    "address": "ADDR",
+    "token": "TOKEN",
+    "region": "REGION",
+    "namespace": "NAMESPACE",
+    "ca_cert": "CACERT",
+    "ca_path": "CAPATH",
+    "client_cert": "CLIENT_CERT",
+    "client_key": "CLIENT_KEY",
+    "tls_server_name": "TLS_SERVER_NAME",
+    "tls_skip_verify": "SKIP_VERIFY",
+}
+"""The variable of each flag for the client, after `NODESTATE_` or `NOMAD_`."""
 
 
 class CommandError(Exception):
@@ -89,6 +100,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_in_all_namespaces(self) -> bool:
         return self.setting("namespace", "NAMESPACE") == "*"
+
+    @property
+    def only_reads(self) -> bool:
+        return DECLARED[self.command].does == "read"
 
     def usage_hint(self) -> str:
         return f"For additional help try 'nodestate {self.command} -help'"
@@ -136,17 +151,13 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         """
         from nodestate import client  # noqa: PLC0415  large, and not every command asks
 
-        address = self.setting("address", "ADDR", client.DEFAULT_ADDRESS)
         with failing("Error initializing client"):
-            return client.Client(
-                address,
-                token=self.setting("token", "TOKEN"),
-                region=self.setting("region", "REGION"),
-                namespace=self.setting("namespace", "NAMESPACE"),
+            is_https = "https://" in self.setting("address", "ADDR").lower()
+            return client.Client.from_environment(
+                self._variables(),
                 retries=client.ONCE,
                 accept_gzip=True,
-                tls=self.tls() if "https://" in address.lower() else None,
-                tls_server_name=self.setting("tls_server_name", "TLS_SERVER_NAME"),
+                tls=self.tls() if is_https else None,
                 on_warning=lambda text: self.console.error(f"Warning: {text}"),
                 on_attempt=self._note_attempt,
                 stale=getattr(self.args, "reads_stale", False),
@@ -206,34 +217,29 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def _render(self, body: bytes, shape: str) -> None:
         from nodestate.templating import answers  # noqa: PLC0415  as above
 
-        is_read = DECLARED[self.command].does == "read"
-        with failing(_FORMATTING if is_read else f"{_FORMATTING} after the write"):
+        doing = _FORMATTING if self.only_reads else f"{_FORMATTING} after the write"
+        with failing(doing):
             text = answers.render_answer(self.args.template, body, shape)
         self.console.exactly(text, end="\n")
 
     def tls(self) -> ssl.SSLContext:
-        return client_context(
-            ca_cert=self.setting("ca_cert", "CACERT"),
-            ca_path=self.setting("ca_path", "CAPATH"),
-            ca_der=getattr(self.args, "ca_der", None),
-            client_cert=self.setting("client_cert", "CLIENT_CERT"),
-            client_key=self.setting("client_key", "CLIENT_KEY"),
-            skip_verify=self._is_set("tls_skip_verify", "SKIP_VERIFY"),
-        )
+        from nodestate.client import environment  # noqa: PLC0415  as in `client`
 
-    def _is_set(self, flag: str, variable: str) -> bool:
-        """Read a switch from its flag or its environment variable."""
-        is_given = bool(getattr(self.args, flag, False))
-        return is_given or bool(parse_bool(self.setting("", variable)))
+        ca_der = getattr(self.args, "ca_der", None)
+        return environment.tls_context(self._variables(), ca_der)
+
+    def _variables(self) -> dict[str, str]:
+        """Return the environment, with each flag for the client in place of its variable."""
+        variables = dict(self.environment)
+        for flag, name in CLIENT_VARIABLES.items():
+            if value := getattr(self.args, flag, ""):
+                variables[f"NODESTATE_{name}"] = "true" if value is True else str(value)
+        return variables
 
     def setting(self, flag: str, variable: str, default: str = "") -> str:
         """Prefer the flag, then our own variable, then Nomad's."""
-        return (
-            getattr(self.args, flag, "")
-            or self.environment.get(f"NODESTATE_{variable}")
-            or self.environment.get(f"NOMAD_{variable}")
-            or default
-        )
+        given: str = getattr(self.args, flag, "")
+        return given or setting_in(self.environment, variable) or default
 
 
 def duration_flag(session: Session, flag: str) -> int:

@@ -1,19 +1,20 @@
 """The client: all parts of the API behind one set of connections."""
 
+import os
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 from urllib.parse import quote
 
 from nodestate.client.acl import Acl
 from nodestate.client.connections import (
     CONNECTIONS_MAX,
-    DEFAULT_ADDRESS,
     Connections,
     base_address,
     log_warning,
 )
+from nodestate.client.environment import client_options, default_address_and_token
 from nodestate.client.events import Events
 from nodestate.client.history import History
 from nodestate.client.join_tokens import JoinTokens
@@ -44,7 +45,7 @@ class Client:
 
     def __init__(  # noqa: PLR0913  all but the addresses are options
         self,
-        addresses: str | Sequence[str] = DEFAULT_ADDRESS,
+        addresses: str | Sequence[str] | None = None,
         *,
         token: str = "",
         region: str = "",
@@ -66,17 +67,21 @@ class Client:
         The first address is used until it fails; an invalid one raises `ConfigError`. HTTPS
         servers are verified with `tls`, by default against the system's CAs.
         `tls_server_name` overrides the expected host name. Each IP address of a name counts as
-        a server of its own.
+        a server of its own. The default is `DEFAULT_ADDRESS`, but under `nodestate test` the
+        test's cluster, with its token.
 
         `on_warning` is called once for each distinct warning, such as that a parameter had
         no effect. `on_attempt` is called after each attempt, with the server's address and
         the error or `None`; not for streams and WebSockets.
 
-        With `stale`, reads ask for an answer even without a leader; this overrides a query's
+        With `stale`, reads ask for an answer even without a leader, unless their query is
         `consistent`. With `past`, reads show the state at that query's `at` or `at_index`. The
         history records `reason` with every write. With `cluster_id`, an address counts as
         unreachable unless a server of that cluster answers there.
         """
+        if addresses is None:
+            addresses, default_token = default_address_and_token()
+            token = token or default_token
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         headers[INDEX_CLUSTER_HEADER] = "*"  # asks servers to name their cluster
         if not token.isprintable():
@@ -128,6 +133,18 @@ class Client:
         self.status = Status(calls)
         self.tasks = Tasks(calls)
         self.variables = Variables(calls)
+
+    @classmethod
+    def from_environment(
+        cls, environment: Mapping[str, str] | None = None, **options: Any
+    ) -> Self:
+        """Return a client with the address, token and TLS that the command line would use.
+
+        That reads `NODESTATE_ADDR`, or else `NOMAD_ADDR`, and so on, by default in `os.environ`.
+        `options` are arguments of the constructor, and win over the variables.
+        """
+        variables = os.environ if environment is None else environment
+        return cls(**client_options(variables, options))
 
     async def __aenter__(self) -> Self:
         self._connections.open()

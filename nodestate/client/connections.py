@@ -397,7 +397,10 @@ class Connections:
         return self._tls or shared_context()
 
     def _url(self, address: str, request: Request) -> URL:
-        query = urlencode({**self.everywhere, **request.parameters}, doseq=True)
+        parameters = {**self.everywhere, **request.parameters}
+        if "consistent" in request.parameters and "stale" not in request.parameters:
+            parameters.pop("stale", None)  # given both, a server would go by `stale`
+        query = urlencode(parameters, doseq=True)
         given, mark, ip = address.partition("#")
         text = f"{given}{request.path}?{query}".removesuffix("?")
         return URL(f"{text}{mark}{ip}", encoded=True)

@@ -12,7 +12,14 @@ import os
 import ssl
 import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
@@ -20,7 +27,8 @@ from typing_extensions import override
 
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
-from nodestate.client.connections import CONNECTIONS_MAX, DEFAULT_ADDRESS, log_warning
+from nodestate.client.connections import CONNECTIONS_MAX, log_warning
+from nodestate.client.environment import client_options
 from nodestate.client.events import Events
 from nodestate.client.following import FollowedNodes, NodeMapping
 from nodestate.client.history import History
@@ -758,7 +766,7 @@ class SyncClient:
 
     def __init__(  # noqa: PLR0913  all but the addresses are options
         self,
-        addresses: str | Sequence[str] = DEFAULT_ADDRESS,
+        addresses: str | Sequence[str] | None = None,
         *,
         token: str = "",
         region: str = "",
@@ -805,6 +813,14 @@ class SyncClient:
         self.status = SyncStatus(client.status, loop)
         self.tasks = SyncTasks(client.tasks, loop)
         self.variables = SyncVariables(client.variables, loop)
+
+    @classmethod
+    def from_environment(
+        cls, environment: Mapping[str, str] | None = None, **options: Any
+    ) -> Self:
+        """Read the environment as `Client.from_environment` does."""
+        variables = os.environ if environment is None else environment
+        return cls(**client_options(variables, options))
 
     def __enter__(self) -> Self:
         """Start the loop and open the connection pool; nothing is sent yet."""

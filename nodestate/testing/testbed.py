@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Final, NamedTuple
 
+from nodestate.client.environment import TEST_FOLDER_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
@@ -26,8 +27,6 @@ SETTINGS: Final = {"election_timeout_s_min": 0.6, "election_timeout_s_max": 1.2}
 CLEAN_S_MAX: Final = 600.0
 """For the set-up; also for the check and for a run without faults, by default."""
 FREE_BYTES_MIN: Final = 8 << 20
-FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
-"""Names a folder for the program's own files, which `reset` empties."""
 
 _CLOSED: Final = 'SchedulingEligibility != "eligible"'
 _OF_ANOTHER_CLUSTER: Final = frozenset({
@@ -69,7 +68,7 @@ class Testbed:
             if name.partition("_")[0] not in ("NOMAD", "NODESTATE")
             or name.partition("_")[2] not in _OF_ANOTHER_CLUSTER
         }
-        self._environment[FOLDER_VARIABLE] = str(self._folder)
+        self._environment[TEST_FOLDER_VARIABLE] = str(self._folder)
         self._reset_count = 0
         self._first_closed: tuple[int, list[Any]] = 0, []
         """The index after the last reset, and the nodes that were closed then."""

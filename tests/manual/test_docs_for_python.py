@@ -20,7 +20,18 @@ pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).parents[2] / "docs"
-ADDRESS = "http://127.0.0.1:4646"
+
+
+@pytest.fixture
+def users_cluster(monkeypatch):
+    """A cluster that the shell exports, and that no test of a tool may change."""
+    with running_cluster() as server:
+        node = server.add_node(Name="production")
+        monkeypatch.setenv("NODESTATE_ADDR", server.url)
+        monkeypatch.setenv("NOMAD_ADDR", server.url)
+        yield
+        assert server.client.nodes.read(node.id) == node
+        assert len(server.client.nodes.list()) == 1
 
 
 def examples(page, language="python"):
@@ -40,11 +51,12 @@ def play(example, names):
 def play_page(page, server):
     """Play a page beside the node `web1`; each example has what those before it defined."""
     names = {"__name__": "example"}
-    with ExitStack() as clients:
+    with ExitStack() as clients, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("NODESTATE_ADDR", server.url)
         for example in examples(page):
             if not server.client.nodes.list():
                 server.add_node(Name="web1")
-            play(example.replace(ADDRESS, server.url), names)
+            play(example, names)
             for value in names.values():
                 if isinstance(value, SyncClient):
                     clients.callback(value.close)
@@ -79,7 +91,9 @@ def test_the_examples_of_a_page_run(page, printed, capsys):
     assert printed in capsys.readouterr().out
 
 
-def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(pytester):
+def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(
+    pytester, users_cluster
+):
     blocks = [*examples("integrate/pytest.md"), *examples("reference/fixtures.md")]
     buggy, mended = (one for one in blocks if one.startswith("# patching.py"))
     tests = [one for one in blocks if one not in {buggy, mended}]
@@ -104,3 +118,22 @@ def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(pytester)
     )
     (printed,) = examples("integrate/pytest.md", "text")
     assert printed in ran.stdout.str()
+
+
+def test_a_tool_under_nodestate_test_reaches_only_the_tests_cluster(
+    users_cluster, tmp_path
+):
+    listing = examples("integrate/python.md")[0]
+    purging = (
+        "bare = SyncClient()\n"
+        "assert bare.asynchronous.addresses == client.asynchronous.addresses\n"
+        "bare.nodes.purge(node.id)\n"
+    )
+    (tmp_path / "tool.py").write_text(listing + purging)
+    search = [sys.executable, "-m", "nodestate", "test", "-nodes=1", "-faults=503"]
+
+    said = subprocess.check_output(
+        [*search, "--", sys.executable, "tool.py"], cwd=tmp_path, text=True
+    )
+
+    assert "0 findings in 1 run of 1 write" in said

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from nodestate import systemd
 from nodestate.agents.host.directory import replace_file
 from nodestate.cli.node.simulate_agents import client_for_each_server
-from nodestate.cli.session import CommandError, Session, failing
+from nodestate.cli.session import CLIENT_VARIABLES, CommandError, Session, failing
 from nodestate.errors import ConfigError, NodestateError, is_temporary, system_reason
 from nodestate.texts import read_text
 from nodestate.wire.join_tokens import (
@@ -32,13 +32,6 @@ from nodestate.wire.join_tokens import (
 CA_FILE: Final = "ca.pem"
 RETRY_S: Final = 2.0
 TOKEN_BYTES_MAX: Final = 4096
-
-_VARIABLES: Final = {
-    "token": "TOKEN",
-    "ca_cert": "CACERT",
-    "ca_path": "CAPATH",
-    "tls_skip_verify": "SKIP_VERIFY",
-}
 
 log = structlog.get_logger()
 
@@ -179,7 +172,7 @@ async def _fetch_authority(session: Session, fingerprint: str) -> str:
 def _with(session: Session, **flags: object) -> Session:
     """Set flags, and drop the variables that would stand in for the empty ones."""
     dropped = {
-        f"{prefix}_{_VARIABLES[flag]}"
+        f"{prefix}_{CLIENT_VARIABLES[flag]}"
         for prefix in ("NODESTATE", "NOMAD")
         for flag in flags
     }
