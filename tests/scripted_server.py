@@ -40,6 +40,15 @@ def _as_sent(raw):
         return raw
 
 
+def _filtered_by_name(answer, expression):
+    """Apply the one filter by which every command tells a node's name from a prefix of an id."""
+    if not (expression.startswith('Name == "') and isinstance(answer.body, list)):
+        return answer
+    name = msgspec.json.decode(expression.removeprefix("Name == "))
+    named = [one for one in answer.body if one.get("Name") == name]
+    return msgspec.structs.replace(answer, body=named)
+
+
 class ScriptedServer:
     """Answers each path with what it was told, in order; the last answer stays."""
 
@@ -83,6 +92,8 @@ class ScriptedServer:
         if script is None:
             return web.Response(status=404, text=f"nothing at {request.path}")
         answer = script.pop(0) if len(script) > 1 else script[0]
+        if request.path == "/v1/nodes":
+            answer = _filtered_by_name(answer, request.query.get("filter", ""))
         headers = {"X-Nomad-Index": str(answer.index), **answer.headers}
         if answer.status >= 400 and request.method != "GET":
             headers.setdefault("X-Nodestate-Outcome", "none")

@@ -28,13 +28,16 @@ from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node import Node, NodeStatus
-from nodestate.model.node_id import typed_digits
+from nodestate.model.node_id import KEY_LENGTH, typed_digits
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import Allocation, JobStub
 
 T = TypeVar("T", NodeStub, Allocation, Evaluation, Deployment)
 Work = TypeVar("Work", Allocation, Evaluation, Deployment)
 Answer = TypeVar("Answer")
+
+PREFIX_LENGTH_MIN: Final = 2
+_TOO_SHORT: Final = "Identifier must contain at least two characters."
 
 # Namespaces
 
@@ -98,6 +101,7 @@ class NoNodeError(CommandError):
 
 
 async def find_node(
+    session: Session,
     client: Client,
     text: str,
     *,
@@ -105,35 +109,68 @@ async def find_node(
     described_as: str = "prefix or id",
     prefers_living: bool = True,
 ) -> Read[Node]:
-    """Find one node by id prefix or, failing that, by name.
+    """Find one node by its full id, or else by its exact name, or else by a prefix of its id.
 
-    A reinstalled machine leaves a node of its name that is down; `prefers_living` skips that.
-    A name wins over a prefix of external nodes' ids: in a large inventory, some begin with `db1`.
+    A mistyped or purged name such as `db1` begins some id in a large inventory. So a command that
+    changes nodes takes no external node by such a prefix. It takes an ordinary node, as Nomad's
+    commands do, but says which.
     """
-    if len(text) == 1:
-        raise CommandError("Identifier must contain at least two characters.")
-    matched, stubs = "Prefix", list[NodeStub]()
-    if typed_digits(text) is not None:
-        stubs = _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
-    if all(one.external and one.id != text for one in stubs):
-        quoted = msgspec.json.encode(text).decode()
-        named = await client.nodes.list(filter=f"Name == {quoted}")
-        living = [one for one in named if one.status != NodeStatus.DOWN]
-        if prefers_living and len(living) == 1:
-            named = living
-        if named:
-            matched, stubs = "Name", named
+    matched = "Name"
+    stubs = await nodes_called(client, text, prefers_living=prefers_living)
+    is_guess = False
     if not stubs:
-        raise NoNodeError(
-            f'No node(s) with {described_as} "{text}" found',
-            hint="'nodestate node status' lists them",
-        )
+        if len(text) < PREFIX_LENGTH_MIN:
+            raise NoNodeError(_TOO_SHORT)
+        matched = "Prefix"
+        stubs = await nodes_with_prefix(client, text)
+        is_guess = could_be_name(text) and not session.only_reads
+    hint = "'nodestate node status' lists them"
+    if is_guess and stubs and all(one.external for one in stubs):
+        stubs = []
+        hint += f"; an external node takes its name, or {SHORT_ID} characters of its id"
+    if not stubs:
+        raise NoNodeError(f'No node(s) with {described_as} "{text}" found', hint=hint)
     if len(stubs) > 1:
         table = stub_table(newest_first(stubs), verbose=verbose)
         raise CommandError(
             f"{matched} matched multiple nodes\n\n{table}", hint=MORE_OF_ID
         )
-    return await client.nodes.read(stubs[0].id).answer()
+    (stub,) = stubs
+    if is_guess:
+        session.console.error(
+            f'No node is named "{text}"; it begins the id of node "{stub.id}" ({stub.name})'
+        )
+    return await client.nodes.read(stub.id).answer()
+
+
+def could_be_name(prefix: str) -> bool:
+    """Say whether the start of an id looks like a machine's name, as `db1` and `dc01` do."""
+    return len(prefix) < SHORT_ID and prefix[:1].isalpha()
+
+
+async def nodes_called(
+    client: Client, text: str, *, prefers_living: bool = True
+) -> list[NodeStub]:
+    """Return the node with this full id, or else the nodes with this name.
+
+    A reinstalled machine leaves an ordinary node of its name that is down; `prefers_living` skips
+    that node. An external node that is down is no such remnant.
+    """
+    is_full_id = len(typed_digits(text) or "") == KEY_LENGTH
+    if is_full_id and (found := await nodes_with_prefix(client, text)):
+        return found
+    quoted = msgspec.json.encode(text).decode()
+    named = await client.nodes.list(filter=f"Name == {quoted}")
+    current = [one for one in named if one.external or one.status != NodeStatus.DOWN]
+    if prefers_living and len(current) == 1 and current[0].status != NodeStatus.DOWN:
+        return current
+    return named
+
+
+async def nodes_with_prefix(client: Client, text: str) -> list[NodeStub]:
+    if len(text) < PREFIX_LENGTH_MIN or not typed_digits(text):
+        return []
+    return _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
 
 
 def searchable(text: str) -> str:
@@ -302,8 +339,8 @@ async def find_by_id(
 
     `if_job` is the hint for a text that may be the name of a job.
     """
-    if len(text.replace("-", "")) <= 1:
-        raise CommandError("Identifier must contain at least two characters.")
+    if len(text.replace("-", "")) < PREFIX_LENGTH_MIN:
+        raise CommandError(_TOO_SHORT)
     digits, matching = typed_digits(text), []
     if digits is not None:
         with failing(f"Error querying {noun}"):

@@ -102,7 +102,7 @@ async def test_a_prefix_is_asked_about(served, run, typed, code, text, writes):
     ran = await run("node drain -enable -detach f7476465", typed=typed)
 
     assert ran.out == (
-        f'Are you sure you want to enable drain mode for node "{NODE_ID}"? [y/N] {text}'
+        f'Are you sure you want to enable drain mode for node "{NODE_ID}" (web1)? [y/N] {text}'
     )
     assert (ran.code, len(served.bodies(DRAIN))) == (code, writes)
 

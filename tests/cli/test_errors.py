@@ -103,7 +103,6 @@ TOO_SHORT = "Identifier must contain at least two characters."
 WRONG_VALUES = {
     "alloc status a": TOO_SHORT,
     "eval status e": TOO_SHORT,
-    "node status f": TOO_SHORT,
     "job run -check-index -1 -": "Error parsing check-index value: it is below 0",
     "node drain -enable -deadline 5 f7": 'Failed to parse deadline "5": time: missing unit in duration "5"',
     "node drain -enable -deadline -5s f7": "A positive drain duration must be given",
@@ -135,7 +134,7 @@ REPEATABLE = {
     "job plan -": ("job/web/plan", "Error during plan"),
     "monitor": ("agent/monitor", "Error starting monitor"),
     "node drain -enable f7": ("nodes", "Error toggling drain mode"),
-    "node drain -plan f7": (f"{NODE}/drain", "Error querying what a drain would do"),
+    "node drain -plan f7476465": (f"{NODE}/drain", "Error querying what a drain would do"),
     "node status": ("nodes", "Error querying node status"),
     "node status f747": ("nodes", "Error querying node info"),
     "operator raft list-peers": ("operator/raft/configuration", "Failed to retrieve raft configuration"),
@@ -157,8 +156,8 @@ WRITES = {
     "acl token delete id": ("acl/token/id", "Error deleting token"),
     "job run -": ("jobs", "Error submitting job"),
     "job stop web": ("job/web", "Error deregistering job"),
-    "node drain -enable -yes f7": (f"{NODE}/drain", "Error updating drain specification"),
-    "node eligibility -enable f7": (f"{NODE}/eligibility", "Error updating scheduling eligibility"),
+    "node drain -enable -yes f7476465": (f"{NODE}/drain", "Error updating drain specification"),
+    "node eligibility -enable f7476465": (f"{NODE}/eligibility", "Error updating scheduling eligibility"),
     f"operator raft add-peer {BOTH} -peer-http h:2": ("operator/raft/peer", "Error adding peer"),
     "operator raft remove-peer -peer-id=a": ("operator/raft/peer", "Error removing peer"),
     "operator raft transfer": ("operator/raft/transfer-leadership", "Error transferring leadership"),
@@ -216,11 +215,11 @@ async def test_an_empty_list_is_no_error(scripted, run, line, path, text):
     ],
 )
 async def test_a_prefix_must_match_exactly_one(scripted, run, line, kind, by):
-    scripted.on(f"/v1/{kind}s", Answer([{"ID": NODE_ID}, {"ID": OTHER_ID}]), Answer([]))
+    scripted.on(f"/v1/{kind}s", Answer([{"ID": NODE_ID}, {"ID": OTHER_ID}]))
 
-    many, none = await run(line, "f74"), await run(line, "f74")
+    many, none = await run(line, "f74"), await run(line, "f75")
 
     assert (many.code, many.out, none.code, none.out) == (1, "", 1, "")
     assert many.err.startswith(f"Prefix matched multiple {kind}s\n\nID  ")
     assert many.err.count("\nf7476465") == 2
-    assert none.err == f'No {kind}(s) with {by} "f74" found\n'
+    assert none.err == f'No {kind}(s) with {by} "f75" found\n'

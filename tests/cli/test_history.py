@@ -10,7 +10,7 @@ from nodestate.history import reading
 from tests.api.conftest import NODE_PATH, OTHER_ID
 from tests.api.histories import CLOSE, OPEN, set_node
 from tests.api.working import add_node, report, run_job, submit
-from tests.build import node_body
+from tests.build import NODE_ID, node_body
 from tests.cli.conftest import cells, run_at, run_command
 from tests.fsm.acls import uuid
 from tests.scripted_server import Answer
@@ -82,6 +82,16 @@ async def test_a_purged_node_is_found_by_name_or_prefix_among_many(api, typed):
     assert 'name "web" found' in (await typed("node history web")).err
     await api.register(OTHER_ID, Name="web1")
     assert len(heads(await typed("node history web1"))) == 1
+
+
+async def test_a_name_wins_over_a_prefix_of_an_id_even_after_a_purge(api, typed):
+    await api.register(Name="db1")
+    await api.register(f"db1e0000{NODE_ID[8:]}", Name="mail")
+
+    assert "mail" not in (await typed("node history -json db1")).out
+    await api.put(f"{NODE_PATH}/purge", {"Reason": "sold"})
+    assert "sold" in (await typed("node history db1")).out
+    assert "mail" in (await typed("node history -json db1e")).out
 
 
 async def test_a_job_and_an_allocation_have_a_history(api, typed):

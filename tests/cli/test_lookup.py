@@ -17,7 +17,7 @@ from tests.scripted_work import job, job_stub
     ],
 )
 async def test_a_node_is_found_by_its_name(scripted, run, words):
-    scripted.add_nodes(node())
+    scripted.add_nodes(node(Name='web "1"'))
     for path in ("eligibility", "evaluate", "purge", "drain"):
         scripted.on(f"/v1/node/{NODE_ID}/{path}", Answer({"Index": 50}))
 
@@ -37,15 +37,12 @@ async def test_a_name_that_several_nodes_have_finds_none(scripted, run):
     assert ran.err.startswith("Name matched multiple nodes\n\nID ")
 
 
-async def test_a_name_that_may_begin_an_id_is_looked_for_as_that_first(scripted, run):
-    scripted.on("/v1/nodes", Answer([]), Answer([node(Name="cafe")]))
-    scripted.on(f"/v1/node/{NODE_ID}", Answer(node(Name="cafe")))
+async def test_one_character_is_no_prefix(scripted, run):
+    scripted.add_nodes(node())
 
-    assert (await run("node status -json cafe")).code == 0
-    assert scripted.queries("/v1/nodes") == [
-        {"prefix": "cafe"},
-        {"filter": 'Name == "cafe"'},
-    ]
+    ran = await run("node status f")
+
+    assert ran.err == "Identifier must contain at least two characters.\n"
 
 
 # From what a person typed to one job.

@@ -98,9 +98,9 @@ async def test_a_page_says_how_to_get_the_next(scripted, run):
         *("node", "status", "-quiet", "-per-page", "1", "-filter", 'Status == "ready"')
     )
 
-    assert ran.out == (
-        f"{NODE_ID}\n\n"
-        "Results have been paginated. To get the next page run:\n\n"
+    assert ran.out == f"{NODE_ID}\n"
+    assert ran.err == (
+        "\nResults have been paginated. To get the next page run:\n\n"
         "nodestate node status -quiet -filter 'Status == \"ready\"' -per-page 1 "
         f"-page-token {OTHER_ID}\n"
     )
@@ -142,7 +142,7 @@ No allocations placed
 """
     )
     assert (ran.code, ran.err) == (0, "")
-    assert scripted.queries("/v1/nodes") == [{"prefix": "f7476465"}]
+    assert scripted.queries("/v1/nodes")[-1] == {"prefix": "f7476465"}
 
 
 async def test_one_node_is_shown_in_full(scripted, run):
@@ -250,7 +250,7 @@ async def test_an_id_is_looked_up_by_whole_bytes(scripted, run, typed, asked):
     scripted.add_nodes(node())
 
     assert (await run("node status", typed)).code == 0
-    assert scripted.queries("/v1/nodes") == [{"prefix": asked}]
+    assert scripted.queries("/v1/nodes")[-1] == {"prefix": asked}
 
 
 async def test_many_nodes_under_a_prefix_are_listed(scripted, run):

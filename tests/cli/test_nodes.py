@@ -68,7 +68,7 @@ async def test_a_purge_asks_first(served, run):
 
     assert ran.code == 0
     assert ran.out == (
-        f'Are you sure you want to purge node "{NODE_ID}"? [y/N] Canceling purge\n'
+        f'Are you sure you want to purge node "{NODE_ID}" (web1)? [y/N] Canceling purge\n'
     )
     assert served.bodies(PURGE) == []
 

@@ -943,33 +943,35 @@ async def test_an_owner_of_other_holds_is_refused(fleet):
 # Names
 
 
-async def test_a_name_is_one_argument_whatever_is_in_it(empty):
-    names = ["-rf", "a b", "{id}", "a;touch x", "$(id)", "'\"", "<" * 200, "ü"]
+async def test_a_name_that_a_shell_takes_for_one_word_is_passed_on(empty):
+    names = ["ü", "büro-1", "web+1", "a@b,c"]
     await empty.add(*names)
     program = ["sh", "-c", f'exec {empty.script} "$1"', "--", "{}"]
 
     ran = await empty.roll(*ALL, "-parallel", "8", program=program)
 
     assert (ran.code, sorted(empty.rebooted)) == (0, sorted(names))
-    assert ran.err.count("could pass for a flag or a second command") == len(names)
 
 
-async def test_a_plan_warns_of_each_odd_name_that_the_command_would_get(empty):
-    await empty.add("web1", "-V", "a;b", "c d")
-    flags = (*ALL, "-plan", "-skip", empty.node("c d").id)
+@pytest.mark.parametrize(
+    "name",
+    ["x; echo SECOND", "-V", "a b", "{id}", "$(id)", "'", "*", "=ls", "a\u202eb"],
+)
+async def test_a_name_that_a_shell_takes_for_more_is_refused_even_with_yes(empty, name):
+    await empty.add("web1", name)
 
-    by_name = await empty.roll(*flags, program=["echo", "--", "host", "{}"])
-    by_id = await empty.roll(*flags, program=["echo", "{id}"])
+    ran = await empty.roll(*ALL, program=["echo", "--", "host", "{}"])
 
-    assert re.findall(r'Warning: {} is "(.*?)"', by_name.err) == ["-V", "a;b"]
-    assert "Warning" not in by_id.err
+    assert (ran.code, empty.closed()) == (1, [])
+    assert "could pass for a flag or a second command" in ran.err
+    assert "{id}" in ran.hint
 
 
 @pytest.mark.parametrize(
     ("name", "words", "said"),
     [
-        ("-oProxyCommand=x", ["{}"], "would pass for a flag"),
-        ("a;b", ["-c", "ssh {} reboot"], "must be a whole argument"),
+        ("-oProxyCommand=x", ["{}"], "could pass for a flag"),
+        ("a@b", ["-c", "ssh {} reboot"], "must be a whole argument"),
         ("a\0b", ["{}"], "nothing that an argument can hold"),
         ("web1", ["root@{}"], '{} is "web1" for another node too'),
         ("web2", ["{address}"], "{address} is"),

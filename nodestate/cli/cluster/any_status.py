@@ -70,4 +70,6 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
             f'Multiple matches found for id "{text}"\n{lines}',
             hint=f"give more of the id, or its kind: 'nodestate {matches[0][0]} status'",
         )
-    return matches[0]
+    noun, id_ = matches[0]
+    # `node status` decides for itself: the text may be the name of another node.
+    return noun, text if noun == "node" else id_

@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.lookup import (
+    could_be_name,
     enter_job_namespace,
     enter_variable_namespace,
-    searchable,
+    nodes_called,
+    nodes_with_prefix,
 )
 from nodestate.cli.session import (
     MORE_OF_ID,
@@ -243,22 +245,12 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
     if kind not in _KINDS_WITH_UUID or _UUID.fullmatch(named):
         return named
     is_prefix = len(named) > 1 and typed_digits(named) is not None
-    ids: list[str] = []
-    if kind == "node":
-        if is_prefix:
-            stubs = await client.nodes.list(prefix=searchable(named))
-            ids = [one.id for one in stubs if one.id.startswith(named.lower())]
-        if not ids:
-            quoted = json.dumps(named, ensure_ascii=False)
-            ids = [
-                one.id for one in await client.nodes.list(filter=f"Name == {quoted}")
-            ]
+    ids = await _node_ids(client, named) if kind == "node" else []
     if not ids and is_prefix:
         found = await _newest(partial(client.history.list, kind, prefix=named.lower()))
         ids = [*dict.fromkeys(one.id for one in found)]
     if not ids:
-        found = await _newest(partial(client.history.list, kind, name=named))
-        ids = [one.id for one in found[:1]]
+        ids = await _last_named(client, kind, named)
     if not ids:
         raise CommandError(
             f'No {kind} with prefix or name "{named}" found, nor in the history',
@@ -268,6 +260,22 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
         listed = "\n".join(ids)
         raise CommandError(f"Matched multiple {kind}s\n\n{listed}", hint=MORE_OF_ID)
     return ids[0]
+
+
+async def _node_ids(client: Client, named: str) -> list[str]:
+    """Follow the order of `find_node`; a purged `db1` also wins over ids that begin so."""
+    if stubs := await nodes_called(client, named):
+        return [one.id for one in stubs]
+    is_ambiguous = typed_digits(named) and could_be_name(named)
+    if is_ambiguous and (gone := await _last_named(client, "node", named)):
+        return gone
+    return [one.id for one in await nodes_with_prefix(client, named)]
+
+
+async def _last_named(client: Client, kind: str, name: str) -> list[str]:
+    """Return the id of the last record that had this name, if any."""
+    found = await _newest(partial(client.history.list, kind, name=name))
+    return [one.id for one in found[:1]]
 
 
 async def _newest(ask: Ask) -> list[RecordChange]:

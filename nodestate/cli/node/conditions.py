@@ -62,7 +62,7 @@ async def _set(session: Session, client: Client, node: str, condition: str) -> N
     if args.healthy == args.unhealthy:
         raise session.refuse("Either -healthy or -unhealthy must be given")
     ttl_ns = duration_flag(session, "ttl")
-    found = await _find(client, node)
+    found = await _find(session, client, node)
     written = await client.nodes.set_condition(
         found.id,
         condition,
@@ -87,7 +87,7 @@ async def _set(session: Session, client: Client, node: str, condition: str) -> N
 )
 async def _clear(session: Session, client: Client, node: str, condition: str) -> None:
     """Remove a condition from a node."""
-    found = await _find(client, node)
+    found = await _find(session, client, node)
     written = await client.nodes.clear_condition(found.id, condition)
     if not written.index and found.condition(condition) is None:
         known = ", ".join(found.conditions or ()) or "none"
@@ -98,7 +98,7 @@ async def _clear(session: Session, client: Client, node: str, condition: str) ->
         session.console.output(f'Condition {condition} of node "{found.id}" is cleared')
 
 
-async def _find(client: Client, named: str) -> Node:
+async def _find(session: Session, client: Client, named: str) -> Node:
     """Read a whole id without listing nodes, which a node's own secret may not."""
     if len(named) == ID_LENGTH and len(typed_digits(named) or "") == KEY_LENGTH:
         try:
@@ -106,7 +106,7 @@ async def _find(client: Client, named: str) -> Node:
         except ResponseError as error:
             if error.status != HTTPStatus.NOT_FOUND:  # it may be a name
                 raise
-    return (await find_node(client, named)).value
+    return (await find_node(session, client, named)).value
 
 
 @command(
@@ -126,7 +126,7 @@ async def _find(client: Client, named: str) -> Node:
 async def _list(session: Session, client: Client, node: str | None = None) -> None:
     """List the conditions of all nodes, or of one."""
     args = session.args
-    node_id = "" if node is None else (await find_node(client, node)).value.id
+    node_id = "" if node is None else (await find_node(session, client, node)).value.id
     stubs = await client.nodes.list(prefix=node_id, filter=args.filter)
     found = [
         (stub, one)

@@ -29,7 +29,7 @@ async def _node_id(session: Session, client: Client) -> str:
     named = session.args.node_id
     if named:
         with failing("Error querying node"):
-            return (await find_node(client, named)).value.id
+            return (await find_node(session, client, named)).value.id
     if named is not None:
         # A script whose variable is unset must not change this machine's node instead.
         raise session.refuse("-node-id is empty: leave it out for this machine's node")

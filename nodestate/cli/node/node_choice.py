@@ -58,7 +58,9 @@ class NodeChoice(msgspec.Struct, frozen=True):
         if session.args.yes or {*map(searchable, self.names)} == {n.id for n in nodes}:
             return
         if self.is_single:
-            confirm(session, f'{doing} node "{nodes[0].id}"', cancelled)
+            confirm(
+                session, f'{doing} node "{nodes[0].id}" ({nodes[0].name})', cancelled
+            )
             return
         rows = [["ID", "DC", "Name", "Eligibility", "Status"]]
         rows += [
@@ -115,7 +117,7 @@ async def choose_nodes(
             reads = [await client.nodes.read(names[0]).answer()]
         else:
             reads = [
-                await find_node(client, name, prefers_living=prefers_living)
+                await find_node(session, client, name, prefers_living=prefers_living)
                 for name in names
             ]
     if not reads:

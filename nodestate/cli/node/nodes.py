@@ -109,10 +109,10 @@ async def _list_nodes(session: Session, client: Client) -> int:
     if session.wrote_json(listed, "newest first"):
         return 0
     stubs = newest_first(listed.value)
+    # With -quiet, a script takes each word of standard output for an id.
+    remark = console.error if args.quiet else console.output
     if not stubs:
-        console.output(
-            "No nodes match the filter" if args.filter else "No nodes registered"
-        )
+        remark("No nodes match the filter" if args.filter else "No nodes registered")
     elif args.quiet:
         console.output("\n".join(stub.id for stub in stubs))
     else:
@@ -122,7 +122,7 @@ async def _list_nodes(session: Session, client: Client) -> int:
                 f"Most nodes fell silent together, or the servers had an outage; {_GIVE_UP}"
             )
     if listed.next_token:
-        console.output(_next_page(session, listed))
+        remark(_next_page(session, listed))
     return 0
 
 
@@ -186,7 +186,7 @@ async def _find(session: Session, client: Client, named: str | None) -> Read[Nod
         if named is None or session.args.self:
             return await client.nodes.read(await own_node_id(session, client)).answer()
         return await find_node(
-            client, named, verbose=session.args.verbose, described_as="prefix"
+            session, client, named, verbose=session.args.verbose, described_as="prefix"
         )
 
 
@@ -416,7 +416,7 @@ async def _set_eligibility(session: Session, client: Client, *nodes: NodeName) -
 )
 async def _evaluate(session: Session, client: Client, node: str) -> None:
     """Create evaluations for the jobs that concern a node."""
-    found = await find_node(client, node)
+    found = await find_node(session, client, node)
     written = await client.nodes.evaluate(found.value.id)
     if session.args.json:
         session.console.output(as_json(encode_json(written)))
@@ -431,7 +431,9 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
 @command("node give-up", "f7476465", does="destroy", failing="Error giving up nodes")
 async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
     """Declare dead the silent nodes that are waited for, or some; their work is replaced."""
-    found = [await find_node(client, one, prefers_living=False) for one in nodes]
+    found = [
+        await find_node(session, client, one, prefers_living=False) for one in nodes
+    ]
     named = [one.value.id for one in found]
     given_up = (await client.nodes.give_up(named or None)).node_ids
     lines = [f'Node "{one}" given up' for one in given_up]

@@ -33,7 +33,6 @@ from nodestate.cli.roll.roll_program import (
     arguments_for,
     living_pid,
     values_of,
-    warnings_for,
 )
 from nodestate.cli.roll.roll_scope import Scope, matching
 from nodestate.cli.roll.rolling import (
@@ -131,7 +130,7 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     """Drain nodes in turn, run a command for each, and open it when it is back."""
     _check_flags(session, nodes)
     options, console = _options(session, nodes), session.console
-    skipped = [await find_node(client, one) for one in session.args.skip]
+    skipped = [await find_node(session, client, one) for one in session.args.skip]
     options = replace(options, skipped=frozenset(one.value.id for one in skipped))
     survey = await _survey(session, client, nodes, options)
     if survey.left:
@@ -139,9 +138,6 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     console.output(_headline(survey, options))
     for name in survey.gone:
         console.error(f'Warning: "{name}" is gone, and left out')
-    for target in survey.left:
-        for warning in warnings_for(session.args.program, survey.fleet[target.id]):
-            console.error(f"Warning: {warning}")
     if options.awaits_restart and any(one.is_external for one in survey.left):
         console.output(_NO_AGENT)
     if session.args.plan:
@@ -259,7 +255,7 @@ async def _survey(
         places = {}
         for name in nodes:
             try:
-                named = (await find_node(client, name)).value
+                named = (await find_node(session, client, name)).value
             except NoNodeError as error:
                 gone[name] = error
                 continue
@@ -344,7 +340,7 @@ def _arguments(
 ) -> list[str]:
     """Fill in the command; `living` counts the nodes that are not down by `values_of`."""
     start = f'Node "{node.id}" cannot be rolled'
-    hint = "{}, {id} and {address} stand for a node; -skip leaves one out"
+    hint = "{id} gives the command the id of any node; -skip leaves a node out"
     for placeholder, value in values_of(node).items():
         has_twin = living[placeholder, value] > (node.status != NodeStatus.DOWN)
         if value and has_twin and any(placeholder in word for word in words):

@@ -6,6 +6,7 @@ Agents choose their nodes' names and addresses, so neither is trusted to be a pl
 import asyncio
 import os
 import re
+import shlex
 import signal
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing, suppress
@@ -32,7 +33,7 @@ def values_of(node: NodeStub) -> dict[str, str]:
 def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
     """Fill in the placeholders; `ValueError` if a value could be taken for something else."""
     values = values_of(node)
-    for position, word in enumerate(words):
+    for word in words:
         for placeholder in PLACEHOLDER.findall(word):
             value = values[placeholder]
             if PLAIN.fullmatch(value):
@@ -42,32 +43,21 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
             if not value or "\0" in value:
                 raise ValueError(f"{placeholder} is nothing that an argument can hold")
             start = f'{placeholder} is "{value}", which'
-            if node.external:
+            if node.external or not _is_one_word(value):
                 # Even as a whole argument: `ssh` joins its arguments for the remote shell.
                 raise ValueError(f"{start} could pass for a flag or a second command")
             if word != placeholder:
-                # As in `sh -c 'ssh {} reboot'`.
+                # As in `logs/{}` or `root@{}`.
                 raise ValueError(f"{start} must be a whole argument")
-            if value.startswith("-") and "--" not in words[:position]:
-                raise ValueError(
-                    f"{start} would pass for a flag unless -- stands before it"
-                )
     return [PLACEHOLDER.sub(lambda found: values[found[0]], word) for word in words]
 
 
-def warnings_for(words: Sequence[str], node: NodeStub) -> list[str]:
-    """Warn of each value that `arguments_for` passes although it is no plain word.
-
-    Such a value is safe only if the program treats it as text, which cannot be seen from here:
-    `ssh` joins its arguments for a remote shell, and a `--` may end another program's flags.
-    Earlier releases accepted these values, so they are not refused.
-    """
-    return [
-        f'{placeholder} is "{value}" for node "{node.id}", and could pass for a flag or a'
-        " second command, for example in ssh; -skip leaves a node out"
-        for placeholder, value in values_of(node).items()
-        if any(placeholder in word for word in words) and not PLAIN.fullmatch(value)
-    ]
+def _is_one_word(value: str) -> bool:
+    """Say whether a shell passes the value on as it is, as it does `büro-1` or `web+1`."""
+    in_ascii = value.encode("ascii", "ignore").decode()
+    has_syntax = in_ascii and shlex.quote(in_ascii) != in_ascii
+    # With `=` first, zsh looks for a program of that name.
+    return value.isprintable() and not has_syntax and value[0] not in "-="
 
 
 @asynccontextmanager
