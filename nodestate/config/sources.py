@@ -332,11 +332,12 @@ def _check_own_entry(config: ServerConfig) -> None:
     if own is None:
         names = ", ".join(entry.name for entry in config.servers)
         raise _UnfitError("name", f"is not among the servers, which are {names}")
-    listens_everywhere = config.join and split_address(config.peer)[0] in EVERYWHERE
+    listens_everywhere = split_address(config.peer)[0] in EVERYWHERE
     if own.peer != config.peer and not listens_everywhere:
         raise _UnfitError(
             "peer",
-            f'differs from the peer address of {own.name} in servers, "{own.peer}"',
+            f'differs from the peer address of {own.name} in servers, "{own.peer}"; '
+            "behind NAT, give peer the host 0.0.0.0",
         )
 
 

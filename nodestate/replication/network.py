@@ -8,10 +8,11 @@ import asyncio
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable
-from typing import Final, cast
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
 
 import structlog
+from aiohappyeyeballs import start_connection
 from typing_extensions import override
 
 from nodestate.client_tls import reason_of
@@ -139,6 +140,10 @@ KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 3
 UNACKED_MS_MAX: Final = 5000
 """A connection is closed as dead when sent bytes stay unacknowledged for this long."""
+LOOK_UP_S_MAX: Final = 120.0
+"""Above the resolver's own limits. With one name server down, each look-up takes 5 s or more."""
+NEXT_ADDRESS_S: Final = 0.25
+"""How long one address of a name may be silent before the next is tried too."""
 BACKLOG_MAX: Final = 128
 TLS_HANDSHAKE_S_MAX: Final = 3.0
 TLS_HANDSHAKES_MAX: Final = 64
@@ -194,7 +199,8 @@ class SystemNetwork:
     ) -> Connection:
         """Connect, or raise `OSError`.
 
-        That includes `TimeoutError`, and `PeerRefusedError` if authentication fails.
+        That includes `TimeoutError`, and `PeerRefusedError` if authentication fails. `deadline_s`
+        begins after the look-up of the name, or a slow name server would fail every attempt.
         """
         try:
             return await self._connect(host, port, handler, deadline_s)
@@ -206,16 +212,30 @@ class SystemNetwork:
         self, host: str, port: int, handler: ConnectionHandler, deadline_s: float
     ) -> Connection:
         loop = asyncio.get_running_loop()
+        found = await _look_up(host, port)
         async with asyncio.timeout(deadline_s):
+            connected = await start_connection(
+                found, happy_eyeballs_delay=NEXT_ADDRESS_S
+            )
             if self._tls is None:
                 transport, _ = await loop.create_connection(
-                    lambda: _Protocol(handler), host, port
+                    lambda: _Protocol(handler), sock=connected
                 )
                 return SystemConnection(transport)
             stream = TlsStream(self._tls, is_accepting=False)
             dialled = _Dialled(stream, handler, self._complaints)
-            await loop.create_connection(lambda: dialled, host, port)
+            await loop.create_connection(lambda: dialled, sock=connected)
             return await dialled.made()
+
+
+async def _look_up(host: str, port: int) -> Sequence[Any]:
+    """Resolve a name anew, since a server may have moved; raises `OSError`."""
+    loop = asyncio.get_running_loop()
+    try:
+        async with asyncio.timeout(LOOK_UP_S_MAX):
+            return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except TimeoutError:
+        raise TimeoutError(f"no name server answers for {host}") from None
 
 
 class SystemListener:

@@ -17,6 +17,7 @@ from nodestate.config.settings import (
 from nodestate.config.sources import check_config, dev_config, load_config
 from nodestate.errors import ConfigError
 from nodestate.model.text import NANOSECONDS
+from nodestate.replication.peers import servers_of
 from nodestate.secret import Secret, new_cluster_key
 
 LOCAL = Path(__file__).parents[2] / "cluster" / "local"
@@ -465,8 +466,17 @@ def test_a_server_that_is_not_in_its_own_list_is_refused():
 def test_a_peer_address_other_than_the_listed_one_is_refused():
     assert objection(peer="127.0.0.1:99", servers=servers(3)) == (
         'settings: peer = "127.0.0.1:99": differs from the peer address of s1 '
-        'in servers, "127.0.0.1:17"'
+        'in servers, "127.0.0.1:17"; behind NAT, give peer the host 0.0.0.0'
     )
+
+
+@pytest.mark.parametrize("peer", ["0.0.0.0:99", "[::]:99"])
+def test_a_founder_behind_nat_listens_everywhere_and_is_known_by_its_table(peer):
+    config = first_server(peer=peer, servers=servers(3), cluster_key_file="key")
+
+    check_config(config)
+
+    assert servers_of(config)[0].peer_address == "127.0.0.1:17"
 
 
 @pytest.mark.parametrize(

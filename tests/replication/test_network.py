@@ -19,6 +19,7 @@ from nodestate.replication.network import (
 )
 from nodestate.secret import Secret, new_cluster_key
 from nodestate.tls.contexts import PeerTls
+from tests.fakes import settle
 
 LOOPBACK = "127.0.0.1"
 DEADLINE_S = 60.0
@@ -401,3 +402,33 @@ def test_the_answer_to_a_farewell_ends_the_stream():
     assert accepted.feed(dialled.take_outgoing()) == b""
 
     assert accepted.has_ended
+
+
+@pytest.mark.parametrize(("one", "two"), [(None, None), (ONE, TWO)], ids=["tcp", "tls"])
+async def test_a_look_up_may_take_longer_than_the_time_to_connect(
+    monkeypatch, one, two
+):
+    loop = asyncio.get_running_loop()
+    now_s = loop.time
+    accepted = Recorder()
+    dialled = Recorder()
+    listener = await SystemNetwork(one).listen(LOOPBACK, 0, lambda: accepted)
+
+    async def look_up_slowly(host, port, **_):
+        monkeypatch.setattr(loop, "time", lambda: now_s() + DEADLINE_S + 1)
+        await settle()
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (LOOPBACK, port))]
+
+    monkeypatch.setattr(loop, "getaddrinfo", look_up_slowly)
+    try:
+        connection = await SystemNetwork(two).connect(
+            "srv1.test", listener.port(), dialled, deadline_s=DEADLINE_S
+        )
+        connection.write(b"hello")
+        await accepted.until(5)
+    finally:
+        await listener.close()
+    connection.close()
+    await accepted.until(lost_count=1)
+
+    assert accepted.received == b"hello"
