@@ -46,6 +46,7 @@ FRESH: Final = "nothing is older than it is said to be"
 NO_WAY_BACK: Final = "a server's index never goes back"
 WATCHERS: Final = "watchers miss nothing"
 ENDINGS: Final = "every waiter ends"
+MAJORITY_KEPT: Final = "no removal of a server leaves a majority that needs a dead one"
 NO_SURPRISE: Final = "servers stop for good reasons only"
 
 OP: Final = "op"

@@ -12,6 +12,7 @@ from cluster.checkers.raft import (
     FRESH,
     LEADER_COMPLETENESS,
     LOG_MATCHING,
+    MAJORITY_KEPT,
     MEMORY,
     STATE_MACHINE_SAFETY,
 )
@@ -27,6 +28,7 @@ from nodestate.raft.messages import (
     RequestVote,
     VoteReply,
 )
+from nodestate.replication.administration import Administration
 from nodestate.replication.leader_calls import SharedRounds
 from nodestate.replication.replica import Replica
 from nodestate.replication.snapshotting import Snapshotting
@@ -262,3 +264,9 @@ async def answers_a_consistent_read_late(
     """A follower that does not catch up in time answers from its old state."""
     await real(self, index, deadline_s=deadline_s)
     return True
+
+
+@flaw(MAJORITY_KEPT, seeds=0)
+@instead_of(Administration, "_require_majority")
+async def removes_a_server_that_the_majority_needs(*_: Any, **__: Any) -> None:
+    """A member is removed whether the remaining voters answer or not."""

@@ -392,6 +392,7 @@ class SimulatedCluster:
             disk.on_sync = self.judge.durable[name].on_sync
         self.judge.has_snapshot = self._has_snapshot
         self.servers: dict[str, SimulatedServer] = {}
+        self.start_counts: Counter[str] = Counter()
         self.clock_offsets_ns = dict.fromkeys(names, 0)
         self.apply_delays_ms = dict.fromkeys(names, 0)
         self.apply_delay_counts: Counter[str] = Counter()
@@ -427,6 +428,7 @@ class SimulatedCluster:
         rng = _generator(self.rng.random())
         server = SimulatedServer(self, name, rng)
         self.servers[name] = server
+        self.start_counts[name] += 1
         starting = server.process.spawn(server.start())
         await server.wait_for(starting, None)
         if starting.done():

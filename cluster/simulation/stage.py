@@ -2,13 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import Any, Final
 
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster.checkers.raft import NO_SURPRISE
+from cluster.checkers.raft import MAJORITY_KEPT, NO_SURPRISE
 from cluster.history import AnyRecord, History, ServerState
 from cluster.inside.orders import SNAPSHOT, DiskOrder, Effect
 from cluster.simulation.sender import DEADLINE_S, DirectSender
@@ -41,6 +41,7 @@ from nodestate.errors import (
 )
 from nodestate.ports import Connection, ServerAddress
 from nodestate.raft.messages import Message, SnapshotChunk
+from nodestate.raft.rules import quorum_size
 from nodestate.testing.simulated.network import Hindrance
 
 KILL_CALLBACKS_MAX: Final = 40
@@ -304,11 +305,35 @@ class SimulatedStage(Stage):
                 address = ServerAddress(config.name, config.peer, config.http)
                 asked = admin.add_server(address, deadline_s=DEADLINE_S)
         try:
-            await self.sender.ask_once(errand, server, asked)
+            with self._judging_removal(member) if errand == "remove" else nullcontext():
+                await self.sender.ask_once(errand, server, asked)
         except NodestateError:
             return False
         self._judge.count(f"{errand} done")
         return True
+
+    @contextmanager
+    def _judging_removal(self, member: str) -> Iterator[None]:
+        """Judge by the leader's log, since such a removal is never committed or answered."""
+        cluster = self.cluster
+        leader = cluster.leader()
+        engine = None if leader is None else leader.replica.engine
+        if engine is None or member not in engine.configuration().voters():
+            yield
+            return
+        term = engine.term()
+        were_dead = cluster.configs.keys() - cluster.servers.keys()
+        starts_before = cluster.start_counts.copy()
+        try:
+            yield
+        finally:
+            dead = were_dead - set(cluster.start_counts - starts_before)
+            after = engine.configuration()
+            voters = set(after.voters())
+            is_removed = engine.term() == term and after.member(member) is None
+            if is_removed and len(voters - dead) < quorum_size(len(voters)):
+                text = f"{member} was removed while {', '.join(sorted(dead))} was dead"
+                self.remark(MAJORITY_KEPT, text)
 
     @override
     async def download_snapshot(self, name: str) -> bytes | None:

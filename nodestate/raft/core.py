@@ -1300,6 +1300,11 @@ class Engine(SyncObjBase):
         since_s = self._clock.monotonic_s() - self._timeouts.election_s_min
         return self._followers.slowest_index(since_s)
 
+    def has_answered_since(self, peer_id: str, since_s: float) -> bool:
+        """Say whether a follower has answered a message that this leader sent after that time."""
+        progress = self._followers.get(peer_id)
+        return progress is not None and progress.contact.at_s > since_s
+
     def follower(self, peer_id: str) -> tuple[int, float] | None:
         """Return a follower's match index, and the seconds since its last reply.
 

@@ -35,6 +35,7 @@ from nodestate.ports import (
 )
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry, check_change
+from nodestate.raft.rules import quorum_size
 from nodestate.replication.leader_calls import ADMINISTRATION
 from nodestate.replication.replica import Replica
 
@@ -158,6 +159,11 @@ TRIAL_HELLO_S_MAX: Final = 1.0
 PROMOTION_ENTRIES_MAX: Final = 100
 """A learner within this many entries of the commit index can be promoted."""
 UNKNOWN: Final = "outcome unknown: the change of members was not committed in time"
+NO_MAJORITY: Final = "that could leave the cluster without a majority"
+SILENT_VOTERS: Final = (
+    "the leader does not reach {}; first start, replace or remove what is down"
+)
+NOT_THERE: Final = "the leader has no answer from that server at that address"
 KEYS_WOULD_BE_AT_RISK: Final = "{!r} is not removed, as no majority of the other voters has the keys of variables: {}"
 
 
@@ -387,19 +393,35 @@ class Administration:
             case ReadHealth():
                 return Healths(self._assess_health(self._engine()))
             case AddServer():
-                await self._check_address(errand.server)
-                return await self._change(self._with_server(errand.server))
+                return await self._add(errand.server)
             case RemoveServer():
                 return await self._remove(errand.server_id)
             case Transfer():
                 return await self._transfer(errand.server_id)
 
+    async def _add(self, server: ServerAddress) -> Done:
+        """Add a learner, or change a member's addresses.
+
+        A wrong address cuts a voter off. So unless the voter itself answers at its new address,
+        the other voters must be a majority without it.
+        """
+        incarnation = await self._check_address(server)
+        configuration = self._engine().configuration()
+        voters = configuration.voters()
+        known = configuration.member(server.server_id)
+        if known is not None and known.is_voter and len(voters) > 1:
+            old_address = self._replica.peers.address_of(known).peer_address
+            if server.peer_address != old_address and incarnation != known.incarnation:
+                refusal = f"{server.server_id!r} is not moved to {server.peer_address}"
+                await self._require_majority(voters, refusal, lost=server.server_id)
+        return await self._change(self._with_server(server))
+
     async def _remove(self, server_id: str) -> Done:
         """Remove a member, once a majority of the remaining voters has every root key.
 
-        Raises RequestError if there is no such member, it is the last voter, or the keys cannot
-        be given to that majority. Raises NoLeaderError if this server does not lead, or the term
-        or members change while the keys are sent. Also raises the errors of `_change`.
+        Raises RequestError if there is no such member, it is the last voter, or that majority
+        does not answer or cannot be given the keys. Raises NoLeaderError if this server does not
+        lead, or the term or members change meanwhile. Also raises the errors of `_change`.
         """
         before = self._engine().configuration()
         if before.member(server_id) is None:
@@ -408,11 +430,41 @@ class Administration:
             )
         after = before.without(server_id)
         check_change(before, after)
+        await self._require_majority(after.voters(), f"{server_id!r} is not removed")
         try:
             await self._hand_on_keys(after.voters())
         except RequestError as error:
             raise RequestError(KEYS_WOULD_BE_AT_RISK.format(server_id, error)) from None
         return await self._change(after)
+
+    async def _require_majority(
+        self, voters: Sequence[str], refusal: str, *, lost: str = ""
+    ) -> None:
+        """Raise RequestError unless a majority of `voters` answers now; `lost` does not count.
+
+        New members count as soon as they are in the log. Without their majority, the cluster can
+        neither commit the change nor take it back. Health would not show that in time: a server
+        that has just died is still healthy. Autopilot needs no such check, since it gives a vote
+        only to a server that answers, and takes it only from one that does not.
+
+        Raises NoLeaderError if the leader, the term or the members change meanwhile.
+        """
+        engine = self._engine()
+        before = engine.term(), engine.configuration_index()
+        began_s = self._clock.monotonic_s()
+        config = self._config
+        wait_s = min(config.election_timeout_s_min, config.propose_timeout_s / 2)
+        while (self._engine().term(), engine.configuration_index()) == before:
+            reached = {one for one in voters if engine.has_answered_since(one, began_s)}
+            silent = set(voters) - reached - {config.name, lost}
+            if len(set(voters) - silent - {lost}) >= quorum_size(len(voters)):
+                return
+            if self._clock.monotonic_s() - began_s >= wait_s:
+                names = " and ".join(map(repr, sorted(silent)))
+                advice = SILENT_VOTERS.format(names) if silent else NOT_THERE
+                raise RequestError(f"{refusal}, as {NO_MAJORITY}: {advice}")
+            await self._replica.wait_for_change(POLL_S)
+        raise NoLeaderError(NO_LEADER)
 
     async def _hand_on_keys(self, holders: Sequence[str]) -> None:
         """Give a majority of `holders` every root key, or raise `RequestError` with the reason.
@@ -457,10 +509,10 @@ class Administration:
             raise NoLeaderError(NO_LEADER)
         return engine
 
-    async def _check_address(self, server: ServerAddress) -> None:
-        """Raise RequestError if a server's peer address is unusable.
+    async def _check_address(self, server: ServerAddress) -> str:
+        """Return the incarnation that answers at a server's peer address, or "".
 
-        An address is unusable if it is malformed, is another member's, is not a loopback address
+        Raises RequestError if the address is malformed, is another member's, is not on loopback
         while the servers have no TLS, or if a trial handshake with it finds an objection. An
         address at which no server runs yet is accepted. A member's present address gets no
         handshake.
@@ -480,8 +532,8 @@ class Administration:
             if taken == address and server_id != server.server_id:
                 raise RequestError(f"{address} is the address of {server_id!r}")
         if members.get(server.server_id) == address:
-            return
-        objection = await self._replica.peers.try_handshake(
+            return ""
+        objection, incarnation = await self._replica.peers.try_handshake(
             server,
             deadline_s=min(TRIAL_HELLO_S_MAX, self._config.propose_timeout_s / 2),
         )
@@ -489,6 +541,7 @@ class Administration:
             raise RequestError(
                 f"{server.server_id!r} cannot be at {address}: {objection}"
             )
+        return incarnation
 
     def _with_server(self, server: ServerAddress) -> Configuration:
         """Return the configuration with the server added as a learner, or at its new addresses."""

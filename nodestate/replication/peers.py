@@ -49,7 +49,12 @@ from nodestate.replication.formation import (
     PeerClaim,
     is_of_another_cluster,
 )
-from nodestate.replication.transport import PeerTransport, Receiver, try_handshake
+from nodestate.replication.transport import (
+    PeerTransport,
+    Receiver,
+    TrialAnswer,
+    try_handshake,
+)
 
 NO_MEMBER: Final = "no member of the cluster: an operator can add it"
 OTHER_DIRECTORY: Final = "another data directory than the member's"
@@ -187,19 +192,18 @@ class Peers:
         """Say whether messages can be sent to the peer."""
         return self._transport is not None and self._transport.is_connected(peer_id)
 
-    async def try_handshake(self, server: ServerAddress, *, deadline_s: float) -> str:
-        """Try a handshake with a server, and return why the server cannot become a member.
-
-        Returns "" if there is no objection, and also if the server cannot be reached. Raises
-        `ValueError` if its peer address is malformed.
-        """
+    async def try_handshake(
+        self, server: ServerAddress, *, deadline_s: float
+    ) -> TrialAnswer:
+        """Try a handshake with a server; raises `ValueError` if its peer address is malformed."""
         host, port = split_address(server.peer_address)
         transport = self._transport
         if transport is not None and transport.is_connected(
             server.server_id, at=(host, port)
         ):
             # The server has accepted our handshake. A second one would end that connection.
-            return ""
+            incarnation = self.reached_by_dialling(server.server_id)
+            return TrialAnswer(incarnation=incarnation or "")
         return await try_handshake(
             server,
             self.hello(server.server_id),

@@ -9,7 +9,7 @@ identifies the sender of all its messages. A `Handshake` decides which peers are
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import structlog
 
@@ -611,6 +611,16 @@ OF_ANOTHER_CLUSTER: Final = (
 _NO_ANSWER: Final = "no answer"
 
 
+class TrialAnswer(NamedTuple):
+    """Why a server cannot become a member, and its incarnation if it accepted the handshake.
+
+    Both are "" if the server was not reached.
+    """
+
+    objection: str = ""
+    incarnation: str = ""
+
+
 async def try_handshake(
     server: ServerAddress,
     hello: Hello,
@@ -618,26 +628,24 @@ async def try_handshake(
     network: Network,
     clock: Clock,
     deadline_s: float,
-) -> str:
-    """Try a handshake with a server, and return why the server cannot become a member.
-
-    Returns "" if there is no objection, and also if the server cannot be reached.
-    """
+) -> TrialAnswer:
+    """Try a handshake with a server; `deadline_s` includes the look-up of its name."""
     probe = _Probe(server.server_id, hello.server_id)
     link = Outgoing(server.server_id, lambda: hello, probe)
     timer = clock.call_later(deadline_s, lambda: link.end(_NO_ANSWER))
     try:
         host, port = split_address(server.peer_address)
-        await network.connect(host, port, link, deadline_s=deadline_s)
+        async with asyncio.timeout(deadline_s):
+            await network.connect(host, port, link, deadline_s=deadline_s)
         await link.ended.wait()
     except PeerRefusedError as error:
-        return str(error)
+        return TrialAnswer(str(error))
     except OSError:
-        return ""
+        return TrialAnswer()
     finally:
         timer.cancel()
         link.end(_NO_ANSWER)
-    return probe.objection
+    return TrialAnswer(probe.objection, probe.incarnation)
 
 
 class _Probe:
@@ -645,6 +653,7 @@ class _Probe:
 
     def __init__(self, server_id: str, own_id: str) -> None:
         self.objection = ""
+        self.incarnation = ""
         self._server_id = server_id
         self._own_id = own_id
         self._is_answered = False
@@ -662,6 +671,8 @@ class _Probe:
                 self.objection = f"it says that it is {self._own_id!r}"
         elif answer.server_id != self._server_id:
             self.objection = f"it says that it is {answer.server_id!r}"
+        else:
+            self.incarnation = answer.incarnation
         return False
 
     def take_end(self, _: Outgoing, reason: str) -> None:

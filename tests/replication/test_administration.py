@@ -656,7 +656,14 @@ async def test_a_removal_that_the_next_leader_overwrites_is_not_reported_as_done
 ):
     deposed = cluster.leader()
     others = sorted(set(cluster.configs) - {deposed.server_id})
-    isolate(cluster, deposed)
+    engine = deposed.replica.engine
+    propose = engine.propose_members
+
+    def propose_in_isolation(configuration):
+        isolate(cluster, deposed)
+        return propose(configuration)
+
+    engine.propose_members = propose_in_isolation
     removal = asyncio.create_task(
         deposed.administration.remove_server(others[0], deadline_s=30.0)
     )

@@ -847,9 +847,14 @@ class Asked(Stranger):
 
 def begin(network, clock):
     server = ServerAddress("server4", f"{HOST}:{PORT}", "")
-    return asyncio.create_task(
-        try_handshake(server, TRIAL_HELLO, network=network, clock=clock, deadline_s=1.0)
-    )
+
+    async def objection():
+        answer = await try_handshake(
+            server, TRIAL_HELLO, network=network, clock=clock, deadline_s=1.0
+        )
+        return answer.objection
+
+    return asyncio.create_task(objection())
 
 
 async def ask(network, clock):

@@ -1,0 +1,93 @@
+"""No change of the members leaves a majority that the leader cannot reach."""
+
+import asyncio
+
+import pytest
+
+from nodestate.errors import RequestError
+from nodestate.ports import ServerAddress
+from tests.replication.clusters import register, with_cluster
+
+NOWHERE = "127.0.0.1:4999"
+
+
+def followers(cluster):
+    return sorted(set(cluster.configs) - {cluster.leader().server_id})
+
+
+def move(leader, name):
+    address = ServerAddress(name, NOWHERE, "127.0.0.1:4998")
+    return leader.administration.add_server(address, deadline_s=3.0)
+
+
+def remove(leader, name):
+    return leader.administration.remove_server(name, deadline_s=3.0)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("dead_s", [0, 5])
+@pytest.mark.parametrize("is_leader", [False, True])
+@pytest.mark.parametrize("change", [remove, move])
+@with_cluster()
+async def test_while_one_of_three_is_dead_only_that_server_is_changed(
+    change, is_leader, dead_s, cluster, leader
+):
+    dead, living = followers(cluster)
+    cluster.kill(dead, has_power_loss=False)
+    await asyncio.sleep(dead_s)
+    index = leader.administration.membership().index
+
+    with pytest.raises(RequestError, match=f"does not reach '{dead}';"):
+        await change(leader, leader.server_id if is_leader else living)
+
+    assert leader.administration.membership().index == index
+    assert await change(leader, dead) > index
+    await register(leader)
+
+
+@with_cluster(5)
+async def test_living_servers_are_removed_for_as_long_as_a_majority_remains(
+    cluster, leader
+):
+    dead, first, second, third = followers(cluster)
+    cluster.kill(dead, has_power_loss=False)
+
+    await remove(leader, first)
+    await remove(leader, second)
+
+    with pytest.raises(RequestError, match=dead):
+        await remove(leader, third)
+
+
+@with_cluster()
+async def test_one_of_two_voters_is_not_moved_to_where_nothing_answers(cluster, leader):
+    gone, other = followers(cluster)
+    await remove(leader, gone)
+
+    with pytest.raises(RequestError, match="no answer from that server at that"):
+        await move(leader, other)
+
+    same_peer = ServerAddress(other, cluster.configs[other].peer, NOWHERE)
+    await leader.administration.add_server(same_peer, deadline_s=3.0)
+
+
+@with_cluster()
+async def test_a_needed_voter_is_moved_to_an_address_at_which_it_answers(
+    cluster, leader
+):
+    dead, living = followers(cluster)
+    cluster.kill(dead, has_power_loss=False)
+    config = cluster.configs[living]
+    by_name = config.peer.replace("127.0.0.1", "localhost")
+
+    address = ServerAddress(living, by_name, config.http)
+    await leader.administration.add_server(address, deadline_s=3.0)
+
+    await register(leader)
+
+
+@with_cluster(1)
+async def test_the_only_server_may_be_given_any_address(leader):
+    await move(leader, leader.server_id)
+
+    await register(leader)
