@@ -35,6 +35,7 @@ class LogBuffer(io.RawIOBase):
         self.name = descriptor
         """As of a file that was opened by its descriptor; `TextIOWrapper.name` returns it."""
         self._descriptor = descriptor
+        self._is_file = os.path.isfile(descriptor)  # noqa: PTH113  it is no path
         # Its lock is reentrant: a finalizer may write a warning in the middle of a write.
         self._changed = threading.Condition()
         self._waiting: deque[bytes] = deque()
@@ -126,17 +127,31 @@ class LogBuffer(io.RawIOBase):
 
     def _send(self, lines: bytes) -> bytes:
         """Write for as long as it takes; return what an error has left unwritten."""
-        while lines:
+        start = 0
+        while start < len(lines):
             try:
-                byte_count = os.write(self._descriptor, lines)
-                self._is_within_line = not lines.endswith(b"\n", 0, byte_count)
-                lines = lines[byte_count:]
+                end = self._end_of_write(lines, start)
+                start += os.write(self._descriptor, lines[start:end])
+                self._is_within_line = not lines.endswith(b"\n", 0, start)
             except BlockingIOError:
                 # Another process has made the shared pipe non-blocking.
                 select.select([], [self._descriptor], [])
             except OSError:
                 break
-        return lines
+        return lines[start:]
+
+    def _end_of_write(self, lines: bytes, start: int) -> int:
+        """Return the end of the whole lines that one write may take.
+
+        Several servers may share a pipe, which keeps only writes of up to `PIPE_BUF` bytes apart.
+        A longer line is written by itself.
+        """
+        if self._is_file or len(lines) - start <= select.PIPE_BUF:
+            return len(lines)
+        line_end = lines.rfind(b"\n", start, start + select.PIPE_BUF)
+        if line_end < 0:
+            line_end = lines.find(b"\n", start)
+        return len(lines) if line_end < 0 else line_end + 1
 
 
 @contextmanager

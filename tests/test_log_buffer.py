@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import select
 import subprocess
 import sys
 import threading
@@ -114,7 +115,7 @@ def test_a_line_that_a_full_disk_has_cut_spoils_no_other(monkeypatch):
         disk.extend(fitting)
         return len(fitting)
 
-    monkeypatch.setattr(log_buffer, "os", SimpleNamespace(write=write))
+    monkeypatch.setattr(log_buffer, "os", SimpleNamespace(write=write, path=os.path))
     buffer = started(-1)
     for line in LINES[:3]:
         buffer.write(line)
@@ -212,3 +213,21 @@ def test_a_server_whose_log_nobody_reads_answers_and_ends(pipe):
             assert process.wait(WORK_DEADLINE_S) == 0
         finally:
             process.kill()
+
+
+def test_each_write_to_a_pipe_has_whole_lines_that_the_pipe_keeps_together(
+    pipe, monkeypatch
+):
+    buffer = LogBuffer(pipe.writer)
+    short = b"x" * (select.PIPE_BUF // 2 - 1) + b"\n"
+    long = b"y" * select.PIPE_BUF + b"\n"
+    writes = []
+
+    def write(_, lines):
+        writes.append(lines)
+        return len(lines)
+
+    monkeypatch.setattr(log_buffer, "os", SimpleNamespace(write=write))
+    buffer.write(short * 3 + long + short + long[:-1] * 2)
+
+    assert writes == [short * 2, short, long, short, long[:-1] * 2]
