@@ -7,6 +7,7 @@ import re
 import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -18,7 +19,10 @@ from nodestate.local.processes import take_free_ports, tied_group
 from nodestate.model.node import UNREACHABLE
 from tests import build
 from tests.agents.hosts import agent, kill_all_in, script
+from tests.cli.conftest import run_at
+from tests.cluster.running import QUICK, RunningCluster, kill_all
 from tests.real_server import running_server
+from tests.scripted_server import raw_server
 from tests.waiting import DEADLINE_S, read_soon, soon, until
 
 ROOT = Path(__file__).parents[2]
@@ -53,11 +57,13 @@ def block_in_manual(program):
     return block
 
 
-def with_addresses(block, server, port):
-    """Put our one server in the place of the block's three."""
-    block, server_count = re.subn(r"10\.0\.0\.\d:4646", server.address, block)
+def with_addresses(block, addresses, port):
+    """Put our addresses in the place of the block's three."""
+    for number, address in enumerate(addresses, 1):
+        block = block.replace(f"10.0.0.{number}:4646", address)
     block, listener_count = re.subn(r"\*:8080", f"127.0.0.1:{port}", block)
-    assert (server_count, listener_count) == (3, 1)
+    assert listener_count == 1
+    assert "10.0.0." not in block
     return block
 
 
@@ -73,14 +79,14 @@ def as_nginx_conf(block, folder):
 
 
 @contextmanager
-def proxy(program, block, server, folder):
-    """Run the program in front of the server, and yield its URL."""
+def proxy(program, block, addresses, folder):
+    """Run the program in front of three addresses, and yield its URL."""
     packages = ROOT / ".data" / program
     if not packages.exists():
         pytest.skip(f"needs {program}: run .ci/programs")
     (port,) = take_free_ports(1)
     config = folder / "config"
-    text = with_addresses(block, server, port)
+    text = with_addresses(block, addresses, port)
     if program == "nginx":
         text = as_nginx_conf(text, folder)
         flags = ["-e", "stderr", "-c", config]
@@ -90,15 +96,19 @@ def proxy(program, block, server, folder):
     libraries = os.pathsep.join(map(str, packages.glob("usr/lib/*-linux-gnu*")))
 
     def is_listening():
-        assert process.poll() is None
+        assert process.poll() is None, (folder / "log").read_text()
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    with subprocess.Popen(
-        [packages / "usr/sbin" / program, *flags],
-        env={"LD_LIBRARY_PATH": libraries},
-        process_group=tied_group(),
-    ) as process:
+    with (
+        (folder / "log").open("w") as log,
+        subprocess.Popen(
+            [packages / "usr/sbin" / program, *flags],
+            env={"LD_LIBRARY_PATH": libraries},
+            stderr=log,
+            process_group=tied_group(),
+        ) as process,
+    ):
         try:
             until(is_listening)
             yield f"http://127.0.0.1:{port}"
@@ -109,7 +119,7 @@ def proxy(program, block, server, folder):
 @pytest.fixture(params=["nginx", "haproxy"])
 def url(request, server, tmp_path):
     block = block_in_manual(request.param)
-    with proxy(request.param, block, server, tmp_path) as url:
+    with proxy(request.param, block, [server.address] * 3, tmp_path) as url:
         yield url
 
 
@@ -149,7 +159,7 @@ async def test_agents_and_readers_rest_behind_nginx_with_its_defaults(tmp_path):
             folder = tmp_path / name
             folder.mkdir()
             stack.callback(kill_all_in, folder)
-            nginx = proxy("nginx", BARE_NGINX % lines, server, folder)
+            nginx = proxy("nginx", BARE_NGINX % lines, [server.address] * 3, folder)
             urls[name] = stack.enter_context(nginx)
             flags = [f"-address={urls[name]}", f"-datacenter={name}"]
             stack.enter_context(agent(folder / "node", "-only-given-servers", *flags))
@@ -229,3 +239,58 @@ async def rest_behind(url, name, folder):
         assert (after.id, after.task_states) == (before.id, before.task_states)
         await client.jobs.stop(name)
         await read_soon(running, lambda found: not found)
+
+
+@pytest.mark.parametrize("program", ["nginx", "haproxy"])
+async def test_doctor_and_stale_reads_pass_without_a_majority(program, tmp_path):
+    cluster = RunningCluster(tmp_path, count=3, settings=QUICK)
+    survivor, *others = cluster.servers
+    with ExitStack() as stack:
+        stack.callback(cluster.destroy)
+        async with cluster:
+            await cluster.register(survivor, 1)
+            await cluster.settle()
+            kill_all(cluster.processes[one.name] for one in others)
+            health = partial(cluster.get, survivor, "/v1/agent/health")
+            await read_soon(health, lambda answer: answer.status == 500)
+        addresses = [one.http for one in cluster.servers]
+        url = stack.enter_context(
+            proxy(program, block_in_manual(program), addresses, tmp_path)
+        )
+        if (
+            program == "haproxy"
+        ):  # it takes servers for healthy until it has checked them
+            await soon(lambda: "no server available" in (tmp_path / "log").read_text())
+
+        listing = partial(run_at, url, "node status -stale -quiet")
+        await read_soon(listing, lambda ran: len(ran.out.split()) == 1)
+        await read_soon(
+            partial(run_at, url, "doctor"), lambda ran: "CRITICAL" in ran.out
+        )
+
+
+async def test_nginx_leaves_a_frozen_server_although_its_clients_hang_up(
+    server, tmp_path
+):
+    outcomes = asyncio.Queue()
+
+    async def stay_silent(reader, _):
+        outcomes.put_nowait("frozen")
+        await reader.read()
+
+    async def ask(url):
+        async with aiohttp.request("GET", f"{url}/v1/nodes") as answer:
+            outcomes.put_nowait(answer.status)
+
+    seen = []
+    async with raw_server(stay_silent) as frozen:
+        addresses = [frozen, server.address, server.address]
+        with proxy("nginx", block_in_manual("nginx"), addresses, tmp_path) as url:
+            for _ in range(30):
+                asking = asyncio.create_task(ask(url))
+                seen.append(await outcomes.get())
+                if seen[-1] == "frozen":
+                    asking.cancel()
+                await asyncio.wait([asking])
+
+    assert seen.count(200) >= 28
