@@ -15,15 +15,14 @@ class LastEligibility:
 
     def __init__(self) -> None:
         self.returns_closed: bool | None = None
-        """`None` until a server has told; until then, `-start-ineligible` decides."""
+        """`None` until a server has told; unless true, `-start-ineligible` decides."""
         self.on_change: Callable[[bool], None] = lambda _: None
 
     def put_into(self, node: Identity) -> Identity:
         """Return the node to register. Servers that know the node ignore its eligibility."""
-        if self.returns_closed is None:
+        if not self.returns_closed:
             return node
-        eligibility = INELIGIBLE if self.returns_closed else ELIGIBLE
-        return replace(node, node={**node.node, "SchedulingEligibility": eligibility})
+        return replace(node, node={**node.node, "SchedulingEligibility": INELIGIBLE})
 
     def note_answer(self, written: NodeWritten) -> None:
         if written.returns_closed is not UNSET:

@@ -417,10 +417,10 @@ def _in_bound_pool(state: State, registration: Registration) -> Registration:
 
 
 def _as_it_was(services: Backend, registration: Registration) -> Registration:
-    """Give a node of nodestate's own agent the eligibility that this server last knew of.
+    """Close a node of nodestate's own agent if this server last knew it as closed.
 
     That counts only if the node is new when the entry is applied. This server may still have the
-    node, and not yet the purge.
+    node, and not yet the purge. No node is opened, or `-start-ineligible` would keep no work off it.
     """
     node = registration.node
     if not is_own_agent(node) or node.is_draining:
@@ -429,9 +429,9 @@ def _as_it_was(services: Backend, registration: Registration) -> Registration:
         was_closed: bool | None = returns_closed(known)
     else:
         was_closed = services.forgotten.was_closed(registration.key)
-    if was_closed is None:
+    if not was_closed:
         return registration
-    node = replace(node, scheduling_eligibility=INELIGIBLE if was_closed else ELIGIBLE)
+    node = replace(node, scheduling_eligibility=INELIGIBLE)
     return replace(registration, node=node)
 
 

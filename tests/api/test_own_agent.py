@@ -104,7 +104,7 @@ SHUT_DOWN = ("shutdown", {"SecretID": SECRET, "Deadline": 1})
         ([CLOSE, SHUT_DOWN], True),
     ],
 )
-async def test_a_node_that_is_purged_at_once_returns_as_it_was(
+async def test_a_node_that_is_purged_at_once_returns_closed_if_it_was_or_asks_to_be(
     api, sent, writes, is_closed
 ):
     await api.register(Attributes=OF_OURS)
@@ -116,6 +116,7 @@ async def test_a_node_that_is_purged_at_once_returns_as_it_was(
     answer = await api.register(Attributes=OF_OURS, SchedulingEligibility=sent)
 
     node = (await api.get(NODE_PATH)).json
+    is_closed = is_closed or sent == "ineligible"
     assert answer.json["ReturnsClosed"] is is_closed
     assert (node["SchedulingEligibility"] == "ineligible") is is_closed
     assert (JOINED_CLOSED in str(node["Events"])) is is_closed
