@@ -1,11 +1,14 @@
 """A long wait that is made of short requests, because proxies end a long one."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from contextlib import suppress
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from nodestate.client.reads import BLOCKING_WAIT_S_DEFAULT, Query
+from nodestate.client.messages import Reply
+from nodestate.client.reads import BLOCKING_WAIT_S_DEFAULT, Query, Read
 from nodestate.client.times import in_seconds
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError, ResponseError, is_temporary
@@ -13,22 +16,28 @@ from nodestate.wire.waits import WATCH_WAIT_S
 
 WATCH_OUTAGE_S_MAX: Final = 60.0
 OUTAGE_PAUSE_S: Final = 0.5
+SAMPLE_AFTER_S: Final = WATCH_WAIT_S - 5
+LATENCY_S_MAX: Final = 0.5
 _WHOLE_WAIT_S: Final = WATCH_WAIT_S - 0.1  # the server's clock may run faster
 
 T = TypeVar("T")
+Answer = TypeVar("Answer", bound=Read[Any] | Reply)
 
 
 async def ask_until_changed(
-    ask: Callable[[Query], Awaitable[T]], clock: Clock, query: Query
-) -> T:
+    ask: Callable[[Query], Awaitable[Answer]], clock: Clock, query: Query
+) -> Answer:
     """Ask; a blocking query that names no wait is repeated for up to five minutes.
 
-    Only an early answer shows news: changes that do not concern the read raise its index too.
-    If news came at the very end of a wait, the next request is answered at once.
+    Changes that do not concern the read raise its index too, and a repeated request is then
+    answered at once. So answers are compared with the unchanged value. That value is read while
+    the first request still waits, because the first answer itself may have news that came at the
+    very end of its wait. If the value is unknown, each early answer counts as news.
     """
     if query.index <= 0 or in_seconds(query.wait_s) > 0:
         return await ask(query)
     ends_s = clock.monotonic_s() + BLOCKING_WAIT_S_DEFAULT
+    unchanged: bytes | None = None
     while True:
         began_s = clock.monotonic_s()
         left_s = ends_s - began_s
@@ -36,14 +45,56 @@ async def ask_until_changed(
             return await ask(replace(query, wait_s=max(left_s, OUTAGE_PAUSE_S)))
         short = replace(query, wait_s=WATCH_WAIT_S)
         try:
-            answer = await ask_through_outage(ask, clock, short, left_s)
+            if unchanged is None:
+                answer, unchanged = await _ask_and_sample(ask, clock, short, left_s)
+            else:
+                answer = await ask_through_outage(ask, clock, short, left_s)
         except ResponseError as error:
             # A read may wait for a record that does not exist yet.
             if error.status != 404 or _is_early(clock, began_s):
                 raise
-        else:
+            continue
+        is_early = _is_early(clock, began_s)
+        if answer.body == unchanged:
+            index = answer.index() if isinstance(answer, Reply) else answer.index
+            query = replace(query, index=max(index, 1))
+            if is_early:  # a busy cluster may answer each request at once
+                await clock.sleep(OUTAGE_PAUSE_S)
+        elif is_early or unchanged is not None:
+            return answer
+
+
+async def _ask_and_sample(
+    ask: Callable[[Query], Awaitable[Answer]],
+    clock: Clock,
+    query: Query,
+    limit_s: float,
+) -> tuple[Answer, bytes | None]:
+    """Return a blocking query's answer, and the body of a plain read from late in its wait.
+
+    The body is `None` unless the query was seen to wait on afterwards, for its usual time. A
+    query that took longer may have waited at a frozen server, and missed news that the body has.
+    """
+    began_s = clock.monotonic_s()
+    body = None
+
+    async def sample() -> None:
+        nonlocal body
+        await clock.sleep(SAMPLE_AFTER_S)
+        with suppress(NodestateError):
+            read = await ask(replace(query, index=0, wait_s=0.0))
             if _is_early(clock, began_s):
-                return answer
+                body = read.body
+
+    sampling = asyncio.create_task(sample())
+    try:
+        answer = await ask_through_outage(ask, clock, query, limit_s)
+    finally:
+        sampling.cancel()
+        await asyncio.wait([sampling])
+    took_s = clock.monotonic_s() - began_s
+    is_usual = _WHOLE_WAIT_S <= took_s <= query.longest_wait_s() + LATENCY_S_MAX
+    return answer, body if is_usual else None
 
 
 async def ask_through_outage(

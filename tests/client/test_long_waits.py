@@ -1,6 +1,7 @@
 """A blocking query that names no wait lasts five minutes, in short requests."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,6 +9,10 @@ from nodestate.client import Query
 from nodestate.client.long_waits import ask_through_outage, ask_until_changed
 from nodestate.errors import ResponseError
 from tests.fakes import FakeClock
+
+
+def answer_of(body, index=1):
+    return SimpleNamespace(body=body, index=index)
 
 
 @pytest.mark.parametrize(
@@ -30,11 +35,14 @@ async def test_requests_are_repeated_until_news(
     began_s = clock.monotonic_s()
 
     async def ask(query):
+        if not query.index:
+            return answer_of(b"old")
         asked_s.append(query.wait_s)
         await clock.sleep(min(query.wait_s, began_s + news_s - clock.monotonic_s()))
         answered_s.append(clock.monotonic_s() - began_s)
         if status != 200 and answered_s[-1] < news_s:
             raise ResponseError(status, "no")
+        return answer_of(b"old" if answered_s[-1] < news_s else b"new")
 
     task = asyncio.create_task(
         ask_until_changed(ask, clock, Query(index=1, wait_s=wait_s))
@@ -60,3 +68,54 @@ async def test_only_the_usual_wait_is_repeated_through_an_outage(wait_s, count):
     await clock.step(100)
 
     assert (len(asked), task.exception().status) == (count, 503)
+
+
+@pytest.mark.parametrize("news_s", [3, 22, 25.5, 51.5, 60, 999])
+@pytest.mark.parametrize("writes_per_s", [0.1, 1000])
+async def test_unrelated_writes_do_not_end_the_wait_and_hide_no_news(
+    news_s, writes_per_s
+):
+    clock = FakeClock()
+    began_s = clock.monotonic_s()
+
+    def now_s():
+        return clock.monotonic_s() - began_s
+
+    def current():
+        index = 1 + int(now_s() * writes_per_s)
+        return (
+            answer_of(b"old", index)
+            if now_s() < news_s
+            else answer_of(b"new", index + 1)
+        )
+
+    async def ask(query):
+        """Answer as a read of one service does: by the table's index, but woken only by news."""
+        if current().index <= query.index:
+            await clock.sleep(min(query.wait_s + 1, news_s - now_s()))
+        return current()
+
+    async def wait():
+        return await ask_until_changed(ask, clock, Query(index=1)), now_s()
+
+    task = asyncio.create_task(wait())
+    await clock.step(400)
+
+    answer, ended_s = task.result()
+    assert answer.body == (b"new" if news_s < 300 else b"old")
+    assert ended_s == pytest.approx(min(news_s, 300), abs=1.5)
+
+
+async def test_news_ends_a_wait_whose_first_request_hung_at_a_frozen_server():
+    clock = FakeClock()
+    pauses_s = [35, 0]
+
+    async def ask(query):
+        if query.index:
+            await clock.sleep(pauses_s.pop(0))
+        return answer_of(b"new", 2)
+
+    task = asyncio.create_task(ask_until_changed(ask, clock, Query(index=1)))
+    await clock.step(40)
+
+    assert task.result().body == b"new"
