@@ -75,6 +75,8 @@ class Search:
         self._unjudged: set[str] = set()
         """What runs with a purged or closed node have left open, for `gaps`."""
         self.write_count = 0
+        self.ended_faults: set[str] = set()
+        """Faults that were not named, and have warned once. Their other trials are left out."""
 
     @property
     def expected(self) -> Expectation:
@@ -97,7 +99,8 @@ class Search:
         self._changed_files = sorted({name for name, _ in files ^ _files()})
         if not first.seen.exchanges:  # it may talk to a real cluster: not once more
             raise CannotJudgeError(
-                "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR"
+                "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken "
+                "to another cluster, such as one whose address is in its code"
             )
         if not first.seen.write_count:
             on_no_write()
@@ -151,6 +154,10 @@ class Search:
         result = self._judge(trial)
         if result.verdict not in ("finding", "warning"):
             return result
+        if result.verdict == "warning" and FAULTS[trial.fault].must_be_named:
+            # Such a fault often makes a tool hang until the time limit, and it can only warn.
+            self.ended_faults.add(trial.fault)
+            return result
         is_repeated = self._judge(trial).verdict == result.verdict
         return result if is_repeated else result._replace(verdict="unrepeated")
 
@@ -197,6 +204,8 @@ class Search:
         if self._has_other_failed:
             yield "the state after runs in which -meanwhile exited with an error"
         yield from sorted(self._unjudged)
+        for fault in sorted(self.ended_faults):
+            yield f"{fault} after its first warning: -faults {fault} plays all its runs"
         if self._idle_faults:
             yield f"faults that had nothing to hit: {', '.join(self._idle_faults)}"
         if self._changed_files:

@@ -76,7 +76,23 @@ def test_a_purge_only_warns_unless_it_is_named(bed, faults, verdict):
 
     runs = json.loads(search(f"-json -faults {faults} -- tool").out)["Runs"]
 
-    assert [x["Verdict"] for x in runs if x["Fault"] == "purge"] == [verdict, "passed"]
+    verdicts = [x["Verdict"] for x in runs if x["Fault"] == "purge"]
+    assert verdicts == ([verdict] if verdict == "warning" else [verdict, "passed"])
+
+
+def test_a_fault_that_can_only_warn_is_played_only_until_its_first_warning(bed):
+    codes = []
+
+    def tool(bed):
+        codes.append(closes_two("hangs")(bed))
+        return codes[-1]
+
+    bed.named["tool"] = tool
+
+    report = json.loads(search("-json -faults all -- tool").out)
+
+    assert (codes.count(None), report["Untried"]) == (1, 0)
+    assert "purge after its first warning" in str(report["NotCompared"])
 
 
 def test_a_check_that_expects_the_purged_node_is_not_run(bed):

@@ -194,7 +194,11 @@ def test_a_run_with_a_fault_gets_five_times_as_long_or_30_s(
 @pytest.mark.parametrize(
     ("program", "check", "reason"),
     [
-        (lambda _: 0, None, "the command sent no request to NOMAD_ADDR"),
+        (
+            lambda _: 0,
+            None,
+            "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken to another cluster",
+        ),
         (lambda _: 2, None, "the command fails without any fault: exit 2\nfirst\nlast"),
         (retries, lambda _bed, **_: -9, "the check fails .*: killed by signal 9"),
     ],

@@ -126,8 +126,9 @@ def _test(session: Session) -> int:
             ),
         )
         planned = [only] if only else searching.trials(faults)
-        results = list(_play(session, searching, planned[: args.runs or RUNS_DEFAULT]))
-    return _report(session, searching, results, len(planned) - len(results))
+        chosen = planned[: args.runs or RUNS_DEFAULT]
+        results = list(_play(session, searching, chosen))
+    return _report(session, searching, results, len(planned) - len(chosen))
 
 
 def _check_flags(session: Session, nodes_max: int) -> None:
@@ -245,6 +246,9 @@ def _play(
         estimate += "; a finding adds twice the time limit"
     console.error(estimate)
     for number, trial in enumerate(trials):
+        if trial.fault in search.ended_faults:
+            whole_s -= search.estimate_s(trial)
+            continue
         pace = (clock.monotonic_s() - began_s) / done_s if done_s else 1
         left = f"about {pace * (whole_s - done_s):.0f} s left"
         console.progress(f"{bar(number, count)} {left}: {trial.name}")
