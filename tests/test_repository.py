@@ -206,6 +206,7 @@ PINNED = "reads a `pinned` state, which has no external nodes"
 SHOWN = "tells the operator what a state holds"
 SCANS_OF_ALL_NODES = {
     "api/endpoints/alerts.py _Nodes.search": "an alert may name an external node's address",
+    "api/endpoints/doctor/rule_findings.py _dead_nodes": "either kind may be down",
     "api/endpoints/drains.py _chosen_keys": "a filter chooses as in the list of nodes",
     "api/endpoints/snapshots.py _contents": SHOWN,
     "api/views.py NODES_WITH_USAGE": "the list of nodes has both kinds",

@@ -1,6 +1,7 @@
 """The hint below an error: what to try next, by what went wrong."""
 
 import re
+from pathlib import Path
 from typing import Final
 
 from nodestate.cli.catalog import all_commands
@@ -11,6 +12,7 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
+from nodestate.model.outcome import REGISTER_SECRET_MISMATCH
 
 NO_SERVER: Final = (
     "'nodestate up' starts servers here, and 'nodestate local heal' brings back a killed one; "
@@ -47,6 +49,11 @@ NO_ACLS: Final = (
     "until then no token is needed"
 )
 TTL_BOUNDS: Final = "the servers set acl_token_ttl_s_min and acl_token_ttl_s_max"
+NODE_ADDRESS: Final = "-address names the server, and -node-address the machine"
+OTHER_SECRET: Final = (
+    "the servers know the id in {} with another secret: put the original file back, "  # noqa: S105  a text
+    "or remove the file to join as a new node"
+)
 TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
 
 _BAD_FILTER: Final = "failed to read filter expression: "
@@ -76,7 +83,22 @@ def explain(session: Session, error: CommandError) -> tuple[str, str]:
         for address in session.setting("address", "ADDR").split(",")
     ):
         hint = PAGE_ADDRESS
+    if _may_mean_node_address(session, cause):
+        hint = f"{NODE_ADDRESS}; {hint}".removesuffix("; ")
+    if session.command == "node agent" and REGISTER_SECRET_MISMATCH in str(cause):
+        hint = OTHER_SECRET.format(Path(session.args.data_dir, "node.json"))
     return text, hint
+
+
+def _may_mean_node_address(session: Session, cause: BaseException | None) -> bool:
+    """Say whether a registration has found no server at what may be the machine's address."""
+    args = session.args
+    if session.command != "node register" or not isinstance(cause, NodestateError):
+        return False
+    is_from_server = isinstance(cause, ResponseError) and cause.outcome
+    if is_from_server or args.node_address:
+        return False
+    return bool(args.external and args.address)
 
 
 def advice(error: BaseException | None, command: str) -> str:

@@ -12,7 +12,7 @@ from importlib.resources import files
 from typing import Any, Final, NamedTuple
 
 from lark import Lark, Token, Tree
-from lark.exceptions import UnexpectedToken
+from lark.exceptions import LarkError, UnexpectedToken
 from lark.lexer import Lexer
 from msgspec.structs import replace
 from typing_extensions import override
@@ -47,6 +47,10 @@ from nodestate.hcl.values import UnsuitableError, normalized, parse_number
 from nodestate.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX, SAVED_AS_UTF16
 
 # The library takes `a = 1 b = 2`, and refuses `!!a`; HCL does the opposite.
+_CLASH: Final = (
+    "The module hcl2 is not that of python-hcl2. Another package, such as Checkov's "
+    "bc-python-hcl2, has replaced it. Install nodestate into an environment of its own."
+)
 _CORRECTIONS: Final = """
 %declare _NL
 %override body: _NL? ((attribute | block) _NL)* (attribute | block)?
@@ -89,13 +93,16 @@ class _NoLexer(Lexer):
 
 @cache
 def _parser() -> Lark:
-    grammar = files("hcl2").joinpath("hcl2.lark").read_text("utf-8")
-    return Lark(
-        grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
-        parser="lalr",
-        lexer=_NoLexer,
-        start=["body", "expression"],
-    )
+    try:
+        grammar = files("hcl2").joinpath("hcl2.lark").read_text("utf-8")
+        return Lark(
+            grammar.replace("new_line_or_comment?", "") + _CORRECTIONS,
+            parser="lalr",
+            lexer=_NoLexer,
+            start=["body", "expression"],
+        )
+    except (ImportError, FileNotFoundError, LarkError) as error:
+        raise HclError("hcl2", "Wrong Python package", _CLASH) from error
 
 
 def _parse(source: Source, start: str, mode: Mode) -> Any:

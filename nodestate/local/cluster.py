@@ -25,6 +25,7 @@ from nodestate.local import switches
 from nodestate.local.ending import ClusterError
 from nodestate.local.probe import (
     DOWN,
+    LEADERLESS,
     NO_ANSWER,
     POLL_S,
     ServerAnswer,
@@ -468,6 +469,8 @@ class LocalCluster:
             # With ACLs, only a token gets the Raft status.
             if role == DOWN and not answer.problem.startswith(NO_ANSWER):
                 role = LEADER if answer.leader == files.peer else FOLLOWER
+            if role == FOLLOWER and answer.problem.endswith(LEADERLESS):
+                role = LEADERLESS
             standing = msgspec.structs.replace(standing, role=",".join(words) or role)
             problem = answer.problem or ", ".join(words)
             return standing, problem and f"{files.name}: {problem}"

@@ -55,7 +55,7 @@ class Welcome(NamedTuple):
 Guest = Callable[[LocalCluster], AbstractAsyncContextManager[Welcome]]
 """Runs beside the servers: entered once they serve, and left before they stop."""
 
-_WITHOUT_GUESTS: Final = ("node register -name first", "node status")
+_WITHOUT_GUESTS: Final = ("node register -external -name first", "node status")
 
 
 class Keeper:

@@ -20,6 +20,8 @@ POLL_S: Final = 0.05
 VOTING_S_MAX: Final = 120.0
 VOTING_POLL_S: Final = 0.1
 DOWN: Final = "down"
+LEADERLESS: Final = "no leader"
+"""As a server's health check says it."""
 NO_ANSWER: Final = "does not answer"
 
 
@@ -60,7 +62,9 @@ async def ask_server(
     try:
         async with session.get(f"{files.url}/v1/agent/health") as answer:
             if answer.status != 200:
-                return ServerAnswer(problem=f"not healthy: {await answer.text()}")
+                return ServerAnswer(
+                    problem=f"not healthy: {_cause(await answer.text())}"
+                )
         async with session.get(f"{files.url}/v1/status/leader") as answer:
             leader = await answer.json() if answer.status == 200 else ""
         async with session.get(f"{files.url}/v1/nodes?per_page=1") as answer:
@@ -74,7 +78,15 @@ async def ask_server(
         return ServerAnswer(problem=f"{NO_ANSWER}: {reason}")
     except (aiohttp.ClientError, HttpProcessingError) as error:
         return ServerAnswer(problem=f"{NO_ANSWER}: {error}")
-    return ServerAnswer(leader, "" if leader else "knows no leader")
+    return ServerAnswer(leader, "" if leader else f"knows {LEADERLESS}")
+
+
+def _cause(health: str) -> str:
+    """Return the message in a health check's answer, or else all of the answer."""
+    try:
+        return str(msgspec.json.decode(health)["server"]["message"])
+    except (ValueError, KeyError, TypeError):
+        return health
 
 
 async def ask_leader(

@@ -91,6 +91,16 @@ async def test_a_setting_names_the_label_and_a_name_may_look_like_a_port(make_ap
     assert (len(await told(api)), await told(api, OTHER_ID)) == (1, {})
 
 
+async def test_an_alert_finds_an_agents_node_by_its_target_for_prometheus(api):
+    await api.register(HTTPAddr="192.0.2.9:4646")
+    listed = await api.get("/v1/nodes/prometheus?port=9100&filter=Name==alpha")
+    ((target,),) = listed.each("targets")
+
+    await notify(api, firing(instance=target))
+
+    assert len(await told(api)) == 1
+
+
 async def test_a_name_may_be_an_ipv6_address(api):
     await api.register(Name="fd00::1")
 

@@ -4,6 +4,7 @@ import subprocess
 from contextlib import ExitStack
 from errno import ENOSPC
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import psutil
@@ -12,9 +13,16 @@ import pytest
 from nodestate.local import cluster as local
 from nodestate.local.cluster import LOCK_NAME, LocalCluster, write_configs
 from nodestate.local.ending import ClusterError
-from nodestate.local.probe import NO_ANSWER, ServerAnswer, Standing
+from nodestate.local.probe import (
+    NO_ANSWER,
+    ServerAnswer,
+    Standing,
+    ask_server,
+    open_session,
+)
 from nodestate.local.processes import tied_group
 from nodestate.local.switches import SWITCHES_VARIABLE, Switches
+from tests.scripted_server import Answer, scripted_server
 from tests.waiting import until
 
 
@@ -238,4 +246,14 @@ async def test_a_server_whose_acls_hide_its_status_is_not_called_down(
 
     standings, _ = await cluster.ask_all()
 
-    assert [one.role for one in standings] == ["leader", "follower", "down"]
+    assert [one.role for one in standings] == ["leader", "no leader", "down"]
+
+
+async def test_an_unhealthy_server_is_described_in_words():
+    health = {"server": {"ok": False, "message": "no leader"}}
+    async with scripted_server() as server, open_session() as session:
+        server.on("/v1/agent/health", Answer(health, status=500))
+
+        answer = await ask_server(session, SimpleNamespace(url=server.address))
+
+    assert answer.problem == "not healthy: no leader"

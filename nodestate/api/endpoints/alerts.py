@@ -68,6 +68,7 @@ class _Nodes:
         self._state = state
         self._by_name: dict[str, list[NodeKey]] = defaultdict(list)
         self._by_address: dict[str, list[NodeKey]] = defaultdict(list)
+        self._by_agents_host: dict[str, list[NodeKey]] = defaultdict(list)
 
     def search(self, texts: Iterable[str]) -> Steps[None]:
         """Look for all values in one pass over the nodes."""
@@ -75,13 +76,14 @@ class _Nodes:
         for number, (key, node) in enumerate(self._state.nodes.copy().items(), 1):
             if node.name in wanted and not node.external:
                 self._by_name[node.name].append(key)
-            elif node.address and node.address in wanted:
-                self._by_address[node.address].append(key)
+            if node.host and node.host in wanted:
+                by_host = self._by_address if node.external else self._by_agents_host
+                by_host[node.host].append(key)
             if number % RUN_RECORDS == 0:
                 yield
 
     def for_firing(self, text: str) -> list[NodeKey]:
-        """Return the best matches; an external node takes no alert from an ordinary one."""
+        """Return the best matches; an ordinary node's name wins over an external node's."""
         keys = next(filter(None, self._matches(text)), [])
         # A reinstalled machine has a new id, and its old node is silent.
         nodes = ((key, self._state.ordinary_nodes.get(key)) for key in keys)
@@ -103,6 +105,9 @@ class _Nodes:
             if one in state.external_keys_by_name:
                 yield [state.external_keys_by_name[one]]
             yield self._by_address.get(one, [])
+        # Last, since node rules act on these nodes, and several machines may share an address.
+        for one in _readings(text):
+            yield self._by_agents_host.get(one, [])
 
 
 class _Notification:

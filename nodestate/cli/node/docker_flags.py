@@ -2,6 +2,7 @@
 
 import os
 import re
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -41,6 +42,8 @@ _LISTS: Final = {
 }
 """By the end of a flag's name: the beginning of its features, and what it lists."""
 
+
+VOLUME_SILENCE_S: Final = 2.0
 
 DOCKER_FLAGS: Final = [
     switch("docker", "run docker tasks, with the daemon at DOCKER_HOST"),
@@ -135,6 +138,20 @@ def _listed_consents(session: Session) -> Iterator[str]:
             yield beginning + one
 
 
+def _exists(session: Session, name: str, path: str) -> bool:
+    """Look for a host volume, and say so if that hangs, as on a mount whose server is gone."""
+    text = (
+        f'Waiting for -host-volume {name}: "{path}" does not answer; is its mount hung?'
+    )
+    telling = threading.Timer(VOLUME_SILENCE_S, session.console.error, [text])
+    telling.start()
+    try:
+        return os.access(path, os.F_OK)
+    finally:
+        telling.cancel()
+        telling.join()
+
+
 def read_host_volumes(session: Session) -> tuple[HostVolume, ...]:
     volumes: dict[str, HostVolume] = {}
     for name, text in session.args.host_volume:
@@ -144,7 +161,7 @@ def read_host_volumes(session: Session) -> tuple[HostVolume, ...]:
                 f'-host-volume: "{name}" is given twice, or has other characters '
                 "than letters, digits and . _ -"
             )
-        if not (Path(path).is_absolute() and os.access(path, os.F_OK)):
+        if not (Path(path).is_absolute() and _exists(session, name, path)):
             raise session.refuse(
                 f'-host-volume {name}: "{path}" is not an absolute path that exists'
             )

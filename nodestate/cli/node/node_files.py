@@ -24,7 +24,8 @@ def read_nodes(session: Session, path: str) -> tuple[list[dict[str, Any]], bool]
         )
     if isinstance(document, dict):
         wrapped = (value_at(document, "Node"), value_at(document, "Nodes"))
-        document = next((one for one in wrapped if one is not None), document)
+        inner = (one for one in wrapped if isinstance(one, dict | list))
+        document = next(inner, document)
     is_list = isinstance(document, list)
     nodes = document if is_list else [document]
     if not nodes or not all(isinstance(node, dict) for node in nodes):

@@ -44,7 +44,7 @@ class _InDoubt(NodeRegistered, frozen=True, kw_only=True):
 
 @command(
     "node register",
-    "-name web1 -class large -attribute kernel.name=linux",
+    "-external -name web1 -node-address 192.0.2.7 -meta rack=r1",
     does="write",
     flags=[
         Flag("file", "<path>", "JSON of a node, or of many; - reads standard input"),

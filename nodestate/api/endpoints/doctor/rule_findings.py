@@ -170,7 +170,7 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
 def _dead_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
     """Return a note for each way in which nodes are silent; the state may change meanwhile."""
     dead = defaultdict[str, _NodeList](_NodeList)
-    for number, node in enumerate(list(state.ordinary_nodes.values()), 1):
+    for number, node in enumerate(list(state.nodes.values()), 1):
         is_old = now_ns // NANOSECONDS - node.status_updated_at > CLOSED_S_MAX
         is_meant = is_old and node.scheduling_eligibility == INELIGIBLE
         if node.is_silent and not is_meant:

@@ -1,0 +1,101 @@
+"""Errors that name their remedy."""
+
+import asyncio
+import json
+import subprocess
+import sys
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.agents.host.directory import open_directory
+from nodestate.cli import hints
+from nodestate.cli.node import docker_flags
+from nodestate.clock import SystemIdSource
+from nodestate.hcl import grammar
+from tests.build import external_body, node_body
+from tests.cli.conftest import NO_SERVER, run_at, run_command
+from tests.waiting import DEADLINE_S
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_hinted"),
+    [
+        (f"-external -address {NO_SERVER}", True),
+        (f"-external -address {NO_SERVER} -node-address 192.0.2.7", False),
+        (f"-address {NO_SERVER}", False),
+        ("-external", False),
+    ],
+)
+def test_a_registration_that_finds_no_server_at_address_names_node_address(
+    flags, is_hinted
+):
+    ran = run_command(f"node register -name a {flags}".split())
+
+    assert ("-node-address" in ran.hint) is is_hinted
+    assert hints.NO_SERVER in ran.hint
+
+
+@pytest.mark.parametrize("text", ["start: /other/", None])
+def test_another_packages_hcl2_is_named_as_the_cause(monkeypatch, tmp_path, text):
+    if text:
+        (tmp_path / "hcl2.lark").write_text(text)
+    (tmp_path / "j.hcl").write_text('job "j" {}')
+    monkeypatch.setattr(grammar, "files", lambda _: tmp_path)
+    monkeypatch.setattr(grammar, "_parser", grammar._parser.__wrapped__)
+
+    ran = run_command(["job", "run", "-output", str(tmp_path / "j.hcl")])
+
+    assert ran.code == 1
+    assert "bc-python-hcl2" in ran.err
+
+
+def test_an_agent_says_which_host_volume_it_waits_for(monkeypatch):
+    said = []
+    has_spoken = threading.Event()
+    console = SimpleNamespace(error=lambda text: (said.append(text), has_spoken.set()))
+    args = SimpleNamespace(host_volume=[("db", "/mnt/db")])
+    hung = SimpleNamespace(F_OK=0, access=lambda *_: has_spoken.wait(DEADLINE_S))
+    monkeypatch.setattr(docker_flags, "VOLUME_SILENCE_S", 0)
+    monkeypatch.setattr(docker_flags, "os", hung)
+
+    volumes = docker_flags.read_host_volumes(
+        SimpleNamespace(args=args, console=console)
+    )
+
+    assert [one.name for one in volumes] == ["db"]
+    assert said[0].startswith('Waiting for -host-volume db: "/mnt/db"')
+
+
+@pytest.mark.slow
+async def test_an_agent_with_another_secret_names_its_file_and_no_join_token(
+    api, tmp_path
+):
+    with open_directory(tmp_path / "node", SystemIdSource(), keeps_tasks=False) as kept:
+        await api.register(kept.node_id)
+    command = [sys.executable, "-m", "nodestate", "node", "agent", "-raw-exec"]
+    command += [f"-data-dir={tmp_path}/node", f"-address=127.0.0.1:{api.port}"]
+
+    ran = await asyncio.to_thread(
+        subprocess.run, command, capture_output=True, text=True, timeout=DEADLINE_S
+    )
+
+    assert f"{tmp_path}/node/node.json" in ran.stderr
+    assert "join token" not in ran.stderr
+
+
+async def test_a_node_in_a_file_may_have_a_further_key_named_node(api):
+    typed = json.dumps(node_body(node="rack 3"))
+
+    ran = await run_at(f"127.0.0.1:{api.port}", "node register -file -", typed=typed)
+
+    assert ran.code == 0
+
+
+async def test_doctor_names_an_external_node_that_is_down(api):
+    await api.put("/v1/nodes", {"Node": external_body("db1", Status="down")})
+
+    ran = await run_at(f"127.0.0.1:{api.port}", "doctor")
+
+    assert "Nodes that are down: db1" in ran.out
