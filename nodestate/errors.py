@@ -3,6 +3,7 @@
 A refusal by the state machine is not one: it is a value, `model.outcome.Refused`.
 """
 
+import errno
 import os
 
 
@@ -10,6 +11,13 @@ def system_reason(error: OSError) -> str:
     """Return the plain `strerror` text, without asyncio's additions."""
     code = error.errno or 0
     return os.strerror(code) if code > 0 else error.strerror or str(error)
+
+
+def listening_reason(error: OSError) -> str:
+    """Return why a server cannot listen on an address."""
+    if error.errno != errno.EADDRNOTAVAIL:
+        return system_reason(error)
+    return f"{system_reason(error)}; behind NAT, give this setting the host 0.0.0.0"
 
 
 class NodestateError(Exception):
@@ -140,6 +148,9 @@ class PeerRefusedError(NodestateError, ConnectionError):
 
 class ResponseError(NodestateError):
     """A server's answer was an error: its status and its text."""
+
+    index = 0
+    """The answer's `X-Nomad-Index`, if any: a read may wait for a record that does not exist."""
 
     def __init__(
         self, status: int, text: str, *, outcome: str = "", need: str = ""

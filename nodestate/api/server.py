@@ -19,7 +19,7 @@ from nodestate.api.middleware import Middleware
 from nodestate.calls.sockets import has_room_for_client
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import ConfigError, system_reason
+from nodestate.errors import ConfigError, listening_reason, system_reason
 from nodestate.tls.contexts import (
     certificate_expires_at_s,
     http_authority,
@@ -103,7 +103,7 @@ class HttpListener:
             listener = await self._listen(self._settings_at_start, host=host, port=port)
         except OSError as error:
             raise ConfigError(
-                f"http: cannot listen on {self._config.http}: {system_reason(error)}"
+                f"http: cannot listen on {self._config.http}: {listening_reason(error)}"
             ) from error
         self._listeners = [listener]
         if isinstance(asyncio.get_running_loop(), uvloop.Loop):  # see `_on_accepted`

@@ -3,7 +3,8 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -24,6 +25,14 @@ T = TypeVar("T")
 Answer = TypeVar("Answer", bound=Read[Any] | Reply)
 
 
+class _Seen(NamedTuple, Generic[T]):
+    """An answer, or a 404: a read may wait for a record that does not exist yet."""
+
+    answer: T | ResponseError
+    body: bytes
+    log_index: int
+
+
 async def ask_until_changed(
     ask: Callable[[Query], Awaitable[Answer]], clock: Clock, query: Query
 ) -> Answer:
@@ -37,39 +46,49 @@ async def ask_until_changed(
     if query.index <= 0 or in_seconds(query.wait_s) > 0:
         return await ask(query)
     ends_s = clock.monotonic_s() + BLOCKING_WAIT_S_DEFAULT
+    look = partial(_look, ask)
     unchanged: bytes | None = None
     while True:
         began_s = clock.monotonic_s()
         left_s = ends_s - began_s
-        if left_s <= WATCH_WAIT_S:
-            return await ask(replace(query, wait_s=max(left_s, OUTAGE_PAUSE_S)))
-        short = replace(query, wait_s=WATCH_WAIT_S)
-        try:
-            if unchanged is None:
-                answer, unchanged = await _ask_and_sample(ask, clock, short, left_s)
-            else:
-                answer = await ask_through_outage(ask, clock, short, left_s)
-        except ResponseError as error:
-            # A read may wait for a record that does not exist yet.
-            if error.status != 404 or _is_early(clock, began_s):
-                raise
-            continue
+        wait_s = min(max(left_s, OUTAGE_PAUSE_S), WATCH_WAIT_S)
+        short = replace(query, wait_s=wait_s)
+        if unchanged is None:
+            seen, unchanged = await _look_and_sample(look, clock, short, left_s)
+        else:
+            seen = await ask_through_outage(look, clock, short, left_s)
         is_early = _is_early(clock, began_s)
-        if answer.body == unchanged:
-            index = answer.index() if isinstance(answer, Reply) else answer.index
-            query = replace(query, index=max(index, 1))
-            if is_early:  # a busy cluster may answer each request at once
-                await clock.sleep(OUTAGE_PAUSE_S)
-        elif is_early or unchanged is not None:
-            return answer
+        is_news = is_early if unchanged is None else seen.body != unchanged
+        if is_news or clock.monotonic_s() >= ends_s:
+            if isinstance(seen.answer, ResponseError):
+                raise seen.answer
+            return seen.answer
+        if unchanged is not None:
+            query = replace(query, index=seen.log_index or query.index)
+        if is_early:  # a busy cluster may answer each request at once
+            await clock.sleep(OUTAGE_PAUSE_S)
 
 
-async def _ask_and_sample(
-    ask: Callable[[Query], Awaitable[Answer]],
+async def _look(
+    ask: Callable[[Query], Awaitable[Answer]], query: Query
+) -> _Seen[Answer]:
+    try:
+        answer = await ask(query)
+    except ResponseError as error:
+        if error.status != 404:
+            raise
+        return _Seen(error, b"", error.index)
+    if isinstance(answer, Reply):
+        return _Seen(answer, answer.body, answer.index())
+    return _Seen(answer, answer.body, answer.index)
+
+
+async def _look_and_sample(
+    look: Callable[[Query], Awaitable[_Seen[T]]],
     clock: Clock,
     query: Query,
     limit_s: float,
-) -> tuple[Answer, bytes | None]:
+) -> tuple[_Seen[T], bytes | None]:
     """Return a blocking query's answer, and the body of a plain read from late in its wait.
 
     The body is `None` unless the query was seen to wait on afterwards, for its usual time. A
@@ -82,19 +101,19 @@ async def _ask_and_sample(
         nonlocal body
         await clock.sleep(SAMPLE_AFTER_S)
         with suppress(NodestateError):
-            read = await ask(replace(query, index=0, wait_s=0.0))
+            read = await look(replace(query, index=0, wait_s=0.0))
             if _is_early(clock, began_s):
                 body = read.body
 
     sampling = asyncio.create_task(sample())
     try:
-        answer = await ask_through_outage(ask, clock, query, limit_s)
+        seen = await ask_through_outage(look, clock, query, limit_s)
     finally:
         sampling.cancel()
         await asyncio.wait([sampling])
     took_s = clock.monotonic_s() - began_s
     is_usual = _WHOLE_WAIT_S <= took_s <= query.longest_wait_s() + LATENCY_S_MAX
-    return answer, body if is_usual else None
+    return seen, body if is_usual else None
 
 
 async def ask_through_outage(

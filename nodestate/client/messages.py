@@ -1,6 +1,7 @@
 """A request and its reply, apart from the connection that carries them."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Final, TypeVar
@@ -84,12 +85,15 @@ class Reply(msgspec.Struct, frozen=True):
 
     def error(self) -> ResponseError:
         text = self.body[:ERROR_TEXT_BYTES_MAX].decode(errors="replace")
-        return ResponseError(
+        error = ResponseError(
             self.status,
             text,
             outcome=self.outcome,
             need=self.headers.get("X-Nodestate-Need", ""),
         )
+        with suppress(ValueError):
+            error.index = self.index()
+        return error
 
 
 def path_of(*parts: str) -> str:

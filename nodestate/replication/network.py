@@ -17,7 +17,11 @@ from typing_extensions import override
 
 from nodestate.client_tls import reason_of
 from nodestate.config.settings import is_loopback
-from nodestate.errors import ConfigError, PeerRefusedError, system_reason
+from nodestate.errors import (
+    ConfigError,
+    PeerRefusedError,
+    listening_reason,
+)
 from nodestate.portable import end_when_silent
 from nodestate.ports import Connection, ConnectionHandler
 from nodestate.tls.contexts import PeerTls
@@ -190,7 +194,7 @@ class SystemNetwork:
             server = await loop.create_server(protocol, host, port, backlog=BACKLOG_MAX)
         except OSError as error:
             raise ConfigError(
-                f"peer: cannot listen on {host}:{port}: {system_reason(error)}"
+                f"peer: cannot listen on {host}:{port}: {listening_reason(error)}"
             ) from error
         return SystemListener(server, handshakes)
 

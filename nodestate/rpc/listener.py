@@ -12,7 +12,7 @@ from typing_extensions import override
 from nodestate.calls.caller import Backend
 from nodestate.calls.sockets import counted_address, is_for_client
 from nodestate.config.listening import listen_address
-from nodestate.errors import ConfigError, FrameError, system_reason
+from nodestate.errors import ConfigError, FrameError, listening_reason
 from nodestate.ports import Spawner
 from nodestate.rpc.admissions import admit_connected
 from nodestate.rpc.codec import STREAMING, TLS, YAMUX, decode
@@ -126,7 +126,7 @@ class RpcListener:
             )
         except OSError as error:
             raise ConfigError(
-                f"rpc: cannot listen on {address}: {system_reason(error)}"
+                f"rpc: cannot listen on {address}: {listening_reason(error)}"
             ) from error
         listening.setblocking(False)
         self._spawner.spawn(self._accept(listening), name="rpc listener")

@@ -234,3 +234,15 @@ def test_a_cluster_recovers_on_an_added_server_and_outlives_its_founder():
         until("namespace apply last", "Success")
         until("namespace list", "saved")
         until("namespace list", "later")
+
+
+def test_a_server_is_added_to_servers_that_listen_everywhere_behind_nat():
+    good(INIT)
+    for name in "abc":
+        listening = 'http = "0.0.0.0:4646"\npeer = "0.0.0.0:4647"\n'
+        edit(f"prod/{name}/server.toml", r"\A", listening)
+
+    good(f"{ADD} d=hd")
+
+    peers = [one.peer for one in config_of("prod/d").servers]
+    assert peers == ["ha:4647", "hb:4647", "hc:4647", "hd:4647"]

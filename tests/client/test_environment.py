@@ -60,7 +60,7 @@ async def test_under_nodestate_test_a_client_without_an_address_takes_the_tests(
 
 
 async def test_a_consistent_query_wins_over_a_stale_client(exported):
-    async with Client.from_environment(stale=True, namespace="", region="") as client:
+    async with Client(exported.address, stale=True) as client:
         await client.nodes.list()
         await client.nodes.list(Query(consistent=True))
 

@@ -5,9 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.client import Query
+from nodestate.client import Client, Query
 from nodestate.client.long_waits import ask_through_outage, ask_until_changed
 from nodestate.errors import ResponseError
+from nodestate.testing import simulated_cluster
+from tests.build import job_body
 from tests.fakes import FakeClock
 
 
@@ -36,7 +38,7 @@ async def test_requests_are_repeated_until_news(
 
     async def ask(query):
         if not query.index:
-            return answer_of(b"old")
+            return answer_of(b"" if status == 404 else b"old")
         asked_s.append(query.wait_s)
         await clock.sleep(min(query.wait_s, began_s + news_s - clock.monotonic_s()))
         answered_s.append(clock.monotonic_s() - began_s)
@@ -119,3 +121,21 @@ async def test_news_ends_a_wait_whose_first_request_hung_at_a_frozen_server():
     await clock.step(40)
 
     assert task.result().body == b"new"
+
+
+@pytest.mark.slow
+def test_a_read_waits_for_a_job_to_appear_while_other_jobs_are_written():
+    async def wait(urls):
+        async with Client(urls) as client:
+            index = (await client.jobs.register(job_body("first"))).index
+            waiting = asyncio.create_task(
+                client.jobs.read("late", Query(index=index + 1))
+            )
+            for number in range(9):
+                await asyncio.sleep(7)
+                await client.jobs.register(job_body(f"other{number}"))
+            await client.jobs.register(job_body("late"))
+            return await asyncio.wait_for(waiting, 1)
+
+    with simulated_cluster(seed=1) as cluster:
+        assert asyncio.run(wait(cluster.urls)).id == "late"

@@ -1,8 +1,10 @@
 """Connections between servers, on real sockets."""
 
 import asyncio
+import errno
 import socket
 import ssl
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, settings, strategies as st
@@ -432,3 +434,11 @@ async def test_a_look_up_may_take_longer_than_the_time_to_connect(
     await accepted.until(lost_count=1)
 
     assert accepted.received == b"hello"
+
+
+async def test_an_address_that_the_machine_lacks_gets_a_hint_about_nat(monkeypatch):
+    refusing = AsyncMock(side_effect=OSError(errno.EADDRNOTAVAIL, ""))
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_server", refusing)
+
+    with pytest.raises(ConfigError, match="behind NAT"):
+        await SystemNetwork().listen(LOOPBACK, 0, Recorder)

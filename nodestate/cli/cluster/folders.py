@@ -258,7 +258,7 @@ def _add_server(session: Session) -> None:
     folder, authority = _open_cluster(session)
     before = members.read_servers(folder)
     others = list(before.values())
-    known = [(one.name, [one.http, one.peer, dialled_rpc(one)]) for one in others]
+    known = [(one.name, members.dialled_addresses(one)) for one in others]
     _check_apart([*known, (server.name, server.addresses)])
     cluster = ServerConfig(
         name=server.name,

@@ -80,6 +80,13 @@ def dialled_rpc(server: ServerConfig) -> str:
     return server.rpc_advertise or server.rpc
 
 
+def dialled_addresses(server: ServerConfig) -> list[str]:
+    """Return where a server is reached. Behind NAT, all servers may listen on `0.0.0.0`."""
+    entry = entry_of(server)
+    addresses = filter(None, (entry.http, entry.peer, dialled_rpc(server)))
+    return [one for one in addresses if split_address(one)[0] not in EVERYWHERE]
+
+
 def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, bytes]:
     """Return the new content of each file that is wrong once the members are `after`."""
     folder = next(iter(before)).parent.parent
