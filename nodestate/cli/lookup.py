@@ -145,7 +145,7 @@ async def find_node(
 
 def could_be_name(prefix: str) -> bool:
     """Say whether the start of an id looks like a machine's name, as `db1` and `dc01` do."""
-    return len(prefix) < SHORT_ID and prefix[:1].isalpha()
+    return len(prefix.replace("-", "")) < SHORT_ID and prefix[:1].isalpha()
 
 
 async def nodes_called(

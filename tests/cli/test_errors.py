@@ -217,9 +217,11 @@ async def test_an_empty_list_is_no_error(scripted, run, line, path, text):
 async def test_a_prefix_must_match_exactly_one(scripted, run, line, kind, by):
     scripted.on(f"/v1/{kind}s", Answer([{"ID": NODE_ID}, {"ID": OTHER_ID}]))
 
-    many, none = await run(line, "f74"), await run(line, "f75")
+    many = await run(line, "f74")
+    scripted.on(f"/v1/{kind}s", Answer([]))
+    none = await run(line, "f74")
 
     assert (many.code, many.out, none.code, none.out) == (1, "", 1, "")
     assert many.err.startswith(f"Prefix matched multiple {kind}s\n\nID  ")
     assert many.err.count("\nf7476465") == 2
-    assert none.err == f'No {kind}(s) with {by} "f75" found\n'
+    assert none.err == f'No {kind}(s) with {by} "f74" found\n'

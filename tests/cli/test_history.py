@@ -94,6 +94,12 @@ async def test_a_name_wins_over_a_prefix_of_an_id_even_after_a_purge(api, typed)
     assert "mail" in (await typed("node history -json db1e")).out
 
 
+async def test_a_node_has_a_history_by_a_name_that_has_the_form_of_an_id(api, typed):
+    await api.register(Name=OTHER_ID)
+
+    assert len(heads(await typed("node history", OTHER_ID))) == 1
+
+
 async def test_a_job_and_an_allocation_have_a_history(api, typed):
     await run_job(api)
     (allocation,) = api.replica.state().allocations

@@ -15,6 +15,7 @@ DB1 = "00000001-0000-4000-8000-000000000000"
 MAIL = "db1e0000-0000-4000-8000-000000000000"
 READING = {
     "node status": "-json NODE",
+    "status": "-json NODE",
     "node condition list": "NODE",
     "node meta read": "-node-id NODE",
 }
@@ -63,7 +64,7 @@ def test_every_command_that_takes_a_node_is_listed():
         if "<node>" in command.parser().places or "node-id" in command.parser().declared
     }
 
-    assert taking == {*READING, *CHANGING, *OTHERS}
+    assert taking | {"status"} == {*READING, *CHANGING, *OTHERS}
 
 
 def meant_id(fleet, text, *, is_changing):
@@ -88,7 +89,7 @@ async def test_names_that_look_like_ids_mean_the_same_node_in_every_command(
     starts = rng.sample(["db1e0000", "db1f0000", "dc010000", "fe100000", "12340000"], 4)
     ids = [start + MAIL[8:] for start in starts]
     text = ids[0][: rng.choice([1, 3, 4, 7, 8, 36])]
-    drawn_names = [*rng.sample([text, "mail"], 1), "be1", "a"]
+    drawn_names = [rng.choice([text, "mail"]), "be1", "a"]
     fleet = {
         node_id: (name, rng.random() < 0.5)
         for node_id, name in zip(ids, ["cafe", *drawn_names], strict=True)
@@ -105,6 +106,8 @@ async def test_names_that_look_like_ids_mean_the_same_node_in_every_command(
     monkeypatch.setattr(Connections, "send", noting)
 
     for words, arguments in (READING | CHANGING).items():
+        if words == "status" and len(text) == 1:
+            continue  # its search of all kinds of record takes one character too
         paths.clear()
         ran = await run(f"{words} {arguments.replace('NODE', text)}")
 
@@ -123,6 +126,7 @@ async def test_a_repeated_purge_removes_no_other_external_node(api, run):
 
     assert (first.code, again.code, names(api)) == (0, 1, ["mail"])
     assert "8 characters of its id" in again.hint
+    assert (await run("node purge -yes db1-e0-00")).code == 1
     assert (await run("node purge -yes db1e0000")).code == 0
 
 
@@ -151,10 +155,10 @@ async def test_a_change_by_a_prefix_that_could_be_a_name_tells_the_node(
 async def test_a_living_node_wins_only_over_an_ordinary_namesake_that_is_down(
     api, run, is_external
 ):
-    await add(api, DB1, "a", is_external=False)
-    await add(api, MAIL, "a", is_external=is_external, status="down")
+    await add(api, DB1, "web", is_external=False)
+    await add(api, MAIL, "web", is_external=is_external, status="down")
 
-    ran = await run("node eligibility -disable a")
+    ran = await run("node eligibility -disable web")
 
     assert (DB1 in ran.out) is not is_external
     assert ("Name matched multiple nodes" in ran.err) is is_external
@@ -168,10 +172,10 @@ async def test_an_empty_argument_does_not_choose_the_only_node(api, run):
 
 
 async def test_a_quiet_list_writes_only_ids_to_standard_output(api, run):
-    empty = await run("node status -quiet")
+    empty = await run("node status -quiet -filter Name==zz")
     await add(api, DB1, "db1", is_external=True)
     await add(api, MAIL, "mail", is_external=True)
     page = await run("node status -quiet -per-page 1")
 
-    assert (empty.out, page.out) == ("", f"{DB1}\n")
+    assert (empty.out, empty.err, page.out) == ("", "", f"{DB1}\n")
     assert "-page-token" in page.err

@@ -951,6 +951,7 @@ async def test_a_name_that_a_shell_takes_for_one_word_is_passed_on(empty):
     ran = await empty.roll(*ALL, "-parallel", "8", program=program)
 
     assert (ran.code, sorted(empty.rebooted)) == (0, sorted(names))
+    assert ran.err.count("could take it for more than a name") == len(names)
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,17 @@
 """`status`: find out what an id belongs to, and run the status command of that noun."""
 
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Final
 
 from msgspec.structs import replace
 
 from nodestate.cli.catalog import find
 from nodestate.cli.flags import switch
+from nodestate.cli.lookup import nodes_called
 from nodestate.cli.session import CommandError, Session, command
 from nodestate.client import Client
+from nodestate.errors import ResponseError
 
 _NOUNS: Final = {
     "jobs": "job",
@@ -58,11 +61,14 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
         if id_.startswith(text)
     ]
     matches = [one for one in matches if one[1] == text] or matches
+    if all(noun == "node" for noun, _ in matches):
+        with suppress(ResponseError):  # the token may not list nodes
+            if await nodes_called(client, text):
+                return "node", text
     if not matches:
         raise CommandError(
             f'Unable to resolve ID: "{text}"',
-            hint="'nodestate node status' also takes the name of a node; "
-            "-namespace '*' looks in all namespaces",
+            hint="-namespace '*' looks in all namespaces",
         )
     if len(matches) > 1:
         lines = "\n".join(f"  {noun} {id_}" for noun, id_ in matches)
@@ -70,6 +76,4 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
             f'Multiple matches found for id "{text}"\n{lines}',
             hint=f"give more of the id, or its kind: 'nodestate {matches[0][0]} status'",
         )
-    noun, id_ = matches[0]
-    # `node status` decides for itself: the text may be the name of another node.
-    return noun, text if noun == "node" else id_
+    return matches[0]

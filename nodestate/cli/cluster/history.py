@@ -5,7 +5,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from os.path import commonprefix
 from typing import Annotated, Any, Final
@@ -33,7 +33,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import SHORT_ID, counted, point_in_time, short_id
 from nodestate.cli.watching import LOOKS_APART_S, RETRY_S
 from nodestate.client import NOW, Client, Query, Read, Reading
-from nodestate.errors import NodestateError, is_temporary
+from nodestate.errors import NodestateError, ResponseError, is_temporary
 from nodestate.model.command import AGENT_PREFIX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import DEFAULT_NAMESPACE
@@ -242,6 +242,11 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
         await enter_job_namespace(client, named)
     if kind == "variable":
         await enter_variable_namespace(client, named)
+    if kind == "node" and _UUID.fullmatch(named):
+        # A node's name may have the form of an id.
+        with suppress(ResponseError):  # a full id takes no right to list nodes
+            stubs = await nodes_called(client, named)
+            return stubs[0].id if len(stubs) == 1 else named
     if kind not in _KINDS_WITH_UUID or _UUID.fullmatch(named):
         return named
     is_prefix = len(named) > 1 and typed_digits(named) is not None

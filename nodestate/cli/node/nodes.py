@@ -109,12 +109,13 @@ async def _list_nodes(session: Session, client: Client) -> int:
     if session.wrote_json(listed, "newest first"):
         return 0
     stubs = newest_first(listed.value)
-    # With -quiet, a script takes each word of standard output for an id.
-    remark = console.error if args.quiet else console.output
-    if not stubs:
-        remark("No nodes match the filter" if args.filter else "No nodes registered")
-    elif args.quiet:
-        console.output("\n".join(stub.id for stub in stubs))
+    if args.quiet:
+        if stubs:
+            console.output("\n".join(stub.id for stub in stubs))
+    elif not stubs:
+        console.output(
+            "No nodes match the filter" if args.filter else "No nodes registered"
+        )
     else:
         console.output(columns(await _rows(session, client, stubs)))
         if any(map(_waited_until, stubs)):
@@ -122,6 +123,8 @@ async def _list_nodes(session: Session, client: Client) -> int:
                 f"Most nodes fell silent together, or the servers had an outage; {_GIVE_UP}"
             )
     if listed.next_token:
+        # With -quiet, a script takes each word of standard output for an id.
+        remark = console.error if args.quiet else console.output
         remark(_next_page(session, listed))
     return 0
 

@@ -33,6 +33,7 @@ from nodestate.cli.roll.roll_program import (
     arguments_for,
     living_pid,
     values_of,
+    warnings_for,
 )
 from nodestate.cli.roll.roll_scope import Scope, matching
 from nodestate.cli.roll.rolling import (
@@ -138,6 +139,9 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     console.output(_headline(survey, options))
     for name in survey.gone:
         console.error(f'Warning: "{name}" is gone, and left out')
+    for target in survey.left:
+        for warning in warnings_for(session.args.program, survey.fleet[target.id]):
+            console.error(f"Warning: {warning}")
     if options.awaits_restart and any(one.is_external for one in survey.left):
         console.output(_NO_AGENT)
     if session.args.plan:

@@ -52,6 +52,16 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
     return [PLACEHOLDER.sub(lambda found: values[found[0]], word) for word in words]
 
 
+def warnings_for(words: Sequence[str], node: NodeStub) -> list[str]:
+    """Warn of values that mean nothing to a shell, but may to a program, as `root@mail` to ssh."""
+    return [
+        f'{placeholder} is "{value}" for node "{node.id}", and the command could take it for more'
+        " than a name; -skip leaves a node out"
+        for placeholder, value in values_of(node).items()
+        if placeholder in words and not PLAIN.fullmatch(value)
+    ]
+
+
 def _is_one_word(value: str) -> bool:
     """Say whether a shell passes the value on as it is, as it does `büro-1` or `web+1`."""
     in_ascii = value.encode("ascii", "ignore").decode()
