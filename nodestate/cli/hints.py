@@ -12,7 +12,7 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
-from nodestate.model.outcome import REGISTER_SECRET_MISMATCH
+from nodestate.model.outcome import JOINING_NODE_EXISTS, REGISTER_SECRET_MISMATCH
 
 NO_SERVER: Final = (
     "'nodestate up' starts servers here, and 'nodestate local heal' brings back a killed one; "
@@ -85,7 +85,8 @@ def explain(session: Session, error: CommandError) -> tuple[str, str]:
         hint = PAGE_ADDRESS
     if _may_mean_node_address(session, cause):
         hint = f"{NODE_ADDRESS}; {hint}".removesuffix("; ")
-    if session.command == "node agent" and REGISTER_SECRET_MISMATCH in str(cause):
+    has_other_secret = REGISTER_SECRET_MISMATCH in text or JOINING_NODE_EXISTS in text
+    if session.command == "node agent" and has_other_secret:
         hint = OTHER_SECRET.format(Path(session.args.data_dir, "node.json"))
     return text, hint
 

@@ -17,7 +17,7 @@ from nodestate.model.event import (
     JoinTokenUpserted,
 )
 from nodestate.model.join_token import JOIN_TOKENS_MAX, JoinToken, join_token_id
-from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.outcome import JOINING_NODE_EXISTS, RefusalCode, Refused
 from nodestate.model.versions import HTTP_ADMISSIONS_VERSION
 
 NOT_FOUND: Final = Refused(RefusalCode.NOT_FOUND, "join token not found")
@@ -31,9 +31,7 @@ UNKNOWN: Final = Refused(
 )
 EXPIRED: Final = Refused(RefusalCode.FORBIDDEN, "the join token has expired")
 USED_UP: Final = Refused(RefusalCode.FORBIDDEN, "the join token is used up")
-NODE_EXISTS: Final = Refused(
-    RefusalCode.FORBIDDEN, "a join token is for new nodes, and this node exists"
-)
+NODE_EXISTS: Final = Refused(RefusalCode.FORBIDDEN, JOINING_NODE_EXISTS)
 
 
 @decides(CreateJoinToken)

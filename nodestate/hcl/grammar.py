@@ -46,11 +46,11 @@ from nodestate.hcl.syntax import (
 from nodestate.hcl.values import UnsuitableError, normalized, parse_number
 from nodestate.texts import BYTE_ORDER_MARK, FILE_BYTES_MAX, SAVED_AS_UTF16
 
-# The library takes `a = 1 b = 2`, and refuses `!!a`; HCL does the opposite.
 _CLASH: Final = (
     "The module hcl2 is not that of python-hcl2. Another package, such as Checkov's "
     "bc-python-hcl2, has replaced it. Install nodestate into an environment of its own."
 )
+# The library takes `a = 1 b = 2`, and refuses `!!a`; HCL does the opposite.
 _CORRECTIONS: Final = """
 %declare _NL
 %override body: _NL? ((attribute | block) _NL)* (attribute | block)?

@@ -31,6 +31,7 @@ ELIGIBLE_WHILE_DRAINING: Final = (
     "can not set node's scheduling eligibility to eligible while it is draining"
 )
 NODE_SECRET_MISMATCH: Final = "node secret ID does not match"  # noqa: S105  a text
+JOINING_NODE_EXISTS: Final = "a join token is for new nodes, and this node exists"
 REGISTER_SECRET_MISMATCH: Final = "node secret ID does not match. Not registering node."  # noqa: S105  a text
 KEY_REUSED: Final = (
     "Idempotency-Key was used for another request: a new request needs a new key"

@@ -23,6 +23,10 @@ CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
 DIFFERENCES_TOLD_MAX: Final = 3
 _ELIGIBILITY: Final = "SchedulingEligibility"
+_NO_REQUEST: Final = (
+    "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken to another "
+    "cluster, such as one whose address is in its code"
+)
 _ONLY_A_HOLD: Final = (
     "No read shows that somebody has closed a closed node again, so only a hold mends this race: "
     "see `nodestate node hold add`"
@@ -98,10 +102,7 @@ class Search:
         first = self._learn("alone")
         self._changed_files = sorted({name for name, _ in files ^ _files()})
         if not first.seen.exchanges:  # it may talk to a real cluster: not once more
-            raise CannotJudgeError(
-                "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken "
-                "to another cluster, such as one whose address is in its code"
-            )
+            raise CannotJudgeError(_NO_REQUEST)
         if not first.seen.write_count:
             on_no_write()
         runs = first, self._learn("alone")
@@ -331,12 +332,17 @@ class Search:
 
     def _learn(self, order: Order) -> Run:
         run = self._run(None, order)
-        if order != "before" or run.played.ran.exit_code is None:
-            run.played.ran.expect_success("the command", _where_it_hangs(run))
-        if self._tool.daemon and run.played.other is not None:
-            run.played.other.expect_success("-meanwhile")
-        if run.checked is not None:
-            run.checked.expect_success("the check")
+        try:
+            if order != "before" or run.played.ran.exit_code is None:
+                run.played.ran.expect_success("the command", _where_it_hangs(run))
+            if self._tool.daemon and run.played.other is not None:
+                run.played.other.expect_success("-meanwhile")
+            if run.checked is not None:
+                run.checked.expect_success("the check")
+        except CannotJudgeError as error:
+            if run.seen.exchanges:
+                raise
+            raise CannotJudgeError(f"{error}\nAlso, {_NO_REQUEST}") from None
         if order in self._expected:
             self._expected[order].learn(run.state)
         else:

@@ -217,7 +217,11 @@ async def test_a_name_of_two_nodes_is_no_guess_but_an_alert_still_ends(api):
     )
 
     assert taken["Skipped"] == [
-        {"Condition": "Hot", "Node": "web2", "Reason": "2 nodes have this name"}
+        {
+            "Condition": "Hot",
+            "Node": "web2",
+            "Reason": "2 nodes have this name or address",
+        }
     ]
     assert await told(api) == {}
     assert await told(api, OTHER_ID) == {"DiskFull": ("healthy", "")}

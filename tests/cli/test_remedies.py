@@ -14,9 +14,11 @@ from nodestate.cli import hints
 from nodestate.cli.node import docker_flags
 from nodestate.clock import SystemIdSource
 from nodestate.hcl import grammar
-from tests.build import external_body, node_body
+from nodestate.local import keeper
+from nodestate.testing import running_cluster
+from tests.build import SECRET_ID, external_body, node_body
 from tests.cli.conftest import NO_SERVER, run_at, run_command
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, until
 
 
 @pytest.mark.parametrize(
@@ -99,3 +101,37 @@ async def test_doctor_names_an_external_node_that_is_down(api):
     ran = await run_at(f"127.0.0.1:{api.port}", "doctor")
 
     assert "Nodes that are down: db1" in ran.out
+
+
+@pytest.mark.slow
+def test_with_acls_an_agent_with_another_secret_names_its_file_too(tmp_path):
+    log = tmp_path / "log"
+    with running_cluster(settings={"acl_enabled": True}) as cluster:
+        secret = cluster.client.acl.bootstrap().secret_id
+        variables = {"NOMAD_ADDR": cluster.url, "NOMAD_TOKEN": secret}
+        creating = ["node", "join-token", "create", "-quiet", "-uses=2"]
+        token = run_command(creating, environment=variables).out.strip()
+        command = [sys.executable, "-m", "nodestate", "node", "agent", "-join", token]
+        command += [f"-data-dir={tmp_path}/node", f"-address={cluster.url}"]
+
+        def run_until(text):
+            with log.open("w") as file, subprocess.Popen(command, stderr=file) as agent:
+                try:
+                    until(lambda: text in log.read_text())
+                finally:
+                    agent.terminate()
+
+        run_until("node registered")
+        with open_directory(
+            tmp_path / "node", SystemIdSource(), keeps_tasks=False
+        ) as kept:
+            identity = kept.path / "node.json"
+            identity.write_text(identity.read_text().replace(kept.secret_id, SECRET_ID))
+        run_until("node.json")
+
+    assert "join token" not in log.read_text()
+
+
+def test_the_first_suggested_node_and_the_helps_example_need_no_agent():
+    assert "-external" in keeper._WITHOUT_GUESTS[0]
+    assert "-node-address 192.0.2.7" in run_command(["node", "register", "-help"]).out

@@ -255,3 +255,15 @@ def test_a_short_first_run_gets_no_hint_even_if_the_cluster_is_slow(bed, search)
     bed.heal = slow_heal
 
     assert "-daemon" not in search("-faults 503 -- ignores").err
+
+
+def test_a_command_that_fails_without_a_request_may_have_used_another_cluster(
+    bed, search
+):
+    bed.named["fails"] = lambda _: 1
+
+    ran = search("-- fails")
+
+    assert ran.code == 2
+    assert "exit 1" in ran.err
+    assert "another cluster" in ran.err

@@ -41,6 +41,7 @@ from nodestate.errors import NodestateError, OtherClusterError, ResponseError
 from nodestate.model.allocation import CLIENT_TERMINAL, LOST, RUNNING
 from nodestate.model.conditions import CHECKS_ATTRIBUTE, DUPLICATE_AGENT
 from nodestate.model.job import JobType
+from nodestate.model.outcome import JOINING_NODE_EXISTS
 from nodestate.wire.nodes import NodeWritten
 
 UPKEEP_EVERY_S: Final = 15.0
@@ -70,6 +71,11 @@ _OTHER_CLUSTER: Final = (
     "its data directory, start it"
 )
 """Only a heartbeat or a registration finds out whether the other cluster knows the node."""
+
+_OTHER_SECRET: Final = "the servers know the id in node.json with another secret"  # noqa: S105  a text
+_RESTORE_IDENTITY: Final = (
+    "put the original node.json back into the data directory, or purge the node"
+)
 
 log = structlog.get_logger()
 
@@ -126,6 +132,7 @@ class HostAgent:
         self._agent.on_ttl = self._record_ttl
         self._agent.on_answer = self._hear
         self._agent.eligibility.on_change = self._known.keep_returns_closed
+        self._has_other_secret = False
         self._agent.on_removed = self._say_removed
         self._agent.before_work = self._before_work
         self._agent.is_left_to_twin = self._is_left_to_twin
@@ -349,6 +356,8 @@ class HostAgent:
 
     def status(self) -> str:
         agent, error = self._agent, self._last_error
+        if agent.is_removed and self._has_other_secret:
+            return f"{systemd.REMOVED}: {_OTHER_SECRET}"
         if agent.is_removed:
             return f"{systemd.REMOVED}: this node needs a new join token"
         if self._registered is None and not agent.has_read:
@@ -436,7 +445,10 @@ class HostAgent:
         log.info("node registered", node_id=node.node_id, name=node.name)
 
     def _say_removed(self, refusal: ResponseError) -> None:
-        if self._agent.is_removed:
+        self._has_other_secret = refusal.text == JOINING_NODE_EXISTS
+        if self._has_other_secret:
+            log.error(_OTHER_SECRET, server=refusal.address, hint=_RESTORE_IDENTITY)
+        elif self._agent.is_removed:
             log.warning("join token refused", reason=refusal.text)
         else:
             log.error(
@@ -444,6 +456,8 @@ class HostAgent:
                 "and needs a new join token",
                 server=refusal.address,
                 reason=refusal.text,
+                # A server does not tell a stranger whether a node exists.
+                hint=f"if the node is still listed, {_OTHER_SECRET}",
             )
 
     async def _before_work(self) -> None:

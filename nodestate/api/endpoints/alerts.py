@@ -145,7 +145,7 @@ class _Notification:
         elif not keys:
             self._skip(name, node, "no node has this id or name")
         elif len(keys) > 1 and alert.status == FIRING:
-            self._skip(name, node, f"{len(keys)} nodes have this name")
+            self._skip(name, node, f"{len(keys)} nodes have this name or address")
         else:
             message = _message(alert) if alert.status == FIRING else None
             for key in keys:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodestate.cli.flags import repeated
 from nodestate.cli.hints import NO_ANSWER, NO_SERVER, advice
 from nodestate.cli.session import Session, command
+from nodestate.client.servers import may_name_several
 from nodestate.errors import NodestateError, ResponseError, UnreachableError
 from nodestate.local.cluster import LocalCluster, find_running, hosts_in
 from nodestate.wire.doctor import (
@@ -81,7 +82,10 @@ async def _ask(session: Session, address: str) -> Diagnosis | NodestateError:
         ):
             return await client.status.doctor()
     except TimeoutError:
-        return UnreachableError(f"no answer within {ANSWER_S_MAX:g} s")
+        text = f"no answer within {ANSWER_S_MAX:g} s"
+        if may_name_several(address):
+            text += "; a slow name server can cause that too"
+        return UnreachableError(text)
     except NodestateError as error:
         return error
 
