@@ -5,7 +5,7 @@ from nodestate.agents.identities import Identity
 from nodestate.wire.nodes import NodeWritten
 
 
-def test_start_ineligible_decides_only_until_a_server_has_told():
+def test_start_ineligible_also_closes_a_node_that_was_open():
     sent = {"SchedulingEligibility": "ineligible"}
     node = Identity(number=0, name="n", node_id="id", secret_id="secret", node=sent)
     last = LastEligibility()
@@ -13,4 +13,4 @@ def test_start_ineligible_decides_only_until_a_server_has_told():
 
     last.note_answer(NodeWritten(returns_closed=False))
 
-    assert last.put_into(node).node == {"SchedulingEligibility": "eligible"}
+    assert last.put_into(node).node == sent

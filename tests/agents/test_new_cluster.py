@@ -5,9 +5,7 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from nodestate.agents.eligibility import LastEligibility
 from nodestate.agents.host.service import HostAgent
-from nodestate.agents.identities import Identity
 from nodestate.agents.links import HttpLink
 from nodestate.client.connections import IS_FOR_ANY_CLUSTER
 from nodestate.errors import OtherClusterError
@@ -199,17 +197,3 @@ async def test_a_new_cluster_that_refuses_an_idle_node_counts_as_silence(node):
     site.old.statuses.clear()
     await node.at(230)
     assert site.old.statuses == {node.id: "ready"}
-
-
-def test_a_node_that_was_open_joins_closed_with_start_ineligible():
-    last = LastEligibility()
-    last.returns_closed = False
-    starting = Identity(
-        number=0,
-        node_id="",
-        secret_id="",
-        name="",
-        node={"SchedulingEligibility": "ineligible"},
-    )
-
-    assert last.put_into(starting).node == {"SchedulingEligibility": "ineligible"}

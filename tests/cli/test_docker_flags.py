@@ -1,6 +1,7 @@
 """The flags for Docker and host volumes, up to the settings that the agent gets."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -47,7 +48,9 @@ def test_flags_become_consents_and_volumes(tmp_path):
         docker_allow_runtimes="runsc",
         host_volume=[("a", f"{tmp_path}:ro")],
     )
-    session = SimpleNamespace(args=flags, environment={"DOCKER_HOST": "unix:///none"})
+    session = SimpleNamespace(
+        args=flags, console=Mock(), environment={"DOCKER_HOST": "unix:///none"}
+    )
 
     spec = read_docker(session)
 

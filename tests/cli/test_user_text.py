@@ -16,7 +16,7 @@ async def test_a_name_is_not_shortened_into_the_id_prefix_of_another_node(
     scripted, run
 ):
     named = node(ID=NAMED_ID, Name="f71")
-    scripted.on("/v1/nodes", Answer([node()]), Answer([named]))
+    scripted.on("/v1/nodes", Answer([node(), named]))
     for one in (node(), named):
         scripted.on(f"/v1/node/{one['ID']}", Answer(one))
         scripted.on(f"/v1/node/{one['ID']}/purge", Answer({"Index": 50}))

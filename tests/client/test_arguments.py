@@ -179,7 +179,7 @@ async def test_a_watch_looks_a_name_up_once_and_without_blocking(scripted):
     scripted.on(path, Answer(node(), index=50), Answer(node(), index=51))
 
     async with Client(scripted.address) as client:
-        watch = client.nodes.read("web", Query(index=42)).watch()
+        watch = client.nodes.read("web1", Query(index=42)).watch()
         await anext(watch)
         await anext(watch)
 
