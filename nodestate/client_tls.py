@@ -44,6 +44,7 @@ def client_context(
     elif not ca_cert:
         for one in filter(None, (os.getenv("SSL_CERT_DIR") or _CA_FOLDER).split(":")):
             _trust_folder(context, one, ssl.get_default_verify_paths().cafile or "")
+    context.minimum_version = max(context.minimum_version, ssl.TLSVersion.TLSv1_2)
     # As in Go, a CA needs no key usage, and any trusted certificate may end a chain.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -214,6 +214,9 @@ async def raw_server(serve, port=0, **options):
         await close_listener(server)
         for writer, task in tasks.items():
             task.cancel()
-            writer.transport.abort()
+            with contextlib.suppress(
+                AttributeError
+            ):  # early Python 3.11, after a TLS close
+                writer.transport.abort()
         await asyncio.gather(*tasks.values(), return_exceptions=True)
         await asyncio.sleep(0)

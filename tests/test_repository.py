@@ -167,6 +167,21 @@ def test_no_further_file_imports_from_a_file_of_tests():
     assert len(importers) <= IMPORTERS_OF_TESTS_MAX
 
 
+def test_each_possessive_group_of_a_pattern_ends_with_a_failing_branch():
+    """Before Python 3.11.5, such a group keeps what its last, failed repetition has consumed.
+
+    Debian 12 has 3.11.2, which then read `${x}` in a heredoc as text. The branch `(?!)` never
+    matches, but trying it resets the position.
+    """
+    unguarded = re.compile(r"\)(?<!\|\(\?!\)\))(?<!\(\))[*+?]\+")
+
+    found = [
+        one for one in sources("nodestate") if unguarded.search(one.read_text("utf-8"))
+    ]
+
+    assert found == []
+
+
 def test_nothing_is_left_to_do_in_a_comment():
     found = [
         f"{path}: {mark}"

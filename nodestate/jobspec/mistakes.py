@@ -79,7 +79,7 @@ _PRINTED: Final = re.compile(
 """Matches a variable that a template prints; in a condition it may be unset on purpose."""
 _NOT_IN_A_NAME: Final = re.compile(r"\W", re.ASCII)
 _STEP: Final = r'[-+*/%][-(" ]*+\w++(?:\.\d++)?[)" ]*+'
-_SHELLS_TOO: Final = re.compile(rf"(?<!\$)\$\{{(\w++)(?=[+%/])(?:{_STEP})++}}")
+_SHELLS_TOO: Final = re.compile(rf"(?<!\$)\$\{{(\w++)(?=[+%/])(?:{_STEP}|(?!))++}}")
 """Matches `${N+1}`, `${N%10}` and `${N/2}`. A shell refuses a space after the name."""
 _NUMBER: Final = re.compile(r"[-+]?\d+(\.\d+)?|\$\{[^}]*\}")
 

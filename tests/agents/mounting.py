@@ -1,7 +1,7 @@
 """Mounts in a test's own directory."""
 
+import shutil
 import subprocess
-import sys
 
 import pytest
 
@@ -11,6 +11,8 @@ def mount():
     """Take the arguments of mount(8), the target last; skip the test where that is refused."""
 
     def make(*words):
+        if not shutil.which("mount"):
+            pytest.skip("needs the program mount")
         if subprocess.run(["mount", *words], check=False).returncode:
             pytest.skip("this user may not mount")
         targets.append(words[-1])
@@ -24,7 +26,9 @@ def mount():
 def need_memory(secrets):
     """Skip the test where the agent has to leave secrets on the disk."""
     words = ["findmnt", "-no", "FSROOT,PROPAGATION", "-T", secrets]
-    if sys.platform != "linux" or subprocess.call(["unshare", "--mount", "true"]):
+    if not (shutil.which("unshare") and shutil.which("findmnt")):
+        pytest.skip("needs the programs unshare and findmnt")
+    if subprocess.call(["unshare", "--mount", "true"]):
         pytest.skip("this user may not mount")
     part, propagation = subprocess.check_output(words, text=True).split()[-2:]
     if part != "/" or "slave" in propagation:

@@ -201,8 +201,12 @@ class HostAgent:
                 if self._is_disk_stalled():  # the group ends only when the disk is back
                     has_told_end = True
                     await self._tell_end(keeps_tasks=keeps_tasks)
-        except* NodestateError as refusal:
-            first: BaseException = refusal
+        except ExceptionGroup as failures:
+            # Not `except*`: before Python 3.11.4, it wraps what it raises in a new group.
+            refusals, defects = failures.split(NodestateError)
+            if refusals is None or defects is not None:
+                raise
+            first: BaseException = refusals
             while isinstance(first, BaseExceptionGroup):
                 first = first.exceptions[0]
             raise first from None

@@ -53,7 +53,7 @@ TOKEN_CHARACTERS_MAX: Final = 1024
 DISPATCH_META_BYTES_MAX: Final = 256 << 10
 """The meta is part of the child, which is sent with each of its allocations."""
 
-_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*+")
+_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4}|(?!))*+")
 
 
 async def dispatch_job(call: HttpCall) -> Reply:

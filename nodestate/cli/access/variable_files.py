@@ -66,8 +66,8 @@ _FIELDS: Final = {
 """From a key in HCL to the key in JSON."""
 _INTERPOLATION: Final = r"\$\{[^{}\n]*\}"
 _TOKEN: Final = re.compile(
-    rf"""(?:[\s,]|(?:\#|//).*|/\*(?s:.*?)\*/)*+
-    (?: (?P<text>"(?:{_INTERPOLATION}|\\.|[^"\\\n])*+")
+    rf"""(?:[\s,]|(?:\#|//).*|/\*(?s:.*?)\*/|(?!))*+
+    (?: (?P<text>"(?:{_INTERPOLATION}|\\.|[^"\\\n]|(?!))*+")
       | (?P<heredoc><<(?P<dash>-?)(?P<mark>\w+)[ \t]*\n
                     (?P<lines>(?:.*\n)*?)(?P<indent>[ \t]*)(?P=mark)[ \t]*$)
       | (?P<word>[\w.+-]+) | (?P<sign>[={{}}]) | (?P<end>\Z) | (?P<other>.) )""",
