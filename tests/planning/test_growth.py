@@ -186,6 +186,7 @@ def test_moving_a_whole_job_grows_with_the_job_but_no_step_does(measured, name):
     assert large.longest[name] < 1.5 * small.longest[name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [

@@ -203,13 +203,7 @@ class HostAgent:
                     await self._tell_end(keeps_tasks=keeps_tasks)
         except ExceptionGroup as failures:
             # Not `except*`: before Python 3.11.4, it wraps what it raises in a new group.
-            refusals, defects = failures.split(NodestateError)
-            if refusals is None or defects is not None:
-                raise
-            first: BaseException = refusals
-            while isinstance(first, BaseExceptionGroup):
-                first = first.exceptions[0]
-            raise first from None
+            raise _refusal_in(failures) from None
         if not has_told_end:
             await self._tell_end(keeps_tasks=keeps_tasks)
         with suppress(TimeoutError):
@@ -648,3 +642,12 @@ class HostAgent:
                     self._note_registered()
             except (NodestateError, OSError) as error:
                 log.warning("node not updated", error=str(error) or "out of time")
+
+
+def _refusal_in(failures: ExceptionGroup[Exception]) -> Exception:
+    """Return the first refusal of the servers; but the whole group if it has a defect."""
+    _, defects = failures.split(NodestateError)
+    first: Exception = failures
+    while defects is None and isinstance(first, ExceptionGroup):
+        first = first.exceptions[0]
+    return first
