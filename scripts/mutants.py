@@ -215,8 +215,8 @@ class Functions:
     def _place(code: CodeType) -> tuple[str, int, str]:
         return code.co_filename, code.co_firstlineno, code.co_name
 
-    def swap(self, path: str, source: str | ast.Module) -> None:
-        for old, new in zip(self.codes[path], codes_in(source, path), strict=True):
+    def swap(self, path: str, codes: list[CodeType]) -> None:
+        for old, new in zip(self.codes[path], codes, strict=True):
             if function := self.by_place.get(self._place(old)):
                 function.__code__ = new
 
@@ -298,8 +298,9 @@ class Trial:
         # The first call empties the folder, so no forked process may be the one to make it.
         session.config._tmp_path_factory.getbasetemp()  # noqa: SLF001  no public way
         self.functions = Functions({one.path for one in self.mutants})
+        # Compiled here, or the process of each test file would compile them all again.
         self.probed = {
-            path: Probing(path).visit(ast.parse(Path(path).read_text()))
+            path: codes_in(Probing(path).visit(ast.parse(Path(path).read_text())), path)
             for path in self.functions.codes
         }
         by_file = itertools.groupby(
@@ -393,7 +394,7 @@ class Trial:
     def _try(self, mutant: Mutant) -> tuple[int, int | None]:
         """Return how many tests were chosen, and the one that caught the mutant."""
         numbers = self._order(mutant)
-        self.functions.swap(mutant.path, mutant.source)
+        self.functions.swap(mutant.path, codes_in(mutant.source, mutant.path))
         failed = (number for number, has_passed in self._run(numbers) if not has_passed)
         catcher = next(failed, None)
         return len(numbers), catcher
