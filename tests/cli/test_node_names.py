@@ -179,3 +179,11 @@ async def test_a_quiet_list_writes_only_ids_to_standard_output(api, run):
 
     assert (empty.out, empty.err, page.out) == ("", "", f"{DB1}\n")
     assert "-page-token" in page.err
+
+
+@pytest.mark.parametrize("words", ["node give-up", "node purge -yes"])
+async def test_a_command_for_dead_nodes_prefers_no_living_namesake(api, run, words):
+    await add(api, DB1, "web", is_external=False)
+    await add(api, MAIL, "web", is_external=False, status="down")
+
+    assert "Name matched multiple nodes" in (await run(words, "web")).err

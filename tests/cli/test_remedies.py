@@ -18,6 +18,7 @@ from nodestate.local import keeper
 from nodestate.testing import running_cluster
 from tests.build import SECRET_ID, external_body, node_body
 from tests.cli.conftest import NO_SERVER, run_at, run_command
+from tests.scripted_server import Answer
 from tests.waiting import DEADLINE_S, until
 
 
@@ -135,3 +136,15 @@ def test_with_acls_an_agent_with_another_secret_names_its_file_too(tmp_path):
 def test_the_first_suggested_node_and_the_helps_example_need_no_agent():
     assert "-external" in keeper._WITHOUT_GUESTS[0]
     assert "-node-address 192.0.2.7" in run_command(["node", "register", "-help"]).out
+
+
+@pytest.mark.parametrize(("status", "is_hinted"), [(404, True), (403, False)])
+async def test_only_a_refusal_of_another_kind_of_server_names_node_address(
+    scripted, run, status, is_hinted
+):
+    if status == 403:  # the 404 of a path without a script names no outcome
+        scripted.on("/v1/nodes", Answer("Permission denied", status))
+
+    ran = await run(f"node register -external -name a -address {scripted.address}")
+
+    assert ("-node-address" in ran.hint) is is_hinted

@@ -57,6 +57,9 @@ async def test_under_nodestate_test_a_client_without_an_address_takes_the_tests(
     assert await token_sent_by(SyncClient(), exported) == "ours"
     assert await token_sent_by(SyncClient(token="own"), exported) == "own"
     assert await token_sent_by(SyncClient(exported.address), exported) is None
+    monkeypatch.delenv("NODESTATE_ADDR")
+    monkeypatch.delenv("NOMAD_ADDR")
+    assert Client().addresses == (DEFAULT_ADDRESS,)
 
 
 async def test_a_consistent_query_wins_over_a_stale_client(exported):

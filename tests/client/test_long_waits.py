@@ -79,6 +79,7 @@ async def test_unrelated_writes_do_not_end_the_wait_and_hide_no_news(
 ):
     clock = FakeClock()
     began_s = clock.monotonic_s()
+    asked = []
 
     def now_s():
         return clock.monotonic_s() - began_s
@@ -93,6 +94,7 @@ async def test_unrelated_writes_do_not_end_the_wait_and_hide_no_news(
 
     async def ask(query):
         """Answer as a read of one service does: by the table's index, but woken only by news."""
+        asked.append(query)
         if current().index <= query.index:
             await clock.sleep(min(query.wait_s + 1, news_s - now_s()))
         return current()
@@ -106,6 +108,7 @@ async def test_unrelated_writes_do_not_end_the_wait_and_hide_no_news(
     answer, ended_s = task.result()
     assert answer.body == (b"new" if news_s < 300 else b"old")
     assert ended_s == pytest.approx(min(news_s, 300), abs=1.5)
+    assert len(asked) < 20
 
 
 async def test_news_ends_a_wait_whose_first_request_hung_at_a_frozen_server():
@@ -139,3 +142,19 @@ def test_a_read_waits_for_a_job_to_appear_while_other_jobs_are_written():
 
     with simulated_cluster(seed=1) as cluster:
         assert asyncio.run(wait(cluster.urls)).id == "late"
+
+
+async def test_a_wait_goes_on_although_the_unchanged_value_could_not_be_read():
+    clock = FakeClock()
+    pauses_s = [25, 3]
+
+    async def ask(query):
+        if not query.index:
+            raise ResponseError(429, "too many requests")
+        await clock.sleep(pauses_s.pop(0))
+        return answer_of(b"old" if pauses_s else b"new")
+
+    task = asyncio.create_task(ask_until_changed(ask, clock, Query(index=1)))
+    await clock.step(30)
+
+    assert task.result().body == b"new"

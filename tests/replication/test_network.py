@@ -436,9 +436,23 @@ async def test_a_look_up_may_take_longer_than_the_time_to_connect(
     assert accepted.received == b"hello"
 
 
-async def test_an_address_that_the_machine_lacks_gets_a_hint_about_nat(monkeypatch):
-    refusing = AsyncMock(side_effect=OSError(errno.EADDRNOTAVAIL, ""))
+@pytest.mark.parametrize("code", [errno.EADDRNOTAVAIL, errno.EADDRINUSE])
+async def test_only_an_address_that_the_machine_lacks_gets_a_hint_about_nat(
+    monkeypatch, code
+):
+    refusing = AsyncMock(side_effect=OSError(code, ""))
     monkeypatch.setattr(asyncio.get_running_loop(), "create_server", refusing)
 
-    with pytest.raises(ConfigError, match="behind NAT"):
+    with pytest.raises(ConfigError) as raised:
         await SystemNetwork().listen(LOOPBACK, 0, Recorder)
+
+    assert ("behind NAT" in str(raised.value)) is (code == errno.EADDRNOTAVAIL)
+
+
+async def test_a_look_up_that_never_ends_is_named(monkeypatch):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr("nodestate.replication.network.LOOK_UP_S_MAX", 0)
+    monkeypatch.setattr(loop, "getaddrinfo", lambda *_, **__: loop.create_future())
+
+    with pytest.raises(TimeoutError, match="no name server answers for srv1"):
+        await SystemNetwork().connect("srv1.test", 1, Recorder(), deadline_s=1)
