@@ -68,7 +68,8 @@ async def test_a_name_is_not_taken_for_the_start_of_an_external_nodes_id(fleet):
     await add(fleet, "other", ID="db100000-0000-4000-8000-000000000000")
     await add(fleet, "db1")
 
-    await fleet.roll("db1", "db10")
+    assert ((await fleet.roll("db1", "db10")).code, fleet.rebooted) == (1, [])
+    await fleet.roll("db1", "db100000")
 
     assert fleet.rebooted == ["db1", "other"]
 
