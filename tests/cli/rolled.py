@@ -238,6 +238,7 @@ class Fleet:
             environment=self.environment,
             clock=self.api.clock,
             ids=SystemIdSource(),
+            command=command.words,
             args=command.parser().parse(words),
         )
         try:
