@@ -380,7 +380,7 @@ def test_an_outcome_without_its_session_is_refused():
         load(pieces)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.sweep
 def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
     """No other error comes out; that what is read is right is for the file's checksum."""

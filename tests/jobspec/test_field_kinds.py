@@ -157,7 +157,7 @@ READ_ELSEWHERE = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_key_that_works_is_read():
     command = [sys.executable, Path(__file__).with_name("field_readers.py")]
     read = {

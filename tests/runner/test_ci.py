@@ -74,14 +74,15 @@ def closing_lines(ran):
 
 
 @pytest.mark.parametrize(
-    ("flags", "programs", "closing"),
+    ("flags", "extent", "closing"),
     [((), "common", "1 passed, 1 deselected"), (("--release",), "all", "2 passed")],
 )
-def test_only_a_release_runs_the_costly_stories(run_ci, flags, programs, closing):
+def test_only_a_release_runs_the_costly_stories(run_ci, flags, extent, closing):
     ran = run_ci(*flags)
 
     assert (ran.returncode, closing_lines(ran)) == (0, [closing])
-    assert f"ran programs {programs}" in ran.stdout
+    assert f"ran programs {extent}" in ran.stdout
+    assert f"ran newest {extent}" in ran.stdout
     assert all(f"ran {step}" in ran.stdout for step in STEPS)
 
 

@@ -237,6 +237,7 @@ def test_a_command_that_cannot_be_started_is_named(testbed):
         testbed.run(["./none"], 60)
 
 
+@pytest.mark.release
 def test_a_command_that_talks_to_another_cluster_runs_only_once(testbed, tmp_path):
     with pytest.raises(CannotJudgeError, match="sent no request"):
         learnt(testbed, f"echo ran >>{tmp_path}/runs")
