@@ -65,6 +65,8 @@ def test_a_node_is_seen_from_joining_to_being_purged(server, page):
     page.goto(server.url)
     command = page.get_by_text(f"nodestate node agent -address {server.url}")
     expect(command).to_contain_text(" -data-dir ")  # the agent does not start without
+    register = "nodestate node register -external -file machines.csv"
+    expect(main(page)).to_contain_text(f"{register} -address {server.url}")
     expect(page.get_by_role("link", name="Open to anyone")).to_be_visible()
 
     node = server.add_node(Name="web1")
@@ -240,7 +242,7 @@ def test_history_is_searched_paged_and_followed(server, page):
     expect(lines(page).first).to_contain_text("openedflap 209")
     expect(main(page)).to_contain_text("This server knows the changes since")
     click(page, "link", "Older")
-    expect(lines(page).last).to_contain_text("and 29 more joined")
+    expect(lines(page).last).to_contain_text("19 more joined (10 other changes not")
     expect(lines(page)).to_have_count(12)
 
     page.get_by_role("searchbox").fill("KERNEL")
@@ -252,7 +254,7 @@ def test_history_is_searched_paged_and_followed(server, page):
 
     # The server does not know this word.
     page.get_by_role("searchbox").fill("joined")
-    expect(lines(page)).to_have_text([re.compile("29 more joined")])
+    expect(lines(page)).to_have_text([re.compile("19 more joined")])
     visit(page, f"/ui/history?since={since}&until={between}")
     expect(lines(page)).to_have_count(2)
     page.get_by_label("Kind").select_option("jobs")
@@ -460,7 +462,7 @@ def test_unhealthy_nodes_are_marked_found_and_explained(server, page):
     until(lambda: canvas.evaluate(picture) != before)
 
     server.client.agents.heartbeat(node_id(3), secret_id(3), "down")
-    click(page, "link", "2 nodes are unhealthy")
+    click(page, "link", "2 nodes are unhealthy worker-")
     click(page, "button", "list")
     marked = [re.compile("00002.*unhealthy: Disk"), re.compile("00004.*: memory")]
     expect(rows(page)).to_have_text(marked)

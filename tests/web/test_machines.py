@@ -34,6 +34,15 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("browser")]
 GIB = 1 << 30
 OWN_AGENT = {"nodestate.version": "0.9.1", "nomad.version": "1.6.3+nodestate"}
 NOMAD = {"nomad.version": "1.6.3", "nomad.revision": "abc"}
+NOTE_PAINTED_TEXTS = """() => {
+  const pen = CanvasRenderingContext2D.prototype;
+  const { fillText } = pen;
+  pen.fillText = function (text, ...place) {
+    this.canvas.paintedTexts ??= [];
+    this.canvas.paintedTexts.push(text);
+    fillText.call(this, text, ...place);
+  };
+}"""
 
 
 def card(page, name):
@@ -113,6 +122,11 @@ def test_agents_are_named_and_one_that_hangs_is_given_up(server, own_page):
     click(page, "button", "list")
     agents = ["nodestate 0.9.1", "Nomad 1.6.3", "simulated", "simulated"]
     expect(rows(page)).to_contain_text(agents)
+
+    # An event has an agent's address in another field than the list.
+    expect(rows(page).first).to_contain_text("ready::1")
+    server.client.nodes.set_eligibility(own.id, "ineligible")
+    expect(rows(page).first).to_contain_text("closed::1")
 
 
 def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
@@ -347,3 +361,61 @@ def test_an_inventory_is_grouped_by_any_key_and_has_no_capacity(server, page):
     expect(rows(page)).to_have_count(1)
     expect(main(page)).not_to_contain_text("Reserved")
     assert asked_of_agents == []
+
+
+@pytest.mark.release
+def test_imported_machines_are_found_named_and_their_changes_told(server, page):
+    nodes = server.client.nodes
+    machines = [
+        {
+            "Name": f"db{number}",
+            "Address": f"192.0.2.{44 - number}",
+            "Datacenter": f"fra{number % 3}",
+            "Meta": {"serial": f"SN-{number:04}", "owner": MARKUP, "backup": "db40"},
+        }
+        for number in range(44)
+    ]
+    nodes.register_external_batch(machines[:40])
+    nodes.register_external_batch([one | {"TTL": "1h"} for one in machines])
+    nodes.register_external({"Name": "db9", "Meta": {"rack": "r1"}})
+    nodes.heartbeat_external(down=["db12", "db3"])
+    page.goto(f"{server.url}/ui/clients?as=list")
+
+    # Four of the 24 nodes that the server only counts are new.
+    expect(main(page)).to_contain_text("19 more changed TTL (24 other changes not")
+    expect(page.locator(".news").filter(has_text="db9 changed")).to_contain_text("none")
+    expect(main(page)).to_contain_text("2 nodes are downdb3, db12all in datacenter")
+
+    search = page.get_by_role("combobox", name="Find a node")
+    results = page.get_by_role("listbox").get_by_role("option")
+    search.fill("n-0017")
+    expect(results).to_have_text(["db17serial: SN-0017"])
+    search.fill("192.0.2.1")
+    expect(results.nth(1)).to_have_text("db43192.0.2.1")
+    search.fill("db40")
+    expect(results.first).to_have_text("db40fra1")
+    search.fill("<img")
+    expect(results.last).to_contain_text(f"owner: {MARKUP}")
+    search.fill("ada")
+    expect(rows(page)).to_have_count(0)
+    server.set_meta("db5", {"owner": "Ada"})
+    expect(results).to_have_text(["db5owner: Ada"])
+    expect(rows(page)).to_have_count(1)
+    search.blur()
+
+    page.get_by_label("Group by metadata").select_option("owner")
+    cells = rows(page).first.get_by_role("cell")
+    expect(cells).to_contain_text(["db0", "192.0.2.44", MARKUP])
+    on_a_dark_phone(page)
+    expect(page.get_by_text("192.0.2.39 · Ada")).to_be_visible()
+    assert_shown_well(page)
+
+    page.evaluate(NOTE_PAINTED_TEXTS)
+    visit(page, "/ui/clients")
+    names = {one["Name"] for one in machines}
+    canvas = page.get_by_role("application")
+    until(lambda: names <= set(canvas.evaluate("(one) => one.paintedTexts ?? []")))
+
+    click(page, "link", "History")
+    erasure = lines(page).filter(has_text="db9 changed")
+    expect(erasure.locator(".who")).to_have_text("anonymous")

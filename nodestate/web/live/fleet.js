@@ -3,6 +3,8 @@ import { hostPort, join, plural, some, sum } from "../format.js";
 import { failureOf } from "./failures.js";
 
 const ENDED_ALLOCATIONS_MAX = 5000;
+/** A shorter text is a part of too many values: "r1" would also find the rack "r12". */
+const PART_CHARACTERS_MIN = 3;
 const NO_NODE = "no node is ready in its datacenters and pool";
 
 export const fleet = {
@@ -14,7 +16,7 @@ export const fleet = {
   unplaced: new Map(),
   /** Rises when a node joins, leaves or changes its place: the map is laid out again. */
   layoutVersion: 0,
-  /** Rises when a node's metadata changes: a map by a key of it is laid out again. */
+  /** Rises when a node's metadata changes: searches and groups are made again. */
   metaVersion: 0,
   /** Rises when a node's unhealthy conditions are other ones: searches are made again. */
   healthVersion: 0,
@@ -95,13 +97,20 @@ const cpuOf = (resources) => resources?.Cpu?.CpuShares ?? 0;
 const memoryOf = (resources) => resources?.Memory?.MemoryMB ?? 0;
 const diskOf = (resources) => resources?.Disk?.DiskMB ?? 0;
 
+/** A list has every node's `Address`, but an event has only an agent's `HTTPAddr`. */
+function addressOf(raw) {
+  if (raw.Address) return raw.Address;
+  const [, ipv6, host] = /^(?:\[(.*)]|([^:]*)):[^:]*$/.exec(raw.HTTPAddr ?? "") ?? [];
+  return ipv6 ?? host ?? "";
+}
+
 export const placeOf = (raw) => ({
   name: raw.Name,
   datacenter: raw.Datacenter,
   pool: raw.NodePool || "default",
   class: raw.NodeClass || "no class",
   rack: raw.Meta?.rack || "no rack",
-  address: (raw.External && raw.Address) || "",
+  address: addressOf(raw),
 });
 
 export const conditionOf = (raw) => ({
@@ -162,15 +171,28 @@ export function shareUsed(node, resource) {
 /** A node that is down counts as that alone. One that has left has no `ailments`. */
 export const isAiling = (node) => node.state !== "down" && node.ailments?.length > 0;
 
+function valueMatches(value, text) {
+  const lower = value.toLowerCase();
+  return text.length < PART_CHARACTERS_MIN ? lower === text : lower.includes(text);
+}
+
+export const addressMatches = ({ address }, text) =>
+  address.toLowerCase().startsWith(text) || valueMatches(address, text);
+
+/** The first key of a node's metadata whose value is found by this lower-case text. */
+export const matchingMetaKey = ({ meta }, text) =>
+  Object.keys(meta).find((key) => valueMatches(meta[key], text));
+
 /** Whether a node is found by a search for this lower-case text. */
 export function nodeMatches(node, text) {
   return (
     !text ||
     node.name.toLowerCase().includes(text) ||
-    node.address.toLowerCase().startsWith(text) ||
+    addressMatches(node, text) ||
     (text.length >= 4 && node.id.startsWith(text)) ||
     GROUPINGS.some((key) => node[key].toLowerCase() === text) ||
-    node.ailments?.some((name) => name.toLowerCase() === text)
+    node.ailments?.some((name) => name.toLowerCase() === text) ||
+    matchingMetaKey(node, text) !== undefined
   );
 }
 

@@ -14,7 +14,7 @@ export const RECENT_MAX = 12;
 /** Of several changes, the last in this list gives their tick its hue. */
 const SEVERITY = ["closed", "draining", "down"];
 const FIELDS =
-  "Name,Datacenter,NodePool,NodeClass,Meta,Status,SchedulingEligibility,Drain";
+  "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status,SchedulingEligibility,Drain";
 
 const nothingKnown = () => ({
   /** Oldest first: `{index, at, firstAt, count, sign}`, for all within a second. */

@@ -136,9 +136,10 @@ export const isRoutine = ({ who, reason, verb }) =>
 /** An entry's changes, each with its words; one that `isMinor` is bookkeeping. */
 export function changesOf(entry) {
   const { Actor: actor, Operation: operation } = entry;
+  // "node.register" does not imply an agent: people register external nodes.
   const isAgent =
     actor.startsWith("client:") ||
-    /^(allocation.report|service.update|node.(status|register|events))/.test(operation);
+    /^(allocation.report|service.update|node.(status|events))/.test(operation);
   const person = actorName(actor, entry.ActorName);
   const common = {
     index: entry.Index,

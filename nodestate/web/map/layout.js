@@ -2,10 +2,12 @@
 // as they can be while all of them fit. Lengths are CSS pixels.
 import { byName, plural, sum } from "../format.js";
 import { groupOf } from "../live/fleet.js";
+import { NAME_WIDTH_MIN } from "./paint.js";
 
 const TILE_WIDTH_MAX = 220;
 const TILE_WIDTH_MIN = 3;
 const TILE_HEIGHT_MAX = 112;
+const NAMED_NODES_MAX = 60;
 const GROUPS_MAX = 150;
 const PARTS_MAX = 16;
 const PART_HEAD = 22;
@@ -40,33 +42,63 @@ export function groupNodes(nodes, key, partKey) {
 
 /** Place tiles and labels. The result is higher than asked only if nothing fits. */
 export function layOut(groups, width, height, tileWidthMax = TILE_WIDTH_MAX) {
+  const frames = framesOf(groups, width);
+  const grids = frames.map((frame) => largestTiles(frame, height, tileWidthMax));
+  const overflow = (grid) => Math.max(0, heightOf(grid) - height);
+  const area = (grid) => grid.tileWidth * grid.tileHeight;
+  grids.sort(
+    (a, b) => overflow(a) - overflow(b) || hasNames(b) - hasNames(a) || area(b) - area(a),
+  );
+  const [best] = grids;
+  return { width, isTight: best.spacing === TIGHT, ...place(best) };
+}
+
+/** The least height at which all tiles have room for names; 0 for a large fleet. */
+export function heightForNames(groups, width) {
+  if (sum(groups, (group) => group.nodes.length) > NAMED_NODES_MAX) return 0;
+  const heights = [];
+  for (const frame of framesOf(groups, width)) {
+    for (let across = 1; hasNames(gridOf(frame, across)); across++) {
+      heights.push(heightOf(gridOf(frame, across)));
+    }
+  }
+  return heights.length ? Math.min(...heights) : 0;
+}
+
+const hasNames = (grid) => grid.tileWidth >= NAME_WIDTH_MIN;
+
+/** The groups in rows, once for each number of columns that fits the width. */
+function framesOf(groups, width) {
   const spacing = groups.length > ROOMY_GROUPS_MAX ? TIGHT : ROOMY;
   const columnsMax = Math.min(
     groups.length,
     (width + spacing.gap) / (spacing.columnMin + spacing.gap),
   );
-  const grids = [];
+  const frames = [];
   for (let columns = Math.max(1, Math.floor(columnsMax)); columns > 0; columns--) {
     const columnWidth = (width - spacing.gap * (columns - 1)) / columns;
     const rows = [];
     for (let first = 0; first < groups.length; first += columns) {
       rows.push(groups.slice(first, first + columns));
     }
-    grids.push(largestTiles({ rows, spacing, columnWidth }, height, tileWidthMax));
+    frames.push({ rows, spacing, columnWidth });
   }
-  const overflow = (grid) => Math.max(0, heightOf(grid) - height);
-  const area = (grid) => grid.tileWidth * grid.tileHeight;
-  grids.sort((a, b) => overflow(a) - overflow(b) || area(b) - area(a));
-  return { width, isTight: spacing === TIGHT, ...place(grids[0]) };
+  return frames;
+}
+
+/** A frame with `across` tiles in each line of a group. */
+function gridOf(frame, across) {
+  const gap = Math.max(1, Math.floor(Math.sqrt(frame.columnWidth / across) * 0.55));
+  const tileWidth = Math.floor((frame.columnWidth + gap) / across) - gap;
+  const tileHeight = Math.round(tileWidth * (tileWidth < 36 ? 0.85 : 0.5));
+  return { ...frame, across, gap, tileWidth, tileHeight };
 }
 
 /** Put ever more tiles in a line until the grid fits, then let them grow in height. */
 function largestTiles(frame, height, tileWidthMax) {
   for (let across = Math.ceil(frame.columnWidth / tileWidthMax); ; across++) {
-    const gap = Math.max(1, Math.floor(Math.sqrt(frame.columnWidth / across) * 0.55));
-    const tileWidth = Math.floor((frame.columnWidth + gap) / across) - gap;
-    const tileHeight = Math.round(tileWidth * (tileWidth < 36 ? 0.85 : 0.5));
-    const grid = { ...frame, across, gap, tileWidth, tileHeight };
+    const grid = gridOf(frame, across);
+    const { gap, tileWidth } = grid;
     if (heightOf(grid) > height && tileWidth > TILE_WIDTH_MIN) continue;
     // Widths are whole pixels, which may leave room for more tiles in a line.
     grid.across = Math.floor((frame.columnWidth + gap) / (tileWidth + gap));

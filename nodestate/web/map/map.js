@@ -7,7 +7,7 @@ import { past, RECENT_MAX } from "../live/past.js";
 import { holderOf } from "../live/sentences.js";
 import { go, nodeLink } from "../route.js";
 import { theme } from "../theme.js";
-import { layOut, nearestTile } from "./layout.js";
+import { heightForNames, layOut, nearestTile } from "./layout.js";
 import { Painter } from "./paint.js";
 
 const DIRECTIONS = {
@@ -34,8 +34,12 @@ export function FleetMap({ groups, tileWidthMax, ...props }) {
     () => (width >= 1 ? layOut(groups, Math.floor(width), height, tileWidthMax) : null),
     [groups, width, height],
   );
+  const namesHeight = useMemo(
+    () => heightForNames(groups, Math.floor(width)),
+    [groups, width],
+  );
   return html`
-    <div class="map" ref=${frame}>
+    <div class="map" ref=${frame} style=${{ "--names-height": `${namesHeight}px` }}>
       ${layout && html`<${Picture} layout=${layout} ...${props} />`}
     </div>
   `;

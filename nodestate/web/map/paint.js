@@ -39,7 +39,7 @@ const DIMMED_ALPHA = 0.2;
 const LEVEL_HEIGHT_MIN = 12;
 const CORNER_MAX = 14;
 const SIGN_WIDTH_MIN = 8;
-const NAME_WIDTH_MIN = 72;
+export const NAME_WIDTH_MIN = 72;
 const SECOND_LINE_HEIGHT_MIN = 54;
 const BAR_HEIGHT = 6;
 

@@ -38,7 +38,7 @@ const UNUSUAL_STATES = ["down", "draining", "closed"];
 const OPTIONS = { by: GROUPINGS, fill: ["cpu", "memory"], as: ["map", "list", "holds"] };
 const UNUSED_OPTIONS = new Map([
   [Cards, ["fill"]],
-  [NodeList, ["by", "fill"]],
+  [NodeList, ["fill"]],
   [HoldList, ["by", "fill"]],
 ]);
 
@@ -91,6 +91,10 @@ function FirstNode() {
         text="nodestate node agent -address ${currentOrigin()} -data-dir nodestate-node"
       />
       <p class="dim">Add -raw-exec to let jobs run commands on it.</p>
+      <p>Or bring in your list of machines, which need no agent:</p>
+      <${Command}
+        text="nodestate node register -external -file machines.csv -address ${currentOrigin()}"
+      />
       <p>Or try it with twenty simulated ones:</p>
       <${Command} text="nodestate simulate-agents -nodes 20 -address ${currentOrigin()}" />
     <//>
@@ -126,7 +130,7 @@ function Stage({ pinnedAt }) {
   const text = (search.typed || params.q || "").trim().toLowerCase();
   const found = useMemo(
     () => new Set(nodes.filter((node) => nodeMatches(node, text))),
-    [nodes, text, text && fleet.healthVersion],
+    [nodes, text, text && fleet.healthVersion, text && fleet.metaVersion],
   );
 
   const resource = option("fill");

@@ -149,8 +149,7 @@ function Filters({ lines }) {
       ${isPressed && html`<span aria-hidden="true">×</span>`}
     </button>
   `;
-  const actorChip = ([key, own]) =>
-    chip(`by ${own[0].who}`, false, { by: key });
+  const actorChip = ([key, own]) => chip(`by ${own[0].who}`, false, { by: key });
   const time = (key, label) => html`
     <${TimeField} label=${label} value=${timeIn(key)} onChoose=${(at) => set({ [key]: at })} />
   `;
@@ -233,16 +232,17 @@ export function lineLink(line) {
 }
 
 export function LineText({ line: { kind, changes, unshown, group, verb }, children }) {
-  // One entry may place some allocations and stop others; it treats other records alike.
-  const isMixed = kind === "allocation";
-  const count = changes.length + (isMixed ? 0 : unshown);
   const names = changes.map((one) => one.name).reverse();
-  let subject = count > 2 ? `${names[0]} and ${number(count - 1)} more` : some(names);
-  if (count > 1 && isMixed) subject = `${plural(count, "allocation")} of ${group}`;
+  let subject = some(names);
+  if (names.length > 1 && kind === "allocation") {
+    subject = `${plural(names.length, "allocation")} of ${group}`;
+  }
   const word = KNOWN_BY_NAME.test(kind)
     ? ""
     : `${kind.replace("acl_", "").replace("_", " ")} `;
-  const more = isMixed && unshown ? `, and ${number(unshown)} more changed` : "";
+  // The verb may be untrue of the records that the server only counted: one entry can add
+  // some nodes and update others.
+  const more = unshown ? ` (${plural(unshown, "other change")} not shown)` : "";
   return html`<span>${capitalize(word)}<strong>${subject}</strong>${` ${verb}${more}`}${children}</span>`;
 }
 

@@ -65,13 +65,21 @@ export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
     value: (node) => groupOf(node, key),
     cell: (node) => groupOf(node, key),
   });
+  const address = { ...place("address"), look: "prose dim optional address" };
   const reserved = (title, resource) => ({
     title,
-    look: "dim right optional",
+    look: "dim right optional share",
     value: (node) => shareUsed(node, resource),
     cell: (node) => !node.isExternal && percent(shareUsed(node, resource)),
   });
   const differs = (key) => nodes.some((node) => node[key] !== nodes[0][key]);
+  const isShown = (key) => key === "datacenter" || key === by || differs(key);
+  const name = nameColumn((node) => nodeLink(node.id));
+  // A narrow screen has no room for the columns of the address and the group.
+  const nameWithPlace = (node) => html`
+    ${name.cell(node)}
+    <p class="dim narrow-only">${join([node.address, groupOf(node, by)], " · ")}</p>
+  `;
   const showsWork = !isPast && nodes.some((node) => !node.isExternal);
   const columns = [
     !isPast &&
@@ -82,7 +90,7 @@ export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
         cell: (node) =>
           checkbox(`Select ${node.name}`, [node], Number(ticked.has(node.id))),
       },
-    nameColumn((node) => nodeLink(node.id)),
+    { ...name, cell: nameWithPlace },
     {
       title: "State",
       value: (node) => STATES.indexOf(lookOf(node).state),
@@ -91,8 +99,8 @@ export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
         ${(lookOf(node).isUnhealthy || lookOf(node).isWaitedFor) && html`<${Ailments} node=${node} />`}
       `,
     },
-    nodes.some((node) => node.address) && place("address"),
-    ...GROUPINGS.filter((key) => key === "datacenter" || differs(key)).map(place),
+    nodes.some((node) => node.address) && address,
+    ...GROUPINGS.filter(isShown).map(place),
     isMetaGrouping(by) && place(by),
     showsWork && nodes.some((node) => node.agent) && place("agent"),
     showsWork &&

@@ -1,5 +1,5 @@
 // What stands beside a view while no record is open: what needs care, and what happens.
-import { join, number, plural, some, when } from "../format.js";
+import { byName, join, number, plural, some, when } from "../format.js";
 import { html } from "../html.js";
 import {
   fleet,
@@ -22,8 +22,10 @@ import { lineLink, LineText, NoLines, TOLD_KINDS, useHistory } from "./history.j
 import { HoldSummary } from "./holds.js";
 import { Paged, Sign, UnplacedReason, useRecord } from "./parts.js";
 import { signOf } from "./servers.js";
+import { firstSorted } from "./table.js";
 
 const FEED_LINES = 25;
+const NAMES_MAX = 5;
 
 /** With `at` it is beside the past, of which it tells what came before. */
 export function Overview({ at }) {
@@ -92,6 +94,13 @@ function findingConcern(finding) {
   return { sign: signOf(finding), title: finding.Title, href };
 }
 
+/** "db1, db2", or the first names "and 7 more". */
+function namesOf(nodes) {
+  const names = firstSorted(nodes, NAMES_MAX, byName).map((node) => node.name);
+  const left = nodes.length - names.length;
+  return join([join(names), left && `${number(left)} more`], " and ");
+}
+
 function downConcern(nodes) {
   const [first] = nodes;
   const earliest = nodes.reduce((at, node) => Math.min(at, node.statusAt), Date.now());
@@ -107,12 +116,14 @@ function downConcern(nodes) {
   }
   // A place that all of them share, and not the whole fleet, hints at the cause.
   const isShared = (key, among) => among.every((node) => node[key] === first[key]);
-  const place = GROUPINGS.findLast(
+  const keys = GROUPINGS.filter((key) => first[key] !== `no ${key}`);
+  const place = keys.findLast(
     (key) => isShared(key, nodes) && !isShared(key, [...fleet.nodes.values()]),
   );
   return {
     sign: "down",
     title: `${number(nodes.length)} nodes are down`,
+    names: namesOf(nodes),
     note: join([place && `all in ${place} ${first[place]}`, `the first ${since}`]),
     href: link("clients", "", { state: "down" }),
   };
@@ -126,6 +137,7 @@ function ailingConcern(nodes) {
       title: second
         ? `${number(nodes.length)} nodes are unhealthy`
         : `${first.name} is unhealthy`,
+      names: second && namesOf(nodes),
       note: some(new Set(nodes.flatMap((node) => node.ailments))),
       href: second ? link("clients", "", { state: "unhealthy" }) : nodeLink(first.id),
     }
@@ -185,10 +197,11 @@ function drainConcern(node) {
   };
 }
 
-const concernRow = ({ sign, title, note, href }) => html`
+const concernRow = ({ sign, title, names, note, href }) => html`
   <a key=${href + title} class="item" href=${href}>
     <${Sign} of=${sign} />
     <strong>${title}</strong>
+    ${names && html`<p>${names}</p>`}
     <p>${note}</p>
   </a>
 `;

@@ -2,7 +2,7 @@
 import { byName, plural, shortId } from "../format.js";
 import { html, useEffect, useMemo, useRef, useState } from "../html.js";
 import { readUntil, sleep } from "../live/api.js";
-import { fleet, nodeMatches } from "../live/fleet.js";
+import { addressMatches, fleet, matchingMetaKey, nodeMatches } from "../live/fleet.js";
 import { redraw } from "../live/redraw.js";
 import { may } from "../live/session.js";
 import {
@@ -15,6 +15,7 @@ import {
   variableLink,
 } from "../route.js";
 import { Sign } from "./parts.js";
+import { firstSorted } from "./table.js";
 
 const RESULTS_OF_A_KIND_MAX = 5;
 const TYPING_PAUSE_MS = 150;
@@ -25,15 +26,31 @@ const LABEL = "Find a node, job, allocation, service or variable";
 /** The map lights what matches while it is typed. */
 export const search = { typed: "" };
 
-const first = (records) =>
-  records
-    .sort((a, b) => a.name.length - b.name.length || byName(a, b))
-    .slice(0, RESULTS_OF_A_KIND_MAX);
+const shortestFirst = (a, b) => a.name.length - b.name.length || byName(a, b);
+const first = (records, order = shortestFirst) =>
+  firstSorted(records, RESULTS_OF_A_KIND_MAX, order);
+
+/** What a node was found by. Names rank first, then whole values, then parts of values. */
+function matchOf(node, text) {
+  const rankOf = (value) => (value.toLowerCase() === text ? 1 : 2);
+  if (node.name.toLowerCase().includes(text)) {
+    return { node, rank: 0, note: node.datacenter };
+  }
+  if (addressMatches(node, text)) {
+    return { node, rank: rankOf(node.address), note: node.address };
+  }
+  const key = matchingMetaKey(node, text);
+  if (key === undefined) return { node, rank: 1, note: node.datacenter };
+  return { node, rank: rankOf(node.meta[key]), note: `${key}: ${node.meta[key]}` };
+}
+
+const bestFirst = (a, b) => a.rank - b.rank || shortestFirst(a.node, b.node);
 
 function find(typed) {
   if (!typed) return [];
   const text = typed.toLowerCase();
   const nodes = [...fleet.nodes.values()].filter((node) => nodeMatches(node, text));
+  const matches = nodes.map((node) => matchOf(node, text));
   // Children would crowd out other jobs: they are found once their parent is typed out.
   const jobs = [...fleet.jobs.values()].filter(
     (job) =>
@@ -50,11 +67,11 @@ function find(typed) {
       note: `job in ${namespace}`,
       href: jobLink(key),
     })),
-    ...first(nodes).map(({ name, id, state, datacenter }) => ({
-      name,
-      sign: state,
-      note: datacenter,
-      href: nodeLink(id),
+    ...first(matches, bestFirst).map(({ node, note }) => ({
+      name: node.name,
+      sign: node.state,
+      note,
+      href: nodeLink(node.id),
     })),
     ...first(allocations).map(({ name, id }) => ({
       name,
@@ -123,7 +140,7 @@ function useAsked(typed) {
     results,
     hasFailed
       ? "Services or variables could not be searched."
-      : `Nothing is called “${typed}”.`,
+      : `Nothing matches “${typed}”.`,
   ];
 }
 
@@ -131,7 +148,13 @@ export function Search() {
   const input = useRef();
   const [position, setPosition] = useState(0);
   const typed = search.typed.trim();
-  const versions = [typed, fleet.layoutVersion, fleet.healthVersion, fleet.jobs.size];
+  const versions = [
+    typed,
+    fleet.layoutVersion,
+    fleet.metaVersion,
+    fleet.healthVersion,
+    fleet.jobs.size,
+  ];
   const [asked, instead] = useAsked(typed);
   // What comes late goes last, so that Enter takes what the user has seen.
   const results = [...useMemo(() => find(typed), versions), ...asked];
@@ -170,7 +193,7 @@ export function Search() {
     >
       <${Sign} of=${result.sign} />
       <span class="grow cut">${result.name}</span>
-      <span class="dim cut">${result.note}</span>
+      <span class="dim cut note">${result.note}</span>
     </li>
   `;
   return html`

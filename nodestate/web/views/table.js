@@ -8,7 +8,7 @@ const PAGE_ROWS = 50;
 const compareValues = (a, b) => (typeof a === "string" ? compareText(a, b) : a - b);
 
 /** The first `count` items in order, without sorting all of them. */
-function firstSorted(items, count, compare) {
+export function firstSorted(items, count, compare) {
   let first = [];
   let last;
   for (const item of items) {
