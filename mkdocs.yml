@@ -86,6 +86,7 @@ nav:
       - Blocks and fields of a job: reference/job-fields.md
       - reference/job-files.md
       - reference/scheduling.md
+      - reference/inventory-commands.md
       - reference/drains.md
       - reference/agents.md
       - reference/docker-driver.md

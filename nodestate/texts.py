@@ -93,22 +93,28 @@ def key_words(content: bytes) -> list[bytes]:
 def decode_json(text: str, name: str) -> Any:
     """Parse JSON; `name` identifies the input in errors."""
     try:
+        return parse_json(text)
+    except TextError as error:
+        raise TextError(f"{name}: {error}") from None
+
+
+def parse_json(text: str) -> Any:
+    """Parse JSON, or raise a `TextError` that says where and why."""
+    try:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
         try:
             _STRICT.decode(text)
         except json.JSONDecodeError as fault:
             where, found, expected = json_misfit(fault)
-            raise TextError(
-                f"{name}: {where}: found {found}, expected {expected}"
-            ) from None
+            raise TextError(f"{where}: found {found}, expected {expected}") from None
         except (RecursionError, ValueError):
             pass
         reason, _, position = str(error).partition(" (byte ")
         if position:
             before = text.encode()[: int(position.removesuffix(")"))].decode()
             reason = f"{place_of(text, len(before))}: {reason}"
-        raise TextError(f"{name}: {reason}") from error
+        raise TextError(reason) from error
 
 
 def json_misfit(error: json.JSONDecodeError) -> Misfit:

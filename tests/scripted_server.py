@@ -58,6 +58,7 @@ class ScriptedServer:
         self.address = ""
 
     def on(self, path, *answers):
+        """Script a path; `GET /path` is for one method, and wins over the bare path."""
         self._script[path] = list(answers)
 
     def script(self, path):
@@ -88,7 +89,8 @@ class ScriptedServer:
                 _as_sent(raw),
             )
         )
-        script = self._script.get(request.path)
+        script = self._script.get(f"{request.method} {request.path}")
+        script = script or self._script.get(request.path)
         if script is None:
             return web.Response(status=404, text=f"nothing at {request.path}")
         answer = script.pop(0) if len(script) > 1 else script[0]

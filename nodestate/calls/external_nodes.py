@@ -41,22 +41,20 @@ _HOST_NAME: Final = re.compile(rf"(?:{_LABEL}\.)*(?!\d+\.?$){_LABEL}\.?", re.ASC
 
 def external_registration(sent: NodeSent, ids: IdSource) -> Registration:
     """Return the registration, or raise a `RequestError` that names the wrong key."""
-    ttl_ns = _ttl_ns(sent.ttl)
-    check_sizes(sent, "Node", names=("name", "datacenter", "node_class", "address"))
-    _check_values(sent)
+    check_external(sent)
     node = Node(
         id=sent.id or ids.new_id(),
         external=True,
         name=sent.name,
         address=sent.address or UNSET,
-        ttl=ttl_ns or UNSET,
+        ttl=ttl_ns_of(sent.ttl) or UNSET,
         datacenter=sent.datacenter or DEFAULT_DATACENTER,
         node_class=sent.node_class,
         node_pool=sent.node_pool or DEFAULT_POOL,
         attributes=sent.attributes,
         meta=sent.meta,
         links=sent.links,
-        node_resources=_hardware(sent.node_resources),
+        node_resources=hardware_of(sent.node_resources),
         status=NodeStatus(sent.status or NodeStatus.READY),
         scheduling_eligibility=sent.scheduling_eligibility or ELIGIBLE,
     )
@@ -72,7 +70,10 @@ def _wrong(key: str, found: str, expected: str) -> RequestError:
     return RequestError(misfit_text(f"Node.{key}", found, expected))
 
 
-def _check_values(sent: NodeSent) -> None:
+def check_external(sent: NodeSent) -> None:
+    """Raise a `RequestError` that names the wrong key, if there is one."""
+    ttl_ns_of(sent.ttl)
+    check_sizes(sent, "Node", names=("name", "datacenter", "node_class", "address"))
     if sent.secret_id:
         raise _wrong("SecretID", "a secret", "none for an external node")
     if not sent.name:
@@ -92,7 +93,7 @@ def _check_values(sent: NodeSent) -> None:
         (
             "Address",
             sent.address,
-            _is_address,
+            is_address,
             "an IP address or a host name, without a port",
         ),
     ):
@@ -119,7 +120,7 @@ def _is_pool(text: str) -> bool:
     return is_pool_name(text) and text != ALL_POOLS
 
 
-def _is_address(text: str) -> bool:
+def is_address(text: str) -> bool:
     """Say whether the text names a host. Tools pass it to `ssh`, so it is never an option."""
     try:
         ip_address(text)
@@ -128,7 +129,7 @@ def _is_address(text: str) -> bool:
     return "%" not in text  # Python takes any text as the zone of an IPv6 address
 
 
-def _ttl_ns(sent: object) -> int:
+def ttl_ns_of(sent: object) -> int:
     """Return a TTL that was sent in nanoseconds or as a text; 0 for none."""
     if isinstance(sent, str):
         with suppress(ValueError):
@@ -146,7 +147,7 @@ def _ttl_ns(sent: object) -> int:
     return sent
 
 
-def _hardware(sent: NodeResources | None) -> NodeResources | None:
+def hardware_of(sent: NodeResources | None) -> NodeResources | None:
     """Drop what a read fills in, so that a record which is sent back changes nothing."""
     if sent is None:
         return None

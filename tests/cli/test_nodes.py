@@ -100,13 +100,18 @@ REGISTERED = {"Index": 9, "NodeModifyIndex": 9, "HeartbeatTTL": 14_250_000_000}
 
 @pytest.fixture
 def registering(scripted):
+    scripted.on("GET /v1/nodes", Answer([]))
     scripted.on("/v1/nodes", Answer(REGISTERED))
     scripted.on(HEARTBEAT, Answer(REGISTERED))
     return scripted
 
 
+def registrations(scripted):
+    return [one.body for one in scripted.asked if one.method != "GET"]
+
+
 def sent(registering):
-    return registering.bodies("/v1/nodes")[0]["Node"]
+    return registrations(registering)[0]["Node"]
 
 
 async def test_flags_describe_the_node(registering, run):
@@ -153,7 +158,7 @@ async def test_a_lost_answer_to_a_registration_is_an_unknown_outcome(
 
     assert ran.code == 3
     assert "whether it was done before you repeat it" in ran.hint
-    (body,) = scripted.bodies("/v1/nodes")
+    (body,) = registrations(scripted)
     (asked,) = body.get("Nodes") or [body["Node"]]
     assert f'Node "{asked["ID"]}": outcome unknown' in ran.out
     assert (asked["SecretID"] in ran.out) == (SECRET not in flags)
@@ -201,15 +206,16 @@ async def test_an_interrupted_registration_shows_its_secret(run, monkeypatch):
 async def test_only_the_batch_whose_answer_was_lost_is_in_doubt(
     scripted, run, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.cli.node.registration._BATCH_NODES", 1)
+    monkeypatch.setattr("nodestate.cli.node.register_requests._BATCH_NODES", 1)
     lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
+    scripted.on("GET /v1/nodes", Answer([]))
     scripted.on("/v1/nodes", Answer({"Results": [{"ID": "a"}]}), lost)
 
     ran = await run(
         "node register -json -file -", typed=json.dumps([{"ID": id_} for id_ in "abc"])
     )
 
-    first, second = (body["Nodes"][0] for body in scripted.bodies("/v1/nodes"))
+    first, second = (body["Nodes"][0] for body in registrations(scripted))
     assert [
         (one["ID"], one["SecretID"], one["Error"]) for one in json.loads(ran.out)
     ] == [
@@ -291,7 +297,7 @@ async def test_a_file_may_have_many_nodes(registering, run, wrapped):
     assert ran.code == 1
     assert ran.out == 'Node "a" registered\nHeartbeat TTL = 10s\n'
     assert ran.err == 'Node "b" refused: missing datacenter for client registration\n'
-    assert registering.bodies("/v1/nodes") == [
+    assert registrations(registering) == [
         {"Nodes": [nodes[0], {"ID": "b", "SecretID": FIRST_ID}]}
     ]
 

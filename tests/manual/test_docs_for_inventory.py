@@ -142,7 +142,7 @@ def check_roll(log):
 
 def check_registration_and_probe(shell):
     before = shell("nodestate operator api /v1/nodes")
-    shell("python3 machines.py | nodestate node register -file -")
+    shell("nodestate node register -external -file edited.csv")
     assert shell("nodestate operator api /v1/nodes") == before
 
     shell("nodestate node heartbeat -external -down web1 switch1 && ./probe")
@@ -217,11 +217,15 @@ def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
         assert seen.keys() == WEB.keys()
         assert seen["web1"]["meta_owner"] == "shop"
         assert (seen[ODD]["ansible_host"], seen[ODD]["meta_rack"]) == WEB[ODD]
-        assert seen[ODD]["meta___6_7__"] == "key"
+        assert seen[ODD]["meta_column_6_7"] == "key"
         assert re.fullmatch("[0-9a-f-]{36}", seen[ODD]["inventory_hostname"])
-        # Without the guide's mark, the same task does evaluate the name.
+        # Without the mark `__ansible_unsafe`, the same task does evaluate the name.
         script = tmp_path / "inventory"
-        script.write_text(script.read_text().replace("{__ansible_unsafe: .}", "."))
+        plain = json.loads(
+            shell("./inventory"),
+            object_hook=lambda one: one.get("__ansible_unsafe", one),
+        )
+        script.write_text(f"#!/bin/sh\ncat <<'END'\n{json.dumps(plain)}\nEND\n")
         assert '-V; 42, "ü"' in variables_in_ansible(shell, tmp_path)
 
         wanted = {
@@ -229,36 +233,3 @@ def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
             for name, (address, rack) in WEB.items()
         }
         read_until(scraped, wanted.__eq__)
-
-
-def convert(directory, table):
-    (directory / "machines.csv").write_text(table)
-    program = re.search("(?s)<<'PYTHON'\n(.*?)PYTHON", text_of(PAGE))[1]
-    return subprocess.run(
-        [sys.executable, "-S", "-c", program],
-        check=False,
-        cwd=directory,
-        capture_output=True,
-        text=True,
-    )
-
-
-@pytest.mark.parametrize("delimiter", ",;\t")
-def test_the_file_may_have_capitals_and_any_usual_delimiter(tmp_path, delimiter):
-    table = "name,Address,Role\nweb1,192.0.2.11,Web\n".replace(",", delimiter)
-
-    (node,) = json.loads(convert(tmp_path, table).stdout)["Nodes"]
-
-    assert (node["Address"], node["Meta"]) == ("192.0.2.11", {"role": "Web"})
-
-
-@pytest.mark.parametrize(
-    "table",
-    ["Our machines\nname\nweb1", "name,role\n,web", "name,role\nweb1,web,db"],
-    ids=["title", "no name", "unquoted comma"],
-)
-def test_a_row_that_does_not_fit_the_header_is_named(tmp_path, table):
-    ran = convert(tmp_path, table)
-
-    assert (ran.returncode, ran.stdout) == (1, "")
-    assert ran.stderr.startswith("machines.csv: ")

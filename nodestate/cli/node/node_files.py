@@ -1,46 +1,203 @@
-"""Reads the file of `node register -file`."""
+"""The nodes that `node register` is given: by its flags, by a file, or by both."""
 
-from typing import Any, Final
+import platform
+from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
-from nodestate.cli.session import CommandError, Session, failing
+from nodestate.calls.external_nodes import DEFAULT_DATACENTER
+from nodestate.cli.session import STANDARD_INPUT, CommandError, Session, failing
 from nodestate.errors import TextError
+from nodestate.inventory.changes import Fields, change_for, keys_as_fields
+from nodestate.inventory.headings import KNOWN, Chosen
+from nodestate.inventory.machines import (
+    ADDRESS,
+    DATACENTER,
+    LIST_BYTES_MAX,
+    NAME,
+    TTL,
+    Machine,
+    MachineList,
+)
+from nodestate.inventory.reading import (
+    is_json,
+    name_of,
+    parse_nodes,
+    read_machines,
+    read_nodes,
+)
 from nodestate.model.decoding import value_at
-from nodestate.texts import decode_json
+from nodestate.texts import decode_text
 
-NODES_FILE_BYTES_MAX: Final = 64 << 20
-"""Size of a file of nodes; enough for 100,000 machines with their metadata."""
-
-
-def read_nodes(session: Session, path: str) -> tuple[list[dict[str, Any]], bool]:
-    """Return the nodes of a file, and whether it is a list.
-
-    The file has a node, a list of nodes, a request's body, or one node on each line.
-    """
-    with failing("Error reading nodes"):
-        document = _parsed(
-            session.read_text(path, bytes_max=NODES_FILE_BYTES_MAX), path
-        )
-    if isinstance(document, dict):
-        wrapped = (value_at(document, "Node"), value_at(document, "Nodes"))
-        inner = (one for one in wrapped if isinstance(one, dict | list))
-        document = next(inner, document)
-    is_list = isinstance(document, list)
-    nodes = document if is_list else [document]
-    if not nodes or not all(isinstance(node, dict) for node in nodes):
-        raise CommandError(
-            f"Error reading nodes: {path}: expected the object of a node, or a list of them"
-        )
-    return nodes, is_list
+_READING = "Error reading nodes"
 
 
-def _parsed(text: str, path: str) -> Any:
+def given_machines(session: Session) -> MachineList:
+    """Return what is to be registered. Nodes in JSON have the flags' values filled in."""
+    args = session.args
+    if (args.column or args.sheet) and not (args.external and args.file):
+        raise session.refuse("-column and -sheet need -external and -file")
+    if args.external:
+        return _external_machines(session)
+    if args.node_address or args.ttl or args.cas is not None:
+        raise session.refuse("-node-address, -ttl and -cas need -external")
+    if args.file is None:
+        return _only(_node_from_flags(session))
+    return _read_json(session)
+
+
+def _only(node: dict[str, Any]) -> MachineList:
+    machine = Machine(place="the flags", name=name_of(node), whole=node)
+    return MachineList(machines=[machine], is_single=True)
+
+
+def _read_file(session: Session) -> tuple[bytes, str]:
+    """Return the file's content, and its name for errors."""
+    path = session.args.file
     try:
-        return decode_json(text, path)
-    except TextError as error:
+        content = session.read_bytes(path, LIST_BYTES_MAX + 1)
+    except CommandError as error:
+        raise CommandError(f"{_READING}: {error}") from None
+    return content, "standard input" if path == STANDARD_INPUT else path
+
+
+def _read_json(session: Session) -> MachineList:
+    content, source = _read_file(session)
+    given = MachineList()
+    text = ""
+    try:
+        with failing(_READING):
+            text = decode_text(content, source, bytes_max=LIST_BYTES_MAX)
+        with failing(f"{_READING}: {session.args.file}"):
+            read_nodes(parse_nodes(text), given)
+    except CommandError as error:
+        if not is_json(text):
+            error.hint = "a table or a list of names needs -external"
+        raise
+    return given
+
+
+def _external_machines(session: Session) -> MachineList:
+    args = session.args
+    if args.secret_id or args.secret_id_file:
+        raise session.refuse("An external node has no secret")
+    if args.file is None and not args.name:
+        raise session.refuse("-external needs -name or -file")
+    given = _only({})
+    if args.file is not None:
+        chosen = _chosen_columns(session)
+        content, source = _read_file(session)
+        session.console.progress("Reading the list …")
         try:
-            # Objects in a row, as `jq '.[]'` writes them.
-            return msgspec.json.Decoder(dict).decode_lines(text)
-        except (msgspec.DecodeError, RecursionError):
-            raise error from None
+            given = read_machines(content, chosen, args.sheet or "")
+        except TextError as error:
+            raise CommandError(f"{_READING}: {source}: {error}") from None
+    is_for_one = args.id or args.name or args.node_address or args.cas is not None
+    if is_for_one and not given.is_single:
+        raise session.refuse("-id, -name, -node-address and -cas are for one node")
+    if given.machines[0].whole is None:
+        _check_flags(session)
+        return given
+
+    flags = _node_from_flags(session) | {
+        "ID": args.id,
+        "Name": args.name,
+        "Address": args.node_address,
+        "TTL": args.ttl,
+        "Status": args.status,
+        "Attributes": dict(args.attribute),
+        "Resources": None,
+    }
+    if not (args.cpu or args.memory or args.disk):
+        del flags["NodeResources"]
+    flags = {key: value for key, value in flags.items() if value}
+    for position, machine in enumerate(given.machines):
+        node = _filled_in(machine.whole or {}, flags) | {"External": True}
+        if value_at(node, "SecretID"):
+            raise CommandError(
+                f"{_READING}: {args.file}: an external node has no SecretID"
+            )
+        given.machines[position] = replace(machine, name=name_of(node), whole=node)
+    return given
+
+
+def _chosen_columns(session: Session) -> Chosen:
+    chosen = {key.strip().capitalize(): one.strip() for key, one in session.args.column}
+    if not chosen.keys() <= KNOWN.keys() or chosen.get(NAME) == "":
+        raise session.refuse(
+            "-column takes name=HEADING, address=HEADING or datacenter=HEADING"
+        )
+    return chosen
+
+
+def flag_fields(session: Session) -> Fields:
+    """Return the fields that the flags give to each row of a list."""
+    args = session.args
+    values = {
+        DATACENTER: args.datacenter,
+        "NodeClass": vars(args)["class"],
+        "NodePool": args.node_pool,
+        TTL: args.ttl,
+        "Status": args.status,
+        "HTTPAddr": args.http_addr,
+        "CPU": args.cpu,
+        "MemoryMB": args.memory,
+        "DiskMB": args.disk,
+    }
+    fields = {field: str(value) for field, value in values.items() if value}
+    fields |= keys_as_fields("Meta", dict(args.meta))
+    return fields | keys_as_fields("Attributes", dict(args.attribute))
+
+
+def _check_flags(session: Session) -> None:
+    """Refuse a wrong flag once, and not as a fault of each row."""
+    sample = Machine(place="", name="a", fields={NAME: "a", ADDRESS: "a"})
+    if error := change_for(sample, None, flag_fields(session)).error:
+        raise session.refuse(f"A flag is wrong: {error}")
+
+
+def _filled_in(node: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
+    """Add what the node lacks, also inside its maps. A file may spell `Meta` in any case."""
+    filled = given | node
+    for name in ("Attributes", "Meta"):
+        own = value_at(node, name)
+        if name in given and isinstance(own, dict | None):
+            filled = {key: filled[key] for key in filled if key.lower() != name.lower()}
+            filled[name] = given[name] | (own or {})
+    return filled
+
+
+def _node_from_flags(session: Session) -> dict[str, Any]:
+    args = session.args
+    return {
+        "ID": args.id or session.ids.new_id(),
+        "Name": args.name or platform.node(),
+        "Datacenter": DEFAULT_DATACENTER
+        if args.datacenter is None
+        else args.datacenter,
+        "NodeClass": vars(args)["class"],
+        "NodePool": args.node_pool,
+        "Status": "ready" if args.status is None else args.status,
+        "HTTPAddr": args.http_addr,
+        "Attributes": dict(args.attribute) or _this_machine(),
+        "Meta": dict(args.meta),
+        "NodeResources": {
+            "Cpu": {"CpuShares": args.cpu},
+            "Memory": {"MemoryMB": args.memory},
+            "Disk": {"DiskMB": args.disk},
+        },
+        "Resources": {
+            "CPU": args.cpu,
+            "MemoryMB": args.memory,
+            "DiskMB": args.disk,
+        },
+    }
+
+
+def _this_machine() -> dict[str, str]:
+    return {
+        "kernel.name": platform.system().lower(),
+        "kernel.version": platform.release(),
+        "cpu.arch": platform.machine(),
+        "unique.hostname": platform.node(),
+    }

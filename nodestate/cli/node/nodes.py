@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from nodestate.cli.flags import Flag, switch
+from nodestate.cli.flags import Flag, one_of, repeated, switch
 from nodestate.cli.job.work import allocation_table
 from nodestate.cli.lookup import find_node, newest_first, own_node_id
 from nodestate.cli.node.conditions import condition_table, troubles_of
@@ -72,6 +72,19 @@ _MIB = 1 << 20
         Flag("per-page", "<n>", "list at most so many nodes", kind=int),
         Flag("page-token", "<token>", "continue after an earlier page"),
         switch("watch", "update the output on every change"),
+        Flag(
+            "fields",
+            "<names>",
+            "list these fields, sorted by name, as in Name,Address,Meta.rack",
+        ),
+        one_of(
+            "out",
+            ("table", "csv", "ansible"),
+            "the list's format; csv without -fields has the external nodes, to be registered again",
+        ),
+        repeated(
+            "group-by", "with -out ansible: a key of the metadata to make groups of"
+        ),
     ],
     takes="either one or no arguments",
 )
@@ -85,6 +98,10 @@ async def _status(session: Session, client: Client, node: str | None = None) -> 
         if session.args.allocs:
             waits.append(next_index(client.allocations.list))
         return await watch(session, partial(_list_nodes, client=client), waits)
+    if _is_export(session):
+        raise session.refuse(
+            "-fields and -out are for lists: choose nodes with -filter"
+        )
     if not session.args.watch:
         return await _show_node(session, client, node)
     node_id = (await _find(session, client, node)).value.id
@@ -95,8 +112,19 @@ async def _status(session: Session, client: Client, node: str | None = None) -> 
     return await watch(session, partial(_show_node, client=client, named=node), waits)
 
 
+def _is_export(session: Session) -> bool:
+    args = session.args
+    return args.fields is not None or bool(args.out or args.group_by)
+
+
 async def _list_nodes(session: Session, client: Client) -> int:
     args, console = session.args, session.console
+    if _is_export(session):
+        from nodestate.cli.node import node_lists  # noqa: PLC0415  few calls need it
+
+        with failing(_LISTING):
+            await node_lists.export_nodes(session, client)
+        return 0
     if args.quiet and (args.verbose or args.json):
         raise CommandError("-quiet cannot be used with -verbose or -json")
     with failing(_LISTING):

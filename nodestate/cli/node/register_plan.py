@@ -1,0 +1,191 @@
+"""What `node register` would change: it compares the given nodes with those of the cluster."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+from nodestate.cli.node.node_files import flag_fields
+from nodestate.cli.node.node_lists import node_entries
+from nodestate.cli.session import Session
+from nodestate.cli.terminal import bar
+from nodestate.client import Client, Query
+from nodestate.errors import ResponseError
+from nodestate.inventory.changes import (
+    KNOWN_FIELDS,
+    Change,
+    KnownNode,
+    change_for,
+    names_in_other_case,
+    shown_value,
+)
+from nodestate.inventory.machines import NAME, Machine, MachineList, some_of
+from nodestate.model.decoding import value_at
+from nodestate.model.text import quoted
+
+READS_AT_ONCE: Final = 16
+CONSISTENT: Final = Query(consistent=True)
+"""A follower that lags would have an import undo the latest changes, or skip a needed one."""
+
+
+class RegisterPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """A change for each of the given machines, in their order."""
+
+    changes: list[Change]
+    replaced_by: dict[int, int]
+    """For the position of a machine whose name comes again, the position that counts."""
+    warnings: list[str]
+
+    @property
+    def counting(self) -> list[Change]:
+        """Return the changes that are valid, and that no later one replaces."""
+        numbered = enumerate(self.changes)
+        return [
+            one for n, one in numbered if n not in self.replaced_by and not one.error
+        ]
+
+    @property
+    def has_bad_row(self) -> bool:
+        return any(one.error for one in self.changes)
+
+    def lines(self) -> tuple[list[str], list[str]]:
+        """Return a line for each node that is added, and for each that is changed."""
+        added = []
+        changed = []
+        for change in self.counting:
+            name = quoted(change.machine.name)
+            if change.known is None:
+                given = [
+                    f"{field} {shown_value(field, value)}"
+                    for field, value in change.wanted.items()
+                    if field != NAME
+                ]
+                added.append(f"+ add {name}: {', '.join(given)}".removesuffix(": "))
+            elif differences := [
+                f"{field} {shown_value(field, old)} => {shown_value(field, new)}"
+                for field, old, new in change.differences()
+            ]:
+                changed.append(f"~ change {name}: {', '.join(differences)}")
+        return added, changed
+
+
+def is_external(node: dict[str, Any]) -> bool:
+    return value_at(node, "External") is True and not value_at(node, "SecretID")
+
+
+def _id_of(machine: Machine) -> str:
+    return str(value_at(machine.whole or {}, "ID") or "").lower()
+
+
+async def make_plan(
+    session: Session, client: Client, given: MachineList
+) -> RegisterPlan:
+    args = session.args
+    warnings = []
+    try:
+        known = await _known_nodes(session, client, given)
+        changes = _compare(session, given, known)
+        await _read_applied_meta(session, client, changes)
+    except ResponseError as error:
+        if given.machines[0].whole is None or args.plan or args.prune:
+            raise
+        # A whole node can be registered without a read, and by a caller who may not read.
+        if error.status != HTTPStatus.FORBIDDEN:
+            warnings.append(f"cannot tell what this removes from a node: {error}")
+        known = []
+        changes = _compare(session, given, known)
+
+    repeats: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+    for position, change in enumerate(changes):
+        if not change.error and is_external(change.body):
+            repeats[change.machine.name, _id_of(change.machine)].append(position)
+    replaced_by: dict[int, int] = {}
+    for (name, _), (*earlier, last) in repeats.items():
+        if earlier:
+            replaced_by |= dict.fromkeys(earlier, last)
+            places = some_of([changes[n].machine.place for n in earlier])
+            warnings.append(
+                f"{quoted(name)} is in {places}, and again in {changes[last].machine.place}: "
+                "the last counts"
+            )
+    names = [name for name, _ in repeats]
+    warnings += names_in_other_case(
+        names, (one.name for one in known if one.is_external)
+    )
+    plan = RegisterPlan(changes=changes, replaced_by=replaced_by, warnings=warnings)
+    plan.warnings.extend(_overridden_cells(plan.counting))
+    return plan
+
+
+async def _known_nodes(
+    session: Session, client: Client, given: MachineList
+) -> list[KnownNode]:
+    """Return at least the nodes that the given ones may replace."""
+    args = session.args
+    if not (args.id or args.file or args.external):
+        return []  # the node's id is new
+    wanted = "External == true" if args.external else ""
+    if given.is_single:
+        (machine,) = given.machines
+        wanted = f"Name == {quoted(machine.name)}"
+        if node_id := _id_of(machine):
+            wanted = f"ID == {quoted(node_id)} or ID == {quoted(node_id.upper())}"
+    else:
+        session.console.progress("Comparing with the cluster …")
+    entries = node_entries(client, KNOWN_FIELDS, wanted, CONSISTENT)
+    return [KnownNode.of(entry) async for entry in entries]
+
+
+def _compare(
+    session: Session, given: MachineList, known: Sequence[KnownNode]
+) -> list[Change]:
+    by_id = {one.id.lower(): one for one in known}
+    by_name = {one.name: one for one in known if one.is_external}
+    flags = flag_fields(session)
+    changes = []
+    for machine in given.machines:
+        node_id = _id_of(machine)
+        node = by_id.get(node_id) if node_id else by_name.get(machine.name)
+        changes.append(change_for(machine, node, flags))
+    return changes
+
+
+async def _read_applied_meta(
+    session: Session, client: Client, changes: list[Change]
+) -> None:
+    """Correct the changes by what `node meta apply` has set, which no list of nodes tells."""
+    flags = flag_fields(session)
+
+    async def correct(position: int, known: KnownNode) -> None:
+        try:
+            meta = await client.tasks.node_meta(known.id)
+        except ResponseError as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+            return  # the node has just been purged, or its agent is away
+        known = known.with_meta(meta.static or {}, meta.dynamic or {})
+        changes[position] = change_for(changes[position].machine, known, flags)
+
+    in_doubt = [
+        (position, one.known)
+        for position, one in enumerate(changes)
+        if one.known and not one.error and not one.is_needless and one.known.has_meta
+    ]
+    for start in range(0, len(in_doubt), READS_AT_ONCE):
+        session.console.progress(f"Comparing {bar(start, len(in_doubt))}")
+        some = in_doubt[start : start + READS_AT_ONCE]
+        await asyncio.gather(*(correct(*one) for one in some))
+
+
+def _overridden_cells(changes: Sequence[Change]) -> Iterator[str]:
+    for change in changes:
+        applied = change.known.applied if change.known else {}
+        for field in change.overridden:
+            yield (
+                f"{change.machine.place}: {field} of {quoted(change.machine.name)} stays "
+                f"{shown_value(field, applied[field])}, which 'node meta apply' has set; "
+                "that command's -unset ends this"
+            )

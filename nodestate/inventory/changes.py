@@ -1,0 +1,254 @@
+"""What to register for a machine of a list, and what that changes of its node.
+
+A registration replaces a node, but a row changes only the fields that it has. So the row is laid
+over the node as it is now. To that end, and to compare them, nodes are flat maps of their fields.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, Self
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.calls.external_nodes import (
+    DEFAULT_DATACENTER,
+    check_external,
+    hardware_of,
+    ttl_ns_of,
+)
+from nodestate.calls.sent_nodes import read_node, read_ordinary_node
+from nodestate.errors import RequestError
+from nodestate.inventory.exports import SHEET_FIELDS, Entry, ttl_text
+from nodestate.inventory.headings import looks_secret
+from nodestate.inventory.machines import (
+    ADDRESS,
+    DATACENTER,
+    NAME,
+    TTL,
+    Machine,
+    some_of,
+)
+from nodestate.model.node import (
+    DEFAULT_POOL,
+    DiskResources,
+    NodeResources,
+)
+from nodestate.model.text import quoted
+from nodestate.wire.nodes import NodeSent
+
+Fields = Mapping[str, str]
+"""The fields of a node that are set, and do not have their default."""
+
+KNOWN_FIELDS: Final = (
+    *SHEET_FIELDS, "External", "ModifyIndex", "Meta", "Attributes", "Links", "NodeResources",
+    "HTTPAddr", "Drivers", "HostVolumes",
+)  # fmt: skip
+"""What `KnownNode.of` needs of a node."""
+VALUE_SHOWN_MAX: Final = 80
+
+_DEFAULTS: Final = {DATACENTER: DEFAULT_DATACENTER, "NodePool": DEFAULT_POOL}
+_AMOUNTS: Final = {
+    "CPU": ("Cpu", "CpuShares"),
+    "MemoryMB": ("Memory", "MemoryMB"),
+    "DiskMB": ("Disk", "DiskMB"),
+}
+"""The resources that have a flag, with their paths. The field `NodeResources` has the rest."""
+
+
+class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A node as the servers have it."""
+
+    id: str
+    modify_index: int
+    is_external: bool
+    registered: Fields
+    applied: Fields = {}
+    """What `node meta apply` has set. Until `with_meta`, those keys count as registered."""
+
+    @classmethod
+    def of(cls, entry: Entry) -> Self:
+        is_external = bool(entry.get("External"))
+        sent = (
+            msgspec.convert(entry, NodeSent)
+            if is_external
+            else read_ordinary_node(entry)
+        )
+        return cls(
+            id=sent.id,
+            modify_index=entry.get("ModifyIndex", 0),
+            is_external=is_external,
+            registered=_fields_of(sent),
+        )
+
+    @property
+    def name(self) -> str:
+        return self.registered.get(NAME, "")
+
+    @property
+    def has_meta(self) -> bool:
+        return any(field.startswith("Meta.") for field in self.registered)
+
+    def with_meta(
+        self, static: Mapping[str, str], dynamic: Mapping[str, str | None]
+    ) -> Self:
+        others = {k: v for k, v in self.registered.items() if not k.startswith("Meta.")}
+        registered = others | keys_as_fields("Meta", static)
+        return replace(
+            self, registered=registered, applied=keys_as_fields("Meta", dynamic)
+        )
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """The registration of one machine. With an `error`, the servers would refuse it."""
+
+    machine: Machine
+    known: KnownNode | None
+    body: dict[str, Any] = {}
+    wanted: Fields = {}
+    overridden: tuple[str, ...] = ()
+    """The fields that were given, but keep the value of `node meta apply`."""
+    error: str = ""
+
+    @property
+    def is_needless(self) -> bool:
+        return self.known is not None and self.wanted == self.known.registered
+
+    def differences(self) -> Iterator[tuple[str, str | None, str | None]]:
+        """Yield each field that a reader will see change, with its old and its new value."""
+        before = self.known.registered if self.known else {}
+        applied = self.known.applied if self.known else {}
+        for field in {**before, **self.wanted}:
+            if field not in applied and before.get(field) != self.wanted.get(field):
+                yield field, before.get(field), self.wanted.get(field)
+
+
+def change_for(machine: Machine, known: KnownNode | None, flags: Fields) -> Change:
+    """Return a machine's registration. `flags` fill in the fields that a row lacks."""
+    if machine.error:
+        return Change(machine=machine, known=known, error=machine.error)
+    body = machine.whole
+    given: dict[str, str | None] = {}
+    if body is None:
+        before = known.registered if known else {}
+        cells = {field: one for field, one in machine.fields.items() if one is not None}
+        given = {**machine.fields, **flags, **cells}
+        if TTL in flags and not given.get(ADDRESS, before.get(ADDRESS)):
+            given[TTL] = cells.get(
+                TTL
+            )  # nothing could probe the node, so it would stay down
+        if known:
+            given.pop("Status", None)  # it is only for a new node
+        body = _body_of({**before, **given})
+    try:
+        sent = (
+            msgspec.convert(body, NodeSent)
+            if machine.whole is None
+            else read_node(body)
+        )
+        if sent.external:
+            check_external(sent)
+    except RequestError as error:
+        why = str(error).removeprefix("request body at Node.")
+        return Change(machine=machine, known=known, body=body, error=why)
+    wanted = _fields_of(sent)
+    asked = given if machine.whole is None else wanted
+    applied = known.applied if known else {}
+    overridden = tuple(
+        field for field, one in applied.items() if asked.get(field, one) != one
+    )
+    return Change(
+        machine=machine, known=known, body=body, wanted=wanted, overridden=overridden
+    )
+
+
+def keys_as_fields(name: str, texts: Mapping[str, str | None] | None) -> dict[str, str]:
+    return {
+        f"{name}.{key}": one for key, one in (texts or {}).items() if one is not None
+    }
+
+
+def _fields_of(sent: NodeSent) -> Fields:
+    texts = {
+        NAME: sent.name,
+        ADDRESS: sent.address,
+        DATACENTER: sent.datacenter,
+        "NodeClass": sent.node_class,
+        "NodePool": sent.node_pool,
+        TTL: ttl_text(ttl_ns_of(sent.ttl)),
+    }
+    if not sent.external:
+        texts["HTTPAddr"] = sent.http_addr
+        texts |= {f"Drivers.{name}": name for name in sent.drivers or ()}
+        texts |= {
+            f"HostVolumes.{k}": v.path for k, v in (sent.host_volumes or {}).items()
+        }
+    if hardware := hardware_of(sent.node_resources):
+        texts |= _hardware_fields(hardware)
+    fields = {
+        field: one
+        for field, one in texts.items()
+        if one and one != _DEFAULTS.get(field)
+    }
+    fields |= keys_as_fields("Meta", sent.meta)
+    fields |= keys_as_fields("Attributes", sent.attributes)
+    return fields | keys_as_fields("Links", sent.links)
+
+
+def _hardware_fields(hardware: NodeResources) -> Fields:
+    rest = replace(
+        hardware,
+        cpu=replace(hardware.cpu, cpu_shares=0),
+        memory=replace(hardware.memory, memory_mb=0),
+        disk=DiskResources(),
+    )
+    as_json = msgspec.json.encode(rest, order="deterministic").decode()
+    return {
+        "CPU": str(hardware.cpu.cpu_shares or ""),
+        "MemoryMB": str(hardware.memory.memory_mb or ""),
+        "DiskMB": str(hardware.disk.disk_mb or ""),
+        "NodeResources": "" if rest == NodeResources() else as_json,
+    }
+
+
+def _body_of(fields: Mapping[str, str | None]) -> dict[str, Any]:
+    body: dict[str, Any] = {"External": True}
+    hardware = msgspec.json.decode(fields.get("NodeResources") or "{}")
+    for field, text in fields.items():
+        name, is_of_map, key = field.partition(".")
+        if text is None:
+            continue
+        if is_of_map:
+            body.setdefault(name, {})[key] = text
+        elif field in _AMOUNTS:
+            part, amount = _AMOUNTS[field]
+            hardware.setdefault(part, {})[amount] = int(text)
+        else:
+            body[field] = text
+    if hardware:
+        body["NodeResources"] = hardware
+    return body
+
+
+def shown_value(field: str, value: str | None) -> str:
+    value = _DEFAULTS.get(field) if value is None else value
+    if value is None:
+        return "<none>"
+    if "." in field and looks_secret(field):
+        return "<hidden>"
+    return quoted(
+        value if len(value) <= VALUE_SHOWN_MAX else f"{value[:VALUE_SHOWN_MAX]}…"
+    )
+
+
+def names_in_other_case(names: Sequence[str], known: Iterable[str]) -> Iterator[str]:
+    """Yield a warning for each name that the list or the cluster also has in another case."""
+    spellings: defaultdict[str, dict[str, None]] = defaultdict(dict)
+    for name in names:
+        spellings[name.casefold()][name] = None
+    for name in known:
+        if name.casefold() in spellings:
+            spellings[name.casefold()][name] = None
+    for alike in spellings.values():
+        if len(alike) > 1:
+            yield f"{some_of([*map(quoted, alike)])} differ only in case, and are different nodes"

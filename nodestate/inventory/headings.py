@@ -1,0 +1,204 @@
+"""Finds the row of a table's headings, and the field that each column sets."""
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from ipaddress import ip_interface
+from typing import Final, NamedTuple
+
+from nodestate.errors import TextError
+from nodestate.inventory.cells import from_cell, trimmed
+from nodestate.inventory.machines import (
+    ADDRESS,
+    COLUMNS_MAX,
+    DATACENTER,
+    NAME,
+    TTL,
+    MachineList,
+    some_of,
+)
+from nodestate.inventory.sheets import Row
+from nodestate.model.text import quoted
+
+TITLE_ROWS_MAX: Final = 50
+"""The headings are among so many rows at the top, not counting empty ones."""
+HEADINGS_SHOWN_MAX: Final = 100
+
+Chosen = Mapping[str, str]
+"""The user's choice of columns: for a field, a heading or a column's number."""
+
+KNOWN: Final = {
+    NAME: (
+        "name", "hostname", "servername", "instancename", "vm", "vmname", "devicename",
+        "machinename", "computername", "nodename",
+    ),
+    # Beside a column of IP addresses, `Address` is often that of a building.
+    ADDRESS: (
+        "ipaddress", "primaryipaddress", "primaryip", "ip", "ipaddr", "ipv4", "ipv4address",
+        "primaryipv4", "v4address", "ipaddresses", "managementip", "mgmtip", "address",
+        "ansiblehost", "ipv6", "ipv6address",
+    ),
+    DATACENTER: ("datacenter", "datacentre"),
+}  # fmt: skip
+"""The headings of each field, as `plain` gives them. The first that a table has is taken."""
+_NAME_IF_FIRST: Final = re.compile(
+    r"(host|server|machine|device|computer|node|fqdn)s?|(host)?names"
+)
+"""Further right, such a column is another machine: in a list of VMs, `Host` is the hypervisor."""
+_AS_EXPORTED: Final = re.compile(rf"({TTL}|NodeClass|NodePool)\Z|(Meta|Attributes)\.")
+_SECRET: Final = re.compile(
+    r"pass_?(w|phrase|code)|pwd|pswd|secret(?!ar)|token|credential|community"
+    r"|(api|access|auth|priv|private|ssh|licen[sc]e|product|recovery|shared|encryption)_?key"
+    r"|(^|_)((root|admin|user|enable)?(pass|pw)|psk|pin|key|creds?)\d*($|_)"
+    r"|kennwort|senha|contrasena|mot_de_passe|wachtwoord|пароль|密码|パスワード"
+)
+
+
+class Column(NamedTuple):
+    """A column that sets a field. `position` counts from 0."""
+
+    position: int
+    heading: str
+
+
+def plain(heading: str) -> str:
+    """Return a heading without what people vary: case, spaces and marks."""
+    return re.sub(r"[\s_.:#*-]", "", _folded(trimmed(heading)))
+
+
+def _folded(text: str) -> str:
+    """Return a text in lower case, and its Latin letters without accents."""
+    apart = unicodedata.normalize("NFKD", text).casefold()
+    return unicodedata.normalize("NFC", re.sub("(?<=[a-z])[\u0300-\u036f]+", "", apart))
+
+
+def meta_key(heading: str) -> str:
+    """Return the key for a heading, such as `serial_number`; "" if it has no letter or digit."""
+    kept = (one if f"a{one}".isidentifier() else " " for one in _folded(heading))
+    key = "_".join("".join(kept).split()).strip("_")
+    return key if not key or key.isidentifier() else f"column_{key}"
+
+
+@lru_cache(maxsize=COLUMNS_MAX)
+def looks_secret(heading: str) -> bool:
+    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", heading)
+    return _SECRET.search(meta_key(words)) is not None
+
+
+def is_ip(text: str) -> bool:
+    """Say whether the text is an IP address, with or without the length of a prefix."""
+    try:
+        ip_interface(text)
+    except ValueError:
+        return False
+    return True
+
+
+def column_number(choice: str) -> int:
+    """Return the number that a choice of a column gives, from 1; 0 if it gives a heading."""
+    return int(choice) if re.fullmatch("[0-9]{1,5}", choice) else 0
+
+
+def positions(field: str, headings: Sequence[str], chosen: Chosen) -> list[int]:
+    """Return the columns with the field's best heading; more than one is an ambiguity."""
+    choice = chosen.get(field)
+    if choice == "":
+        return []
+    if choice is not None:
+        if number := column_number(choice):
+            return [number - 1] if number <= len(headings) else []
+        if exact := [n for n, one in enumerate(headings) if trimmed(one) == choice]:
+            return exact
+    found = [*map(plain, headings)]
+    for wanted in KNOWN[field] if choice is None else [plain(choice)]:
+        if wanted and wanted in found:
+            return [n for n, one in enumerate(found) if one == wanted]
+    first = next(filter(None, found), "")
+    if field == NAME and choice is None and _NAME_IF_FIRST.fullmatch(first):
+        return [found.index(first)]
+    return []
+
+
+class Header(NamedTuple):
+    """A row that may have the headings. Of several, the one with the highest `rank` has."""
+
+    rank: tuple[bool, int, int]
+    row: Row
+
+
+def find_header(top: Sequence[Row], chosen: Chosen) -> Header | None:
+    """Return the headings among a sheet's first rows.
+
+    A title may have the word `Name` too, and a machine's row the word `VM`. So the first row with
+    headings for both name and address wins, or else the widest row that is below no equal.
+    """
+    by_heading = {field: one for field, one in chosen.items() if not column_number(one)}
+    found = None
+    widest = 0
+    for row, below in zip(top, [*top[1:], Row(0, [])], strict=False):
+        width = len(row.filled)
+        if positions(NAME, row.cells, by_heading) and not any(map(is_ip, row.filled)):
+            if width > 1 and positions(ADDRESS, row.cells, by_heading):
+                return Header((True, -row.line, width), row)
+            is_only_column = widest <= 1 and len(below.filled) <= 1
+            if width > max(widest, 1) or (is_only_column and found is None):
+                found = Header((False, width, -row.line), row)
+        widest = max(widest, width)
+    return found
+
+
+def listed(headings: Sequence[str]) -> str:
+    shown = [quoted(one[:HEADINGS_SHOWN_MAX]) for one in headings if one]
+    return some_of(shown, HEADINGS_SHOWN_MAX)
+
+
+def columns_of(
+    cells: Sequence[str], chosen: Chosen, told: MachineList
+) -> dict[str, Column]:
+    """Return the column of each field. A column without a heading sets one only by its number."""
+    headings = [from_cell(one) or "" for one in cells]
+    columns = {}
+    for field in KNOWN:
+        found = positions(field, headings, chosen)
+        if len(found) > 1:
+            raise TextError(
+                f"{len(found)} columns are called {quoted(headings[found[0]])}: "
+                f"rename one, or give -column {field.lower()}={found[0] + 1}"
+            )
+        if found:
+            columns[field] = Column(found[0], headings[found[0]])
+        elif chosen.get(field):
+            there = listed(headings) or f"numbered from 1 to {len(headings)}"
+            raise TextError(
+                f"has no column {quoted(chosen[field])}; the columns are {there}"
+            )
+
+    taken = {one.position for one in columns.values()}
+    others = [
+        Column(n, one) for n, one in enumerate(headings) if one and n not in taken
+    ]
+    counts: Counter[str] = Counter()
+    for column in others:
+        field = column.heading
+        if not _AS_EXPORTED.match(field):
+            key = meta_key(re.sub(r"(?i)^meta\.", "", column.heading))
+            field = f"Meta.{key or f'column_{column.position + 1}'}"
+            if looks_secret(column.heading):
+                told.warn(
+                    f"the column {quoted(column.heading)} looks like a secret, and is left out; "
+                    f"if it is none, call it {field}"
+                )
+                continue
+            counts[field] += 1
+            if counts[field] > 1:
+                field += f"_{counts[field]}"
+                told.warn(
+                    f"the column {quoted(column.heading)} is {field}, since its key is taken"
+                )
+        if field in columns:
+            both = listed([columns[field].heading, column.heading])
+            raise TextError(f"the columns {both} both set {field}: rename one")
+        columns[field] = column
+    return columns

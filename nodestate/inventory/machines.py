@@ -1,0 +1,57 @@
+"""What a list of machines is read into, and the limits of a list."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+
+LIST_BYTES_MAX: Final = 64 << 20
+"""Size of a file; enough for 100,000 machines with their metadata."""
+UNPACKED_BYTES_MAX: Final = 256 << 20
+"""Size of all parts of a workbook, which is a ZIP archive."""
+ROWS_MAX: Final = 1 << 20
+"""As many as a spreadsheet has."""
+COLUMNS_MAX: Final = 1 << 14
+"""Likewise."""
+CELLS_MAX: Final = 10_000_000
+NAMED_MAX: Final = 10
+"""How many lines or names one remark lists."""
+
+NAME: Final = "Name"
+ADDRESS: Final = "Address"
+DATACENTER: Final = "Datacenter"
+TTL: Final = "TTL"
+
+
+class Machine(msgspec.Struct, frozen=True, kw_only=True):
+    """One entry of a list. `place` says where in the file, such as `line 7`."""
+
+    place: str
+    name: str
+    fields: dict[str, str | None] = {}
+    """What a row says of its machine. `None` is an empty cell, which clears the field."""
+    whole: dict[str, Any] | None = None
+    """In place of `fields`: a node in JSON, which replaces all that was registered before."""
+    error: str = ""
+
+
+class MachineList(msgspec.Struct, kw_only=True):
+    """The machines of a file, in its order, and what the user must be told of the reading."""
+
+    machines: list[Machine] = []
+    remarks: list[str] = []
+    left_out: set[str] = set()
+    """Names in rows that were taken for no machine. That may be wrong, so none is pruned."""
+    is_single: bool = False
+    """The file has one node in JSON, and not a list."""
+
+    def warn(self, text: str) -> None:
+        self.remarks.append(f"Warning: {text}")
+
+
+def some_of(texts: Sequence[str], count_max: int = NAMED_MAX) -> str:
+    """List the first texts, and count the others."""
+    listed = ", ".join(texts[:count_max])
+    if len(texts) <= count_max:
+        return listed
+    return f"{listed} and {len(texts) - count_max} more"

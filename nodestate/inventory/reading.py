@@ -1,0 +1,161 @@
+"""Reads a list of machines in any of its forms. The content decides, and not the file's name."""
+
+import re
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from nodestate.errors import TextError
+from nodestate.inventory import ansible
+from nodestate.inventory.headings import (
+    TITLE_ROWS_MAX,
+    Chosen,
+    column_number,
+    find_header,
+    listed,
+)
+from nodestate.inventory.machines import LIST_BYTES_MAX, NAME, Machine, MachineList
+from nodestate.inventory.sheets import (
+    SEPARATORS,
+    SPACES,
+    WINDOWS,
+    Row,
+    decoded,
+    lines_of,
+    rows_of,
+)
+from nodestate.inventory.tables import read_table
+from nodestate.model.decoding import value_at
+from nodestate.model.text import quoted
+from nodestate.texts import parse_json
+
+_ZIP: Final = b"PK\x03\x04"
+_OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
+_JSON: Final = re.compile(r"""\s*(\{|/[/*]|\[\s*([]{["'/#]|$)|(null|true|false)\s*$)""")
+"""How JSON begins, also if it is broken further on. `[web]` begins an INI file."""
+
+
+def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineList:
+    """Return the machines of a file, and remarks; `sheet` chooses one of a workbook.
+
+    Raises `TextError` if the file is ambiguous, over a limit, or no list of machines.
+    """
+    if len(content) > LIST_BYTES_MAX:
+        raise TextError(f"is larger than {LIST_BYTES_MAX} bytes (LIST_BYTES_MAX)")
+    if content.startswith(_OLD_OFFICE):
+        raise TextError(
+            "is an .xls workbook, or has a password: save it as .xlsx or CSV"
+        )
+    told = MachineList()
+    if content.startswith(_ZIP):
+        read_table(_rows_of_workbook(content, chosen, sheet, told), chosen, told)
+    elif sheet:
+        raise TextError("is no workbook, so it takes no -sheet")
+    else:
+        _read_text(content, chosen, told)
+    if not told.machines:
+        raise TextError("has no machines")
+    return told
+
+
+def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
+    text, encoding = decoded(content)
+    if not text.strip():
+        raise TextError("is empty")
+    if encoding == WINDOWS:
+        told.remarks.append(f"The file is not UTF-8, and is read as {WINDOWS}")
+    if not is_json(text):
+        lines = lines_of(text)
+        read_table([*rows_of(lines, _separator(lines, chosen))], chosen, told)
+        return
+    if chosen:
+        raise TextError("is JSON, so it takes no -column")
+    document = parse_nodes(text)
+    if ansible.is_inventory(document):
+        ansible.read_inventory(document, told)
+    else:
+        read_nodes(document, told)
+
+
+def _separator(lines: list[str], chosen: Chosen) -> str:
+    """Return the separator that gives the best headings, or else cuts the most rows."""
+    ranks = {}
+    cut_counts = {}
+    for separator in SEPARATORS:
+        top: list[Row] = []
+        with suppress(TextError):  # quotes make no sense with the wrong separator
+            top.extend(islice(rows_of(lines, separator), TITLE_ROWS_MAX))
+        cut = [row for row in top if len(row.cells) > 1 and row.cells[0][:1] != "#"]
+        cut_counts[separator] = len(cut)
+        header = find_header(top, chosen)
+        if header and len(header.row.filled) > 1:
+            ranks[separator] = header.rank
+    if ranks:
+        return max(ranks, key=ranks.__getitem__)
+    best = max(cut_counts, key=cut_counts.__getitem__)
+    has_columns = column_number(chosen.get(NAME, "")) and set(chosen.values()) != {"1"}
+    # Names have spaces too, so spaces separate only if the user has counted several columns.
+    return SPACES if has_columns and not cut_counts[best] else best
+
+
+def _rows_of_workbook(
+    content: bytes, chosen: Chosen, sheet: str, told: MachineList
+) -> list[Row]:
+    from nodestate.inventory.workbooks import Workbook  # noqa: PLC0415  slow to import
+
+    book = Workbook(content)
+    if sheet:
+        if sheet not in book.titles:
+            raise TextError(f"has no sheet {quoted(sheet)}, but {listed(book.titles)}")
+        return book.rows(sheet)
+    tops = {title: book.first_rows(title, TITLE_ROWS_MAX) for title in book.titles}
+    filled = [title for title, top in tops.items() if top]
+    shown = [title for title in filled if not book.is_hidden(title)]
+    tables = [title for title in shown if find_header(tops[title], chosen)] or shown
+    if not tables:
+        raise TextError("is empty")
+    if len(tables) > 1:
+        raise TextError(f"has the sheets {listed(tables)}: choose one with -sheet")
+    if others := [title for title in filled if title not in tables]:
+        told.warn(f"only the sheet {listed(tables)} is read, and not {listed(others)}")
+    return book.rows(tables[0])
+
+
+# Nodes in JSON
+
+
+def is_json(text: str) -> bool:
+    return _JSON.match(text) is not None
+
+
+def parse_nodes(text: str) -> Any:
+    """Parse JSON, or objects in a row as `jq '.[]'` writes them."""
+    try:
+        return parse_json(text)
+    except TextError as error:
+        try:
+            return msgspec.json.Decoder(dict).decode_lines(text)
+        except (msgspec.DecodeError, RecursionError):
+            raise error from None
+
+
+def read_nodes(document: Any, told: MachineList) -> None:
+    """Add a node, a list of nodes, or the nodes of a request's body to `told`."""
+    if isinstance(document, dict):
+        wrapped = (value_at(document, "Node"), value_at(document, "Nodes"))
+        inner = (one for one in wrapped if isinstance(one, dict | list))
+        document = next(inner, document)
+    told.is_single = not isinstance(document, list)
+    nodes = [document] if told.is_single else document
+    if not nodes or not all(isinstance(node, dict) for node in nodes):
+        raise TextError("expected the object of a node, or a list of them")
+    told.machines += [
+        Machine(place=f"entry {number}", name=name_of(node), whole=node)
+        for number, node in enumerate(nodes, 1)
+    ]
+
+
+def name_of(node: dict[str, Any]) -> str:
+    return str(value_at(node, NAME) or "")

@@ -1,0 +1,307 @@
+"""Turns the rows of a sheet into machines: a table under its headings, or a plain list."""
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from nodestate.calls.external_nodes import is_address
+from nodestate.errors import TextError
+from nodestate.inventory.cells import (
+    NO_ADDRESS,
+    NO_NAME,
+    NOTE,
+    TOTALS,
+    from_cell,
+    trimmed,
+)
+from nodestate.inventory.headings import (
+    KNOWN,
+    TITLE_ROWS_MAX,
+    Chosen,
+    Column,
+    column_number,
+    columns_of,
+    find_header,
+    is_ip,
+    listed,
+    plain,
+)
+from nodestate.inventory.machines import ADDRESS, NAME, Machine, MachineList, some_of
+from nodestate.inventory.sheets import Row, check_size
+from nodestate.model.text import quoted
+
+_INI_OR_YAML: Final = re.compile(
+    r"\[[\w:.-]+\](\s+[#;].*)?|(\S+\s+)?\w+ ?=.*|[a-z_]+:|- .*"
+)
+_SEPARATOR_LINE: Final = re.compile("sep=.?")
+_BY_NUMBER: Final = "give the columns' numbers, as in -column name=1 -column address=2"
+
+
+def read_table(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> None:
+    """Add the machines of a sheet to `told`."""
+    header = find_header(rows[:TITLE_ROWS_MAX], chosen)
+    is_by_number = column_number(chosen.get(NAME, "")) > 0
+    if header is None or (is_by_number and _is_among_hosts(header.row, rows)):
+        _read_without_headings(rows, chosen, told)
+        return
+    headings = header.row
+    title = rows[: rows.index(headings)]
+    if len(headings.filled) == 1:
+        _refuse_settings([*title, headings])
+    if NAME not in chosen and _is_among_hosts(headings, rows):
+        raise _heading_or_machine(headings)
+    for row in title:
+        if len(row.filled) >= len(headings.filled) and any(map(is_ip, row.filled)):
+            raise TextError(
+                f"line {row.line} looks like a machine, but is above the headings "
+                f"in line {headings.line}"
+            )
+        told.left_out.update(row.filled)
+    if title:
+        told.remarks.append(
+            f"The headings are in line {headings.line}; all above is left out"
+        )
+    _Table(headings.cells, chosen, told).read(rows[len(title) + 1 :])
+
+
+def _is_among_hosts(headings: Row, rows: Sequence[Row]) -> bool:
+    """Say whether the "heading" may be a host such as `vm`, in the middle of a plain list."""
+    above = (cell for row in rows[: rows.index(headings)] for cell in row.filled)
+    return len(headings.filled) == 1 and any(map(is_address, above))
+
+
+def _heading_or_machine(row: Row) -> TextError:
+    word = quoted(row.filled[0])
+    return TextError(
+        f"line {row.line}: {word} may be a heading or a machine: give -column name={word} "
+        "for a heading, or -column name=1 for a list without headings"
+    )
+
+
+def _refuse_settings(rows: Sequence[Row]) -> None:
+    for row in rows:
+        text = ",".join(row.filled)
+        is_other = text.startswith("#") or _SEPARATOR_LINE.fullmatch(text)
+        if _INI_OR_YAML.fullmatch(text) and not is_other:
+            raise TextError(
+                f"line {row.line}: is INI or YAML, and no list of machines; for an inventory "
+                "of Ansible, register the output of 'ansible-inventory -i FILE --list'"
+            )
+
+
+def _read_without_headings(
+    rows: Sequence[Row], chosen: Chosen, told: MachineList
+) -> None:
+    rows = [row for row in map(_without_comment, rows) if row.filled or row.error]
+    _refuse_settings(rows)
+    if not rows:
+        return
+    width = max(len(row.cells) for row in rows)
+    if not column_number(chosen.get(NAME, "")):
+        hosts = [row for row in rows if _is_host(row)]
+        if NAME in chosen or len(hosts) * 2 <= len(rows):
+            raise _no_names(rows, chosen)
+        first, *others = [row.filled[0] for row in hosts]
+        if (
+            _is_capital_word(first)
+            and others
+            and not any(map(_is_capital_word, others))
+        ):
+            raise _heading_or_machine(hosts[0])
+        error = "it is not one host name"
+        rows = [
+            Row(row.line, row.filled, error="" if _is_host(row) else error)
+            for row in rows
+        ]
+        width = 1
+        chosen = {NAME: "1", **chosen}
+        if all(map(is_ip, [first, *others])):
+            chosen = {ADDRESS: "1", **chosen}
+    told.remarks.append("The list has no headings, so its first line is a machine")
+    _Table([""] * width, chosen, told).read(rows)
+
+
+def _without_comment(row: Row) -> Row:
+    for position, cell in enumerate(row.cells):
+        if found := re.search(r"(^|\s)#", cell):
+            return row._replace(cells=[*row.cells[:position], cell[: found.start()]])
+    return row
+
+
+def _is_host(row: Row) -> bool:
+    filled = row.filled
+    return len(filled) == 1 and is_address(filled[0])
+
+
+def _is_capital_word(text: str) -> bool:
+    return text.isalpha() and text[0].isupper()
+
+
+def _no_names(rows: Sequence[Row], chosen: Chosen) -> TextError:
+    widest = max((row.filled for row in rows[:TITLE_ROWS_MAX]), key=len)
+    if any(map(is_ip, " ".join(widest).split())):
+        # That row is a machine. It is not quoted, because a cell may be its password.
+        return TextError(f"has no headings: {_BY_NUMBER}")
+    wanted = quoted(chosen[NAME]) if NAME in chosen else "of names"
+    return TextError(
+        f"has no column {wanted} among {listed(widest)}: give -column name=HEADING; "
+        f"without headings, {_BY_NUMBER}"
+    )
+
+
+class _Table:
+    """Reads the rows below one row of headings."""
+
+    def __init__(
+        self, headings: Sequence[str], chosen: Chosen, told: MachineList
+    ) -> None:
+        self._told = told
+        self._headings = [*map(trimmed, headings)]
+        self._columns = columns_of(headings, chosen, told)
+        self._wants_address = chosen.get(ADDRESS) != ""
+        self._name = self._columns[NAME]
+        self._address = self._columns.get(ADDRESS)
+        heading = plain(self._address.heading) if self._address else ""
+        self._wants_ip = bool(
+            re.search("ip|v4", heading) and not re.search("host|name|dns", heading)
+        )
+        used = {one.position for one in self._columns.values()}
+        self._untitled = [
+            n for n, one in enumerate(self._headings) if not one and n not in used
+        ]
+        self._lines_by_warning: defaultdict[str, list[str]] = defaultdict(list)
+
+    def read(self, rows: Sequence[Row]) -> None:
+        check_size(0, 0, len(rows) * len(self._headings))
+        self._tell_columns()
+        for row in rows:
+            if machine := self._machine(row):
+                self._told.machines.append(machine)
+        for warning, lines in self._lines_by_warning.items():
+            noun = "line" if len(lines) == 1 else "lines"
+            self._told.warn(f"{noun} {some_of(lines)}: {warning}")
+
+    def _tell_columns(self) -> None:
+        taken = [
+            f"{field}: column {_called(column)}"
+            for field, column in self._columns.items()
+            if "." not in field
+        ]
+        if keys := [one[5:] for one in self._columns if one.startswith("Meta.")]:
+            taken.append(f"Meta: {some_of(keys)}")
+        self._told.remarks.append("; ".join(taken))
+        if self._wants_address and self._address is None:
+            self._told.warn(
+                "no column of addresses was found: give -column address=HEADING, "
+                f"or -column address={_called(self._name)} if the names are host names"
+            )
+
+    def _warn(self, row: Row, text: str) -> None:
+        self._lines_by_warning[text].append(str(row.line))
+
+    def _machine(self, row: Row) -> Machine | None:
+        """Return the row's machine, or `None` for a row that is clearly something else."""
+        place = f"line {row.line}"
+        if row.error:
+            return Machine(place=place, name="", error=row.error)
+        cells = row.cells + [""] * (len(self._headings) - len(row.cells))
+        # The rules look at the cell and not at its value, so that an apostrophe escapes them.
+        typed = trimmed(cells[self._name.position])
+        filled = row.filled
+        if self._is_header(row, typed, filled):
+            return None
+        is_nameless = not typed or NO_NAME.fullmatch(typed)
+        label = filled[0] if not typed or typed.isdigit() else typed
+        if (
+            label.startswith("#")
+            and not NO_NAME.fullmatch(label)
+            and not label[1:].isdigit()
+        ):
+            self._warn(row, "a comment, which is left out")
+            return None
+        if TOTALS.fullmatch(label) and not any(map(is_ip, filled)):
+            self._warn(row, "a row of totals, which is left out")
+            self._told.left_out.add(typed)
+            return None
+        error = "it has no name" if is_nameless else self._why_bad(row, typed, filled)
+        if error:
+            return Machine(place=place, name="", error=error)
+
+        for position in self._untitled:
+            if trimmed(cells[position]):
+                self._warn(
+                    row, f"column {position + 1} has no heading, and is left out"
+                )
+        fields = {
+            field: from_cell(cells[column.position], field)
+            for field, column in self._columns.items()
+        }
+        if self._address:
+            fields[ADDRESS] = self._address_in(row, cells[self._address.position])
+        return Machine(place=place, name=fields[NAME] or "", fields=fields)
+
+    def _is_header(self, row: Row, typed: str, filled: list[str]) -> bool:
+        """Say whether the row repeats the headings; raise `TextError` if it has other ones."""
+        name = self._name.heading
+        if not name:
+            return False
+        if (
+            self._address is None
+            and any(map(is_ip, filled))
+            and plain(typed) in KNOWN[ADDRESS]
+        ):
+            raise TextError("has a column for each machine: it needs a row for each")
+        if typed != name and not self._has_other_headings(typed, filled):
+            return False
+        if filled != [*filter(None, self._headings)]:
+            raise TextError(
+                f"line {row.line}: has other headings: put each table in its own file"
+            )
+        return True
+
+    def _has_other_headings(self, typed: str, filled: list[str]) -> bool:
+        if self._address is None:
+            return False
+        has_both = self._name.heading in filled and self._address.heading in filled
+        return (
+            has_both and typed in self._headings and set(filled) <= set(self._headings)
+        )
+
+    def _why_bad(self, row: Row, typed: str, filled: list[str]) -> str:
+        width = len(self._headings)
+        # If each line ends with a separator, the cell that is too many is under no heading.
+        end = width - 1 if width - 1 in self._untitled[-1:] else width
+        if len(row.cells) > width and any(map(trimmed, row.cells[end:])):
+            return "it has more cells than there are headings: put a cell with a separator in quotes"
+        is_lone_text = len(filled) == 1 and not is_address(typed) and typed[0] != "'"
+        is_apart = row.is_after_gap or len(row.cells) < width
+        if is_lone_text and (is_apart or NOTE.search(typed)):
+            return "it looks like a note: begin it with #, or fill another cell if it is a machine"
+        return ""
+
+    def _address_in(self, row: Row, cell: str) -> str | None:
+        """Return the address in a cell. What is wrong with an address is found out later."""
+        text = from_cell(cell, ADDRESS)
+        if text is None:
+            return None
+        is_word = (
+            not re.search(r"\d", text)
+            if " " in text
+            else not re.search(r"^\d|[.:]", text)
+        )
+        if NO_ADDRESS.fullmatch(trimmed(cell)) or (self._wants_ip and is_word):
+            self._warn(row, "a word stands for the address, so the machine has none")
+            return None
+        if not re.search(r"[\s,;/\[]", text):
+            return text
+        addresses = [one.strip("[]") for one in re.findall(r"[^\s,;]+", text)]
+        if not addresses or not all(map(is_ip, addresses)):
+            return text
+        if len(addresses) > 1:
+            self._warn(row, "of several addresses, the first counts")
+        return str(addresses[0].partition("/")[0])
+
+
+def _called(column: Column) -> str:
+    return quoted(column.heading) if column.heading else str(column.position + 1)

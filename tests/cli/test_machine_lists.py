@@ -1,0 +1,313 @@
+"""`node register -external -file` with a list of machines, and `node status -fields` and `-out`."""
+
+import asyncio
+import json
+from functools import partial
+
+import pytest
+
+from tests.api.conftest import running_api
+from tests.build import external_body
+from tests.cli.conftest import cells, run_at
+
+IMPORT = "node register -external -file -"
+PRUNE = "-prune=Meta.rack == r1"
+SHEET = "Name,IP,Rack\na,192.0.2.1,r1\nb,192.0.2.2,r1\nc,,r2\n"
+
+
+@pytest.fixture
+def run(api):
+    return partial(run_at, f"http://127.0.0.1:{api.port}")
+
+
+def nodes(api):
+    return {one.name: one for one in api.replica.state().nodes.values()}
+
+
+def outcomes(ran):
+    return [line.split('" ')[-1] for line in ran.out.splitlines()]
+
+
+async def test_a_sheet_is_registered_and_a_second_time_writes_nothing(api, run):
+    first = await run(f"{IMPORT} -ttl 5m -status down", typed=SHEET)
+    index = api.replica.applied_index()
+    again = await run(f"{IMPORT} -ttl 5m -status down", typed=SHEET)
+
+    assert first.out == "".join(
+        f'Node "{nodes(api)[n].id}" registered: {n}\n' for n in "abc"
+    )
+    assert (
+        first.err
+        == again.err
+        == 'Name: column "Name"; Address: column "IP"; Meta: rack\n'
+    )
+    assert again.out == first.out.replace("registered", "unchanged")
+    assert (first.code, again.code, api.replica.applied_index()) == (0, 0, index)
+    assert [one.ttl or 0 for one in nodes(api).values()] == [300e9, 300e9, 0]
+    assert {one.status for one in nodes(api).values()} == {"down"}
+
+
+async def test_a_node_keeps_what_the_list_has_no_column_or_flag_for(api, run):
+    hardware = {"Cpu": {"CpuShares": 1, "TotalCpuCores": 2}, "Memory": {"MemoryMB": 3}}
+    maps = {key: {"a.b": "c", "rack": "r0"} for key in ("Meta", "Attributes", "Links")}
+    texts = dict.fromkeys(("Address", "Datacenter", "NodeClass", "NodePool"), "x")
+    body = external_body("a", TTL="1m", NodeResources=hardware, **maps, **texts)
+    node_id = (await api.put("/v1/nodes", {"Node": body})).json["ID"]
+    wanted = await api.read(node_id)
+
+    ran = await run(
+        f"{IMPORT} -cpu 7 -meta os=bsd -meta u=0", typed="Name,Rack,OS,U\na,,,4"
+    )
+
+    after = await api.read(node_id)
+    wanted["Meta"] = {"a.b": "c", "os": "bsd", "u": "4"}
+    wanted["NodeResources"]["Cpu"]["CpuShares"] = wanted["Resources"]["CPU"] = 7
+    assert after == wanted | {
+        key: after[key] for key in ("ModifyIndex", "ComputedClass")
+    }
+    assert ran.err.endswith('Warning: removed from "a": Meta.rack "r0"\n')
+
+
+async def test_flags_name_what_they_remove_from_a_node(run):
+    line = "node register -external -name a"
+    await run(
+        f"{line} -node-address a -ttl 5m -datacenter fra -meta os=bsd -meta password=x"
+    )
+    await run("node meta apply -node-id a owner=ada")
+
+    ran = await run(f"{line} -meta rack=r1")
+
+    assert ran.err == (
+        'Warning: removed from "a": Address "a", Datacenter "fra", TTL "5m0s", '
+        'Meta.os "bsd", Meta.password <hidden>\n'
+    )
+
+
+async def test_an_ordinary_node_is_told_what_it_loses_too(run):
+    an_id = "f7476465-4d6e-c0de-26d0-e383c49be941"
+    line = f"node register -name a -id {an_id} -secret-id {an_id}"
+    await run(f"{line} -meta os=bsd -memory 5")
+
+    ran = await run(line)
+
+    assert ran.err == 'Warning: removed from "a": MemoryMB "5", Meta.os "bsd"\n'
+
+
+async def test_a_cell_that_applied_metadata_overrides_is_told(api, run):
+    await run(IMPORT, typed=SHEET)
+    await run("node meta apply -node-id b rack=r9 owner=ada")
+    index = api.replica.applied_index()
+
+    ran = await run(IMPORT, typed=SHEET)
+
+    assert 'line 3: Meta.rack of "b" stays "r9"' in ran.err
+    assert (ran.code, ran.err.count("Warning"), api.replica.applied_index()) == (
+        0,
+        1,
+        index,
+    )
+
+
+async def test_a_bad_row_stops_no_other_and_nothing_is_purged(api, run):
+    await run(IMPORT, typed=SHEET)
+    text = "Name,IP\n\na,192.0.2.256\nd,192.0.2.4\n"
+
+    planned = await run(f"{IMPORT} -plan", PRUNE, typed=text)
+    ran = await run(f"{IMPORT} -yes", PRUNE, typed=text)
+
+    assert (ran.code, outcomes(ran), [*nodes(api)]) == (1, ["registered: d"], [*"abcd"])
+    assert 'Node "a" refused: line 3: Address: found "192.0.2.256"' in ran.err
+    assert "Nothing is purged" in ran.err
+    assert (planned.code, planned.err, "0 to purge" in planned.out) == (
+        1,
+        ran.err,
+        True,
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Name,Address\na,first\nb,\na,last",
+        '[{"Name": "a", "Address": "first"}, {"Name": "b"}, {"Name": "a", "Address": "last"}]',
+    ],
+)
+async def test_of_two_rows_with_one_name_only_the_last_is_written(
+    api, run, text, monkeypatch
+):
+    monkeypatch.setattr("nodestate.cli.node.register_requests._BATCH_NODES", 1)
+
+    ran = await run(IMPORT, typed=text)
+
+    node = nodes(api)["a"]
+    assert (ran.code, node.address, node.modify_index) == (0, "last", node.create_index)
+    assert ran.err.count("Warning") == ran.err.count('Warning: "a" is in ') == 1
+    assert len(outcomes(ran)) == (3 if text[0] == "[" else 2)
+
+
+async def test_names_that_differ_only_in_case_are_told(run):
+    await run(IMPORT, typed="db1")
+
+    ran = await run(IMPORT, typed="DB1\nsw1\nSW1")
+
+    assert '"DB1", "db1" differ only in case' in ran.err
+    assert '"sw1", "SW1" differ only in case' in ran.err
+
+
+async def test_targets_of_prometheus_and_nodes_of_consul_are_refused(api, run):
+    for text in ('[{"targets": ["a:9100"]}]', '{"Node": "a", "Address": "192.0.2.1"}'):
+        ran = await run(IMPORT, typed=text)
+
+        assert (ran.code, "Node.Name" in ran.err, nodes(api)) == (1, True, {})
+
+
+async def test_a_batch_that_is_too_large_goes_in_halves():
+    text = "Name,Note\n" + "".join(f"{name},{'x' * 400}\n" for name in "abcde")
+    async with running_api(batch_body_bytes_max=1024) as api:
+        ran = await run_at(
+            f"http://127.0.0.1:{api.port}", IMPORT, typed=f"{text}f,{'x' * 1024}"
+        )
+
+    assert outcomes(ran) == [f"registered: {name}" for name in "abcde"]
+    assert (ran.code, 'Node "f" refused: line 7' in ran.err) == (1, True)
+
+
+async def test_the_plan_is_shown_and_nothing_is_written_before_a_yes(
+    api, run, tmp_path
+):
+    await run(IMPORT, typed=SHEET)
+    await api.register(Name="agent", Meta={"rack": "r1"})
+    path = tmp_path / "list"
+    path.write_text("Name,IP\na,192.0.2.9\nd,192.0.2.4\n")
+    line = f"node register -external -file {path}"
+    index = api.replica.applied_index()
+
+    planned = await run(line, PRUNE, "-plan")
+    declined = await run(line, PRUNE, typed="n\n")
+
+    assert planned.out.splitlines() == [
+        '+ add "d": Address "192.0.2.4"',
+        '~ change "a": Address "192.0.2.1" => "192.0.2.9"',
+        '- purge "b"',
+        "Plan: 1 to add, 1 to change, 1 to purge, 0 unchanged",
+    ]
+    assert declined.out.startswith(planned.out)
+    assert (planned.code, api.replica.applied_index()) == (0, index)
+    assert outcomes(await run(line, PRUNE, typed="y\n"))[-1] == "purged: b"
+    assert nodes(api).keys() == {"a", "c", "d", "agent"}
+
+
+async def test_what_is_held_or_changes_during_the_question_is_kept(
+    api, run, monkeypatch
+):
+    await run(IMPORT, "-meta=rack=r1", typed="kept\nheld\nchanged\ngone\nold")
+    ids = {name: one.id for name, one in nodes(api).items()}
+    await api.put(f"/v1/node/{ids['held']}/hold/ada", {})
+    loop = asyncio.get_running_loop()
+
+    async def meanwhile():
+        changed = [external_body(name, NodeClass="new") for name in ("kept", "changed")]
+        await api.put("/v1/nodes", {"Nodes": changed})
+        await api.put(f"/v1/node/{ids['gone']}/purge")
+        return "y"
+
+    monkeypatch.setattr(
+        "nodestate.cli.terminal.Console.ask",
+        lambda *_: asyncio.run_coroutine_threadsafe(meanwhile(), loop).result(),
+    )
+
+    ran = await run(IMPORT, PRUNE, typed="Name,IP\nkept,192.0.2.1")
+
+    assert ran.err.splitlines()[1:] == [
+        'Warning: -prune skips "held": it is held by ada',
+        'Warning: -prune skips "changed": it has changed meanwhile',
+        'Warning: -prune skips "gone": it is gone already',
+    ]
+    assert (ran.code, [*nodes(api)]) == (0, ["kept", "held", "changed"])
+    assert (nodes(api)["kept"].node_class, nodes(api)["kept"].address) == (
+        "new",
+        "192.0.2.1",
+    )
+
+
+async def test_a_renamed_node_and_one_that_looks_like_totals_are_not_pruned(api, run):
+    await run(IMPORT, "-meta=rack=r1", typed='[{"Name": "a"}, {"Name": "total"}]')
+    renamed = [{"ID": nodes(api)["a"].id, "Name": "b"}, {"Name": "total"}]
+
+    for text in (json.dumps(renamed), "a\ntotal"):
+        assert "0 to purge" in (await run(f"{IMPORT} -plan", PRUNE, typed=text)).out
+
+
+@pytest.mark.parametrize(
+    ("line", "typed", "why"),
+    [
+        (f"{IMPORT} -yes -prune=Name==web1", "Name\n", "has no machines"),
+        (f"{IMPORT} -yes -prune=Nmae==a", "a", "Nmae"),
+        (f"{IMPORT} -yes -prune=", "a", "takes a filter"),
+        (f"{IMPORT} -prune=Name==b", "a", "Nobody answered"),
+        (f"{IMPORT} -plan -json", "a", "-json shows no plan"),
+        (f"{IMPORT} -ttl 1ms", SHEET, "A flag is wrong: TTL"),
+        (f"{IMPORT} -column rack=U", SHEET, "-column takes"),
+        (f"{IMPORT} -name a", SHEET, "for one node"),
+        ("node register -file -", SHEET, "needs -external"),
+        ("node register -plan", "", "needs -external"),
+        ("node status -fields Nmae", "", "unknown field"),
+        ("node status -out csv -quiet", "", "-quiet cannot be used"),
+        ("node status -out csv a", "", "are for lists"),
+        ("node status -group-by rack", "", "needs -out ansible"),
+    ],
+)
+async def test_wrong_input_changes_nothing(api, run, line, typed, why):
+    ran = await run(line, typed=typed)
+
+    assert (ran.code, why in ran.err + ran.hint, nodes(api)) == (1, True, {}), ran
+
+
+async def test_fields_of_all_kinds_of_node_are_listed_by_name(api, run, monkeypatch):
+    monkeypatch.setattr("nodestate.cli.node.node_lists.PAGE_NODES", 2)
+    await run(IMPORT, typed=SHEET)
+    await api.register(Name="agent", HTTPAddr="192.0.2.5:4646", Meta=None)
+
+    ran = await run(
+        "node status -stale -fields Name,Address,Meta.rack,External -filter Name!=b"
+    )
+
+    assert cells(ran.out) == [
+        "Name|Address|Meta.rack|External",
+        "a|192.0.2.1|r1|true",
+        "agent|192.0.2.5|<none>|false",
+        "c|<none>|r2|true",
+    ]
+    listed = await run("node status -out ansible -group-by rack")
+    inventory = json.loads(listed.out)
+    assert (inventory["rack_r1"], inventory["rack_none"]) == (
+        {"hosts": ["a", "b"]},
+        {"hosts": ["agent"]},
+    )
+    assert ("rack_r2" in inventory, listed.err) == (False, "")
+
+
+async def test_the_csv_has_the_external_nodes_and_is_registered_again_unchanged(
+    api, run
+):
+    await run(f"{IMPORT} -ttl 5m", typed=SHEET)
+    await run("node meta apply -node-id c Owner==ada")
+    await api.register()
+    index = api.replica.applied_index()
+
+    sheet = (await run("node status -out csv")).out
+    ran = await run(IMPORT, typed=sheet)
+
+    assert sheet.splitlines() == [
+        "Name,Address,Datacenter,NodeClass,NodePool,TTL,Meta.Owner,Meta.rack",
+        "a,192.0.2.1,dc1,,default,5m0s,,r1",
+        "b,192.0.2.2,dc1,,default,5m0s,,r1",
+        "c,,dc1,,default,,'=ada,r2",
+    ]
+    assert (ran.code, "Warning" in ran.err, api.replica.applied_index()) == (
+        0,
+        False,
+        index,
+    )
+    await run("node purge -yes a")
+    assert (await run(f"node status -out csv -at-index {index}")).out == sheet

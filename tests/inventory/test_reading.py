@@ -1,0 +1,312 @@
+"""Lists of machines in the shapes that people keep them in. All files are made up."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from nodestate.errors import TextError
+from nodestate.inventory.headings import meta_key
+from nodestate.inventory.reading import read_machines
+from nodestate.model.node_meta import why_bad_keys
+from nodestate.query.expressions import parse_expression
+
+SHEET = "Name,IP Address,Rack\nweb1,192.0.2.1,r1\nbüro 2,192.0.2.2,\n"
+FIELDS = [
+    {"Name": "web1", "Address": "192.0.2.1", "Meta.rack": "r1"},
+    {"Name": "büro 2", "Address": "192.0.2.2", "Meta.rack": None},
+]
+A = {"a": "192.0.2.1"}
+
+
+def read(content, **chosen):
+    return read_machines(
+        content if isinstance(content, bytes) else content.encode(), chosen
+    )
+
+
+def addresses(content, **chosen):
+    return {
+        one.name: one.fields.get("Address") for one in read(content, **chosen).machines
+    }
+
+
+def remarks(content, **chosen):
+    return "\n".join(read(content, **chosen).remarks)
+
+
+VARIANTS = {
+    "clean": SHEET,
+    **{
+        f"separator {one!r}": SHEET.replace(",", one) for one in (";", "\t", "|", " , ")
+    },
+    **{
+        f"line end {one!r}": SHEET.replace("\n", one)
+        for one in ("\r\n", "\r", ",\n", "\n\n")
+    },
+    **{
+        one: SHEET.encode(one)
+        for one in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252")
+    },
+    "title": f"Our machines; all of them\nName:,Ada\n,,\n{SHEET}",
+    "title that is a heading": f"Servers,,\n{SHEET}",
+    "Excel's hint": "sep=;\n" + SHEET.replace(",", ";"),
+    "capitals": SHEET.replace("Name,IP Address,Rack", "NAME,ip_address, RACK "),
+    "quotes": SHEET.replace("web1,", '"web1" , ').replace("r1", '"r1"'),
+    "short row": SHEET.rstrip(",\n"),
+    "empty first column": "".join(f",{line}\n" for line in SHEET.splitlines()),
+    "totals": f"{SHEET}Total,2,\n(2 rows)\n",
+    "comments": f"#{SHEET}#old,192.0.2.9,r1\n",
+    "repeated headings": SHEET.replace("r1\n", "r1\n\ufeffName,IP Address,Rack\n"),
+    "invisible characters": SHEET.replace("web1", "\u200bweb1\xa0") + "\x1a",
+    "Markdown": "|Name|IP|Rack|\n|:--|--|--|\n| web1 | 192.0.2.1 | r1 |\n|büro 2|192.0.2.2||",
+}
+
+
+@pytest.mark.parametrize("content", VARIANTS.values(), ids=VARIANTS)
+def test_a_sheet_gives_the_same_machines_however_it_was_saved(content):
+    assert [one.fields for one in read(content).machines] == FIELDS
+
+
+SHAPES = {
+    "NetBox": (
+        "Name,Status,IPv6 Address,OOB IP,IP Address,ID,IPv4 Address\n"
+        "a,Active,2001:db8::1/64,192.0.2.9/24,192.0.2.1/24,7,192.0.2.8/24\nb,Offline,,,,8,",
+        {**A, "b": None},
+    ),
+    "RVTools": ("Host,VM,DNS Name,Primary IP Address\nesx1,a,a.example,192.0.2.1", A),
+    "cloud": ("Instance ID,Instance Name,IP Address\ni-1,a,192.0.2.1", A),
+    "IPv6 first": (
+        "Hostname,mac-address,ipv6,ipv4\na,00:00:5e:00:53:01,2001:db8::1,192.0.2.1",
+        A,
+    ),
+    "v4address": ("name|v4address\na|192.0.2.1", A),
+    "a street": ("Name,Address,IP\na,1 Main St,192.0.2.1", A),
+    "Host first": ("Host,IP\na,192.0.2.1", A),
+    "one column": ("SERVERNAME\na\nb c", {"a": None, "b c": None}),
+    "words": ("Name,IP\na,NA\nb,pending\nc,to do\nd,-", dict.fromkeys("abcd")),
+    "host names": ("Name,Address\na,gateway\nb,N/A", {"a": "gateway", "b": None}),
+    "several addresses": (
+        'Name,IP\na,"192.0.2.1, 192.0.2.2"\nb,[::1]',
+        {**A, "b": "::1"},
+    ),
+    "a type called VM": ("Name,Type\na,VM\nb,Server", dict.fromkeys("ab")),
+    "plain list": (
+        "# ours, all\na.example\n\n  b  # old\n",
+        {"a.example": None, "b": None},
+    ),
+    "list of addresses": ("192.0.2.1\n", {"192.0.2.1": "192.0.2.1"}),
+}
+
+
+@pytest.mark.parametrize(("text", "wanted"), SHAPES.values(), ids=SHAPES)
+def test_names_and_addresses_are_found(text, wanted):
+    assert addresses(text) == wanted
+
+
+@pytest.mark.parametrize(
+    ("text", "name", "address"),
+    [
+        ("ID;NOME;ENDEREÇO IP PÚBLICO\n1;a;192.0.2.1", "Nome", "endereco ip publico"),
+        ("Name,DNS,IP,BMC\nAda,a,192.0.2.9,192.0.2.1", "DNS", "BMC"),
+        ("Name,Name,IP\nAda,a,192.0.2.1", "2", "3"),
+        ("a   192.0.2.1 # ours\n", "1", "2"),
+        ("192.0.2.1;a\n", "2", "1"),
+    ],
+)
+def test_the_user_may_choose_the_columns(text, name, address):
+    assert addresses(text, Name=name, Address=address) == A
+
+
+def test_host_names_are_addresses_only_if_the_user_says_so():
+    assert "-column address=1 if the names are host names" in remarks("a\nb")
+    assert addresses("a\nb", Address="1") == {"a": "a", "b": "b"}
+    assert addresses("a\nvm", Name="1") == {"a": None, "vm": None}
+
+
+def test_the_remarks_say_what_was_taken_and_left_out():
+    text = "Ours\nVM,Data Center,IP,CPU,CPU %,,Root Password\na,fra1,NA,2,9,x,hunter2\nSum,,,2"
+
+    listed = read(text)
+
+    assert [one.fields for one in listed.machines] == [
+        {
+            "Name": "a",
+            "Address": None,
+            "Datacenter": "fra1",
+            "Meta.cpu": "2",
+            "Meta.cpu_2": "9",
+        }
+    ]
+    assert listed.left_out == {"Ours", "Sum"}
+    assert listed.remarks == [
+        "The headings are in line 2; all above is left out",
+        'Warning: the column "CPU %" is Meta.cpu_2, since its key is taken',
+        'Warning: the column "Root Password" looks like a secret, and is left out; '
+        "if it is none, call it Meta.root_password",
+        'Name: column "VM"; Address: column "IP"; Datacenter: column "Data Center"; Meta: cpu, cpu_2',
+        "Warning: line 3: column 6 has no heading, and is left out",
+        "Warning: line 3: a word stands for the address, so the machine has none",
+        "Warning: line 4: a row of totals, which is left out",
+    ]
+
+
+def test_only_columns_of_secrets_are_left_out():
+    secret = "passwd,iLO PW,apiKey,SNMP Community,ansible_ssh_pass,Contraseña,sshPass"
+    other = "Bypass,Ping,Keyboard,Meta.Token"
+
+    (machine,) = read(f"Name,{secret},{other}\na").machines
+
+    assert [*machine.fields] == [
+        "Name",
+        "Meta.bypass",
+        "Meta.ping",
+        "Meta.keyboard",
+        "Meta.Token",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("heading", "key"),
+    [
+        ("Serial #", "serial"),
+        ("RAM (GB)", "ram_gb"),
+        ("mac-address", "mac_address"),
+        ("Größe\nm²", "grosse_m2"),
+        ("2nd NIC", "column_2nd_nic"),
+    ],
+)
+def test_a_heading_becomes_a_key_that_filters_and_node_meta_can_name(heading, key):
+    assert meta_key(heading) == key
+    assert not why_bad_keys([key])
+    assert parse_expression(f"Meta.{key} == x")
+
+
+@pytest.mark.parametrize(
+    ("row", "why"),
+    [
+        (",192.0.2.2,x", "no name"),
+        ("#REF!,192.0.2.2,x", "no name"),
+        ("b,192.0.2.2,x,y", "more cells"),
+        ("b;192.0.2.2;x", "like a note"),
+        ("Source: our wiki,,", "like a note"),
+        ('b,192.0.2.2,"19" rack"', "not valid CSV"),
+        pytest.param("b,," + "x" * 200_000, "field limit", id="long cell"),
+    ],
+)
+def test_a_bad_row_has_its_line_and_stops_no_other(row, why):
+    first, bad, last = read(f'Name,IP,Note\na,,"two\r\nlines"\n{row}\nc,,\n').machines
+
+    assert (first.fields["Meta.note"], last.name) == ("two\nlines", "c")
+    assert (bad.place, why in bad.error) == ("line 4", True), bad
+
+
+def test_a_plain_list_has_only_host_names():
+    errors = [one.error for one in read("a\nweb[1:3]\nb").machines]
+
+    assert errors == ["", "it is not one host name", ""]
+
+
+REFUSED = [
+    ("Nome,IP\na,192.0.2.1", 'no column of names among "Nome", "IP"'),
+    ("Guest,Host,IP\na,esx1,192.0.2.1", "no column of names"),
+    ("Servers\nNome;Tipo\na;VM", "no column of names"),
+    ("a 192.0.2.1\nb 192.0.2.2", "has no headings"),
+    ("192.0.2.1;a", "-column name=1"),
+    ("Name,NAME\na,b", "2 columns are called"),
+    ("Name,Rack,Meta.rack\na,b,c", "both set Meta.rack"),
+    ("Rechner\na\nb", "a heading or a machine"),
+    ("a\nvm\nb", "a heading or a machine"),
+    ("a,192.0.2.1\nName,IP\nb,192.0.2.2", "above the headings"),
+    ("Name,IP\na,192.0.2.1\nIP,Name\n192.0.2.2,b", "line 3: has other headings"),
+    ("Name,a,b\nIP,192.0.2.1,192.0.2.2", "a column for each machine"),
+    ('Name,IP\n"a,192.0.2.1\nb,192.0.2.2\n', "line 2: a quote"),
+    ("[web]\na\nb\nc", "INI or YAML"),
+    ("a\nb\nc ansible_host=192.0.2.1", "INI or YAML"),
+    ("all:\n  hosts:\n    a:\n", "INI or YAML"),
+    ("- targets:\n  - a:9100\n", "INI or YAML"),
+    ('[\n{"Name": "a"},\n', "expected a JSON value"),
+    ("{\na\nb\n", "line 2"),
+    ("null\n", "expected the object of a node"),
+    ('{"all": {"children": {"web": {}}}}', "no list of names"),
+    ("Name,IP\n", "has no machines"),
+    ("# none\n", "has no machines"),
+    (
+        '{"_meta": {"hostvars": {}}, "all": {"children": ["ungrouped"]}}',
+        "has no machines",
+    ),
+    ("\ufeff \n", "is empty"),
+    ("Name\n шлюз".encode("cp1251"), "line 2: is not UTF-8"),
+    ("Name\nü\n".encode() + b"\xfc", "line 3: is not UTF-8"),
+    (b"\xd0\xcf\x11\xe0", "save it as .xlsx"),
+]
+
+
+@pytest.mark.parametrize(("content", "why"), REFUSED)
+def test_an_ambiguous_file_is_refused_with_its_cause(content, why):
+    with pytest.raises(TextError, match=why):
+        read(content)
+
+
+def test_a_chosen_column_must_exist():
+    with pytest.raises(
+        TextError, match='no column "BMC"; the columns are "Name", "IP A'
+    ):
+        read(SHEET, Address="BMC")
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "sheets.ROWS_MAX",
+        "sheets.COLUMNS_MAX",
+        "sheets.CELLS_MAX",
+        "reading.LIST_BYTES_MAX",
+    ],
+)
+def test_a_list_over_a_limit_is_refused_with_the_limits_name(limit, monkeypatch):
+    monkeypatch.setattr(f"nodestate.inventory.{limit}", 2)
+
+    with pytest.raises(TextError, match=limit.partition(".")[2]):
+        read(SHEET)
+
+
+def test_ansible_gives_addresses_and_groups_but_no_variable():
+    hostvars = {
+        "a": {
+            "ansible_host": "192.0.2.1",
+            "ansible_ssh_host": "x",
+            "db_password": "hunter2",
+        },
+        "b": {"ansible_ssh_host": {"__ansible_unsafe": "192.0.2.2"}},
+        "c": {"ansible_host": "{{ net }}.3"},
+    }
+    inventory = {
+        "_meta": {"hostvars": hostvars},
+        "all": {"children": ["ungrouped", "prod", "empty"]},
+        "ungrouped": {"hosts": ["c"]},
+        "prod": {"children": ["web", "prod"], "vars": {"x": 1}},
+        "web": {"hosts": ["a", "d.example"]},
+        "nodes": ["a", "b"],
+    }
+
+    listed = read(json.dumps(inventory))
+
+    assert sorted([*one.fields.values()] for one in listed.machines) == [
+        ["a", "nodes,prod,web", "192.0.2.1"],
+        ["b", "nodes", "192.0.2.2"],
+        ["c", None],
+        ["d.example", "prod,web", "d.example"],
+    ]
+    assert 'the address of "c" is left out' in listed.remarks[-1]
+
+
+@pytest.mark.slow
+def test_only_a_workbook_imports_openpyxl():
+    program = (
+        "import sys; from nodestate.inventory.reading import read_machines;"
+        "read_machines(b'a', {}); assert 'openpyxl' not in sys.modules"
+    )
+
+    subprocess.run([sys.executable, "-c", program], check=True)
