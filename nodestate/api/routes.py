@@ -32,6 +32,7 @@ from nodestate.api.endpoints import (
     nodes,
     one_time_tokens,
     operator,
+    outages,
     registrations,
     scaling,
     search,
@@ -77,6 +78,7 @@ def _document() -> bytes:
 _DECLARED: Final = (
     *nodes.ROUTES,
     *targets.ROUTES,
+    *outages.ROUTES,
     *node_pools.ROUTES,
     *node_rules.ROUTES,
     *join_tokens.ROUTES,

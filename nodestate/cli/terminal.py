@@ -96,7 +96,7 @@ def _escaped(text: str) -> str:
     return re.sub("(....)", r"\\u\1", units)
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     """Escape control characters in users' text; JSON keeps its meaning."""
     return _UNUSUAL.sub(
         lambda found: found[0] if found[0].isprintable() else _escaped(found[0]),
@@ -149,7 +149,7 @@ class Console:
         return self._source.fileno()
 
     def output(self, text: str) -> None:
-        text = _printable(text)
+        text = printable(text)
         if self._has_colour:
             text = _STATUS.sub(lambda one: f"{_COLOURS[one[1]]}{one[1]}{_PLAIN}", text)
         self._above(self._out, text)
@@ -179,7 +179,7 @@ class Console:
             nonlocal has_colours
             if is_terminal:
                 parts = _ESCAPE.split(decode(content))
-                parts[::2] = map(_printable, parts[::2])
+                parts[::2] = map(printable, parts[::2])
                 has_colours |= len(parts) > 1
                 stream.write("".join(parts))
             else:
@@ -193,7 +193,7 @@ class Console:
                 print(_PLAIN, file=stream, end="", flush=True)
 
     def error(self, text: str) -> None:
-        self._above(self._err, _printable(text))
+        self._above(self._err, printable(text))
 
     def check_reader(self) -> None:
         """Raise `BrokenPipeError` if the output pipe was closed."""
@@ -205,13 +205,13 @@ class Console:
 
     def heading(self, text: str) -> None:
         """Write the title of a part, below an empty line."""
-        text = _printable(text)
+        text = printable(text)
         bold = f"{_BOLD}{text}{_PLAIN}" if self._has_colour else text
         self._above(self._out, f"\n{bold}")
 
     def ask(self, question: str) -> str | None:
         """Prompt for a line; `None` at end of input or on timeout."""
-        print(f"{_printable(question)} ", file=self._out, end="", flush=True)
+        print(f"{printable(question)} ", file=self._out, end="", flush=True)
         if not self._is_answered():
             return None
         line = self._source.buffer.readline()

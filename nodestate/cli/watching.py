@@ -6,7 +6,7 @@ line with a timestamp. `-json` prints each new answer on one line.
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -45,6 +45,19 @@ async def patiently(session: Session, read: Callable[[], Awaitable[T]]) -> T:
         session.console.progress("No answer, trying again …")
         await session.clock.sleep(RETRY_S)
     return await read()
+
+
+async def until_one_ends(*works: Coroutine[Any, Any, object]) -> None:
+    """Run all side by side. When one ends, cancel the others, and raise its error if it has one."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    for task in done:
+        task.result()
 
 
 def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:

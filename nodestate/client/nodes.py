@@ -36,6 +36,7 @@ from nodestate.wire.nodes import (
     ShutdownProgress,
     TaskTokens,
 )
+from nodestate.wire.outages import OutageList
 from nodestate.wire.services import NamesFound, ServicesUpdated
 from nodestate.wire.targets import TargetGroup
 from nodestate.wire.work import Allocation, AllocationsReported
@@ -156,6 +157,35 @@ class Nodes(Part):
             parameters["port"] = str(port)
         path = path_of("nodes", "prometheus")
         return self._calls.read(path, TargetGroups, query, parameters)
+
+    def outages(
+        self,
+        *node_ids: str,
+        since: Time = "",
+        until: Time = "",
+        filter: str = "",  # noqa: A002  the API's word
+        query: Query = NOW,
+    ) -> Reading[OutageList]:
+        """List when these nodes, or all, were down or disconnected; by default, in the last day.
+
+        A node that was purged is found by its id, or by a `filter` on its last record.
+        """
+        if not all(node_ids):
+            raise ValueError("a node's id is empty")
+
+        async def prepare() -> Reading[OutageList]:
+            ids = [await find_node_id(self._calls, one, query) for one in node_ids]
+            parameters = written_out(
+                node_id=",".join(ids),
+                since=time_text(since),
+                until=time_text(until),
+                filter=filter,
+            )
+            return self._calls.read(
+                path_of("nodes", "outages"), OutageList, query, parameters
+            )
+
+        return self._calls.read_later(prepare, query)
 
     def watch(self, **options: Unpack[NodeListOptions]) -> Watch[Stubs]:
         """Yield the list now, and again whenever a node has changed."""

@@ -470,6 +470,7 @@ class SyncNodes(_SyncPart):
 
     list = SyncRead(Nodes.list)
     list_fields = SyncRead(Nodes.list_fields)
+    outages = SyncRead(Nodes.outages)
     prometheus_targets = SyncRead(Nodes.prometheus_targets)
     watch = _iterating(Nodes.watch)
     follow = _wrapped(SyncFollowedNodes, Nodes.follow)

@@ -50,7 +50,12 @@ from nodestate.wire.history import (
 )
 
 SHOWN_CHANGES_MAX: Final = 20
-"""Changed records that are shown of one entry."""
+"""Changed records that are shown of one entry. Nodes are shown beyond that, since whoever looks
+at a failed rack wants each name, and their batches have a limit already."""
+PAGE_CHANGES_MAX: Final = 4000
+"""A page ends with the entry that brings it to so many shown records."""
+LOOKED_UP_KEYS_MAX: Final = 256
+"""For more nodes than these, reading every chunk is cheaper than looking each node up."""
 DIFFERING_RECORDS_MAX: Final = 500
 """Records of one kind that a diff shows."""
 SEARCH_S_MAX: Final = 0.5
@@ -84,6 +89,15 @@ class Subject(NamedTuple):
     id: str
     name: str
     namespace: str
+
+
+class NodeChange(NamedTuple):
+    """One change of a node; a record is `None` where the node did not exist."""
+
+    entry: Entry
+    key: NodeKey
+    before: Node | None
+    after: Node | None
 
 
 class When(msgspec.Struct, frozen=True):
@@ -347,6 +361,10 @@ class Timeline:
             )
         return index
 
+    async def known_index_at(self, at_ns: int, begins: Moment) -> int:
+        """Return the index at a time, or that of `travel_beginning` for an earlier time."""
+        return max(await self._last_index_until(at_ns, begins), begins.index)
+
     def _check_whole_after(self, index: int) -> None:
         """Refuse to answer without later entries that a peer is about to give back."""
         lacking_index = self.gaps[-1][1] if self.gaps else self.beginning().index
@@ -440,37 +458,59 @@ class Timeline:
                     await self._pace.pause_if_due()
             if keys is not None and len(undone) == len(keys):
                 break
-            if (
-                old_count + len(patches) > UNDONE_RECORDS_MAX
-                or self._age_s() > UNDO_S_MAX
-            ):
-                raise RequestError(
-                    f"too many {table} have changed since then: a read of the past undoes"
-                    f" at most {UNDONE_RECORDS_MAX} records, for at most {UNDO_S_MAX:g} s"
-                )
+            self.check_limits(table, old_count + len(patches))
         for key in [*patches]:
             keep(key, self._tables[table].get(key))
             await self._pace.pause_if_due()
         return undone
 
+    def check_limits(self, table: str, undone_count: int) -> None:
+        """Refuse a read of the past that holds too many old records, or has taken too long."""
+        if undone_count > UNDONE_RECORDS_MAX or self._age_s() > UNDO_S_MAX:
+            raise RequestError(
+                f"too many {table} have changed since then: a read of the past undoes"
+                f" at most {UNDONE_RECORDS_MAX} records, for at most {UNDO_S_MAX:g} s"
+            )
+
     async def undo_nodes(
-        self, index: int
-    ) -> AsyncGenerator[tuple[Entry, NodeKey, Node | None], None]:
-        """Yield each change of a node after an index, the newest first, with the node before."""
-        nodes = await self.records_at(NODES, self.index)
-        spans = [one for one in await self._spans_with(NODES) if one.last > index]
-        async for span, chunk in self._walk(reversed(spans)):
+        self,
+        index: int,
+        last_index: int,
+        undone: dict[NodeKey, Node | None],
+        keys: Collection[NodeKey] | None = None,
+    ) -> AsyncGenerator[NodeChange, None]:
+        """Yield each change of a node after `index` and up to `last_index`, the newest first.
+
+        `undone` has the nodes that differ from today's at `last_index`, and is taken back along
+        the way. With `keys`, only those nodes are read; the caller may remove keys meanwhile.
+        """
+        is_few = keys is not None and len(keys) <= LOOKED_UP_KEYS_MAX
+        spans = await self._spans_with(NODES, keys if is_few else None)
+        if self._history.first_index() > index + 1:
+            raise TrimmedHistoryError  # as in `_undo`
+        spans = [one for one in spans if one.last > index and one.first <= last_index]
+        async for span, chunk in self._walk(reversed(spans), is_cached=False):
+            if keys is not None and not keys:
+                return
             part = chunk.part(NODES)
+            if keys is not None and not any(map(keys.__contains__, part.keys)):
+                self.check_limits(NODES, 0)
+                continue
             indexes = part.columns().indexes
-            for position in reversed(_positions(indexes, index + 1, span)):
-                key, before = part.keys[position], part.before(position)
+            entries = {one.index: one for one in chunk.entries}
+            positions = _positions(indexes, index + 1, span.within(0, last_index))
+            for position in reversed(positions):
+                key = part.keys[position]
+                if keys is not None and key not in keys:
+                    continue
+                after: Any = (
+                    undone[key] if key in undone else self._tables[NODES].get(key)
+                )
+                before = part.before(position)
                 if type(before) is Patch:
-                    before = before.before or Undoing(before).undo(nodes[key])
-                if before is None:
-                    nodes.pop(key, None)
-                else:
-                    nodes[key] = before
-                yield chunk.entry(indexes[position]), key, before
+                    before = before.before or Undoing(before).undo(after)
+                undone[key] = before
+                yield NodeChange(entries[indexes[position]], key, before, after)
                 await self._pace.pause_if_due()
 
     async def indexes_at(self, index: int) -> dict[str, int]:
@@ -578,6 +618,7 @@ class Timeline:
             and any(map(span.has, wanted.tables))
         )
         matches: list[_Match] = []
+        shown_count = 0
         has_searched = False
         # One record mostly has a single change in a chunk.
         chunk_count = 1 if wanted.key is None else wanted.count + 1
@@ -597,12 +638,16 @@ class Timeline:
                 if step and wanted.value and self._age_s() > SEARCH_S_MAX:
                     return matches, entry.index
                 match = await self._match(entry, chunk, wanted)
-                if match.shown and len(matches) == wanted.count:
+                is_full = (
+                    len(matches) == wanted.count or shown_count >= PAGE_CHANGES_MAX
+                )
+                if match.shown and is_full:
                     return matches, entry.index
                 if match.shown:
                     if is_patched:
                         match.shown[:] = await self._all_shown(entry, match.shown)
                     matches.append(match)
+                    shown_count += len(match.shown)
         return matches, 0
 
     async def _match(self, entry: Entry, chunk: Chunk, wanted: Wanted) -> _Match:
@@ -625,7 +670,12 @@ class Timeline:
                     del found[record]
                 await self._pace.pause_if_due()
         counts = Counter(KINDS[table].word for table, _ in found) if found else {}
-        return _Match(entry, dict(counts), [*islice(found.values(), SHOWN_CHANGES_MAX)])
+        shown: list[_Found | RecordChange] = [
+            one
+            for number, one in enumerate(found.values())
+            if number < SHOWN_CHANGES_MAX or one.subject.table == NODES
+        ]
+        return _Match(entry, dict(counts), shown)
 
     async def _is_renewal(self, entry: Entry, found: _Found) -> bool:
         """Say whether a change only prolongs life times; pages would show little else."""

@@ -2,8 +2,8 @@
 
 The timers follow the state: each ready node with a TTL has one. A heartbeat only notes its time,
 and a timer that then fires too soon is started again. These times are in no log, so an election,
-a restore, a pause of this process or an error in following the state gives every node its whole
-TTL again.
+a restore or an error in following the state gives every node its whole TTL again. A pause of this
+process adds only its own length: else a nightly pause would hide every death from a TTL of a day.
 """
 
 from collections.abc import Callable, Sequence
@@ -45,8 +45,8 @@ class _RunningTTLs(StateObserver):
 
     @override
     def _forget(self) -> None:
-        self._followed_since_s = self._clock.now_s
-        self.timers = NodeTimers(self._clock.now_s)
+        self._followed_since_s = self._clock.running_s
+        self.timers = NodeTimers(self._clock.running_s)
         self.heard_s: dict[NodeKey, float] = {}
         self.unvisited: list[NodeKey] = []
         """Nodes that may lack their timer."""
@@ -74,15 +74,14 @@ class _RunningTTLs(StateObserver):
             return
         if not old_ttl_ns:
             self._clock.check()
-            self.heard_s[change.key] = self._clock.now_s
+            self.heard_s[change.key] = self._clock.running_s
         if not self.timers:
             self._wake()
         self.timers.start(change.key, self.due_s(change.key, ttl_ns))
 
     def due_s(self, key: NodeKey, ttl_ns: int) -> float:
         heard_s = self.heard_s.get(key, self._followed_since_s)
-        began_s = max(heard_s, self._clock.resumed_s)
-        return began_s + ttl_ns / NANOSECONDS
+        return heard_s + ttl_ns / NANOSECONDS
 
 
 class ExternalHeartbeats(LeaderService):
@@ -111,7 +110,7 @@ class ExternalHeartbeats(LeaderService):
         for key in question.keys:
             node = nodes.get(key)
             if _running_ttl_ns(node):
-                self._ttls.heard_s[key] = self._clock.now_s
+                self._ttls.heard_s[key] = self._clock.running_s
             if key in self._going_down or (node is not None and node.is_silent):
                 down.append(key)
         return ExternalAnswer(tuple(down))
@@ -122,7 +121,7 @@ class ExternalHeartbeats(LeaderService):
         self._clock.check()
         ttls.follow(self._term.view.state())
         ttls.unvisited += [key for _, key in self._retried]
-        keys = ttls.timers.take_due(self._clock.now_s, NODES_PER_PASS_MAX)
+        keys = ttls.timers.take_due(self._clock.running_s, NODES_PER_PASS_MAX)
         while ttls.unvisited and len(keys) < NODES_PER_PASS_MAX:
             keys.append(ttls.unvisited.pop())
         try:
@@ -150,7 +149,7 @@ class ExternalHeartbeats(LeaderService):
             if not ttl_ns or self._guard.skips(of_node(key)):
                 continue
             due_s = self._ttls.due_s(key, ttl_ns)
-            if due_s > self._clock.now_s:
+            if due_s > self._clock.running_s:
                 self._ttls.timers.start(key, due_s)
             else:
                 overdue[key] = (nodes[key].create_index, ttl_ns)

@@ -105,6 +105,7 @@ class TimerClock:
         self._standstills = standstills
         self._monotonic_s = term.clock.monotonic_s()
         self._left_out_s = 0.0
+        self._paused_s = 0.0
         self.now_s = self._monotonic_s
         """The time of the last `check`."""
         self.wall_ns = term.clock.now_ns()
@@ -116,6 +117,11 @@ class TimerClock:
 
         If any majority had worked meanwhile, it would have elected another leader.
         """
+
+    @property
+    def running_s(self) -> float:
+        """Return `now_s` with the pauses left out too, as the stalls are."""
+        return self.now_s - self._paused_s
 
     def check(self) -> None:
         """Read the clocks. Call this before each use of the timers, and at least each tick."""
@@ -138,6 +144,7 @@ class TimerClock:
         self.now_s = monotonic_s - self._left_out_s
         if is_pause:
             self.resumed_s = self.now_s
+            self._paused_s += counted_s - TICK_S
         # Not `gap_s`: a step of the wall clock would put off the mending of a dead node.
         if passed_s >= OUTAGE_S_MIN:
             self.outage_ended_s = self.now_s

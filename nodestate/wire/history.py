@@ -44,7 +44,7 @@ class HistoryEntry(Record, frozen=True, kw_only=True):
 
     `Actor` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`;
     `ActorName` is the token's name at that time. `Counts` has the number of changed records
-    by kind, of which `Changes` may show only the first.
+    by kind, of which `Changes` shows all nodes, but perhaps only the first of the others.
     """
 
     index: int = 0

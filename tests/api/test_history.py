@@ -69,13 +69,20 @@ async def test_removed_records_keep_their_history(api):
     assert fields_of(ran) == {"ClientStatus": ("pending", "running")}
 
 
-async def test_a_large_entry_shows_some_records_and_counts_all(api):
+async def test_a_large_entry_names_all_its_nodes_and_may_end_a_page(api, monkeypatch):
     nodes = [node_body(uuid(number), Name=f"n{number}") for number in range(300)]
     await api.put("/v1/nodes", {"Nodes": nodes})
     (entry,) = await entries(api)
     assert entry["Counts"] == {"node": 300}
-    assert len(entry["Changes"]) == reading.SHOWN_CHANGES_MAX
+    assert [one["Name"] for one in entry["Changes"]] == [one["Name"] for one in nodes]
     assert records_of(await entries(api, "name=n29")) == {("node", uuid(29))}
+    monkeypatch.setattr(reading, "PAGE_CHANGES_MAX", 30)
+    await api.put("/v1/nodes", {"Nodes": nodes[:30]})
+    page = await api.get("/v1/history")
+    assert (len(page.json["Entries"]), page.headers["x-nomad-nexttoken"]) == (
+        1,
+        str(entry["Index"]),
+    )
 
 
 async def test_a_tokens_name_outlives_the_token(guarded):

@@ -35,6 +35,7 @@ CHANGING = {
 OTHERS = {
     "local silence": "takes no prefix but the eight characters that lists show",
     "local revive": "likewise",
+    "node outages": "finds nodes as `node history` does; test_outages.py has its cases",
     "node heartbeat": "takes no prefix",
     "node history": "also finds nodes that are gone; test_history.py has its cases",
 }

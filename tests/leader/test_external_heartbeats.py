@@ -134,8 +134,22 @@ async def test_a_restored_node_gets_a_timer(world):
     await assert_down_after(world, TTL_S)
 
 
-async def test_a_pause_of_the_leader_gives_a_whole_ttl(world):
+@pytest.mark.parametrize("pause_s", [3.5, 600])
+async def test_a_pause_of_the_leader_adds_only_its_own_length(world, pause_s):
+    for _ in range(2):
+        await world.clock.step(1.5)
+        world.clock.pause(pause_s)
+
+    await assert_down_after(
+        world, TTL_S - 3 - 2 * TICK_S
+    )  # a standstill counts as a tick
+
+
+async def test_a_heartbeat_after_a_pause_begins_a_ttl_of_the_usual_length(
+    world, services
+):
     world.clock.pause(600)
+    await hear(services)
 
     await assert_down_after(world, TTL_S)
 

@@ -38,7 +38,7 @@ from nodestate.model.command import AGENT_PREFIX
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node_id import typed_digits
-from nodestate.model.text import format_duration
+from nodestate.model.text import Timestamp, format_duration
 from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, RecordChange
 
 ENTRIES_DEFAULT: Final = 50
@@ -128,7 +128,9 @@ _ENTRY_FLAGS: Final = [
     Flag("value", "<text>", "only with this in a changed field; much slower"),
     Flag("n", "<count>", "most entries; 0 is all", default=ENTRIES_DEFAULT, kind=int),
     switch("follow", "oldest first, and go on with each new entry"),
-    switch("verbose", "full ids and values, routine changes, and evaluations"),
+    switch(
+        "verbose", "full ids and values, all nodes, routine changes, and evaluations"
+    ),
 ]
 
 
@@ -265,6 +267,21 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
         listed = "\n".join(ids)
         raise CommandError(f"Matched multiple {kind}s\n\n{listed}", hint=MORE_OF_ID)
     return ids[0]
+
+
+async def node_ids_since(client: Client, named: str, since: Timestamp) -> list[str]:
+    """Return all nodes that have had a name since then, or else the node that `history` finds.
+
+    A machine that was purged and registered again is two nodes of one name.
+    """
+    ids = {one.id for one in await nodes_called(client, named)}
+    if named not in ids:
+        ask = partial(
+            client.history.list, "node", name=named, since=since, per_page=PER_PAGE_MAX
+        )
+        async for page in _pages(ask):
+            ids |= {one.id for entry in page.value.entries for one in entry.changes}
+    return sorted(ids) or [await _find_id(client, "node", named)]
 
 
 async def _node_ids(client: Client, named: str) -> list[str]:

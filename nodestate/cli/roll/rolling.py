@@ -25,7 +25,8 @@ from msgspec.structs import asdict, replace
 from nodestate.cli.node import drains
 from nodestate.cli.node.holds import drain_of
 from nodestate.cli.node.previews import lacks, missing_text
-from nodestate.cli.roll.roll_program import PLAIN, living_pid, process_mark, running
+from nodestate.cli.programs import running
+from nodestate.cli.roll.roll_program import PLAIN, living_pid, process_mark
 from nodestate.cli.roll.roll_scope import Scope
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar, counted, short_id

@@ -152,8 +152,8 @@ async def try_rule(
         await pace.pause_if_due()
     changes: list[_Change] = []
     end_s, last_index = clock.monotonic_s() + TRIAL_S_MAX, 0
-    async with aclosing(timeline.undo_nodes(index)) as undone:
-        async for entry, key, before in undone:
+    async with aclosing(timeline.undo_nodes(index, timeline.index, {})) as undone:
+        async for entry, key, before, _ in undone:
             is_over = len(changes) >= CHANGES_MAX or clock.monotonic_s() > end_s
             if is_over and entry.index != last_index:
                 caveats, since_ns = [TOO_MUCH], max(since_ns, entry.at_ns)

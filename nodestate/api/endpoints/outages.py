@@ -1,0 +1,88 @@
+"""`/v1/nodes/outages`: when nodes were down or disconnected, read from the history."""
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.api.call import HttpCall, filter_of
+from nodestate.api.lists import encode_parts, joined
+from nodestate.api.past import TIME, parse_time, travelling
+from nodestate.api.replies import Reply
+from nodestate.api.route import READING, READS, Operation, Parameter, Route
+from nodestate.api.shapes import encode
+from nodestate.calls.permissions import NODE_READ
+from nodestate.errors import RequestError
+from nodestate.history.outages import OutageSearch
+from nodestate.history.reading import AHEAD_NS_MAX
+from nodestate.model.node import Node, NodeKey
+from nodestate.model.node_id import node_key
+from nodestate.wire.outages import NODE_IDS_MAX, WINDOW_NS_DEFAULT, OutageList
+
+
+async def list_outages(call: HttpCall) -> Reply:
+    """Answer `GET /v1/nodes/outages`."""
+    clock = call.services.clock
+    keys = _named_keys(call.query.get("node_id", ""))
+    wanted = filter_of(call.query.get("filter", ""), Node)
+    async with travelling(call) as timeline:
+        now_ns = clock.now_ns()
+        since_ns, until_ns = _window(call, now_ns)
+        search = OutageSearch(
+            timeline, clock, keys, lambda one: not wanted or wanted.matches(one)
+        )
+        found = await search.between(since_ns, until_ns, now_ns)
+        outages = await joined(await encode_parts(clock, found.outages, encode))
+    call.permit_again()
+    return call.json(replace(found, outages=msgspec.Raw(outages.plain)))
+
+
+def _named_keys(text: str) -> set[NodeKey] | None:
+    if not text:
+        return None
+    ids = text.split(",")
+    if len(ids) > NODE_IDS_MAX:
+        raise RequestError(f"`node_id` has more than {NODE_IDS_MAX} ids (NODE_IDS_MAX)")
+    return set(map(node_key, ids))
+
+
+def _window(call: HttpCall, now_ns: int) -> tuple[int, int]:
+    since_ns = parse_time(call.query, "since")
+    until_ns = parse_time(call.query, "until")
+    if since_ns is not None and until_ns is not None and since_ns > until_ns:
+        raise RequestError("`since` is later than `until`")
+    if since_ns is not None and since_ns > now_ns + AHEAD_NS_MAX:
+        raise RequestError("`since` is in the future")
+    until_ns = now_ns if until_ns is None else min(until_ns, now_ns)
+    since_ns = (
+        until_ns - WINDOW_NS_DEFAULT if since_ns is None else min(since_ns, until_ns)
+    )
+    return max(since_ns, 0), max(until_ns, 0)
+
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/nodes/outages",
+        "nodes.outages",
+        list_outages,
+        NODE_READ,
+        Operation(
+            summary="List when nodes were down or disconnected",
+            parameters=(
+                Parameter(
+                    "since", "The start of the window; else a day before its end.", TIME
+                ),
+                Parameter("until", "The end of the window; else now.", TIME),
+                Parameter("filter", "Only the nodes whose last record matches."),
+                Parameter(
+                    "node_id",
+                    "Only the nodes with these full ids, separated by commas.",
+                ),
+                *READING,
+            ),
+            answer=OutageList,
+            errors=(501, 503),
+        ),
+    ),
+)

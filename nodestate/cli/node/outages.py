@@ -1,0 +1,100 @@
+"""`node outages`: what was down, when, and for how long."""
+
+from typing import Annotated, Final
+
+from nodestate.cli.cluster.history import node_ids_since
+from nodestate.cli.flags import Flag, one_of
+from nodestate.cli.session import Session, command, rfc3339_flag, time_flag
+from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
+from nodestate.client import Client
+from nodestate.inventory.exports import csv_of
+from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
+from nodestate.wire.outages import WINDOW_NS_DEFAULT, Outage
+
+_HEADINGS: Final = ("Name", "ID", "Status", "From", "To")
+
+
+@command(
+    "node outages",
+    "-since 'yesterday 22:00' -until 7:00",
+    does="read",
+    json=True,
+    flags=[
+        Flag(
+            "since",
+            "<time>",
+            "from then on: 7d, 14:00, 'yesterday 14:00'; else for a day",
+        ),
+        Flag("until", "<time>", "up to then; else now"),
+        Flag("filter", "<expression>", "only the nodes whose last record matches"),
+        one_of("out", ("table", "csv"), "the list's format"),
+    ],
+    failing="Error reading outages",
+)
+async def _outages(
+    session: Session, client: Client, *nodes: Annotated[str, "[<node>...]"]
+) -> None:
+    """List when nodes were down or disconnected, and for how long."""
+    args, console = session.args, session.console
+    if args.json and args.out:
+        raise session.refuse("-json cannot be used with -out")
+    if not all(nodes):
+        raise session.refuse("A node's name is empty")
+    now_ns = session.clock.now_ns()
+    until_ns = min(time_flag(session, "until") or now_ns, now_ns)
+    since = Timestamp(time_flag(session, "since") or until_ns - WINDOW_NS_DEFAULT)
+    ids = [one for node in nodes for one in await node_ids_since(client, node, since)]
+    read = await client.nodes.outages(
+        *dict.fromkeys(ids),
+        since=rfc3339_flag(session, "since"),
+        until=rfc3339_flag(session, "until"),
+        filter=args.filter or "",
+    ).answer()
+    if session.wrote_json(read):
+        return
+    found = read.value
+    if args.out == "csv":
+        headings = (*_HEADINGS, "Seconds", "Purged", "Maintenance", "Reason")
+        console.exactly(csv_of(headings, map(_csv_row, found.outages)), end="\n")
+    elif found.outages:
+        rows = map(_table_row, found.outages)
+        console.output(columns([(*_HEADINGS, "Duration", "Maintenance"), *rows]))
+    else:
+        console.output("No outages" if found.complete else "No known outages")
+    if not found.complete:
+        begins = point_in_time(found.travel_begins.time.ns)
+        console.error(
+            f"All before {begins} is unknown: this server cannot read further back"
+        )
+
+
+def _seconds(outage: Outage) -> int:
+    return round(outage.duration / NANOSECONDS)
+
+
+def _table_row(outage: Outage) -> list[str]:
+    duration = format_duration(_seconds(outage) * NANOSECONDS)
+    end = point_in_time(outage.to.ns) or "ongoing"
+    return [
+        outage.name,
+        short_id(outage.node_id, verbose=False),
+        outage.status,
+        point_in_time(outage.from_.ns) or "unknown",
+        f"{end} (purged)" if outage.purged else end,
+        duration if outage.from_index else f"at least {duration}",
+        outage.reason or ("no reason given" if outage.maintenance else ""),
+    ]
+
+
+def _csv_row(outage: Outage) -> list[str | None]:
+    return [
+        outage.name,
+        outage.node_id,
+        outage.status,
+        point_in_time(outage.from_.ns) or None,
+        point_in_time(outage.to.ns) or None,
+        str(_seconds(outage)),
+        yes_no(outage.purged),
+        yes_no(outage.maintenance),
+        outage.reason or None,
+    ]

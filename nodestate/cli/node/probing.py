@@ -1,0 +1,275 @@
+"""`node probe`: connects to the external nodes, and reports which are up and which are down.
+
+Machines wait in a queue for a worker, and verdicts wait for the next report. So neither a silent
+machine nor a silent server holds up the probes of other machines.
+"""
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import closing
+from itertools import islice
+from typing import Final, NamedTuple, NoReturn
+
+import msgspec
+
+from nodestate.cli.flags import Flag, duration, repeated, switch
+from nodestate.cli.node.dialing import Dialer, Verdict, family_of
+from nodestate.cli.node.node_lists import node_entries
+from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, duration_flag
+from nodestate.cli.terminal import counted
+from nodestate.cli.watching import RETRY_S, until_one_ends
+from nodestate.client import Client, Query
+from nodestate.errors import NodestateError, is_temporary
+from nodestate.inventory.machines import some_of
+from nodestate.model.node import PORT_MAX, Node, NodeStatus
+from nodestate.model.text import NANOSECONDS, quoted
+from nodestate.wire.nodes import ExternalHeard
+
+PORTS_MAX: Final = 16
+NAME_WORKERS: Final = 128
+"""Few enough that each gets a thread for its look-up in time, also from a slow resolver."""
+REPORT_NODES_MAX: Final = 1000
+REPORTS_APART_S: Final = 0.25
+REPORT_S_MAX: Final = 5.0
+"""With `-every`, a report is then sent again: `follow()` has left a frozen server by then."""
+PROBES_PER_TTL_MIN: Final = 2
+
+_PORT_KEY: Final = "probe_port"
+_FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{_PORT_KEY}")
+_PORTS_RULE: Final = f"up to {PORTS_MAX} ports from 1 to {PORT_MAX}, such as 22,443"
+
+
+@command(
+    "node probe",
+    "-port 22,443 -every 30s",
+    does="write",
+    flags=[
+        repeated(
+            "port", "TCP ports, of which one must accept; a node's Meta.probe_port wins"
+        ),
+        duration("every", "keep probing at this pace; else make one pass"),
+        Flag("filter", "<expression>", "only the external nodes that match"),
+        switch("plan", "only print what would be reported"),
+    ],
+    failing="Error probing",
+)
+async def _probe(session: Session, client: Client) -> int:
+    """Connect to each external node, and report it as ready or down."""
+    ports = parse_ports(",".join(session.args.port))
+    if not ports:
+        raise session.refuse(f"-port is required, with {_PORTS_RULE}")
+    every_s = duration_flag(session, "every") / NANOSECONDS
+    wanted = session.args.filter or "External == true"
+    with closing(Dialer()) as dialer:
+        if every_s:
+            async with client.nodes.follow(filter=wanted) as followed:
+                await _Prober(session, client, dialer, followed, ports, every_s).run()
+            return EXIT_OK
+        query = Query(consistent=True)
+        entries = node_entries(client, _FIELDS, wanted, query)
+        nodes = {one["ID"]: msgspec.convert(one, Node) async for one in entries}
+        prober = _Prober(session, client, dialer, nodes, ports, 0.0)
+        await prober.run()
+    return EXIT_FAILED if prober.has_trouble else EXIT_OK
+
+
+def parse_ports(text: str) -> list[int]:
+    """Return the ports of a text such as `22,443`; none if any of it is wrong."""
+    words = re.findall(r"[^\s,;]+", text)
+    ports = [int(one) if re.fullmatch("[0-9]{1,5}", one) else 0 for one in words]
+    is_valid = len(ports) <= PORTS_MAX and all(0 < one <= PORT_MAX for one in ports)
+    return ports if is_valid else []
+
+
+def _target_of(node: Node | None) -> tuple[str, str] | None:
+    """Return a node's address and its own ports, if the node is to be probed."""
+    if node is None or not node.external or not node.address:
+        return None
+    own_ports = (node.meta or {}).get(_PORT_KEY, "").strip()
+    return None if own_ports.lower() == "none" else (node.address, own_ports)
+
+
+class _Finding(NamedTuple):
+    node: Node
+    verdict: Verdict
+
+
+class _Prober:
+    """Probes `nodes` once, or with `every_s` until an error ends it."""
+
+    def __init__(
+        self,
+        session: Session,
+        client: Client,
+        dialer: Dialer,
+        nodes: Mapping[str, Node],
+        ports: list[int],
+        every_s: float,
+    ) -> None:
+        self._session = session
+        self._clock = session.clock
+        self._client = client
+        self._dialer = dialer
+        self._nodes = nodes
+        self._ports = ports
+        self._every_s = every_s
+        # Host names have their own queue, or a dead name server would hold up all machines.
+        self._by_ip: asyncio.Queue[Node] = asyncio.Queue()
+        self._by_name: asyncio.Queue[Node] = asyncio.Queue()
+        self._queued_s: dict[str, float] = {}
+        """Since when each node waits for its verdict."""
+        self._unreported: dict[str, _Finding] = {}
+        self._statuses: dict[str, NodeStatus | None] = {}
+        """What was last reported of each node, or else its status at first sight."""
+        self._troubles: dict[str, str] = {}
+        self._untold_troubles: defaultdict[str, list[str]] = defaultdict(list)
+
+    @property
+    def has_trouble(self) -> bool:
+        return bool(self._troubles)
+
+    async def run(self) -> None:
+        self._begin_pass()
+        if not self._queued_s:
+            self._session.console.error(
+                "Warning: no external node with an address is to be probed"
+            )
+        workers = [self._work(self._by_ip) for _ in range(self._dialer.socket_count)]
+        workers += [self._work(self._by_name) for _ in range(NAME_WORKERS)]
+        if self._every_s:
+            await until_one_ends(self._keep_probing(), self._keep_reporting(), *workers)
+        else:
+            await until_one_ends(self._report_one_pass(), *workers)
+
+    # Probes
+
+    async def _keep_probing(self) -> NoReturn:
+        while True:
+            await self._clock.sleep(self._every_s)
+            self._begin_pass()
+
+    def _begin_pass(self) -> None:
+        nodes = {node.id: node for node in self._nodes.values() if _target_of(node)}
+        for gone_id in self._statuses.keys() - nodes.keys():
+            del self._statuses[gone_id]
+            self._troubles.pop(gone_id, None)
+        for node in nodes.values():
+            self._statuses.setdefault(node.id, node.status)
+            if node.id not in self._queued_s:
+                self._queued_s[node.id] = self._clock.monotonic_s()
+                queue = self._by_ip if family_of(node.host) else self._by_name
+                queue.put_nowait(node)
+
+    async def _work(self, queue: asyncio.Queue[Node]) -> NoReturn:
+        while True:
+            node = await queue.get()
+            address, own_ports = _target_of(node) or ("", "")
+            if ports := parse_ports(own_ports) if own_ports else self._ports:
+                verdict = await self._dialer.probe(address, ports)
+            else:
+                verdict = Verdict(
+                    None, f"Meta.{_PORT_KEY} must be none, or {_PORTS_RULE}"
+                )
+            self._note(node, verdict)
+
+    def _note(self, node: Node, verdict: Verdict) -> None:
+        took_s = self._clock.monotonic_s() - self._queued_s.pop(node.id)
+        if verdict.status is None:
+            self._unreported.pop(node.id, None)
+            self._note_trouble(
+                node, f"not probed, so nothing is reported: {verdict.cause}"
+            )
+            return
+        self._unreported[node.id] = _Finding(node, verdict)
+        # A machine that is down takes longer, but needs no heartbeat.
+        pace_s = max(self._every_s, took_s if verdict.status is NodeStatus.READY else 0)
+        if node.ttl and node.ttl / NANOSECONDS < PROBES_PER_TTL_MIN * pace_s:
+            self._note_trouble(
+                node,
+                f"the TTL is shorter than {PROBES_PER_TTL_MIN} passes, so a living machine "
+                "may be marked down: raise the TTL, or lower -every",
+            )
+        else:
+            self._troubles.pop(node.id, None)
+
+    def _note_trouble(self, node: Node, text: str) -> None:
+        if self._troubles.get(node.id) != text:
+            self._troubles[node.id] = text
+            self._untold_troubles[text].append(quoted(node.name))
+
+    # Reports
+
+    async def _report_one_pass(self) -> None:
+        while self._queued_s or self._unreported or self._untold_troubles:
+            await self._clock.sleep(REPORTS_APART_S)
+            await self._report(None)
+        if self._session.args.plan or self._session.console.is_terminal:
+            statuses = [*self._statuses.values()]
+            down_count = statuses.count(NodeStatus.DOWN)
+            self._session.console.error(
+                f"{down_count} of {counted(len(statuses), 'machine')} down"
+            )
+
+    async def _keep_reporting(self) -> NoReturn:
+        is_failing = False
+        while True:
+            await self._clock.sleep(RETRY_S if is_failing else REPORTS_APART_S)
+            try:
+                await self._report(REPORT_S_MAX)
+            except (NodestateError, TimeoutError) as error:
+                if not isinstance(error, TimeoutError) and not is_temporary(error):
+                    raise
+                if not is_failing:
+                    self._warn(
+                        f"cannot report: {str(error) or 'no answer'}; trying again"
+                    )
+                is_failing = True
+            else:
+                is_failing = False
+
+    async def _report(self, limit_s: float | None) -> None:
+        """Report the verdicts that wait. After an error, the rest of them still wait."""
+        for text, names in self._untold_troubles.items():
+            self._warn(f"{some_of(sorted(names))}: {text}")
+        self._untold_troubles.clear()
+        for _ in range(0, len(self._unreported), REPORT_NODES_MAX):
+            batch = [*islice(self._unreported.values(), REPORT_NODES_MAX)]
+            async with asyncio.timeout(limit_s):
+                await self._send([*filter(self._is_current, batch)])
+            for finding in batch:
+                newer = self._unreported.pop(finding.node.id, finding)
+                if newer is not finding:
+                    self._unreported[finding.node.id] = (
+                        newer  # behind those that have waited
+                    )
+
+    def _is_current(self, finding: _Finding) -> bool:
+        """Say whether the node still has the address and the ports that were probed."""
+        return _target_of(self._nodes.get(finding.node.id)) == _target_of(finding.node)
+
+    async def _send(self, findings: list[_Finding]) -> None:
+        session = self._session
+        heard = ExternalHeard()
+        if findings and not session.args.plan:
+            ready = [
+                node.id for node, one in findings if one.status is NodeStatus.READY
+            ]
+            down = [node.id for node, one in findings if one.status is NodeStatus.DOWN]
+            heard = await self._client.nodes.heartbeat_external(ready, down)
+        changed = set(heard.changed)
+        purged = set(heard.unknown)
+        verb = "would be" if session.args.plan else "is"
+        for node, (status, cause, _) in findings:
+            # If an answer was lost, the repeated report changes nothing.
+            is_news = node.id in changed or self._statuses.get(node.id) is not status
+            self._statuses[node.id] = status
+            if is_news and node.id not in purged:
+                machine = f"{quoted(node.name)} at {node.host}"
+                session.console.output(
+                    f"{session.now()} {machine} {verb} {status}: {cause}"
+                )
+
+    def _warn(self, text: str) -> None:
+        self._session.console.error(f"{self._session.now()} Warning: {text}")

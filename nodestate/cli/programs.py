@@ -1,0 +1,80 @@
+"""Runs a user's program, and passes its output on line by line."""
+
+import asyncio
+import os
+import signal
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
+from typing import Final
+
+OUTPUT_S_MAX: Final = 0.5
+"""How long output is read after the program has ended."""
+LINE_BYTES_MAX: Final = 64 << 10
+END_S_MAX: Final = 5.0
+"""The time between SIGTERM and SIGKILL."""
+
+
+@asynccontextmanager
+async def running(
+    arguments: Sequence[str],
+    write_line: Callable[[str], None],
+    *,
+    has_input: bool = False,
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Start a program, or raise `OSError`; if it outlasts the context, end its group."""
+    # Not the process's own pipes: `wait` would then wait for a daemon that keeps them open.
+    from_program, to_here = os.pipe()
+    output = asyncio.StreamReader()
+    with os.fdopen(to_here, "wb") as sink:
+        pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
+            lambda: asyncio.StreamReaderProtocol(output),
+            os.fdopen(from_program, "rb"),
+        )
+        with closing(pipe):
+            process = await asyncio.create_subprocess_exec(
+                *arguments,
+                stdin=PIPE if has_input else DEVNULL,
+                stdout=sink,
+                stderr=sink,
+                start_new_session=True,
+            )
+            sink.close()
+            copying = asyncio.create_task(_copy_lines(output, write_line))
+            try:
+                yield process
+            finally:
+                if process.returncode is None:
+                    await _end(process)
+                await asyncio.wait([copying], timeout=OUTPUT_S_MAX)
+                pipe.close()
+                await copying
+
+
+async def _copy_lines(
+    output: asyncio.StreamReader, write_line: Callable[[str], None]
+) -> None:
+    begun = b""
+    while True:
+        content = await output.read(LINE_BYTES_MAX)
+        *lines, begun = (begun + content).split(b"\n")
+        if begun and (not content or len(begun) >= LINE_BYTES_MAX):
+            lines, begun = [*lines, begun], b""
+        # The program must not block because nobody reads this command's output.
+        with suppress(OSError):
+            for line in lines:
+                # As a terminal shows a progress bar in the end.
+                write_line(
+                    line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace")
+                )
+        if not content:
+            return
+
+
+async def _end(process: asyncio.subprocess.Process) -> None:
+    with suppress(OSError, TimeoutError):
+        os.killpg(process.pid, signal.SIGTERM)
+        await asyncio.wait_for(process.wait(), END_S_MAX)
+    with suppress(OSError, TimeoutError):
+        os.killpg(process.pid, signal.SIGKILL)
+        await asyncio.wait_for(process.wait(), END_S_MAX)

@@ -1,0 +1,198 @@
+"""Finds the outages of nodes by undoing the history, so an outage's end is met before its start."""
+
+from collections.abc import Callable, Collection
+from contextlib import aclosing
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from nodestate.clock import Clock, Pace, in_slices
+from nodestate.errors import RequestError
+from nodestate.fsm import drains
+from nodestate.fsm.nodes import MARKED_INELIGIBLE
+from nodestate.fsm.state import NODES
+from nodestate.history.chunks import Entry
+from nodestate.history.reading import NodeChange, Timeline
+from nodestate.model.node import INELIGIBLE, Node, NodeKey
+from nodestate.model.text import Timestamp
+from nodestate.planning.steps import mapped, ordered
+from nodestate.wire.outages import Outage, OutageList
+
+OUTAGES_MAX: Final = 200_000
+_NO_ENTRY: Final = Entry(0, 0, "", "")
+
+
+class _Found(msgspec.Struct, gc=False):
+    """An outage, as far back as it is known yet. `node` is the node's last record."""
+
+    node: Node
+    status: str
+    end: Entry
+    is_purged: bool
+    start: Entry = _NO_ENTRY
+    is_maintenance: bool = False
+    reason: str = ""
+
+
+class OutageSearch:
+    """One search, among the nodes whose last record `is_wanted`; with `keys`, only among those."""
+
+    def __init__(
+        self,
+        timeline: Timeline,
+        clock: Clock,
+        keys: Collection[NodeKey] | None,
+        is_wanted: Callable[[Node], bool],
+    ) -> None:
+        self._timeline = timeline
+        self._clock = clock
+        self._keys = keys
+        self._is_wanted = is_wanted
+        self._since_index = self._until_index = 0
+        self._last_records: dict[NodeKey, Node] = {}
+        self._wanted: dict[NodeKey, bool] = {}
+        self._found: list[_Found] = []
+        self._joined: dict[str, Timestamp] = {}
+        self._without_start: dict[NodeKey, _Found] = {}
+        self._without_reason: dict[NodeKey, list[_Found]] = {}
+        """A node keeps only ten events, so an older record may have to say why it is closed."""
+
+    async def between(self, since_ns: int, until_ns: int, now_ns: int) -> OutageList:
+        """Raise `RequestError` if the search is over a limit."""
+        timeline = self._timeline
+        begins = await timeline.travel_beginning()
+        if until_ns >= begins.time.ns:
+            self._since_index = await timeline.known_index_at(since_ns - 1, begins)
+            # An entry may have a later time than now, from a server whose clock is ahead.
+            self._until_index = timeline.index
+            if until_ns < now_ns:
+                self._until_index = await timeline.known_index_at(until_ns, begins)
+            await self._search(begins.index)
+
+        def shown(found: _Found) -> Outage:
+            known_ns = (found.end.at_ns or now_ns) - (
+                found.start.at_ns or begins.time.ns
+            )
+            return Outage(
+                node_id=found.node.id,
+                name=found.node.name,
+                status=found.status,
+                from_=Timestamp(found.start.at_ns),
+                from_index=found.start.index,
+                to=Timestamp(found.end.at_ns),
+                to_index=found.end.index,
+                duration=max(known_ns, 0),  # the servers' clocks may differ
+                purged=found.is_purged,
+                maintenance=found.is_maintenance,
+                reason=found.reason,
+            )
+
+        outages = await in_slices(mapped(shown, self._found), self._clock)
+        in_order = ordered(outages, attrgetter("from_index", "name", "node_id"))
+        return OutageList(
+            outages=tuple(await in_slices(in_order, self._clock)),
+            since=Timestamp(since_ns),
+            until=Timestamp(until_ns),
+            travel_begins=begins,
+            complete=since_ns >= begins.time.ns,
+            joined=self._joined,
+        )
+
+    async def _search(self, first_index: int) -> None:
+        timeline = self._timeline
+        pace = Pace(self._clock)
+        self._last_records = await timeline.records_at(
+            NODES, timeline.index, self._keys
+        )
+        for key, node in self._last_records.items():
+            if node.is_silent:
+                self._note_end(key, node, _NO_ENTRY, is_purged=False)
+            await pace.pause_if_due()
+
+        undone: dict[NodeKey, Node | None] = {}
+        within = timeline.undo_nodes(
+            self._since_index, timeline.index, undone, self._keys
+        )
+        async with aclosing(within):
+            async for change in within:
+                timeline.check_limits(NODES, len(undone))
+                self._undo(change)
+                await pace.pause_if_due()
+
+        # Before the window, only the nodes with an unfinished outage are followed.
+        unfinished = self._without_start.keys() | self._without_reason.keys()
+        earlier = timeline.undo_nodes(
+            first_index, self._since_index, undone, unfinished
+        )
+        async with aclosing(earlier):
+            async for change in earlier:
+                timeline.check_limits(NODES, len(undone))
+                self._undo(change)
+                key = change.key
+                if key not in self._without_start and key not in self._without_reason:
+                    unfinished.discard(key)
+
+        for key in [*self._without_start]:
+            self._note_start(key, undone.get(key) or self._last_records[key], _NO_ENTRY)
+            await pace.pause_if_due()
+
+    def _undo(self, change: NodeChange) -> None:
+        entry, key, before, after = change
+        was_out = before is not None and before.is_silent
+        if after is not None and key in self._without_start and not was_out:
+            self._note_start(key, after, entry)
+        self._explain(key, before)
+        if entry.index <= self._since_index:
+            return
+        if before is not None:
+            self._last_records.setdefault(key, before)  # of a node that was purged
+            if was_out and (after is None or not after.is_silent):
+                self._note_end(key, before, entry, is_purged=after is None)
+        elif after is not None and self._keys is not None:
+            self._joined.setdefault(after.id, Timestamp(entry.at_ns))
+
+    def _note_end(
+        self, key: NodeKey, node: Node, end: Entry, *, is_purged: bool
+    ) -> None:
+        last = self._last_records[key]
+        if key not in self._wanted:
+            self._wanted[key] = self._is_wanted(last)
+        if self._wanted[key]:
+            self._without_start[key] = _Found(last, node.status, end, is_purged)
+
+    def _note_start(self, key: NodeKey, node: Node, start: Entry) -> None:
+        found = self._without_start.pop(key)
+        if start.index > self._until_index:
+            return
+        if len(self._found) >= OUTAGES_MAX:
+            raise RequestError(
+                f"there are more than {OUTAGES_MAX} outages (OUTAGES_MAX): "
+                "ask for a shorter time, or for fewer nodes"
+            )
+        self._found.append(found)
+        found.start = start
+        found.is_maintenance = node.scheduling_eligibility == INELIGIBLE
+        if found.is_maintenance:
+            self._without_reason.setdefault(key, []).append(found)
+            self._explain(key, node)
+
+    def _explain(self, key: NodeKey, node: Node | None) -> None:
+        if key not in self._without_reason:
+            return
+        if node is None or node.scheduling_eligibility != INELIGIBLE:
+            del self._without_reason[key]  # the node was closed without a reason
+        elif reason := _why_closed(node):
+            for found in self._without_reason.pop(key):
+                found.reason = reason
+
+
+def _why_closed(node: Node) -> str:
+    if node.holds:
+        return "; ".join(one.reason or f"held by {one.owner}" for one in node.holds)
+    for event in reversed(node.events):
+        if event.message == MARKED_INELIGIBLE:
+            return (event.details or {}).get("reason", "")
+        if event.message in {drains.STARTED, drains.CHANGED} and node.last_drain:
+            return (node.last_drain.meta or {}).get("message", "")
+    return ""
