@@ -62,7 +62,7 @@ class OutageSearch:
         """Raise `RequestError` if the search is over a limit."""
         timeline = self._timeline
         begins = await timeline.travel_beginning()
-        if until_ns >= begins.time.ns:
+        if until_ns >= min(begins.time.ns, now_ns):
             self._since_index = await timeline.known_index_at(since_ns - 1, begins)
             # An entry may have a later time than now, from a server whose clock is ahead.
             self._until_index = timeline.index

@@ -1,14 +1,13 @@
 """The guide "Keep an inventory", with ACLs, a real Prometheus and a real Ansible.
 
-Nothing reaches the guide's addresses: `ssh` and `nc` are stand-ins, and Prometheus scrapes through
-a proxy that answers by itself.
+The probe goes to the test's own server. The web servers then get other addresses, which nothing
+reaches: `ssh` is a stand-in, and Prometheus scrapes through a proxy that answers by itself.
 """
 
 import csv
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import threading
@@ -20,8 +19,15 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 import yaml
 
+from nodestate.cli.catalog import find
 from nodestate.local.processes import take_free_ports, tied_group
-from tests.manual.test_documentation import ROOT, script_of, surroundings_of, text_of
+from tests.manual.test_documentation import (
+    ROOT,
+    commands_of,
+    script_of,
+    surroundings_of,
+    text_of,
+)
 from tests.runner.warm_command_line import prepared
 from tests.waiting import DEADLINE_S, read_until
 
@@ -32,21 +38,19 @@ ANSIBLE = ROOT / ".data/ansible/bin/ansible"
 pytestmark = [
     pytest.mark.release,
     pytest.mark.skipif(
-        not (PROMETHEUS.exists() and ANSIBLE.exists() and shutil.which("jq")),
-        reason="needs Prometheus, Ansible and jq: .ci/programs fetches them",
+        not (PROMETHEUS.exists() and ANSIBLE.exists()),
+        reason="needs Prometheus and Ansible: .ci/programs fetches them",
     ),
 ]
 
 ODD = '-V; {{ 6 * 7 }}, "ü"'
 WEB = {
     "web1": ("192.0.2.11", "r1"),
-    "web2": ("192.0.2.12", "r2"),
-    "web3": ("[2001:db8::13]", "r2"),
+    "web2": ("[2001:db8::13]", "r2"),
     ODD: ("192.0.2.14", ODD),
 }
 STAND_INS = {
     "sleep": "",
-    "nc": '[ "$4" != 192.0.2.1 ]',
     # After `reboot`, a machine answers once more, is then away, and then has a new boot id.
     "ssh": """
         while [ "$1" != -- ]; do shift; done
@@ -70,7 +74,7 @@ def block(kind):
 def save_machines(path):
     """Save the guide's file as a spreadsheet does, with some odd rows."""
     header, *rows = csv.reader(block("csv").splitlines())
-    odd = [ODD, " 192.0.2.14 ", "web", ODD, "key", "192.0.2.99"]
+    odd = [ODD, " LOCALHOST ", "web", ODD, "key", "192.0.2.99"]
     with path.open("w", encoding="utf-8-sig", newline="") as file:
         csv.writer(file).writerows(
             [
@@ -145,7 +149,6 @@ def check_registration_and_probe(shell):
     shell("nodestate node register -external -file edited.csv")
     assert shell("nodestate operator api /v1/nodes") == before
 
-    shell("nodestate node heartbeat -external -down web1 switch1 && ./probe")
     nodes = json.loads(shell("nodestate operator api /v1/nodes"))
     assert {one["Name"]: one["Status"] for one in nodes} == {
         **dict.fromkeys([*WEB, "spare"], "ready"),
@@ -200,17 +203,27 @@ def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
         server = stack.enter_context(surroundings_of(PAGE, tmp_path))["127.0.0.1:4646"]
         environment["NODESTATE_ADDR"] = f"http://{server}"
 
-        printed = shell(script_of(PAGE, {}))
-        scraped = start_prometheus(stack, tmp_path, server)
+        probe = f"probe -port {server.partition(':')[2]}"
+        printed = shell(script_of(PAGE, {"probe -port 4646": probe}))
 
         assert "@role_switch:\n  |  |--switch1" in printed
-        assert "Rolled 4 nodes" in printed
-        check_roll((tmp_path / "ssh.log").read_text())
-
+        assert re.search(r"switch1 .* down .* ongoing", printed)
         environment["NODESTATE_TOKEN"] = (tmp_path / "write.token").read_text().strip()
         check_registration_and_probe(shell)
+        assert "is this machine" in shell("! ./patch-machine 127.0.0.1 2>&1")
         environment["NODESTATE_TOKEN"] = (tmp_path / "read.token").read_text().strip()
-        assert "denied" in shell("! ./probe 2>&1")
+        assert "denied" in shell(f"! nodestate node {probe} 2>&1")
+
+        environment["NODESTATE_TOKEN"] = (tmp_path / "write.token").read_text().strip()
+        with (tmp_path / "moved.csv").open("w", encoding="utf-8") as file:
+            csv.writer(file).writerows(
+                [("Name", "IP"), *((k, v[0]) for k, v in WEB.items())]
+            )
+        shell("nodestate node register -external -file moved.csv")
+        scraped = start_prometheus(stack, tmp_path, server)
+        roll, _ = commands_of(PAGE)[-1]
+        assert "Rolled 3 nodes" in shell(roll.replace("-plan", "-yes"))
+        check_roll((tmp_path / "ssh.log").read_text())
         del environment["NODESTATE_TOKEN"]
 
         seen = variables_in_ansible(shell, tmp_path)
@@ -233,3 +246,11 @@ def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
             for name, (address, rack) in WEB.items()
         }
         read_until(scraped, wanted.__eq__)
+
+
+def test_the_units_run_commands_that_exist():
+    lines = re.findall(r"ExecStart=\S+ (.*)", text_of(PAGE))
+
+    for line, words in zip(lines, ("node probe", "node watch"), strict=True):
+        command, rest = find(line.split())
+        assert (command.words, command.parser().parse(rest).arguments) == (words, [])

@@ -1,0 +1,284 @@
+"""`GET /v1/nodes/outages`."""
+
+from random import Random
+
+import pytest
+
+from nodestate.history import outages as search, reading, recorder
+from nodestate.model.command import ReportExternalNodes
+from nodestate.model.node_id import node_key
+from nodestate.model.text import NANOSECONDS, format_rfc3339
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
+from tests.api.histories import CLOSE, OPEN, write_down
+from tests.api.restoring import restore, snapshot_of
+from tests.build import external_body, id_of
+from tests.runner import sweeps
+
+PATH = "/v1/nodes/outages"
+
+
+def now(api):
+    return format_rfc3339(api.clock.now_ns())
+
+
+async def add(api, name="a", node_id=NODE_ID, **fields):
+    await api.put("/v1/nodes", {"Node": external_body(name, ID=node_id, **fields)})
+
+
+async def report(api, *ids, is_down):
+    """Change a status a minute after the last change; return the time and the index."""
+    api.clock.suspend(60)
+    keys = tuple(map(node_key, ids or [NODE_ID]))
+    api.replica.apply(
+        ReportExternalNodes(at_ns=api.clock.now_ns(), keys=keys, is_down=is_down)
+    )
+    return now(api), api.replica.applied_index()
+
+
+async def listed(api, query=""):
+    answer = await api.get(f"{PATH}?{query}")
+    assert answer.status == 200, answer.text
+    return answer.json
+
+
+async def outages(api, query=""):
+    return (await listed(api, query))["Outages"]
+
+
+async def test_an_outage_that_touches_the_window_is_listed_whole(api):
+    await add(api)
+    begins = (await api.get("/v1/history")).json["TravelBegins"]
+    fell, fell_index = await report(api, is_down=True)
+    api.clock.suspend(16)
+    during = now(api)
+    rose, rose_index = await report(api, is_down=False)
+    await report(api, is_down=True)
+
+    assert await listed(api, f"since={during}&until={during}") == {
+        "Outages": [
+            {
+                "NodeID": NODE_ID,
+                "Name": "a",
+                "Status": "down",
+                "From": fell,
+                "FromIndex": fell_index,
+                "To": rose,
+                "ToIndex": rose_index,
+                "Duration": 76 * NANOSECONDS,
+                "Purged": False,
+                "Maintenance": False,
+                "Reason": "",
+            }
+        ],
+        "Since": during,
+        "Until": during,
+        "TravelBegins": begins,
+        "Complete": True,
+        "Joined": {},
+    }
+    assert (await listed(api, f"node_id={NODE_ID}"))["Joined"] == {
+        NODE_ID: begins["Time"]
+    }
+    api.clock.suspend(24 * 3600)
+    (lasting,) = await outages(api)
+    assert (lasting["To"], lasting["Duration"]) == (None, 24 * 3600 * NANOSECONDS)
+
+
+async def test_a_renamed_and_purged_node_is_known_by_its_last_record(api):
+    await add(api, "old", Meta={"rack": "r1"})
+    await report(api, is_down=True)
+    await report(api, is_down=False)
+    await add(api, "new", Meta={"rack": "r2"})
+    await report(api, is_down=True)
+    await api.put(f"{NODE_PATH}/purge")
+
+    found = await outages(api, "filter=Meta.rack==r2")
+
+    assert [(one["Name"], one["Purged"]) for one in found] == [
+        ("new", False),
+        ("new", True),
+    ]
+    assert await outages(api, "filter=Meta.rack==r1") == []
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "reason"),
+    [
+        ("eligibility", {**CLOSE, "Reason": "new disks"}, "new disks"),
+        ("eligibility", CLOSE, ""),
+        ("drain", {"DrainSpec": {}, "Meta": {"message": "new disks"}}, "new disks"),
+        ("hold/ada", {"Reason": "new disks"}, "new disks"),
+        ("hold/ada", {}, "held by ada"),
+    ],
+)
+async def test_the_reason_of_maintenance_outlasts_the_nodes_ten_events(
+    api, path, body, reason
+):
+    await add(api)
+    await api.put(f"{NODE_PATH}/eligibility", {**CLOSE, "Reason": "an earlier one"})
+    await api.put(f"{NODE_PATH}/eligibility", OPEN)
+    await api.put(f"{NODE_PATH}/{path}", body)
+    for is_down in [True, False] * 6:
+        await report(api, is_down=is_down)
+
+    (outage,) = await outages(api, f"since={now(api)}")
+
+    assert (outage["Maintenance"], outage["Reason"]) == (True, reason)
+
+
+async def test_all_before_a_restore_is_unknown(api):
+    await add(api)
+    fell, _ = await report(api, is_down=True)
+    api.clock.suspend(60)
+    assert (
+        await restore(api, snapshot_of(api.replica.state()), "?force=true")
+    ).status == 200
+    restored = now(api)
+    await report(api, is_down=False)
+
+    found = await listed(api, f"since={fell}")
+
+    (outage,) = found["Outages"]
+    assert (found["Complete"], found["TravelBegins"]["Time"]) == (False, restored)
+    assert (outage["From"], outage["FromIndex"], outage["Duration"]) == (
+        None,
+        0,
+        60 * NANOSECONDS,
+    )
+    assert await outages(api, f"until={fell}") == []
+
+
+async def test_a_thousand_nodes_in_one_entry_are_all_listed_and_in_the_history(
+    make_api,
+):
+    api = await make_api(batch_nodes_max=1000)
+    names = [f"n{number:04}" for number in range(sweeps.size(1000, 30))]
+    await api.put("/v1/nodes", {"Nodes": [*map(external_body, names)]})
+    fell, _ = await report(
+        api, *(one.id for one in api.replica.state().nodes.values()), is_down=True
+    )
+    await write_down(api)
+    api.clock.suspend(60)
+
+    found = await outages(api, f"since={now(api)}")
+
+    assert [(one["Name"], one["From"]) for one in found] == [
+        (name, fell) for name in names
+    ]
+    (entry,) = (await api.get("/v1/history?per_page=1")).json["Entries"]
+    assert sorted(one["Name"] for one in entry["Changes"]) == names
+
+
+async def test_one_nodes_outages_read_only_the_chunks_that_have_the_node(
+    api, monkeypatch
+):
+    await add(api)
+    await add(api, "b", OTHER_ID)
+    for is_down in [True, False] * 3:
+        await write_down(api)
+        await report(api, OTHER_ID, is_down=is_down)
+    file = api.replica.history.file
+    read, spans = file.read, []
+    monkeypatch.setattr(file, "read", lambda some: (spans.extend(some), read(some))[1])
+
+    assert await outages(api, f"node_id={NODE_ID}") == []
+    assert spans == api.replica.history.spans[:1]
+
+
+@pytest.mark.parametrize(
+    ("query", "why"),
+    [
+        ("since=today", "RFC 3339"),
+        ("since=2020-01-02T00:00:00Z&until=2020-01-01T00:00:00Z", "later than"),
+        ("since=2200-01-01T00:00:00Z", "in the future"),
+        ("filter=Nmae==a", "Nmae"),
+        ("node_id=a", "36 characters"),
+        ("node_id=" + "," * 100, "NODE_IDS_MAX"),
+    ],
+)
+async def test_a_wrong_query_is_refused(api, query, why):
+    answer = await api.get(f"{PATH}?{query}")
+
+    assert (answer.status, why in answer.text) == (400, True), answer.text
+
+
+@pytest.mark.parametrize(
+    ("module", "limit", "why"),
+    [
+        (search, "OUTAGES_MAX", "OUTAGES_MAX"),
+        (reading, "UNDONE_RECORDS_MAX", "too many nodes"),
+        (reading, "UNDO_S_MAX", "too many nodes"),
+    ],
+)
+async def test_a_search_over_a_limit_is_refused(api, monkeypatch, module, limit, why):
+    await add(api, Status="down")
+    monkeypatch.setattr(module, limit, -1)
+
+    answer = await api.get(PATH)
+
+    assert (answer.status, why in answer.text) == (400, True)
+
+
+async def take_step(api, rng):
+    """Change some of three external nodes and two ordinary ones."""
+    number = rng.randrange(5)
+    node_id = id_of(number)
+    verb = rng.choice(["register"] * 4 + ["report"] * 3 + ["close", "purge", "save"])
+    api.clock.suspend(1)
+    if verb == "register" and number < 3:
+        await add(
+            api, rng.choice("abcdef"), node_id, Status=rng.choice(["ready", "down"])
+        )
+    elif verb == "register":
+        await api.register(
+            node_id, Status=rng.choice(["ready", "down", "initializing"])
+        )
+    elif verb == "report":
+        await report(
+            api, *map(id_of, rng.sample(range(3), 2)), is_down=rng.random() < 0.5
+        )
+    elif verb == "close":
+        await api.put(f"/v1/node/{node_id}/eligibility", rng.choice([CLOSE, OPEN]))
+    elif verb == "purge":
+        await api.put(f"/v1/node/{node_id}/purge")
+    else:
+        await write_down(api)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(11))
+async def test_the_outages_agree_with_reads_of_the_past_at_every_index(
+    api, monkeypatch, seed
+):
+    rng = Random(seed)
+    monkeypatch.setattr(recorder, "CHUNK_CHANGES", 5)
+    monkeypatch.setattr(reading, "LOOKED_UP_KEYS_MAX", seed % 3)
+    await add(api, "z", id_of(0))
+    first_index = api.replica.applied_index()
+    times = []
+    for _ in range(sweeps.size(60, 25)):
+        await take_step(api, rng)
+        times.append(now(api))
+
+    found = await outages(api)
+
+    assert found
+    for index in range(first_index, api.replica.applied_index() + 1):
+        then = await api.get(f"/v1/nodes?filter=Status==down&at_index={index}")
+        out = [
+            one
+            for one in found
+            if one["FromIndex"] <= index < (one["ToIndex"] or index + 1)
+        ]
+        assert sorted(one["NodeID"] for one in out) == sorted(then.each("ID")), index
+    for number in range(5):
+        since, until = sorted(rng.sample(times, 2))
+        touching = [
+            one
+            for one in found
+            if one["From"] <= until and (one["To"] or since) >= since
+        ]
+        own = [one for one in touching if one["NodeID"] == id_of(number)]
+        window = f"since={since}&until={until}"
+        assert await outages(api, window) == touching
+        assert await outages(api, f"{window}&node_id={id_of(number)}") == own

@@ -1,0 +1,61 @@
+"""Commands that do not end by themselves, beside a cluster in virtual time."""
+
+import asyncio
+import io
+from contextlib import contextmanager
+
+from nodestate.cli.catalog import find
+from nodestate.cli.session import Session
+from nodestate.cli.terminal import Console
+from nodestate.clock import SystemClock, SystemIdSource
+from tests.cli.conftest import typed_in
+
+RESTFUL = {
+    "raft_heartbeat_s": 0.5,
+    "election_timeout_s_min": 2.0,
+    "election_timeout_s_max": 3.0,
+}
+"""Settings with which a virtual minute costs little."""
+
+
+class Lines(io.StringIO):
+    def take(self):
+        """Return the lines since the last call, each without its first word: the time."""
+        lines = self.getvalue().splitlines()
+        self.seek(0)
+        self.truncate()
+        return [line.partition(" ")[2] for line in lines]
+
+
+def start(address, line, *words):
+    """Return a command's task on the running loop, and its standard output and error."""
+    out, err = Lines(), Lines()
+    command, rest = find([*line.split(), *words])
+    session = Session(
+        console=Console(out, err, typed_in("")),
+        environment={"NODESTATE_ADDR": address},
+        clock=SystemClock(),
+        ids=SystemIdSource(),
+        command=command.words,
+        args=command.parser().parse(rest),
+    )
+    return asyncio.create_task(command.run(session)), out, err
+
+
+async def stop(task):
+    assert task.cancel(), task.result()
+    await asyncio.wait([task])
+
+
+@contextmanager
+def lasting(cluster, line, *words):
+    """Run a command whenever virtual time passes; give its standard output and error."""
+
+    async def begin():
+        return start(",".join(cluster.urls), line, *words)
+
+    task, out, err = cluster.client.run(begin())
+    try:
+        yield out, err
+    finally:
+        cluster.client.run(stop(task))

@@ -1,0 +1,81 @@
+"""`node outages`."""
+
+import json
+from functools import partial
+
+import pytest
+
+from tests.api.restoring import restore, snapshot_of
+from tests.build import external_body
+from tests.cli.conftest import cells, run_at
+
+IDS = [f"{digit * 8}-0000-4000-8000-000000000000" for digit in "123"]
+
+
+@pytest.fixture
+async def run(api):
+    """`a` was down and is purged; another `a` is down, and so is `b`, which was `old`."""
+
+    async def add(name, node_id, **fields):
+        await api.put("/v1/nodes", {"Node": external_body(name, ID=node_id, **fields)})
+
+    await add("a", IDS[0], Status="down")
+    await add("old", IDS[2])
+    await api.put(f"/v1/node/{IDS[2]}/hold/ada", {"Reason": "=disks"})
+    api.clock.suspend(76)
+    await api.put(f"/v1/node/{IDS[0]}/purge")
+    await add("a", IDS[1], Status="down")
+    await api.put("/v1/nodes/heartbeat", {"Down": ["old"]})
+    await add("b", IDS[2])
+    api.clock.suspend(5)
+    return partial(run_at, f"127.0.0.1:{api.port}", clock=api.clock)
+
+
+async def test_the_table_and_the_csv_have_times_lengths_and_reasons(run):
+    table = await run("node outages")
+    sheet = await run("node outages -out csv -since 2s -filter Name==b")
+
+    first, later = "2023-11-14T22:13:20Z", "2023-11-14T22:14:36Z"
+    assert cells(table.out) == [
+        "Name|ID|Status|From|To|Duration|Maintenance",
+        f"a|11111111|down|{first}|{later} (purged)|1m16s|<none>",
+        f"a|22222222|down|{later}|ongoing|5s|<none>",
+        f"b|33333333|down|{later}|ongoing|5s|=disks",
+    ]
+    assert table.err.startswith(f"All before {first} is unknown")
+    assert sheet.out.splitlines() == [
+        "Name,ID,Status,From,To,Seconds,Purged,Maintenance,Reason",
+        f"b,{IDS[2]},down,{later},,5,false,true,'=disks",
+    ]
+    assert sheet.err == ""
+
+
+@pytest.mark.parametrize(
+    ("words", "ids"),
+    [
+        ("a", IDS[:2]),
+        ("old -since 2s", IDS[2:]),
+        ("11111111 b", IDS[::2]),
+        ("-until 10s", IDS[:1]),
+    ],
+)
+async def test_a_name_finds_purged_and_renamed_nodes_too(run, words, ids):
+    ran = await run(f"node outages -json {words}")
+
+    assert [one["NodeID"] for one in json.loads(ran.out)["Outages"]] == ids
+
+
+async def test_an_unknown_name_is_an_error_and_not_a_node_without_outages(run):
+    ran = await run("node outages web9")
+
+    assert (ran.code, '"web9"' in ran.err) == (1, True)
+
+
+async def test_an_outage_from_before_a_restore_has_an_unknown_start(api, run):
+    await restore(api, snapshot_of(api.replica.state()), "?force=true")
+    api.clock.suspend(3)
+
+    assert cells((await run("node outages b")).out)[1].endswith(
+        "unknown|ongoing|at least 3s|=disks"
+    )
+    assert (await run("node outages -until 1m")).out == "No known outages\n"

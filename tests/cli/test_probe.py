@@ -1,0 +1,282 @@
+"""`node probe`. Real connections go only to this test's own ports on loopback."""
+
+import asyncio
+import errno
+import socket
+import sys
+import time
+from collections import Counter
+from contextlib import closing
+from copy import copy
+
+import pytest
+
+from nodestate.cli.node import dialing
+from nodestate.clock import SystemClock
+from nodestate.local.processes import take_free_ports
+from nodestate.testing import simulated_cluster
+from tests.cli.conftest import run_command
+from tests.cli.lasting import RESTFUL, lasting
+
+REFUSED = errno.ECONNREFUSED
+FELL = '"a" at 127.0.0.1 is down: port 22: connection refused'
+ROSE = '"a" at 127.0.0.1 is ready: port 22 accepts'
+
+
+@pytest.fixture
+def dialer(monkeypatch):
+    monkeypatch.setattr(dialing, "SECOND_TRY_S", 0)
+    with closing(dialing.Dialer()) as opened:
+        yield opened
+
+
+@pytest.fixture
+def errors(monkeypatch):
+    """Stand in for the network: the error by port or by address, or a list of errors in turn."""
+    known = {}
+
+    async def connect_error(ip, port):
+        error = known.get(ip, known.get(port, 0))
+        if error == errno.ETIMEDOUT:
+            await asyncio.sleep(dialing.CONNECT_S_MAX)
+        return error.pop(0) if isinstance(error, list) else error
+
+    monkeypatch.setattr(dialing, "connect_error", connect_error)
+    return known
+
+
+async def test_a_machine_is_up_if_one_of_its_ports_accepts(dialer):
+    (closed,) = take_free_ports(1)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+
+        assert (await dialer.probe("127.0.0.1", [closed, port]))[:2] == (
+            "ready",
+            f"port {port} accepts",
+        )
+    assert (await dialer.probe("127.0.0.1", [closed]))[:2] == (
+        "down",
+        f"port {closed}: connection refused",
+    )
+
+
+async def test_a_time_limit_that_ran_out_here_is_told_from_a_silent_machine(
+    monkeypatch,
+):
+    monkeypatch.setattr(dialing, "CONNECT_S_MAX", -1)
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+        assert await dialing.connect_error(*listener.getsockname()) == 0
+        # The listener's queue is full now, so Linux drops further connections.
+        if sys.platform == "linux":
+            assert (
+                await dialing.connect_error(*listener.getsockname()) == errno.ETIMEDOUT
+            )
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "status"),
+    [
+        ([REFUSED, 0], REFUSED, "ready"),
+        (errno.EHOSTUNREACH, REFUSED, "down"),
+        (errno.EMFILE, 0, "ready"),
+        (errno.ECONNRESET, REFUSED, "ready"),
+        (errno.EMFILE, REFUSED, None),
+        (REFUSED, errno.ENETUNREACH, None),
+        ([REFUSED, errno.ENOBUFS], REFUSED, None),
+    ],
+)
+async def test_only_two_failures_of_the_machine_itself_mean_down(
+    dialer, errors, first, second, status
+):
+    errors.update({1: copy(first), 2: second})
+
+    assert (await dialer.probe("127.0.0.1", [1, 2])).status == status
+
+
+@pytest.mark.parametrize(
+    ("found", "status"),
+    [
+        (socket.EAI_AGAIN, None),
+        (socket.EAI_NONAME, "down"),
+        (["127.0.0.1", "127.0.0.2"], "ready"),
+        (["::1", "127.0.0.1"], "down"),
+        (["::1"], None),
+    ],
+)
+async def test_a_host_name_is_judged_by_the_addresses_that_can_be_tried(
+    dialer, errors, monkeypatch, found, status
+):
+    def look_up(*_, **__):
+        if isinstance(found, int):
+            raise socket.gaierror(found, "no")
+        return [(0, 0, 0, "", (ip, 0)) for ip in found]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    errors.update({"::1": errno.ENETUNREACH, "127.0.0.1": REFUSED})
+
+    assert (await dialer.probe("a.test", [22])).status == status
+
+
+@pytest.fixture(autouse=True)
+def _few_workers(monkeypatch):
+    monkeypatch.setattr(dialing, "SOCKETS_MAX", 8)
+
+
+def add(cluster, name, port="", **fields):
+    fields = {"Address": "127.0.0.1", "Meta": {"probe_port": port}, **fields}
+    return cluster.add_node(External=True, Name=name, **fields)
+
+
+def down(cluster):
+    return sorted(
+        one.name for one in cluster.client.nodes.list(filter="Status == down")
+    )
+
+
+def test_one_pass_reports_and_prints_only_changes(errors):
+    errors.update({22: REFUSED, 23: errno.EMFILE})
+    with simulated_cluster(1) as cluster:
+
+        def probe(*words):
+            words = ["node", "probe", "-port=22", f"-address={cluster.url}", *words]
+            return run_command(words, clock=SystemClock())
+
+        for name, port in {
+            "a": "",
+            "b": "22, 80",
+            "c": "None",
+            "d": "23",
+            "e": "ssh",
+        }.items():
+            add(cluster, name, port)
+        add(cluster, "no address", Address="")
+        cluster.add_node(HTTPAddr="127.0.0.1:1")
+
+        planned = probe("-plan")
+        assert (planned.out[21:], down(cluster)) == (
+            FELL.replace(" is ", " would be ") + "\n",
+            [],
+        )
+        ran = probe()
+        index = cluster.client.history.list().entries[0].index
+        again = probe("-filter=Name != d and Name != e")
+
+        assert (ran.code, ran.out[21:], down(cluster)) == (1, f"{FELL}\n", ["a"])
+        assert (
+            '"d": not probed, so nothing is reported: too many open files (EMFILE)'
+            in ran.err
+        )
+        assert (
+            '"e": not probed, so nothing is reported: Meta.probe_port must be'
+            in ran.err
+        )
+        assert (again.code, again.out, again.err) == (0, "", "")
+        assert cluster.client.history.list().entries[0].index == index
+
+
+@pytest.mark.parametrize(
+    ("flags", "why"),
+    [
+        ("-port=22", "Error probing"),
+        ("-plan", "-port is"),
+        ("-port=0", "-port is"),
+        ("-port=22,65536", "-port is"),
+    ],
+)
+def test_a_pass_without_a_server_or_a_port_exits_with_1(flags, why):
+    ran = run_command(["node", "probe", flags])
+
+    assert (ran.code, why in ran.err) == (1, True)
+
+
+def test_a_ttl_expires_in_the_probers_own_trouble_which_is_told_once(errors):
+    errors.update({23: errno.ENETUNREACH, 24: errno.ETIMEDOUT})
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a", TTL="3s")
+        add(cluster, "silent", "24")
+        with lasting(cluster, "node probe -port 22 -every 1s") as (out, err):
+            time.sleep(1)
+            add(cluster, "unreached", "23", TTL="3s")
+            add(cluster, "hasty", TTL="1.9s")
+            time.sleep(6)
+
+        assert down(cluster) == ["silent", "unreached"]
+    assert out.take() == [
+        '"silent" at 127.0.0.1 is down: port 24: connection timed out'
+    ]
+    hasty, unreached = sorted(err.take())
+    assert ('"hasty": the TTL is shorter' in hasty, "ENETUNREACH" in unreached) == (
+        True,
+        True,
+    )
+
+
+def test_a_verdict_on_an_old_address_is_not_reported(errors):
+    errors["127.0.0.1"] = errno.ETIMEDOUT
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        with lasting(cluster, "node probe -port 22 -every 30s") as (out, _):
+            time.sleep(1)
+            add(cluster, "a", Address="127.0.0.2")
+            time.sleep(6)
+
+        assert (out.take(), down(cluster)) == ([], [])
+
+
+FAULTS = {
+    "lost answers": lambda cluster: cluster.lose_answers(path="/v1/nodes/heartbeat"),
+    "frozen server": lambda cluster: cluster.pause("server1"),
+    "frozen leader": lambda cluster: cluster.pause("leader"),
+    "killed leader": lambda cluster: cluster.kill("leader"),
+    "isolated server": lambda cluster: cluster.isolate("server1"),
+    "no server": lambda cluster: cluster.cut(),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", FAULTS)
+def test_probe_and_watch_tell_each_change_once_through_a_fault(errors, fault):
+    with simulated_cluster(settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        add(cluster, "b", "80", TTL="40s")
+        with (
+            lasting(cluster, "node probe -port 22 -every 2s") as (probed, _),
+            lasting(cluster, "node watch") as (watched, _),
+        ):
+            time.sleep(3)
+            with FAULTS[fault](cluster):
+                time.sleep(2)  # a report of `ready` is under way
+                errors[22] = REFUSED
+                time.sleep(20)
+                assert len(watched.getvalue().splitlines()) == (fault != "no server")
+            time.sleep(10)
+            errors.clear()
+            time.sleep(10)
+
+        assert probed.take() == [FELL, ROSE]
+        assert watched.take() == ['"a" is down', '"a" is ready']
+        assert [one.name for one in cluster.client.nodes.outages().outages] == ["a"]
+
+
+@pytest.mark.slow
+def test_probe_and_watch_follow_a_restore(errors):
+    with simulated_cluster(settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        add(cluster, "b", "80")
+        cluster.checkpoint()
+        add(cluster, "c", "80")
+        errors[22] = REFUSED
+        with (
+            lasting(cluster, "node probe -port 22 -every 10s") as (probed, _),
+            lasting(cluster, "node watch") as (watched, _),
+        ):
+            time.sleep(3)
+            cluster.rewind()
+            time.sleep(15)
+
+        assert (probed.take(), down(cluster)) == ([FELL, FELL], ["a"])
+        assert Counter(watched.take()) == {
+            '"a" is down': 2,
+            '"a" is ready': 1,
+            '"c" was purged': 1,
+        }
