@@ -18,6 +18,7 @@ from cluster.bench import (
     idle_tasks,
     importing,
     inventory,
+    inventory_commands,
     liveness,
     moves,
     names,
@@ -72,6 +73,7 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
 }
 PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers")
 ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS, "inventory")
+INVENTORY_STEPS: Final = (*inventory_commands.STEPS, inventory.STEP)
 BOXED_PARTS: Final = ("names", "moves", "inventory")
 """The parts that need Consul, and root for the box."""
 DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one not in BOXED_PARTS)
@@ -109,7 +111,7 @@ parts (their modules in cluster/bench have the method):
   dispatch    what one more child costs a real agent that has run thousands
   fleet       5,000 connected agents at rest, in a failover, and reconnecting
   moves       the gap when an only instance moves; needs root and Consul, only if named
-  inventory   100,000 external nodes through elections; needs root and Consul, only if named
+  inventory   100,000 external nodes and their commands; needs root and Consul, only if named
 """
 
 
@@ -145,12 +147,13 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add(
         "--steps",
         nargs="+",
-        choices=[*STEPS, *liveness.STEPS, *WATCHERS_STEPS],
+        choices=[*STEPS, *liveness.STEPS, *WATCHERS_STEPS, *INVENTORY_STEPS],
         default=(),
         metavar="STEP",
         help=f"of scheduling: {', '.join(STEPS)}, and those they need (default: all but "
         f"the last two); of liveness: {', '.join(liveness.STEPS)} (default: all); "
-        f"of watchers: {', '.join(WATCHERS_STEPS)} (default: all)",
+        f"of watchers: {', '.join(WATCHERS_STEPS)} (default: all); "
+        f"of inventory: {', '.join(INVENTORY_STEPS)} (default: all)",
     )
     meaning = (
         f"sizes of the fleet in liveness (default: {_listed(liveness.FULL.nodes)}), "
@@ -281,8 +284,15 @@ def _measure_handovers(
 
 def _measure_inventory(report: Report, options: argparse.Namespace) -> None:
     sizes = inventory.QUICK if options.quick else inventory.FULL
+    steps = [one for one in INVENTORY_STEPS if one in options.steps] or INVENTORY_STEPS
     for nodes in options.nodes or [sizes.nodes]:
-        inventory.measure_inventory(report, sizes._replace(nodes=nodes))
+        if nodes < inventory_commands.GROWTH:
+            raise ClusterError("the part inventory needs at least ten nodes")
+        for step in steps:
+            if step == inventory.STEP:
+                inventory.measure_inventory(report, sizes._replace(nodes=nodes))
+            else:
+                inventory_commands.STEPS[step](report, nodes)
 
 
 def _measure_watchers(

@@ -1,4 +1,4 @@
-"""Part `inventory`: many external nodes with a TTL, on default settings.
+"""The step `fleet` of the part `inventory`: many external nodes with a TTL, on default settings.
 
 - Two new clusters register a tenth of the nodes, and all of them. One client sends the batches to
   the leader, one after the other. Memory is the servers' median, once they rest.
@@ -34,14 +34,13 @@ from cluster.bench.cluster import (
 )
 from cluster.bench.consul import running_consul
 from cluster.bench.handovers import SERVICES_STARTED
+from cluster.bench.inventory_commands import GROWTH, last_index
 from cluster.bench.load import Connections, Request
 from cluster.bench.report import Report
 from cluster.bench.scheduling import memory_at_rest_mib
-from nodestate.local.ending import ClusterError
-from nodestate.local.probe import ask_standing, open_session
 from nodestate.planning.drains import in_batches
 
-GROWTH: Final = 10
+STEP: Final = "fleet"
 HEARTBEATS_PER_TTL: Final = 3
 HEARTBEAT_NODES: Final = 5000
 """In one request, as `node heartbeat -external` sends them."""
@@ -65,8 +64,6 @@ QUICK: Final = Sizes(nodes=1000, ttl_s=9, elections=1, term_s=3.0)
 
 def measure_inventory(report: Report, sizes: Sizes) -> None:
     few = sizes.nodes // GROWTH
-    if not few:
-        raise ClusterError(f"the part inventory needs at least {GROWTH} nodes")
     with laid_out_cluster() as cluster:
         small = _Trial(report, cluster, sizes._replace(nodes=few))
         asyncio.run(small.play(is_held=False))
@@ -203,7 +200,7 @@ class _Trial:
 
     async def _hold(self) -> None:
         cluster, sizes = self._cluster, self._sizes
-        first_index = await self._last_index()
+        first_index = await last_index(cluster)
         first_leaders = self._leader_count()
         before_s = cluster.cpu_s()
         await asyncio.sleep(sizes.term_s)
@@ -217,16 +214,9 @@ class _Trial:
             await cluster.find_leader()
             await asyncio.sleep(end_s - time.monotonic())
         leaders = self._leader_count() - first_leaders
-        entries = await self._last_index() - first_index - leaders
+        entries = await last_index(cluster) - first_index - leaders
         self._add("leaders", f"new leaders after {sizes.elections} kills", leaders)
         self._add("entries", "log entries besides each leader's first", entries)
-
-    async def _last_index(self) -> int:
-        await self._cluster.find_leader()
-        async with open_session() as session:
-            standing = await ask_standing(session, self._cluster.leader.files.url)
-        assert standing.last_index, "the leader did not answer"
-        return standing.last_index
 
     def _leader_count(self) -> int:
         logs = (one.log_text() for one in self._cluster.processes)
