@@ -6,6 +6,7 @@ an apostrophe, so `'s-Hertogenbosch` in somebody's sheet stays as it is.
 """
 
 import re
+import unicodedata
 from typing import Final
 
 from nodestate.inventory.machines import ADDRESS, NAME
@@ -18,6 +19,10 @@ NO_ADDRESS: Final = re.compile(
     rf"{NO_NAME.pattern}|n\.?a\.?|nan|none|unknown|tb[acd]|dhcp|0\.0\.0\.0",
     re.IGNORECASE,
 )
+ADDRESS_HEADING: Final = re.compile(
+    r"ip(v[46])?|(ip(v[46])?.?)?addr(ess)?", re.IGNORECASE
+)
+"""In place of an address, this shows that another table begins."""
 TOTALS: Final = re.compile(
     r"((grand |sub-?)?total[es]?|sum|summe|gesamt|count)([: ].*)?"
     r"|\(?\d+ (row|record|item|machine|server|host|device)s?\)?",
@@ -38,7 +43,8 @@ _INNER_APOSTROPHE: Final = re.compile(f"{_INNER_START}'{_BEFORE_FORMULA}")
 
 
 def trimmed(cell: str) -> str:
-    return cell.strip().strip(_INVISIBLE).strip()
+    """Return a cell without the differences that nobody sees, such as the two encodings of `ü`."""
+    return unicodedata.normalize("NFC", cell.strip().strip(_INVISIBLE).strip())
 
 
 def to_cell(value: str | None, field: str = "") -> str:
@@ -67,7 +73,7 @@ def _needs_apostrophe(cell: str, field: str) -> bool:
     if _FORMULA.match(text) or _LOSES_DIGITS.fullmatch(text):
         return True
     if field == ADDRESS:
-        return NO_ADDRESS.fullmatch(text) is not None
+        return bool(NO_ADDRESS.fullmatch(text) or ADDRESS_HEADING.fullmatch(text))
     if field == NAME:
         is_other_row = text == NAME or text.startswith("#") or TOTALS.fullmatch(text)
         return bool(is_other_row or NO_NAME.fullmatch(text) or NOTE.search(text))

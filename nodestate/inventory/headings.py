@@ -51,7 +51,7 @@ _AS_EXPORTED: Final = re.compile(rf"({TTL}|NodeClass|NodePool)\Z|(Meta|Attribute
 _SECRET: Final = re.compile(
     r"pass_?(w|phrase|code)|pwd|pswd|secret(?!ar)|token|credential|community"
     r"|(api|access|auth|priv|private|ssh|licen[sc]e|product|recovery|shared|encryption)_?key"
-    r"|(^|_)((root|admin|user|enable)?(pass|pw)|psk|pin|key|creds?)\d*($|_)"
+    r"|((?<!by)pass|pw|(^|_)(psk|pin|key|creds?))\d*($|_)"
     r"|kennwort|senha|contrasena|mot_de_passe|wachtwoord|пароль|密码|パスワード"
 )
 
@@ -139,8 +139,10 @@ def find_header(top: Sequence[Row], chosen: Chosen) -> Header | None:
     widest = 0
     for row, below in zip(top, [*top[1:], Row(0, [])], strict=False):
         width = len(row.filled)
-        if positions(NAME, row.cells, by_heading) and not any(map(is_ip, row.filled)):
-            if width > 1 and positions(ADDRESS, row.cells, by_heading):
+        has_address = width > 1 and positions(ADDRESS, row.cells, by_heading)
+        has_name = positions(NAME, row.cells, chosen if has_address else by_heading)
+        if has_name and not any(map(is_ip, row.filled)):
+            if has_address:
                 return Header((True, -row.line, width), row)
             is_only_column = widest <= 1 and len(below.filled) <= 1
             if width > max(widest, 1) or (is_only_column and found is None):

@@ -35,6 +35,8 @@ _ZIP: Final = b"PK\x03\x04"
 _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
 _JSON: Final = re.compile(r"""\s*(\{|/[/*]|\[\s*([]{["'/#]|$)|(null|true|false)\s*$)""")
 """How JSON begins, also if it is broken further on. `[web]` begins an INI file."""
+_HOSTS_LINE: Final = re.compile(r"(\d+(\.\d+){3}|::1)(\t+[a-z0-9.-]+)*\t* +[a-z]")
+"""A hosts file may mix tabs and spaces between an address and its names."""
 
 
 def read_machines(content: bytes, chosen: Chosen, sheet: str = "") -> MachineList:
@@ -87,7 +89,7 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
         top: list[Row] = []
         with suppress(TextError):  # quotes make no sense with the wrong separator
             top.extend(islice(rows_of(lines, separator), TITLE_ROWS_MAX))
-        cut = [row for row in top if len(row.cells) > 1 and row.cells[0][:1] != "#"]
+        cut = [row for row in top if len(row.without_comment().cells) > 1]
         cut_counts[separator] = len(cut)
         header = find_header(top, chosen)
         if header and len(header.row.filled) > 1:
@@ -96,8 +98,9 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
         return max(ranks, key=ranks.__getitem__)
     best = max(cut_counts, key=cut_counts.__getitem__)
     has_columns = column_number(chosen.get(NAME, "")) and set(chosen.values()) != {"1"}
+    is_hosts_file = best == "\t" and any(map(_HOSTS_LINE.match, lines))
     # Names have spaces too, so spaces separate only if the user has counted several columns.
-    return SPACES if has_columns and not cut_counts[best] else best
+    return SPACES if has_columns and (is_hosts_file or not cut_counts[best]) else best
 
 
 def _rows_of_workbook(

@@ -35,6 +35,14 @@ class Row(NamedTuple):
         """Return the cells that are not empty, trimmed."""
         return [*filter(None, map(trimmed, self.cells))]
 
+    def without_comment(self) -> "Row":
+        for position, cell in enumerate(self.cells):
+            if found := re.search(r"(^|\s)#", cell):
+                return self._replace(
+                    cells=[*self.cells[:position], cell[: found.start()]]
+                )
+        return self
+
 
 def decoded(content: bytes) -> tuple[str, str]:
     """Return the text of a file, and its encoding."""

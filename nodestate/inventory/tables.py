@@ -8,6 +8,7 @@ from typing import Final
 from nodestate.calls.external_nodes import is_address
 from nodestate.errors import TextError
 from nodestate.inventory.cells import (
+    ADDRESS_HEADING,
     NO_ADDRESS,
     NO_NAME,
     NOTE,
@@ -35,7 +36,12 @@ _INI_OR_YAML: Final = re.compile(
     r"\[[\w:.-]+\](\s+[#;].*)?|(\S+\s+)?\w+ ?=.*|[a-z_]+:|- .*"
 )
 _SEPARATOR_LINE: Final = re.compile("sep=.?")
-_BY_NUMBER: Final = "give the columns' numbers, as in -column name=1 -column address=2"
+_BY_NUMBER: Final = (
+    "give the columns' numbers, as in -column name={} -column address={}"
+)
+_HEADINGS_OR_HOSTS: Final = ("server", "node", "vm")
+_COMMENT: Final = re.compile(r"#(?!\d+( |$))")
+_AMOUNT: Final = re.compile(r"\W*+(\d[\d\s.,']*+\D*)?")
 
 
 def read_table(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> None:
@@ -66,9 +72,10 @@ def read_table(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> None:
 
 
 def _is_among_hosts(headings: Row, rows: Sequence[Row]) -> bool:
-    """Say whether the "heading" may be a host such as `vm`, in the middle of a plain list."""
+    """Say whether the "heading" may be a host of a plain list."""
     above = (cell for row in rows[: rows.index(headings)] for cell in row.filled)
-    return len(headings.filled) == 1 and any(map(is_address, above))
+    first, *others = headings.filled
+    return not others and (first in _HEADINGS_OR_HOSTS or any(map(is_address, above)))
 
 
 def _heading_or_machine(row: Row) -> TextError:
@@ -93,7 +100,7 @@ def _refuse_settings(rows: Sequence[Row]) -> None:
 def _read_without_headings(
     rows: Sequence[Row], chosen: Chosen, told: MachineList
 ) -> None:
-    rows = [row for row in map(_without_comment, rows) if row.filled or row.error]
+    rows = [row for row in map(Row.without_comment, rows) if row.filled or row.error]
     _refuse_settings(rows)
     if not rows:
         return
@@ -103,7 +110,7 @@ def _read_without_headings(
         if NAME in chosen or len(hosts) * 2 <= len(rows):
             raise _no_names(rows, chosen)
         first, *others = [row.filled[0] for row in hosts]
-        if (
+        if plain(first) in KNOWN[ADDRESS] or (
             _is_capital_word(first)
             and others
             and not any(map(_is_capital_word, others))
@@ -122,13 +129,6 @@ def _read_without_headings(
     _Table([""] * width, chosen, told).read(rows)
 
 
-def _without_comment(row: Row) -> Row:
-    for position, cell in enumerate(row.cells):
-        if found := re.search(r"(^|\s)#", cell):
-            return row._replace(cells=[*row.cells[:position], cell[: found.start()]])
-    return row
-
-
 def _is_host(row: Row) -> bool:
     filled = row.filled
     return len(filled) == 1 and is_address(filled[0])
@@ -139,14 +139,19 @@ def _is_capital_word(text: str) -> bool:
 
 
 def _no_names(rows: Sequence[Row], chosen: Chosen) -> TextError:
-    widest = max((row.filled for row in rows[:TITLE_ROWS_MAX]), key=len)
-    if any(map(is_ip, " ".join(widest).split())):
+    widest = max(rows[:TITLE_ROWS_MAX], key=lambda row: len(row.filled))
+    cells = widest.cells if len(widest.cells) > 1 else "".join(widest.cells).split()
+    numbered = [*enumerate(map(trimmed, cells), 1)]
+    if ips := [n for n, cell in numbered if is_ip(cell)]:
         # That row is a machine. It is not quoted, because a cell may be its password.
-        return TextError(f"has no headings: {_BY_NUMBER}")
+        names = [
+            n for n, cell in numbered if cell[:1].isalpha() and n not in ips
+        ] or ips
+        return TextError(f"has no headings: {_BY_NUMBER.format(names[0], ips[0])}")
     wanted = quoted(chosen[NAME]) if NAME in chosen else "of names"
     return TextError(
-        f"has no column {wanted} among {listed(widest)}: give -column name=HEADING; "
-        f"without headings, {_BY_NUMBER}"
+        f"has no column {wanted} among {listed(widest.filled)}: give -column name=HEADING; "
+        f"without headings, {_BY_NUMBER.format(1, 2)}"
     )
 
 
@@ -209,25 +214,22 @@ class _Table:
         # The rules look at the cell and not at its value, so that an apostrophe escapes them.
         typed = trimmed(cells[self._name.position])
         filled = row.filled
-        if self._is_header(row, typed, filled):
+        if self._is_header(row, cells, filled):
             return None
-        is_nameless = not typed or NO_NAME.fullmatch(typed)
-        label = filled[0] if not typed or typed.isdigit() else typed
-        if (
-            label.startswith("#")
-            and not NO_NAME.fullmatch(label)
-            and not label[1:].isdigit()
-        ):
-            self._warn(row, "a comment, which is left out")
-            return None
-        if TOTALS.fullmatch(label) and not any(map(is_ip, filled)):
-            self._warn(row, "a row of totals, which is left out")
+        if kind := self._other_kind(row, typed, filled):
+            self._warn(row, f"{kind}, which is left out")
             self._told.left_out.add(typed)
             return None
+        is_nameless = not typed or NO_NAME.fullmatch(typed)
         error = "it has no name" if is_nameless else self._why_bad(row, typed, filled)
         if error:
             return Machine(place=place, name="", error=error)
 
+        if len(filled) == 1 and len(self._columns.keys() - {ADDRESS}) > 1:
+            self._warn(
+                row,
+                "only a name, which is taken for a machine; begin a subheading with #",
+            )
         for position in self._untitled:
             if trimmed(cells[position]):
                 self._warn(
@@ -241,32 +243,49 @@ class _Table:
             fields[ADDRESS] = self._address_in(row, cells[self._address.position])
         return Machine(place=place, name=fields[NAME] or "", fields=fields)
 
-    def _is_header(self, row: Row, typed: str, filled: list[str]) -> bool:
+    def _other_kind(self, row: Row, typed: str, filled: list[str]) -> str:
+        """Return what the row is, if it is no machine."""
+        label = filled[0] if not typed or typed.isdigit() else typed
+        for start in (label, trimmed(row.cells[0])):
+            if _COMMENT.match(start) and not NO_NAME.fullmatch(start):
+                return "a comment"
+        is_plain_list = len(self._headings) == 1 and not self._name.heading
+        if TOTALS.fullmatch(label) and not is_plain_list:
+            others = (
+                one for one in filled if one != label and not NO_NAME.fullmatch(one)
+            )
+            if all(_AMOUNT.fullmatch(one) and not is_ip(one) for one in others):
+                return "a row of totals"
+        return ""
+
+    def _is_header(self, row: Row, cells: list[str], filled: list[str]) -> bool:
         """Say whether the row repeats the headings; raise `TextError` if it has other ones."""
         name = self._name.heading
         if not name:
             return False
-        if (
-            self._address is None
-            and any(map(is_ip, filled))
-            and plain(typed) in KNOWN[ADDRESS]
+        typed = trimmed(cells[self._name.position])
+        pairs = zip(map(trimmed, cells), self._headings, strict=False)
+        # Alone below the heading `Server`, `server` is a machine.
+        if all(
+            a == b or (len(filled) > 1 and a.lower() == b.lower()) for a, b in pairs
         ):
+            return True
+        is_other = typed == name
+        if self._address:
+            address = trimmed(cells[self._address.position])
+            is_reordered = (
+                {name, self._address.heading} <= {*filled} <= {*self._headings}
+            )
+            is_other = bool(
+                is_other or is_reordered or ADDRESS_HEADING.fullmatch(address)
+            )
+        elif plain(typed) in KNOWN[ADDRESS] and any(map(is_ip, filled)):
             raise TextError("has a column for each machine: it needs a row for each")
-        if typed != name and not self._has_other_headings(typed, filled):
-            return False
-        if filled != [*filter(None, self._headings)]:
+        if is_other:
             raise TextError(
                 f"line {row.line}: has other headings: put each table in its own file"
             )
-        return True
-
-    def _has_other_headings(self, typed: str, filled: list[str]) -> bool:
-        if self._address is None:
-            return False
-        has_both = self._name.heading in filled and self._address.heading in filled
-        return (
-            has_both and typed in self._headings and set(filled) <= set(self._headings)
-        )
+        return False
 
     def _why_bad(self, row: Row, typed: str, filled: list[str]) -> str:
         width = len(self._headings)
@@ -294,6 +313,10 @@ class _Table:
             self._warn(row, "a word stands for the address, so the machine has none")
             return None
         if not re.search(r"[\s,;/\[]", text):
+            if self._wants_ip and not re.search(r":|\.\d+$", text):
+                self._warn(
+                    row, "the address is no IP address, and is taken for a host name"
+                )
             return text
         addresses = [one.strip("[]") for one in re.findall(r"[^\s,;]+", text)]
         if not addresses or not all(map(is_ip, addresses)):

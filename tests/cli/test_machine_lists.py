@@ -200,7 +200,7 @@ async def test_the_plan_is_shown_and_nothing_is_written_before_a_yes(
 async def test_what_is_held_or_changes_during_the_question_is_kept(
     api, run, monkeypatch
 ):
-    await run(IMPORT, "-meta=rack=r1", typed="kept\nheld\nchanged\ngone\nold")
+    await run(IMPORT, "-meta=rack=r1", typed="kept\nheld\nchanged\ngone\nlate\nold")
     ids = {name: one.id for name, one in nodes(api).items()}
     await api.put(f"/v1/node/{ids['held']}/hold/ada", {})
     loop = asyncio.get_running_loop()
@@ -209,6 +209,7 @@ async def test_what_is_held_or_changes_during_the_question_is_kept(
         changed = [external_body(name, NodeClass="new") for name in ("kept", "changed")]
         await api.put("/v1/nodes", {"Nodes": changed})
         await api.put(f"/v1/node/{ids['gone']}/purge")
+        await api.put(f"/v1/node/{ids['late']}/hold/ada", {})
         return "y"
 
     monkeypatch.setattr(
@@ -222,8 +223,9 @@ async def test_what_is_held_or_changes_during_the_question_is_kept(
         'Warning: -prune skips "held": it is held by ada',
         'Warning: -prune skips "changed": it has changed meanwhile',
         'Warning: -prune skips "gone": it is gone already',
+        'Warning: -prune skips "late": it has changed meanwhile',
     ]
-    assert (ran.code, [*nodes(api)]) == (0, ["kept", "held", "changed"])
+    assert (ran.code, [*nodes(api)]) == (0, ["kept", "held", "changed", "late"])
     assert (nodes(api)["kept"].node_class, nodes(api)["kept"].address) == (
         "new",
         "192.0.2.1",
@@ -234,7 +236,7 @@ async def test_a_renamed_node_and_one_that_looks_like_totals_are_not_pruned(api,
     await run(IMPORT, "-meta=rack=r1", typed='[{"Name": "a"}, {"Name": "total"}]')
     renamed = [{"ID": nodes(api)["a"].id, "Name": "b"}, {"Name": "total"}]
 
-    for text in (json.dumps(renamed), "a\ntotal"):
+    for text in (json.dumps(renamed), "Name\na\ntotal"):
         assert "0 to purge" in (await run(f"{IMPORT} -plan", PRUNE, typed=text)).out
 
 

@@ -17,7 +17,7 @@ from nodestate.inventory.reading import read_machines
 
 DATA = Path(__file__).parents[2] / ".data"
 PIECES = [
-    *"'\",;|=+-@#*(:. \t\r\n\0\ufeff\xa0aAé0",
+    *"'\",;|=+-@#*(:. \t\r\n\0\ufeff\xa0aAé\u03080",
     *(
         "Name",
         "Address",

@@ -59,6 +59,9 @@ VARIANTS = {
     "totals": f"{SHEET}Total,2,\n(2 rows)\n",
     "comments": f"#{SHEET}#old,192.0.2.9,r1\n",
     "repeated headings": SHEET.replace("r1\n", "r1\n\ufeffName,IP Address,Rack\n"),
+    "repeated in capitals": SHEET.replace("r1\n", "r1\nNAME,IP ADDRESS,RACK\n"),
+    "totals with units": f"{SHEET}Total size,-,1.5 TB\n",
+    "accents as macOS writes them": SHEET.replace("ü", "u\u0308"),
     "invisible characters": SHEET.replace("web1", "\u200bweb1\xa0") + "\x1a",
     "Markdown": "|Name|IP|Rack|\n|:--|--|--|\n| web1 | 192.0.2.1 | r1 |\n|büro 2|192.0.2.2||",
 }
@@ -96,6 +99,13 @@ SHAPES = {
         "# ours, all\na.example\n\n  b  # old\n",
         {"a.example": None, "b": None},
     ),
+    "names like totals": (
+        "Name,Rack\nTotal Station,r1\ncount,r2\n#1 lab,r3",
+        dict.fromkeys(["Total Station", "count", "#1 lab"]),
+    ),
+    "a host like its heading": ("Server\nserver", {"server": None}),
+    "hosts like totals": ("a\nsum", dict.fromkeys(["a", "sum"])),
+    "comment before the name": ("Rack,Name,IP\n#1,a,192.0.2.1\n#r2,b,192.0.2.2", A),
     "list of addresses": ("192.0.2.1\n", {"192.0.2.1": "192.0.2.1"}),
 }
 
@@ -113,6 +123,10 @@ def test_names_and_addresses_are_found(text, wanted):
         ("Name,Name,IP\nAda,a,192.0.2.1", "2", "3"),
         ("a   192.0.2.1 # ours\n", "1", "2"),
         ("192.0.2.1;a\n", "2", "1"),
+        ("Nome,IP\na,192.0.2.1", "1", "2"),
+        ("Nome,Rede\na,192.0.2.1", "1", "Rede"),
+        ("192.0.2.1\ta a.example\n", "2", "1"),
+        ("192.0.2.1 a # old, slow\n", "2", "1"),
     ],
 )
 def test_the_user_may_choose_the_columns(text, name, address):
@@ -123,6 +137,23 @@ def test_host_names_are_addresses_only_if_the_user_says_so():
     assert "-column address=1 if the names are host names" in remarks("a\nb")
     assert addresses("a\nb", Address="1") == {"a": "a", "b": "b"}
     assert addresses("a\nvm", Name="1") == {"a": None, "vm": None}
+
+
+def test_the_user_says_whether_a_doubtful_first_line_is_a_heading():
+    assert [*addresses("server\na", Name="1")] == ["server", "a"]
+    assert [*addresses("server\na", Name="server")] == ["a"]
+    assert [*addresses("ip\n192.0.2.1", Name="ip")] == ["192.0.2.1"]
+
+
+def test_a_name_between_tabs_keeps_its_spaces():
+    assert [*addresses("192.0.2.1\tMain Router", Name="2")] == ["Main Router"]
+
+
+def test_a_doubtful_machine_or_address_is_told():
+    told = remarks("Name,IP,Rack\nProduction,,\na,192.0.2.x,r1\nb,2001:db8::a,")
+
+    assert "line 2: only a name" in told
+    assert "line 3: the address is no IP address" in told
 
 
 def test_the_remarks_say_what_was_taken_and_left_out():
@@ -153,7 +184,7 @@ def test_the_remarks_say_what_was_taken_and_left_out():
 
 
 def test_only_columns_of_secrets_are_left_out():
-    secret = "passwd,iLO PW,apiKey,SNMP Community,ansible_ssh_pass,Contraseña,sshPass"
+    secret = "passwd,iLO PW,apiKey,SNMP Community,ansible_ssh_pass,Contraseña,sshPass,dbpass,ILOPW"
     other = "Bypass,Ping,Keyboard,Meta.Token"
 
     (machine,) = read(f"Name,{secret},{other}\na").machines
@@ -213,7 +244,15 @@ REFUSED = [
     ("Guest,Host,IP\na,esx1,192.0.2.1", "no column of names"),
     ("Servers\nNome;Tipo\na;VM", "no column of names"),
     ("a 192.0.2.1\nb 192.0.2.2", "has no headings"),
-    ("192.0.2.1;a", "-column name=1"),
+    ("192.0.2.1;a", "-column name=2 -column address=1"),
+    ("192.0.2.1 a.example a", "-column name=2 -column address=1"),
+    ("7,,a,192.0.2.1", "-column name=3 -column address=4"),
+    ("server\nnode-0\nnode-1", "a heading or a machine"),
+    ("ip\n192.0.2.1\n192.0.2.2", "a heading or a machine"),
+    (
+        "Name,Address\na,192.0.2.1\n\nSwitch,IP\nb,192.0.2.2",
+        "line 4: has other headings",
+    ),
     ("Name,NAME\na,b", "2 columns are called"),
     ("Name,Rack,Meta.rack\na,b,c", "both set Meta.rack"),
     ("Rechner\na\nb", "a heading or a machine"),
