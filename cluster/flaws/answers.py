@@ -10,12 +10,13 @@ from cluster.checkers.raft import ENDINGS, EXACTLY_ONCE, WATCHERS
 from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.simulation.consumers import EVENTS
-from cluster.simulation.travellers import PAST
+from cluster.simulation.travellers import OUTAGES, PAST
 from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.event_buffer import EventBuffer
 from nodestate.fsm import machine, rules
 from nodestate.fsm.state import NODES
+from nodestate.history.outages import OutageSearch
 from nodestate.history.recorder import History
 from nodestate.model.event import NodePurged
 from nodestate.model.outcome import Accepted
@@ -216,3 +217,13 @@ async def snapshots_before_its_history_is_saved(
     for column in (self._entries, self._ends, self._changes):
         column.clear()
     await real(self, index)
+
+
+@flaw(OUTAGES, "crashes", 40)
+@instead_of(OutageSearch, "_note_end")
+def lists_only_lasting_outages(
+    real: Any, self: Any, key: str, node: Any, end: Any, **more: bool
+) -> None:
+    """An outage is forgotten once its node is back."""
+    if not end.index:
+        real(self, key, node, end, **more)

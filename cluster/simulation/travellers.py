@@ -3,7 +3,7 @@
 The traveller reads from any server, and remembers the answer with the index that the server
 had applied. Later it asks any server for that index: the answer must be the same, byte for
 byte, unless that server says that its history does not reach so far. At the end all servers
-must tell each entry of the history alike.
+must tell each entry of the history alike, and list the outages that the traveller has seen.
 """
 
 import asyncio
@@ -22,8 +22,10 @@ from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm.state import State
 from nodestate.model.encoding import from_json_value
 from nodestate.wire.history import HistoryEntry, HistoryPage
+from nodestate.wire.outages import OutageList
 
 PAST: Final = "a read of the past answers what a read then answered"
+OUTAGES: Final = "a node is in a listed outage exactly while lists showed it as down"
 LOOK_S: Final = 0.1
 ANSWER_S_MAX: Final = 3.0
 LAST_READS: Final = 8
@@ -83,6 +85,7 @@ class Traveller:
             answer = await self._ask(server, Asked("history.list"), "per_page=200")
             if answer is not None:
                 self._compare_entries(server, answer, told)
+            await self._compare_outages(server)
 
     async def _travel(self) -> None:
         while not self._is_over:
@@ -117,6 +120,39 @@ class Traveller:
         elif is_past:
             judge.count("reads of the past compared")
 
+    async def _compare_outages(self, server: SimulatedServer) -> None:
+        judge = self._cluster.judge
+        last_index = server.replica.applied_index()
+        answer = await self._ask(
+            server, Asked("nodes.outages"), "since=1970-01-02T00:00:00Z"
+        )
+        if answer is None:
+            return
+        found = msgspec.json.decode(
+            answer.body, type=OutageList, dec_hook=from_json_value
+        )
+        for (asked, index), then in self._seen.items():
+            if (
+                asked != Asked("nodes.list")
+                or not found.travel_begins.index <= index <= last_index
+            ):
+                continue
+            stubs = msgspec.json.decode(then.body)
+            seen = [
+                one["ID"] for one in stubs if one["Status"] in {"down", "disconnected"}
+            ]
+            listed = [
+                one.node_id
+                for one in found.outages
+                if one.from_index <= index < (one.to_index or index + 1)
+            ]
+            if sorted(listed) != sorted(seen):
+                judge.blame(
+                    OUTAGES, f"{server.server_id} lists other outages at {index}"
+                )
+            elif seen:
+                judge.count("outages compared")
+
     def _compare_entries(
         self, server: SimulatedServer, answer: Told, told: dict[int, HistoryEntry]
     ) -> None:
@@ -140,7 +176,9 @@ class Traveller:
             )
             reply = await _ROUTES[asked.route].handler(call)
             lines = reply.headers.splitlines()
-            index_line = next(one for one in lines if one.startswith(b"X-Nomad-Index"))
+            index_line = b"".join(
+                one for one in lines if one.startswith(b"X-Nomad-Index")
+            )
             return Told(reply.status, index_line, reply.body.plain)
 
         task = server.process.spawn(ask())
