@@ -38,6 +38,7 @@ KNOWN: Final = {
     ADDRESS: (
         "ipaddress", "primaryipaddress", "primaryip", "ip", "ipaddr", "ipv4", "ipv4address",
         "primaryipv4", "v4address", "ipaddresses", "managementip", "mgmtip", "address",
+        "privateip", "privateipaddress", "internalip", "publicip", "publicipaddress",
         "ansiblehost", "ipv6", "ipv6address",
     ),
     DATACENTER: ("datacenter", "datacentre"),

@@ -40,6 +40,15 @@ _BY_NUMBER: Final = (
     "give the columns' numbers, as in -column name={} -column address={}"
 )
 _HEADINGS_OR_HOSTS: Final = ("server", "node", "vm")
+_FOREIGN_HEADINGS: Final = (
+    "nome",
+    "nombre",
+    "nom",
+    "naam",
+    "rechner",
+    "servidor",
+    "serveur",
+)
 _COMMENT: Final = re.compile(r"#(?!\d+( |$))")
 _AMOUNT: Final = re.compile(r"\W*+(\d[\d\s.,']*+\D*)?")
 
@@ -110,7 +119,7 @@ def _read_without_headings(
         if NAME in chosen or len(hosts) * 2 <= len(rows):
             raise _no_names(rows, chosen)
         first, *others = [row.filled[0] for row in hosts]
-        if plain(first) in KNOWN[ADDRESS] or (
+        if plain(first) in {*KNOWN[ADDRESS], *_FOREIGN_HEADINGS} or (
             _is_capital_word(first)
             and others
             and not any(map(_is_capital_word, others))
