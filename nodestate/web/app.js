@@ -27,6 +27,7 @@ import { HistoryView } from "./views/history.js";
 import { InvitationView, isInvited, takeInvitation } from "./views/invitation.js";
 import { JobPage, JobsView } from "./views/jobs.js";
 import { KeyHelp, onShortcut } from "./views/keys.js";
+import { NodeOutages } from "./views/node.js";
 import { Blank } from "./views/parts.js";
 import { Search } from "./views/search.js";
 import { ServersBadge, ServersView } from "./views/servers.js";
@@ -142,7 +143,8 @@ function Content() {
 // Scripts come only from the server that sent the page, and that server may die. So the
 // everyday views are fetched as soon as somebody is there who may want them.
 function loadViews() {
-  for (const View of [JobPage, AllocationView, ServicesView, VariablesView]) View.load();
+  const views = [JobPage, AllocationView, ServicesView, VariablesView, NodeOutages];
+  for (const View of views) View.load();
 }
 
 takeInvitation();

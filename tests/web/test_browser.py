@@ -242,7 +242,7 @@ def test_history_is_searched_paged_and_followed(server, page):
     expect(lines(page).first).to_contain_text("openedflap 209")
     expect(main(page)).to_contain_text("This server knows the changes since")
     click(page, "link", "Older")
-    expect(lines(page).last).to_contain_text("19 more joined (10 other changes not")
+    expect(lines(page).last).to_contain_text("29 more joined")
     expect(lines(page)).to_have_count(12)
 
     page.get_by_role("searchbox").fill("KERNEL")
@@ -254,7 +254,7 @@ def test_history_is_searched_paged_and_followed(server, page):
 
     # The server does not know this word.
     page.get_by_role("searchbox").fill("joined")
-    expect(lines(page)).to_have_text([re.compile("19 more joined")])
+    expect(lines(page)).to_have_text([re.compile("29 more joined")])
     visit(page, f"/ui/history?since={since}&until={between}")
     expect(lines(page)).to_have_count(2)
     page.get_by_label("Kind").select_option("jobs")
@@ -1301,5 +1301,6 @@ def test_the_page_works_without_the_browsers_storage_and_without_history(own_pag
             ["Closed", "Joined"]
         )
         expect(main(page)).to_contain_text("No looking back")
+        expect(details(page)).to_contain_text("this server keeps none")
         click(page, "link", "History")
         expect(main(page)).to_contain_text("This server keeps no history")

@@ -381,8 +381,9 @@ def test_imported_machines_are_found_named_and_their_changes_told(server, page):
     nodes.heartbeat_external(down=["db12", "db3"])
     page.goto(f"{server.url}/ui/clients?as=list")
 
-    # Four of the 24 nodes that the server only counts are new.
-    expect(main(page)).to_contain_text("19 more changed TTL (24 other changes not")
+    # Four of the second batch's 44 nodes are new.
+    expect(main(page)).to_contain_text("39 more changed TTL")
+    expect(main(page)).not_to_contain_text("not shown")
     expect(page.locator(".news").filter(has_text="db9 changed")).to_contain_text("none")
     expect(main(page)).to_contain_text("2 nodes are downdb3, db12all in datacenter")
 

@@ -18,6 +18,8 @@ export const fleet = {
   layoutVersion: 0,
   /** Rises when a node's metadata changes: searches and groups are made again. */
   metaVersion: 0,
+  /** Rises when a node joins, leaves or changes its status: outages are read again. */
+  statusVersion: 0,
   /** Rises when a node's unhealthy conditions are other ones: searches are made again. */
   healthVersion: 0,
   /** Rises with every change of an allocation or an evaluation. */
@@ -144,6 +146,10 @@ export function keepNode(raw) {
     amountOf(raw.NodeResources) - amountOf(raw.ReservedResources);
   const condition = conditionOf(raw);
   if (String(node.ailments) !== String(condition.ailments)) fleet.healthVersion++;
+  if (node.status !== condition.status) {
+    fleet.statusVersion++;
+    node.statusVersion = fleet.statusVersion;
+  }
   const meta = raw.Meta ?? {};
   if (!node.meta || JSON.stringify(node.meta) !== JSON.stringify(meta)) fleet.metaVersion++;
   Object.assign(node, place, condition, {
@@ -160,6 +166,7 @@ export function keepNode(raw) {
 
 export function dropNode(id) {
   fleet.nodes.delete(id);
+  fleet.statusVersion++;
   fleet.layoutVersion++;
 }
 

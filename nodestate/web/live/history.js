@@ -1,15 +1,20 @@
 // Reads the server's history, the newest first, and keeps what was read current.
+import { sum } from "../format.js";
 import { readPage, sleep } from "./api.js";
 import { changesOf, isRoutine, isVerb, toLines } from "./sentences.js";
 
 const PAGES_MAX = 4;
 const ENTRIES_PER_LINE = 4;
 const CHANGES_MAX = 20_000;
+/** No further page is read after so many changes: one entry may have thousands of nodes. */
+export const READ_CHANGES_MAX = 4000;
 const WAIT = "10s";
 const LOOK_MS = 200;
 const RETRY_MS = 2000;
 /** The server compares the records of each change that it sends: a busy one is asked less. */
 const REST_MS_PER_CHANGE = 10;
+/** After a rack has failed in one entry, the next news must not wait for long. */
+const REST_MS_PER_ENTRY_MAX = 500;
 const REST_MS_MAX = 10_000;
 
 /**
@@ -33,22 +38,35 @@ export async function followHistory(wanted, signal, show) {
       };
       const fresh = await readBack(wanted, { ...query, ...after }, signal);
       if (read && isPaused()) continue;
-      const restMs = read ? fresh.count * REST_MS_PER_CHANGE : 0;
+      const restMs = read ? fresh.restMs : 0;
       read = read && !fresh.next ? prepend(fresh, read) : fresh;
       [readVersion, waits] = [asked, !version];
       signal.throwIfAborted();
-      show({ ...read, lines: toLines(read.changes) });
+      show({ ...read, lines: linesOf(read) });
       if (query.next_token) return;
       await sleep(Math.min(restMs, REST_MS_MAX));
     } catch (error) {
       if (signal.aborted) return;
-      if (error.status)
-        show({ ...read, lines: read?.changes && toLines(read.changes), error });
+      if (error.status) show({ ...read, lines: read?.changes && linesOf(read), error });
       if (error.status === 501 || error.status === 403) return;
       waits = false;
       await sleep(RETRY_MS);
     }
   }
+}
+
+const restMsAfter = (entry) =>
+  Math.min(entry.Changes.length * REST_MS_PER_CHANGE, REST_MS_PER_ENTRY_MAX);
+
+/** A large import may go on in entries that were not read: its line then `isCut`. */
+function linesOf({ changes, next }) {
+  const lines = toLines(changes);
+  if (!next || changes.length < READ_CHANGES_MAX) return lines;
+  const oldestIndex = changes.at(-1).index;
+  for (const line of lines) {
+    line.isCut = line.changes.length > 1 && line.changes.at(-1).index === oldestIndex;
+  }
+  return lines;
 }
 
 function prepend(fresh, read) {
@@ -70,7 +88,7 @@ async function readBack(wanted, { text = "", ...query }, signal) {
     (showsMinor || !one.isMinor) &&
     !(hidesRoutine && isRoutine(one)) &&
     [one.verb, one.name, one.who, one.why].join("\n").toLowerCase().includes(verb);
-  const read = { changes: [], count: 0, next: query.next_token ?? "" };
+  const read = { changes: [], restMs: 0, next: query.next_token ?? "" };
   for (let left = PAGES_MAX; left; left--) {
     const page = { per_page: lineCount * ENTRIES_PER_LINE, next_token: read.next };
     const asked = { ...query, ...page, text: verb ? "" : text };
@@ -80,7 +98,9 @@ async function readBack(wanted, { text = "", ...query }, signal) {
     read.index ??= Math.max(index, entries[0]?.Index ?? 0);
     const changes = entries.flatMap(changesOf);
     read.changes.push(...changes.filter(isWanted));
-    Object.assign(read, { known, next, count: read.count + changes.length });
+    read.restMs += sum(entries, restMsAfter);
+    Object.assign(read, { known, next });
+    if (read.changes.length >= READ_CHANGES_MAX) break;
     if (!next || (!query.after_index && toLines(read.changes).length >= lineCount)) break;
   }
   return read;

@@ -2,6 +2,7 @@
 // history tells the turns before the lists were read, the event stream those since.
 import { read, readPage, sleep } from "./api.js";
 import { placeOf, stateOf } from "./fleet.js";
+import { READ_CHANGES_MAX } from "./history.js";
 import { redraw, redrawSoon } from "./redraw.js";
 import { changesOf } from "./sentences.js";
 
@@ -80,6 +81,7 @@ export async function loadTurns(lastIndex, signal) {
       Object.assign(past, { begins: { index, at: Date.parse(time) + 1 }, error: null });
       next = page.next > index && page.next;
       count++;
+      if (changes.length >= READ_CHANGES_MAX) break;
     } catch (error) {
       if (signal.aborted) return;
       if (error.status) past.error = error;

@@ -1,5 +1,5 @@
 // Turns entries of the server's history into lines that say who did what, and why.
-import { join, shortId, when } from "../format.js";
+import { join, shortId, some, when } from "../format.js";
 
 /** The same change to many records is one line while they follow each other this fast. */
 const LINE_PAUSE_MS = 10_000;
@@ -103,6 +103,8 @@ const NODE_PARTS = {
   Conditions: "conditions",
 };
 const FIELDS_TOLD_MAX = 3;
+/** The lines that one entry gets for its nodes with the same verb. */
+const VERB_LINES_MAX = 3;
 const VALUE_CHARACTERS_MAX = 60;
 const ROUTINE_VERBS =
   /^(placed|told to stop|started|ended|updated in place|changed|created|began to deploy|launched|became ready)/;
@@ -160,13 +162,26 @@ export function changesOf(entry) {
       change.fields?.length > 0 &&
       change.fields.every((one) => /^Holds\[.*]\.Meta/.test(one.Name));
   }
-  // The server shows only the first records of an entry, and counts the others.
+  shareCauses(changes.filter((one) => one.kind === "node"));
+  // Except for nodes, the server shows only an entry's first records, and counts the others.
   for (const [kind, shown] of Map.groupBy(changes, (one) => one.kind)) {
     const last = shown.findLast((one) => !one.isMinor) ?? shown.at(-1);
     last.unshown = entry.Counts[kind] - shown.length;
     last.isMinor &&= !last.unshown;
   }
   return changes;
+}
+
+/** An import that gives each of 500 nodes its own serial number is one line, not 500. */
+function shareCauses(changes) {
+  for (const alike of Map.groupBy(changes, (one) => one.verb).values()) {
+    const causes = new Set(alike.map((one) => one.why));
+    if (causes.size <= VERB_LINES_MAX) continue;
+    const fields = alike.flatMap((one) => one.fields ?? []);
+    const names = new Set(fields.map((one) => one.Name));
+    const why = `${some(names)}: differs by node`;
+    for (const change of alike) change.why = why;
+  }
 }
 
 function describe(raw, { Operation: operation, Reason: reason, formerLeader }) {

@@ -33,12 +33,18 @@ import { search } from "./search.js";
 import { Timeline } from "./timeline.js";
 
 const HoldList = lazy(() => import("./held.js"), "HoldList");
+const FleetOutages = lazy(() => import("./outages.js"), "FleetOutages");
 const UNUSUAL_STATES = ["down", "draining", "closed"];
 /** Parameters of the address and their values; the first is the default. */
-const OPTIONS = { by: GROUPINGS, fill: ["cpu", "memory"], as: ["map", "list", "holds"] };
+const OPTIONS = {
+  by: GROUPINGS,
+  fill: ["cpu", "memory"],
+  as: ["map", "list", "holds", "outages"],
+};
 const UNUSED_OPTIONS = new Map([
   [Cards, ["fill"]],
   [NodeList, ["fill"]],
+  [FleetOutages, ["fill"]],
   [HoldList, ["by", "fill"]],
 ]);
 
@@ -70,7 +76,8 @@ export function FleetView() {
     `;
   }
   const at = timeIn("at") < Date.now() ? timeIn("at") : 0;
-  if (!fleet.nodes.size && !at) return html`<${FirstNode} />`;
+  const showsPast = at || option("as") === "outages";
+  if (!fleet.nodes.size && !showsPast) return html`<${FirstNode} />`;
   const { rule } = route.params;
   let side = html`<${Overview} at=${at} />`;
   if (route.id) side = html`<${NodePanel} key=${route.id} id=${route.id} at=${at} />`;
@@ -154,6 +161,12 @@ function Stage({ pinnedAt }) {
   let Nodes = nodes.length <= CARDS_MAX ? Cards : FleetMap;
   if (option("as") === "list" || !nodes.length) Nodes = NodeList;
   if (option("as") === "holds") Nodes = HoldList;
+  if (option("as") === "outages") Nodes = FleetOutages;
+  const showsPurged = (name) =>
+    !places.length && !params.state && name.toLowerCase().includes(text);
+  const filterKey = JSON.stringify([text, params.state]);
+  // The outages have a time axis of their own, with another scale.
+  const hasTimeline = Nodes !== FleetOutages;
   const counts = countStates(all, stateOf);
   const hasShares = !pinnedAt && nodes.some((node) => !node.isExternal);
   const unused = UNUSED_OPTIONS.get(Nodes) ?? (hasShares ? [] : ["fill"]);
@@ -166,8 +179,8 @@ function Stage({ pinnedAt }) {
       </div>
       ${then?.error && html`<p class="notice" role="alert">${capitalize(then.error.message)}.</p>`}
       <${Tools} counts=${{ ...countStates(found, stateOf), unhealthy: sum([...found], isUnhealthy) }} unused=${unused} />
-      <${Nodes} ...${{ groups, by, lookOf, headOf }} selectedId=${route.id} isPast=${Boolean(then)} />
-      <${Timeline} at=${at} pinnedAt=${pinnedAt} onPoint=${setPointedAt} />
+      <${Nodes} ...${{ groups, by, lookOf, headOf, pinnedAt, showsPurged, filterKey }} selectedId=${route.id} isPast=${Boolean(then)} />
+      ${hasTimeline && html`<${Timeline} at=${at} pinnedAt=${pinnedAt} onPoint=${setPointedAt} />`}
     </div>
   `;
 }
@@ -204,6 +217,7 @@ function headline(counts) {
     unplaced && `${plural(unplaced, "allocation has", "allocations have")} no place`,
   ]);
   if (trouble) return trouble;
+  if (!total) return "The fleet has no nodes";
   if (counts.ready < total) return join([ofAll("ready"), inWords(counts, UNUSUAL_STATES)]);
   return total === 1 ? "The one node is ready" : `All ${all} are ready`;
 }

@@ -231,7 +231,8 @@ export function lineLink(line) {
   );
 }
 
-export function LineText({ line: { kind, changes, unshown, group, verb }, children }) {
+export function LineText({ line, children }) {
+  const { kind, changes, unshown, group, verb, isCut } = line;
   const names = changes.map((one) => one.name).reverse();
   let subject = some(names);
   if (names.length > 1 && kind === "allocation") {
@@ -240,10 +241,11 @@ export function LineText({ line: { kind, changes, unshown, group, verb }, childr
   const word = KNOWN_BY_NAME.test(kind)
     ? ""
     : `${kind.replace("acl_", "").replace("_", " ")} `;
-  // The verb may be untrue of the records that the server only counted: one entry can add
-  // some nodes and update others.
+  // The verb may be untrue of the records that the server only counted: one entry can place
+  // some allocations and stop others.
   const more = unshown ? ` (${plural(unshown, "other change")} not shown)` : "";
-  return html`<span>${capitalize(word)}<strong>${subject}</strong>${` ${verb}${more}`}${children}</span>`;
+  const earlier = isCut ? " (and perhaps more before)" : "";
+  return html`<span>${capitalize(word)}<strong>${subject}</strong>${` ${verb}${more}${earlier}`}${children}</span>`;
 }
 
 /** One record's latest changes; `params` name it as the History view's address does. */

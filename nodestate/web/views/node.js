@@ -10,6 +10,7 @@ import {
   when,
 } from "../format.js";
 import { html, useState } from "../html.js";
+import { lazy } from "../lazy.js";
 import {
   agentOf,
   allocationsOn,
@@ -30,6 +31,7 @@ import { heldBy, HoldForm, Holds } from "./holds.js";
 import { AllocationList, Facts, metaFacts, Panel, Unread, useRecord } from "./parts.js";
 import { Resources } from "./resources.js";
 
+export const NodeOutages = lazy(() => import("./outages.js"), "NodeOutages");
 const SIMULATED = "The node is simulated, so its use is made up from what is reserved.";
 const CLOSE = { label: "Close to new work", key: "c", Form: CloseForm };
 const OPEN = { label: "Open", key: "o", Form: OpenForm };
@@ -89,6 +91,7 @@ export function NodePanel({ id, at }) {
     missing = html`<${Unread} what="the node" error=${error} />`;
   const conditions = Object.values(record?.Conditions ?? {});
   const devices = record?.NodeResources?.Devices ?? [];
+  const purgedAt = node ? 0 : told.find(({ verb }) => verb === "purged")?.at;
   const mayChange = !at && may.writeNodes();
   return html`
     <${Panel} title=${now?.name ?? record?.Name ?? told[0]?.name ?? "No such node"} back=${link("clients")}>
@@ -101,8 +104,9 @@ export function NodePanel({ id, at }) {
       </section>
       ${node && conditions.length > 0 && html`<${Conditions} conditions=${conditions} />`}
       ${node?.holds.length > 0 && html`<${Holds} node=${node} mayChange=${mayChange} />`}
-      ${node && record?.External && html`<${ExternalFacts} record=${record} />`}
       ${node && !node.isExternal && (at ? may.readJobs() && html`<${PastWork} key=${at} path="${path}/allocations${query}" />` : html`<${Work} node=${node} />`)}
+      ${(node || purgedAt > 0) && html`<${NodeOutages} id=${id} at=${at} purgedAt=${purgedAt} />`}
+      ${node && record?.External && html`<${ExternalFacts} record=${record} />`}
       ${node && devices.length > 0 && html`<${Devices} devices=${devices} />`}
       ${node && record && !record.External && html`<${NodeFacts} record=${record} />`}
       <${RecordHistory} history=${history} events=${events} Title="h3" />

@@ -1,0 +1,149 @@
+"""The web page's strips of outages, and its history of entries with many nodes."""
+
+import re
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.web.driving import (
+    MARKUP,
+    PHONE,
+    assert_shown_well,
+    click,
+    details,
+    lines,
+    main,
+    now_ms,
+    visit,
+)
+
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("browser")]
+
+OUTAGES = re.compile("/v1/nodes/outages")
+
+
+def machines(**meta):
+    return [
+        {
+            "Name": f"db{number}",
+            "Meta": {"rack": f"r{number // 10}"}
+            | {key: f"{prefix}{number}" for key, prefix in meta.items()},
+        }
+        for number in range(30)
+    ]
+
+
+def month_with_outages(node_id, count):
+    """Return an answer with an outage of 20 s in every five minutes, up to a day ago."""
+    now = datetime.now(UTC)
+    starts = [now - timedelta(days=1, minutes=5 * one) for one in range(count)]
+    outages = [
+        {
+            "NodeID": node_id,
+            "Name": "flapping",
+            "Status": "down",
+            "From": start.isoformat(),
+            "To": (start + timedelta(seconds=20)).isoformat(),
+        }
+        for start in reversed(starts)
+    ]
+    return {
+        "Outages": outages,
+        "Until": now.isoformat(),
+        "TravelBegins": {"Time": (now - timedelta(days=24)).isoformat()},
+        "Joined": {node_id: (now - timedelta(days=21)).isoformat()},
+    }
+
+
+def test_a_failed_rack_is_seen_in_the_fleet_its_nodes_and_the_history(server, own_page):
+    page, nodes = own_page, server.client.nodes
+    nodes.register_external_batch(machines())
+    nodes.register_external_batch(machines(serial="SN-"))
+    ids = {one.name: one.id for one in nodes.list()}
+    nodes.set_eligibility(ids["db0"], "ineligible", reason=MARKUP)
+    rack = [f"db{number}" for number in range(20, 30)]
+    nodes.heartbeat_external(down=["db0", "db1", *rack])
+    during = now_ms()
+    nodes.heartbeat_external(ready=["db0", *rack])
+    nodes.purge(ids["db1"])
+    asked = []
+    page.on("request", lambda request: asked.append(request.url))
+    page.route(OUTAGES, lambda route: route.fulfill(status=429), times=1)
+    page.clock.install()
+
+    page.goto(f"{server.url}/ui/clients?as=outages&by=rack")
+    groups = page.locator("button.outage-row")
+    expect(groups).to_have_text(
+        ["r210 of 10 at once", "r01 of 9 at once", "purged nodes1 of 1 at once"]
+    )
+    expect(page.locator(".news").filter(has_text="Meta.serial")).to_have_count(1)
+    groups.first.click()
+    expect(page.locator("a.outage-row")).to_have_count(2)
+    page.locator("a.outage-row").last.click()
+    own = details(page).locator(".node-outages")
+    expect(own).to_contain_text("then purged")
+    page.locator("a.outage-row").first.click()
+    expect(own).to_contain_text("all of it for maintenance. Nothing is known before")
+    assert_shown_well(page, f"Maintenance: {MARKUP}")
+
+    # A node's strip is read again only when that node changes its status.
+    asked.clear()
+    server.set_meta("db0", {"owner": "Ada"})
+    nodes.heartbeat_external(down=["db10"])
+    expect(main(page)).to_contain_text("1 of 29 nodes is down")
+    page.clock.fast_forward(6000)
+    expect(groups).to_have_count(4)
+    nodes.heartbeat_external(down=["db0"])
+    expect(own).to_contain_text("in 2 outages")
+    assert sum(f"node_id={ids['db0']}" in url for url in asked) == 1
+
+    # The past knows no later outage, and has the purged node in its rack.
+    visit(page, f"/ui/clients/{ids['db0']}?as=outages&by=rack&at={during}")
+    expect(groups).to_have_text(["r210 of 10 at once", "r02 of 10 at once"])
+    expect(own.locator(".item p")).to_have_text([re.compile("^since")])
+
+    check_a_month_on_a_dark_phone(page, ids["db5"])
+    check_an_entry_of_4000_nodes(page)
+
+
+def check_a_month_on_a_dark_phone(page, node_id):
+    own = details(page).locator(".node-outages")
+    answer = month_with_outages(node_id, 1)
+    page.route(OUTAGES, lambda route: route.fulfill(json=answer))
+    page.set_viewport_size(PHONE)
+    page.emulate_media(color_scheme="dark")
+    visit(page, f"/ui/clients/{node_id}")
+    own.get_by_label("Range").select_option("month")
+    expect(own.locator(".strip .absent")).to_be_visible()
+    assert_shown_well(page, "Down for 20 s in 1 outage.")
+    whole = own.locator(".strip").bounding_box()["width"]
+    for kind, days in {"unrecorded": 6, "absent": 3, "up": 21}.items():
+        width = own.locator(f".strip .{kind}").bounding_box()["width"]
+        assert width == pytest.approx(whole * days / 30, abs=1)
+    assert own.locator(".strip .down").bounding_box()["width"] >= 3
+
+    answer = month_with_outages(node_id, 5000)
+    visit(page, "/ui/clients?as=outages&range=month")
+    assert_shown_well(page, "5,000 outages of 1 node")
+    expect(page.locator(".strip .down")).to_have_count(2)
+
+
+def check_an_entry_of_4000_nodes(page):
+    def enlarge(route):
+        if "after_index" in route.request.url:
+            return
+        found = route.fetch().json()
+        entry = next(one for one in found["Entries"] if one["Counts"] == {"node": 30})
+        entry["Changes"] = [
+            entry["Changes"][number % 30] | {"ID": str(number)}
+            for number in range(4000)
+        ]
+        entry["Counts"] = {"node": 4000}
+        headers = {"X-Nomad-NextToken": str(entry["Index"])}
+        route.fulfill(json=found | {"Entries": [entry]}, headers=headers)
+
+    page.route(re.compile("/v1/history"), enlarge)
+    click(page, "link", "History")
+    expect(lines(page)).to_have_count(1)
+    expect(lines(page)).to_contain_text("3,999 more changed metadata (and perhaps more")
