@@ -25,6 +25,7 @@ from cluster.bench import (
     node_watchers,
     nomad,
     operations,
+    overload,
     page,
     requests,
     rules,
@@ -71,7 +72,7 @@ PARTS_IN_ROUNDS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     "fleet": fleet.measure_fleet,
     "moves": moves.measure_moves,
 }
-PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers")
+PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers", "overload")
 ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS, "inventory")
 INVENTORY_STEPS: Final = (*inventory_commands.STEPS, inventory.STEP)
 BOXED_PARTS: Final = ("names", "moves", "inventory")
@@ -101,6 +102,7 @@ parts (their modules in cluster/bench have the method):
   agent       one real agent with 100 tasks
   liveness    how soon frozen machines are known, and whether living ones are spared
   handovers   a restart and three handovers with 100,000 nodes, beside busy loops
+  overload    what succeeds beside a greedy tool, at a stop, and after a lost majority
   start       the time to run a command, and to start a server
   queue       the rate at which 20,000 dispatched jobs pass through 100 places
   children    the leader's memory after 20,000 collected dispatches
@@ -135,7 +137,7 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add("--against", type=Path, metavar="PATH", help="with another checkout")
     meaning = "with Nomad, or with this checkout without its history"
     add("--versus", choices=[comparisons.NOMAD, NO_HISTORY], help=meaning)
-    meaning = f"rounds of loads (default: {STARTS}), scheduling, liveness and handovers (1), others ({ROUNDS})"
+    meaning = f"rounds of loads (default: {STARTS}), scheduling, liveness, handovers and overload (1), others ({ROUNDS})"
     add("--starts", type=count, metavar="N", help=meaning)
     add(
         "--limit",
@@ -147,13 +149,20 @@ def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add(
         "--steps",
         nargs="+",
-        choices=[*STEPS, *liveness.STEPS, *WATCHERS_STEPS, *INVENTORY_STEPS],
+        choices=[
+            *STEPS,
+            *liveness.STEPS,
+            *WATCHERS_STEPS,
+            *INVENTORY_STEPS,
+            *overload.STEPS,
+        ],
         default=(),
         metavar="STEP",
         help=f"of scheduling: {', '.join(STEPS)}, and those they need (default: all but "
         f"the last two); of liveness: {', '.join(liveness.STEPS)} (default: all); "
         f"of watchers: {', '.join(WATCHERS_STEPS)} (default: all); "
-        f"of inventory: {', '.join(INVENTORY_STEPS)} (default: all)",
+        f"of inventory: {', '.join(INVENTORY_STEPS)} (default: all); "
+        f"of overload: {', '.join(overload.STEPS)} (default: all)",
     )
     meaning = (
         f"sizes of the fleet in liveness (default: {_listed(liveness.FULL.nodes)}), "
@@ -250,6 +259,11 @@ def _measure(
         liveness.measure_liveness(report, sides, _liveness_plan(options))
     elif part == "handovers":
         _measure_handovers(report, sides, options)
+    elif part == "overload":
+        rounds = Rounds(sides, options.starts or 1, options.limit, options.quick)
+        named = [one for one in overload.STEPS if one in options.steps]
+        for step in named or overload.STEPS:
+            overload.STEPS[step](report, rounds)
     elif part == "inventory":
         _measure_inventory(report, options)
     elif part in PARTS_IN_ROUNDS:

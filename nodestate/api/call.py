@@ -7,7 +7,7 @@ for, and then checks the caller's permission again.
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from hmac import compare_digest
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -22,6 +22,7 @@ from nodestate.acl.permissions import Identity
 from nodestate.api import request as api_request
 from nodestate.api.connections import Connection
 from nodestate.api.event_lines import EventLines
+from nodestate.api.gates import Gate
 from nodestate.api.kept_filters import KeptFilters
 from nodestate.api.list_changes import ListChanges, ReaderQueues
 from nodestate.api.lists import (
@@ -84,6 +85,8 @@ _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
 _INDEX_LINE: Final = b"X-Nomad-Index: %d\r\n"
 X_NOMAD_TOKEN: Final = istr("X-Nomad-Token")
 AUTHORIZATION: Final = istr("Authorization")
+
+_NO_GATE: Final = nullcontext()
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -180,7 +183,15 @@ CountCheck = Callable[[dict[str, Any]], None]
 class HttpCall(Caller):
     """One HTTP request."""
 
-    __slots__ = ("_is_plain", "_key", "content", "request", "socket_token", "warnings")
+    __slots__ = (
+        "_is_plain",
+        "_key",
+        "content",
+        "gate",
+        "request",
+        "socket_token",
+        "warnings",
+    )
     services: Services  # type: ignore[mutable-override]  # set once, to this kind
 
     def __init__(
@@ -199,6 +210,8 @@ class HttpCall(Caller):
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self.content = b""
         """The body, once a handler has read it."""
+        self.gate: Gate | nullcontext[None] = _NO_GATE
+        """Where the request was admitted; `with call.gate:` takes a place there."""
         self._key = ""
         self.socket_token = ""
         """The token in a WebSocket's first message: a browser can set no header there."""
@@ -423,6 +436,11 @@ class HttpCall(Caller):
         if self.services.leadership.status().leader_id is None:
             await self.wait_for_leader()
 
+    @override
+    async def propose(self, command: Command) -> Accepted:
+        with self.gate:
+            return await Caller.propose(self, command)
+
     async def propose_without_key(self, command: Command) -> Accepted:
         """Propose what must not be replayed, or a write's early part: the last has the key."""
         key, self._key = self._key, ""
@@ -597,8 +615,9 @@ async def wait_for_turn_to_parse(call: HttpCall) -> None:
     The longest filter takes 15 ms to parse, and hundreds may arrive together. The lock keeps
     them out of the queue of `take_turn`, where the scheduler would wait behind all of them.
     """
-    async with call.services.long_filters:
-        await take_turn(call.services.clock)
+    with call.gate:
+        async with call.services.long_filters:
+            await take_turn(call.services.clock)
     call.restart_clock()
 
 
@@ -676,6 +695,31 @@ async def read_list(
             await changes.wait(options, keys)
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
+    listing = _list_reply(call, options, view, selection, sees, encode, more_headers)
+    if selection.is_wanted is None or call.gate is _NO_GATE:
+        return await listing
+    # A filter may take minutes, and must not run on in its place after its caller has left.
+    task = asyncio.current_task()
+    assert task is not None
+    call.call_when_gone(task.cancel)  # type: ignore[arg-type]  # the result is not used
+    try:
+        with call.gate:
+            return await listing
+    finally:
+        call.call_when_gone(None)
+
+
+async def _list_reply(
+    call: HttpCall,
+    options: ReadOptions,
+    view: View[Any],
+    selection: Selection,
+    sees: Sees,
+    encode: Callable[[Any], bytes] | None,
+    more_headers: Callable[[int], bytes],
+) -> Reply:
+    services = call.services
+    state = services.view.state
     # Taken after the wait: a restore or an install replaces the caches, and a reader that
     # held the old ones would keep them in memory, and fill them a second time.
     lists = services.lists[view]

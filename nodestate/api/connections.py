@@ -6,6 +6,7 @@ are. At most 32 pipelined requests wait in its parser; then reading pauses.
 
 import asyncio
 import math
+import socket
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -19,11 +20,14 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
+from nodestate.api.arrivals import Arrivals, Demand
+from nodestate.api.gates import WAITED_TOO_LONG
 from nodestate.api.problems import HEADERS_MAX
 from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
 from nodestate.calls.problems import Problem
 from nodestate.calls.sockets import (
     address_of,
+    counted_address,
     is_for_client,
 )
 from nodestate.clock import Clock
@@ -38,8 +42,8 @@ REFUSAL_S_MAX: Final = 2.0
 WRITE_S_MAX: Final = 30.0
 """How long a client may leave a slice of an answer unread before it is cut off."""
 FAREWELL_S_MAX: Final = 0.1
-"""How long a stopping server still answers on open connections, with `Connection: close`. A
-client that sends just after a close cannot know whether its request was carried out."""
+"""A stopping server still answers, with `Connection: close`, until no connection has begun or ended
+for so long. A client that sends just after a close cannot know whether its request was done."""
 
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _ANSWER: Final = (
@@ -60,6 +64,11 @@ class Refusals:
         self._headers = headers
         self.connections = self._too_many("connections_max")
         self.address = self._too_many("connections_per_address_max")
+        self.busy = self._answer(
+            "503 Service Unavailable",
+            WAITED_TOO_LONG,
+            "Retry-After: 1\r\nX-Nodestate-Outcome: none\r\n",
+        )
         self.slow_head = self._answer(
             "408 Request Timeout",
             "the headers of the request took longer than http_head_s_max",
@@ -365,6 +374,7 @@ class ConnectionServer(web.Server):
         handler: Callable[[web.BaseRequest], Awaitable[Any]],
         config: ServerConfig,
         *,
+        demand: Demand,
         judge: JudgeMalformed,
         on_stop: Callable[[], None],
         on_stopped: Callable[[], Awaitable[None]],
@@ -388,20 +398,32 @@ class ConnectionServer(web.Server):
         self.judge = judge
         self.refusals = Refusals(header_lines(config.http_response_headers))
         self.connection_count = 0
-        self._has_none = asyncio.Event()
+        self.arrivals = Arrivals(self, demand, self.refusals.busy)
+        self._has_changed = asyncio.Event()
+        """Set when a connection has begun or ended."""
 
     @override
     def __call__(self) -> Any:
         loop = asyncio.get_running_loop()
         return Connection(self, loop=loop, **self._settings)
 
+    def take(self, accepted: socket.socket, host: str, tls: dict[str, Any]) -> None:
+        """Put a socket that was just accepted into the line of connections."""
+        address = counted_address(host)
+        refusal = self.refusal_of(address, accepted.fileno())
+        if isinstance(refusal, _Abort):
+            accepted.close()
+        else:
+            self.arrivals.add(accepted, address if refusal is None else None, tls)
+
     def refusal_of(self, address: str, descriptor: int) -> asyncio.Protocol | None:
         """Return the protocol that refuses a new connection, `None` if there is room."""
         if not is_for_client(descriptor):
             return _Abort()
-        if self.connection_count >= self.config.connections_max:
+        if self.connection_count + self.arrivals.count >= self.config.connections_max:
             return _Refusal(self.refusals.connections)
-        if self._counts[address] < self.config.connections_per_address_max:
+        own_count = self._counts[address] + self.arrivals.counts[address]
+        if own_count < self.config.connections_per_address_max:
             return None
         return _Refusal(self.refusals.address)
 
@@ -412,6 +434,7 @@ class ConnectionServer(web.Server):
         assert isinstance(handler, Connection)
         self.connection_count += 1
         self._counts[handler.address] += 1
+        self._has_changed.set()
         super().connection_made(handler, transport)
 
     @override
@@ -423,19 +446,18 @@ class ConnectionServer(web.Server):
         self._counts[handler.address] -= 1
         if not self._counts[handler.address]:
             del self._counts[handler.address]
-        if not self.connection_count:
-            self._has_none.set()
+        self._has_changed.set()
         super().connection_lost(handler, exc)
 
     @override
     async def shutdown(self, timeout: float | None = None) -> None:
         """Wake blocking reads, let running requests finish, and close every connection."""
         self._on_stop()
-        if self.connection_count:
-            self._has_none.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FAREWELL_S_MAX):
-                    await self._has_none.wait()
+        self.arrivals.is_stopping = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self._say_farewell()
+        await self.arrivals.close()
         # Close idle connections now; otherwise `shutdown` waits its timeout for them.
         self.pre_shutdown()
         tasks = [cast(Connection, one).task for one in self.connections]
@@ -445,6 +467,16 @@ class ConnectionServer(web.Server):
         if running := [task for task in tasks if task is not None and task.cancel()]:
             await asyncio.wait(running, timeout=timeout)
         await self._on_stopped()
+
+    async def _say_farewell(self) -> None:
+        """Return once all who have connected are answered, or idle."""
+        while self.connection_count or not self.arrivals.is_empty:
+            self._has_changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FAREWELL_S_MAX):
+                    await self._has_changed.wait()
+            if not self._has_changed.is_set() and self.arrivals.is_empty:
+                return
 
 
 def header_lines(headers: Mapping[str, str]) -> str:

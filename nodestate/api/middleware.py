@@ -22,6 +22,7 @@ from nodestate.api.call import (
     wait_for_turn_to_parse,
 )
 from nodestate.api.connections import Connection, RequestRates, header_lines
+from nodestate.api.gates import Gate
 from nodestate.api.ignored import (
     EMPTY_BODY_BYTES_MAX,
     SCHEDULED_ROUTES,
@@ -30,11 +31,10 @@ from nodestate.api.ignored import (
     warn_of_pause,
     warning_lines,
 )
-from nodestate.api.locks import RENEW
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
-from nodestate.api.request_queue import RequestQueue
+from nodestate.api.request_kinds import OTHERS, Kind, kind_of
 from nodestate.api.route import READS, Route
 from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
@@ -45,11 +45,9 @@ from nodestate.calls.options import NO_QUERY, Query
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import (
     INTERNAL,
-    NO_LEADER,
     Problem,
     ProblemError,
     problem_of,
-    too_many,
 )
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError, NoLeaderError
@@ -313,7 +311,6 @@ NANOSECONDS: Final = 1_000_000_000
 WAITING: Final = ".waiting"
 KEPT_TARGETS_MAX: Final = 20_000
 KEPT_TARGET_LENGTH_MAX: Final = 80
-HEARTBEAT_ROUTES: Final = frozenset({"node.heartbeat", "nodes.heartbeat"})
 X_CLUSTER: Final = istr(CLUSTER_HEADER)
 OTHER_CLUSTER: Final = Problem(
     421, f"this server is not of the cluster that {CLUSTER_HEADER} names"
@@ -321,6 +318,7 @@ OTHER_CLUSTER: Final = Problem(
 
 _ENDLESS: Final = (EndlessReply, UpgradeReply)
 _METHOD_AND_PATH: Final = re.compile(r"b'[A-Za-z]+ (/[^ ?']*)(?:\?[^ ']*)? HTTP/1")
+_REQUEST_LINE: Final = re.compile(r"([A-Z]+) (/[!->@-~]*)\??([!-~]*)")
 _STATUS_LABELS: Final = {status.value: str(status.value) for status in HTTPStatus}
 
 
@@ -349,27 +347,13 @@ def _routing(region: str) -> tuple[RouteTable, Mapping[str, ParameterCheck]]:
     return table, {one.name: ParameterCheck(one, region) for one in table.routes}
 
 
-def _is_heartbeat(route: Route | None, query: Query | None) -> bool:
-    """Say whether a request keeps a node or a lock alive; such requests have their own queue.
-
-    The leader's timers run on during a burst of requests. Behind the burst, a living node would
-    go down, and a lock would be lost.
-    """
-    if route is None:
-        return False
-    if route.name == "variable.write":
-        return query is not None and RENEW in query
-    return route.name in HEARTBEAT_ROUTES
-
-
 class Middleware:
     """Takes each request from aiohttp, and answers it."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
         self._routes, self._parameter_checks = _routing(services.config.region)
-        self._queue = RequestQueue()
-        self._heartbeat_queue = RequestQueue()
+        self._gates: dict[Kind, Gate] = {}
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -389,26 +373,32 @@ class Middleware:
         services.metrics.gauge(
             "nodestate_api_queued_requests",
             "Requests that have not begun yet, because the server is overloaded.",
-            lambda: len(self._queue) + len(self._heartbeat_queue),
+            lambda: sum(len(one.line.waiting) for one in self._gates.values()),
         )
 
     async def handle(self, request: web.BaseRequest) -> Sent:
         """Answer one request; errors become answers, too."""
         services = self._services
-        arrived_at_s = started_at_s = services.clock.monotonic_s()
+        arrived_at_s = services.clock.monotonic_s()
         target = self._targets.get(request.raw_path) or self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
         query = target.query
         cluster_id = request.headers.get(X_CLUSTER)
-        queue = self._heartbeat_queue if _is_heartbeat(route, query) else self._queue
-        problem = None
-        if queue.is_turn_full(arrived_at_s):
-            problem = await self._wait_for_turn(request, queue)
-            # A write whose deadline had passed in the queue would get an unknown outcome.
-            started_at_s = services.clock.monotonic_s()
+        kind = kind_of(route, query)
+        gate = self._gates.get(kind) or self._new_gate(kind)
+        call = HttpCall(
+            services,
+            request,
+            target.place.id_text,
+            target.query_text,
+            arrived_at_s,
+            query or NO_QUERY,
+        )
+        call.gate = gate
+        must_wait = not gate.is_open(arrived_at_s)
+        problem = await self._wait(gate, call) if must_wait else None
         problem = problem or self._problem_with(request, query, cluster_id)
-        call: HttpCall | None = None
         if problem is not None:
             is_write = route is not None and route.is_write
             reply = self._problem(problem, is_write=is_write)
@@ -419,27 +409,36 @@ class Middleware:
             assert query is not None
             index_of = request.headers.get(INDEX_CLUSTER_HEADER)
             if query and index_of and index_of not in {"*", services.admin.cluster_id}:
-                query = {**query, "index": "0"}
-            call = HttpCall(
-                services,
-                request,
-                target.place.id_text,
-                target.query_text,
-                started_at_s,
-                query,
-            )
+                query = call.query = {**query, "index": "0"}
             if target.query_text and route is not target.quiet_route:
                 check = self._parameter_checks[route.name]
                 call.warnings = tuple(check.warnings(query, target.query_text))
-            reply = await self._answer(call, route)
+            try:
+                reply = await self._answer(call, route)
+            finally:
+                if must_wait and call.is_gone() and not target.may_wait:
+                    gate.note_abandoned(call)
             if call.is_replayed:
                 reply.headers += REPLAYED
             if cluster_id := cluster_id or (index_of and services.admin.cluster_id):
                 reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
         self._finish_headers(request, reply)
         if self._guards.audit is not None:
-            await self._guards.record(request, reply, route=route, call=call)
+            begun = call if problem is None and route is not None else None
+            await self._guards.record(request, reply, route=route, call=begun)
         sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
+        self._count(request, reply, route, target, arrived_at_s)
+        return sent
+
+    def _count(
+        self,
+        request: web.BaseRequest,
+        reply: Reply,
+        route: Route | None,
+        target: Target,
+        arrived_at_s: float,
+    ) -> None:
+        services = self._services
         label = NO_ROUTE if route is None else route.name
         if target.may_wait or type(reply) in _ENDLESS:
             label += WAITING
@@ -448,30 +447,42 @@ class Middleware:
         self._answers.add(1.0, _STATUS_LABELS[reply.status])
         if self._is_debugging or services.logs.has_debug:
             self._log_answer(request, reply, label, took_s)
-        return sent
 
     async def close(self) -> None:
         """Close the audit log, after the last connection has ended."""
         await self._guards.close()
 
-    async def _wait_for_turn(
-        self, request: web.BaseRequest, queue: RequestQueue
-    ) -> Problem | None:
-        """Put a request off; a read that nobody awaits any more ends there.
+    def stop(self) -> None:
+        """End blocking reads, and refuse the requests that wait: their line may outlast the stop."""
+        self._services.stop()
+        for gate in self._gates.values():
+            gate.admit_soon()
 
-        Returns a refusal if the queue is full, or if the server is stopping after the wait. A long
-        queue would outlast the shutdown, and its clients would not learn whether their writes
-        were applied.
-        """
-        # Each connection queues one request, but the request stays if its client hangs up.
-        limit = self._services.config.connections_max
-        if len(queue) >= limit:
-            return problem_of(too_many("queued requests", "connections_max", limit))
-        await queue.wait()
-        if request.transport is None and request.method in SAFE_METHODS:
-            raise ConnectionResetError("the client has gone")
-        if self._services.is_stopping:
-            return problem_of(NoLeaderError(NO_LEADER))
+    def is_overloaded(self) -> bool:
+        return any(one.line.is_too_long for one in self._gates.values())
+
+    def kind_of_start(self, start: bytes) -> Kind:
+        """Return the kind of the request that begins with these bytes."""
+        found = _REQUEST_LINE.match(start.decode("latin-1"))
+        if found is None:
+            return OTHERS
+        method, path, query_text = found.groups()
+        resource = self._find(path)[1].resource
+        if resource is None or query_text.count("&") >= PARAMETERS_MAX:
+            return OTHERS
+        return kind_of(resource.by_method.get(method), parse_query(query_text))
+
+    def _new_gate(self, kind: Kind) -> Gate:
+        self._gates[kind] = Gate(
+            self._services, kind.places, has_deadline=kind.has_deadline
+        )
+        return self._gates[kind]
+
+    async def _wait(self, gate: Gate, call: HttpCall) -> Problem | None:
+        try:
+            await gate.wait(call)
+        except NoLeaderError as error:
+            return problem_of(error)
         return None
 
     def _finish_headers(self, request: web.BaseRequest, reply: Reply) -> None:

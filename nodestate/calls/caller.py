@@ -6,6 +6,7 @@ from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass
 from functools import lru_cache
+from math import inf
 from typing import Any, ClassVar, Final, Self
 
 import msgspec
@@ -192,6 +193,8 @@ class Backend:
                 logger=self.logger,
             )
         self.writing_count = 0
+        self.last_outcome_s = -inf
+        """When the log last gave a caller's write its outcome."""
         self.polling_count = 0
         self.is_stopping = False
 
@@ -561,6 +564,7 @@ class Caller(ABC):
                     deadline_s=self.remaining_s(),
                     idempotency=self.idempotency(),
                 )
+                services.last_outcome_s = services.clock.monotonic_s()
                 self.is_replayed = outcome.is_replayed
                 if not isinstance(outcome, Refused):
                     return outcome

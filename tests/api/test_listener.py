@@ -10,6 +10,7 @@ import resource
 import socket
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -45,6 +46,7 @@ def make_server(*, connections_max=10, **settings):
     return ConnectionServer(
         answer,
         ServerConfig(connections_max=connections_max, **settings),
+        demand=SimpleNamespace(is_overloaded=lambda: False, kind_of_start=bytes),
         judge=lambda error: (Reply(400, b"", Body(b"")), 0),
         on_stop=lambda: None,
         on_stopped=nothing_left,
@@ -361,13 +363,13 @@ async def test_a_reload_without_a_descriptor_to_spare_changes_nothing(
     old, new = make_authority(), make_authority()
 
     def fail(_):
-        raise OSError(errno.EMFILE, "too many")
+        raise ConfigError(os.strerror(errno.EMFILE))
 
     async with listening(config(tmp_path, old)) as (listener, address):
         ended = listener.expires_at_s()
         config(tmp_path, new)
         with monkeypatch.context() as patched:
-            patched.setattr("nodestate.api.server.os.dup", fail)
+            patched.setattr("nodestate.api.server.http_authority", fail)
             with pytest.raises(ConfigError, match="Too many open files"):
                 await listener.reload()
         assert listener.expires_at_s() == ended

@@ -198,7 +198,8 @@ async def _with_cipher(
     services, content = call.services, call.content
     while True:
         active = newest_root_key(services.view.state())
-        cipher = await services.keyring.cipher_for_writing(call.remaining_s())
+        with call.gate:
+            cipher = await services.keyring.cipher_for_writing(call.remaining_s())
         _stand_for_digest(call, content, cipher)
         try:
             return await write(cipher)

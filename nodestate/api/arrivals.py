@@ -1,0 +1,177 @@
+"""New connections wait in a line as bare sockets, before TLS and aiohttp spend anything on them.
+
+Each time-out of a client brings a new connection, which costs more than most requests. In the
+kernel's backlog, those connections would be set up in order, and after their callers have left.
+"""
+
+import asyncio
+import select
+import socket
+from collections import Counter
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from nodestate.api.lines import Line
+
+SET_UP_PER_TURN_MAX: Final = 32
+SET_UP_PER_BUSY_TURN_MAX: Final = 2
+"""While a line is too long, more connections would only make it longer."""
+SWEEPS_APART_S: Final = 0.2
+WAIT_S_MAX: Final = 30.0
+BLIND_WAIT_S_MAX: Final = 3.0
+"""The same without `POLLRDHUP`, where a hang-up cannot be seen behind an unread request."""
+OVER_LIMIT_MAX: Final = 1024
+"""Connections that wait only for their refusal; further ones are closed."""
+PEEKED_BYTES: Final = 4096
+POLLRDHUP: Final[int] = getattr(select, "POLLRDHUP", 0)
+
+_OVER_LIMIT: Final = "over the limit"
+"""Stands for the address of a connection that counts towards no limit, and will be refused."""
+
+
+class Demand(Protocol):
+    """What the requests' gates tell the line of connections."""
+
+    def is_overloaded(self) -> bool: ...
+
+    def kind_of_start(self, start: bytes) -> Hashable: ...
+
+
+@dataclass(slots=True, eq=False)
+class _Arrival:
+    socket: socket.socket
+    address: str
+    tls: dict[str, Any]
+    since_s: float
+    is_sorted: bool = False
+
+
+class Arrivals:
+    """Sets connections up by the rule of `lines`. `busy_answer` is for one that waits too long."""
+
+    def __init__(
+        self,
+        new_protocol: Callable[[], asyncio.Protocol],
+        demand: Demand,
+        busy_answer: bytes,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._new_protocol = new_protocol
+        self._demand = demand
+        self._busy_answer = busy_answer
+        self._line: Line[_Arrival] = Line(self._loop.time)
+        self.counts: Counter[str] = Counter()
+        """The waiting connections of each address."""
+        self._setting_up: set[asyncio.Task[None]] = set()
+        self._next_turn: asyncio.Handle | None = None
+        self._swept_s = 0.0
+        self.is_stopping = False
+
+    @property
+    def count(self) -> int:
+        """Return how many waiting connections count towards the limit."""
+        return len(self._line.waiting) - self.counts[_OVER_LIMIT]
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._line.waiting and not self._setting_up
+
+    def add(
+        self, accepted: socket.socket, address: str | None, tls: dict[str, Any]
+    ) -> None:
+        """Take a connection over; without `address`, it is over a limit."""
+        if address is None:
+            address = _OVER_LIMIT
+            if self.counts[address] >= OVER_LIMIT_MAX:
+                accepted.close()
+                return
+        self.counts[address] += 1
+        self._line.add(_Arrival(accepted, address, tls, self._loop.time()), address)
+        if self._next_turn is None:
+            self._swept_s = self._loop.time()
+            self._next_turn = self._loop.call_soon(self._set_up_some)
+
+    async def close(self) -> None:
+        """Turn away whoever still waits, or has not finished a TLS handshake."""
+        for arrival in [*self._line.waiting]:
+            self._turn_away(arrival)
+        if self._setting_up:
+            await asyncio.sleep(
+                0
+            )  # a task that never began would leave its socket open
+        for task in self._setting_up:
+            task.cancel()
+        await asyncio.gather(*self._setting_up, return_exceptions=True)
+
+    def _set_up_some(self) -> None:
+        self._next_turn = None
+        line = self._line
+        if self._loop.time() - self._swept_s >= SWEEPS_APART_S:
+            self._sweep()
+        count = SET_UP_PER_TURN_MAX
+        if not self.is_stopping and (line.is_too_long or self._demand.is_overloaded()):
+            count = SET_UP_PER_BUSY_TURN_MAX
+        for _ in range(min(count, len(line.waiting))):
+            arrival = line.take()
+            self._uncount(arrival)
+            task = self._loop.create_task(self._set_up(arrival))
+            self._setting_up.add(task)
+            task.add_done_callback(self._setting_up.discard)
+        if line.waiting:
+            self._next_turn = self._loop.call_soon(self._set_up_some)
+
+    async def _set_up(self, arrival: _Arrival) -> None:
+        # The client may have gone or fail its TLS handshake; the transport closes the socket.
+        with suppress(OSError):
+            await self._loop.connect_accepted_socket(
+                self._new_protocol, arrival.socket, **arrival.tls
+            )
+
+    def _sweep(self) -> None:
+        """Drop the connections whose callers have left, and sort the others."""
+        now_s = self._swept_s = self._loop.time()
+        oldest_s = now_s - (WAIT_S_MAX if POLLRDHUP else BLIND_WAIT_S_MAX)
+        poll = select.poll()
+        for arrival in self._line.waiting:
+            poll.register(arrival.socket, POLLRDHUP)
+        hung_up = dict(poll.poll(0))
+        for arrival in [*self._line.waiting]:
+            if arrival.socket.fileno() in hung_up:
+                self._drop(arrival)
+            elif arrival.since_s < oldest_s:
+                self._turn_away(arrival)
+            elif not arrival.is_sorted and not arrival.tls:
+                self._sort(arrival)
+
+    def _sort(self, arrival: _Arrival) -> None:
+        """Let each kind of request have its own turns: behind a proxy, all have one address."""
+        with suppress(OSError):  # mostly: the request has not arrived yet
+            start = arrival.socket.recv(
+                PEEKED_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT
+            )
+            arrival.is_sorted = True
+            self._line.remove(arrival)
+            self._line.add(
+                arrival, (arrival.address, self._demand.kind_of_start(start))
+            )
+
+    def _turn_away(self, arrival: _Arrival) -> None:
+        """Tell the client that nothing was done. With TLS, the client has sent no request yet."""
+        if not arrival.tls:
+            with suppress(OSError):
+                arrival.socket.send(self._busy_answer, socket.MSG_DONTWAIT)
+                # Closing with unread data may discard the answer.
+                arrival.socket.recv(1 << 18, socket.MSG_DONTWAIT)
+        self._drop(arrival)
+
+    def _drop(self, arrival: _Arrival) -> None:
+        self._line.give_up(arrival)
+        self._uncount(arrival)
+        arrival.socket.close()
+
+    def _uncount(self, arrival: _Arrival) -> None:
+        self.counts[arrival.address] -= 1
+        if not self.counts[arrival.address]:
+            del self.counts[arrival.address]

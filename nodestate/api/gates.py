@@ -1,0 +1,125 @@
+"""Where requests wait before they begin: a line, and a number of places behind it.
+
+Raft's messages and the pings of agents are read once in each turn of the event loop. If a turn
+began every request that has arrived, a burst would cost the leader its majority.
+
+Passing a gate reserves nothing. A request takes a place only while its work runs, by `with gate:`.
+So a slow body, a blocking query, a stream, or a wait for a leader holds no place.
+"""
+
+import asyncio
+import sys
+from typing import Final
+
+from nodestate.api.lines import Line
+from nodestate.calls.caller import Backend, Caller, caller_of
+from nodestate.calls.problems import NO_LEADER
+from nodestate.errors import NoLeaderError, TooBusyError
+
+TURN_S_MAX: Final = 0.02
+"""For how long one turn begins the requests that arrive in it."""
+ADMITTED_PER_TURN_MAX: Final = 32
+WAIT_S_MAX: Final = 60.0
+"""How long a request waits that has no deadline of its own."""
+WAITED_TOO_LONG: Final = (
+    "the server is overloaded or stalled, and has not begun this request"
+)
+
+
+class Gate:
+    """Lets one kind of request begin, while the turn has time left and a place is free."""
+
+    def __init__(
+        self, services: Backend, places: int | None, *, has_deadline: bool
+    ) -> None:
+        self._services = services
+        self._loop = asyncio.get_running_loop()
+        self._free_places = places or sys.maxsize
+        self._has_deadline = has_deadline
+        self.line: Line[asyncio.Future[bool]] = Line(services.clock.monotonic_s)
+        self._turn_ends_s: float | None = None
+        """`None` until this turn's first request."""
+        self._is_admitting = False
+
+    def __enter__(self) -> None:
+        self._free_places -= 1
+
+    def __exit__(self, *_: object) -> None:
+        self._free_places += 1
+        if self.line.waiting:
+            self.admit_soon()
+
+    def is_open(self, now_s: float) -> bool:
+        """Say whether a request that arrives now may begin without a `wait`."""
+        if self.line.waiting or self._free_places <= 0:
+            return False
+        if self._turn_ends_s is None:
+            self._turn_ends_s = now_s + TURN_S_MAX
+            self._loop.call_soon(self._end_turn)
+        return now_s <= self._turn_ends_s
+
+    def _end_turn(self) -> None:
+        self._turn_ends_s = None
+
+    async def wait(self, call: Caller) -> None:
+        """Return at the request's turn. After any error, nothing of the request was done."""
+        services = self._services
+        is_admitted = not call.is_gone() and await self._stand_in_line(call)
+        if call.is_gone():
+            raise ConnectionResetError("the client has gone")
+        if services.is_stopping:
+            raise NoLeaderError(NO_LEADER)  # which sends the client to another server
+        if not is_admitted:
+            raise TooBusyError(WAITED_TOO_LONG)
+        if self._has_deadline:
+            # A wait behind a stalled disk counts, so that the error comes in time. A wait behind
+            # writes that succeed does not, or it would turn this write's outcome into unknown.
+            call.started_at_s = max(call.started_at_s, services.last_outcome_s)
+        else:
+            call.restart_clock()
+
+    def note_abandoned(self, call: Caller) -> None:
+        """Note that a caller waited for its turn, and then left before the answer."""
+        self.line.note_too_long(_client_of(call))
+
+    async def _stand_in_line(self, call: Caller) -> bool:
+        admitted: asyncio.Future[bool] = self._loop.create_future()
+
+        def give_up() -> None:
+            if not admitted.done():
+                self.line.give_up(admitted)
+                admitted.set_result(False)
+
+        self.line.add(admitted, _client_of(call))
+        wait_s = call.remaining_s() if self._has_deadline else WAIT_S_MAX
+        timer = self._services.clock.call_later(wait_s, give_up)
+        call.call_when_gone(give_up)
+        self.admit_soon()
+        try:
+            return await admitted
+        finally:
+            timer.cancel()
+            call.call_when_gone(None)
+
+    def admit_soon(self) -> None:
+        if not self._is_admitting:
+            self._is_admitting = True
+            self._loop.call_soon(self._admit)
+
+    def _admit(self) -> None:
+        self._is_admitting = False
+        count = len(self.line.waiting)
+        if not self._services.is_stopping:
+            count = min(count, self._free_places, ADMITTED_PER_TURN_MAX)
+        for _ in range(count):
+            admitted = self.line.take()
+            if not admitted.cancelled():
+                admitted.set_result(True)
+        # Those requests run before the next call, and have taken their places by then.
+        if count > 0 and self.line.waiting:
+            self.admit_soon()
+
+
+def _client_of(call: Caller) -> tuple[str, str]:
+    """Tell clients apart by their tokens too: behind a proxy, all have one address."""
+    return call.address(), caller_of(call)

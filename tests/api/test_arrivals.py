@@ -1,0 +1,125 @@
+"""New connections wait as bare sockets; test_listener.py has them with TLS and on uvloop."""
+
+import asyncio
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from nodestate.api import arrivals
+from nodestate.api.server import HttpListener
+from nodestate.config.settings import ServerConfig, split_address
+from tests.api.conftest import NODE_PATH, request_bytes
+from tests.waiting import DEADLINE_S
+
+WRITE = request_bytes("PUT", f"{NODE_PATH}/evaluate")
+
+
+@pytest.fixture
+async def api(make_api, request):
+    """An API with a real listener, to which `connect` sends without a turn for the server."""
+    api = await make_api(**getattr(request, "param", {}))
+    api.listener = HttpListener(api.server, ServerConfig(http="127.0.0.1:0"))
+    address = split_address(await api.listener.start())
+    with ExitStack() as stack:
+        stack.callback(api.listener.close)
+
+        def connect(content=WRITE):
+            client = stack.enter_context(socket.create_connection(address))
+            client.sendall(content)
+            client.setblocking(False)
+            return client
+
+        api.connect = connect
+        yield api
+
+
+@pytest.fixture
+def set_pace(monkeypatch):
+    """Set up no connection, until the test says how many in a turn."""
+
+    def set_to(count):
+        monkeypatch.setattr(arrivals, "SET_UP_PER_TURN_MAX", count)
+        monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_TURN_MAX", count)
+
+    monkeypatch.setattr(arrivals, "SWEEPS_APART_S", 0)
+    set_to(0)
+    return set_to
+
+
+async def answer_of(client):
+    return await asyncio.get_running_loop().sock_recv(client, 4096)
+
+
+async def until_waiting(api, count):
+    await api.until(lambda: api.server.arrivals.count == count)
+
+
+@pytest.mark.skipif(not arrivals.POLLRDHUP, reason="needs POLLRDHUP")
+async def test_a_connection_whose_caller_has_left_is_never_set_up(api, set_pace):
+    left, stayed = api.connect(), api.connect()
+    await until_waiting(api, 2)
+
+    left.close()
+    await until_waiting(api, 1)
+    set_pace(1)
+
+    assert b" 404 " in await answer_of(stayed)
+    assert not api.server.arrivals.counts
+
+
+async def test_without_pollrdhup_a_long_wait_ends_with_a_safe_refusal(
+    api, set_pace, monkeypatch
+):
+    monkeypatch.setattr(arrivals, "POLLRDHUP", 0)
+    client = api.connect()
+    await until_waiting(api, 1)
+
+    monkeypatch.setattr(arrivals, "BLIND_WAIT_S_MAX", -1)
+
+    answer = await answer_of(client)
+    assert (answer[9:12], b"X-Nodestate-Outcome: none" in answer) == (b"503", True)
+    assert api.server.arrivals.is_empty
+
+
+async def test_a_heartbeat_passes_the_other_connections_of_its_proxy(api, set_pace):
+    for _ in range(60):
+        api.connect()
+    heartbeat = api.connect(request_bytes("PUT", f"{NODE_PATH}/heartbeat", {}))
+    await until_waiting(api, 61)
+
+    set_pace(1)
+
+    assert await answer_of(heartbeat)
+    assert api.server.arrivals.count > 30
+
+
+@pytest.mark.parametrize(
+    "api", [{"connections_max": 1}, {"connections_per_address_max": 1}], indirect=True
+)
+async def test_waiting_connections_count_towards_the_limits(api, set_pace, monkeypatch):
+    monkeypatch.setattr(arrivals, "OVER_LIMIT_MAX", 1)
+    within, over, far_over = api.connect(), api.connect(), api.connect(b"")
+
+    assert await answer_of(far_over) == b""
+    assert api.gauge("nodestate_api_connections") == 1
+    set_pace(1)
+
+    assert b" 404 " in await answer_of(within)
+    assert b" 429 " in await answer_of(over)
+
+
+@pytest.mark.parametrize(
+    ("pace", "limit_s", "status"), [(1, DEADLINE_S, b" 404 "), (0, 0.01, b" 503 ")]
+)
+async def test_a_stop_answers_those_in_the_backlog(
+    api, set_pace, pace, limit_s, status
+):
+    clients = [api.connect() for _ in range(20)]
+    set_pace(pace)
+
+    api.listener.close()
+    await api.server.shutdown(limit_s)
+
+    for client in clients:
+        assert status in await answer_of(client)

@@ -1,0 +1,282 @@
+"""Requests wait before they begin, and that harms no request which would not have had to."""
+
+import asyncio
+from collections import Counter
+from contextlib import AsyncExitStack
+from urllib.parse import quote
+
+import pytest
+
+from nodestate.api import request_kinds
+from nodestate.api.gates import ADMITTED_PER_TURN_MAX, TURN_S_MAX, Gate
+from nodestate.api.kept_filters import KeptFilters
+from nodestate.api.middleware import Middleware
+from nodestate.errors import OutcomeUnknownError
+from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
+from tests.api.guarding import KINDS
+from tests.waiting import DEADLINE_S
+
+CLIENTS = 3 * ADMITTED_PER_TURN_MAX + 1
+QUEUED = "nodestate_api_queued_requests"
+
+
+async def send_burst(api, monkeypatch, cost_s):
+    """Have all clients ask at once; return how many requests began in each turn."""
+    begun = Counter()
+    turn = 0
+    answer = Middleware._answer
+
+    def answer_slowly(*arguments):
+        begun[turn] += 1
+        api.clock.pause(cost_s)
+        return answer(*arguments)
+
+    monkeypatch.setattr(Middleware, "_answer", answer_slowly)
+    async with AsyncExitStack() as stack:
+        clients = [
+            await stack.enter_async_context(api.connected()) for _ in range(CLIENTS)
+        ]
+        await api.until(lambda: api.gauge("nodestate_api_connections") == CLIENTS)
+        for _, writer in clients:
+            writer.write(request_bytes("GET", "/v1/nodes"))
+        answers = asyncio.gather(*(read_answer(reader) for reader, _ in clients))
+        while not answers.done():
+            turn += 1
+            await asyncio.sleep(0)
+    assert {one.status for one in answers.result()} == {200}
+    return list(begun.values())
+
+
+async def test_a_burst_of_slow_requests_is_answered_in_several_turns(api, monkeypatch):
+    counts = await send_burst(api, monkeypatch, 2 * TURN_S_MAX)
+
+    assert max(counts) <= ADMITTED_PER_TURN_MAX + 1
+
+
+async def test_no_request_of_a_quick_burst_waits(api, monkeypatch):
+    monkeypatch.delattr(Gate, "wait")
+
+    counts = await send_burst(api, monkeypatch, TURN_S_MAX / CLIENTS / 2)
+
+    assert sum(counts) == CLIENTS
+
+
+async def test_each_turn_has_its_own_time(api):
+    gate = Gate(api.services, None, has_deadline=False)
+    assert gate.is_open(0)
+    assert not gate.is_open(2 * TURN_S_MAX)
+
+    await asyncio.sleep(0)
+
+    assert gate.is_open(2 * TURN_S_MAX)
+
+
+@pytest.fixture(autouse=True)
+def _one_place(monkeypatch):
+    monkeypatch.setattr(
+        request_kinds, "WRITES", request_kinds.WRITES._replace(places=1)
+    )
+    monkeypatch.setattr(request_kinds, "LISTS_AT_ONCE_MAX", 1)
+
+
+def write(api, reason="", token=""):
+    body = {"Eligibility": "ineligible", "Reason": reason}
+    return api.ask("PUT", f"{NODE_PATH}/eligibility", body, {"X-Nomad-Token": token})
+
+
+async def stall(api, token=""):
+    """Let one write take the place, and wait there for the disk."""
+    if not token:
+        await api.register()
+    api.proposer.gate.clear()
+    first = asyncio.create_task(write(api, "first", token))
+    await api.until(lambda: api.services.writing_count)
+    return first
+
+
+async def queued(api, asking):
+    before = api.gauge(QUEUED)
+    task = asyncio.create_task(asking)
+    await api.until(lambda: api.gauge(QUEUED) > before)
+    return task
+
+
+async def reasons_after(api, *tasks):
+    api.proposer.gate.set()
+    assert {one.status for one in await asyncio.gather(*tasks)} == {200}
+    return [one.reason for one in api.proposer.commands if hasattr(one, "eligibility")]
+
+
+async def test_patient_tokens_at_one_address_take_turns_and_keep_their_order(guarded):
+    api = guarded.api
+    tasks = [await stall(api, KINDS["write"])]
+    for reason in "abc":
+        tasks += [await queued(api, write(api, reason, KINDS["write"]))]
+    tasks += [await queued(api, write(api, "other", KINDS["management"]))]
+
+    assert await reasons_after(api, *tasks) == ["first", "a", "other", "b", "c"]
+
+
+async def test_a_write_whose_caller_has_left_is_not_begun_and_the_newest_goes_first(
+    api,
+):
+    first = await stall(api)
+    left, *others = [await queued(api, write(api, reason)) for reason in "abc"]
+
+    left.cancel()
+    await api.until(lambda: api.gauge(QUEUED) == 2)
+
+    assert await reasons_after(api, first, *others) == ["first", "c", "b"]
+
+
+async def test_a_caller_who_leaves_just_after_its_turn_also_turns_the_line(api):
+    first = await stall(api)
+    left, *others = [await queued(api, write(api, reason)) for reason in "abc"]
+    api.proposer.gate.set()
+    api.proposer.gate.clear()
+    await first
+    await api.until(lambda: api.gauge(QUEUED) == 2 and api.services.writing_count)
+
+    left.cancel()
+    await api.until(lambda: api.gauge("nodestate_api_connections") == 2)
+
+    assert await reasons_after(api, *others) == ["first", "a", "c", "b"]
+
+
+async def test_behind_a_stalled_disk_a_write_gets_its_error_by_its_deadline(api):
+    first = await stall(api)
+    waiting = await queued(api, write(api))
+
+    await api.clock.step(api.services.config.propose_timeout_s)
+
+    answer = await waiting
+    assert (answer.status, answer.outcome) == (503, "none")
+    assert await reasons_after(api, first) == ["first"]
+
+
+@pytest.mark.parametrize(
+    ("errors", "left_s"), [([], 4), ([OutcomeUnknownError("")], 1)]
+)
+async def test_only_a_wait_behind_failing_writes_uses_up_the_deadline(
+    api, monkeypatch, errors, left_s
+):
+    first = await stall(api)
+    waiting = await queued(api, write(api))
+    deadlines_s = []
+    propose = api.proposer.propose
+
+    def note_deadline(command, **options):
+        deadlines_s.append(options["deadline_s"])
+        return propose(command, **options)
+
+    monkeypatch.setattr(api.proposer, "propose", note_deadline)
+    await api.clock.step(3)
+    api.proposer.errors += errors
+    api.proposer.gate.set()
+    await asyncio.gather(first, waiting)
+
+    assert deadlines_s == [pytest.approx(left_s)]
+
+
+async def test_without_a_leader_no_write_waits_behind_another(api):
+    api.leadership.leader_id = None
+    writes = asyncio.gather(*(write(api) for _ in range(3)))
+    await api.until(lambda: api.services.polling_count == 3)
+
+    await api.clock.step(api.services.config.propose_timeout_s)
+
+    assert {one.text for one in await writes} == {"No cluster leader"}
+
+
+async def test_a_stopping_server_refuses_the_requests_that_wait(api):
+    first = await stall(api)
+    waiting = await queued(api, write(api))
+
+    stopping = asyncio.create_task(api.server.shutdown(DEADLINE_S))
+
+    answer = await waiting
+    assert (answer.status, answer.outcome) == (503, "none")
+    assert await reasons_after(api, first) == ["first"]
+    await stopping
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("PUT", f"{NODE_PATH}/heartbeat", {"SecretID": SECRET}),
+        ("PUT", "/v1/nodes/heartbeat", {"Ready": ["a"]}),
+        ("PUT", "/v1/var/a?lock-renew", {}),
+        ("PUT", f"{NODE_PATH}/allocations", {"SecretID": SECRET}),
+        ("PUT", f"{NODE_PATH}/condition/disk", {}),
+        ("PUT", "/v1/nodes", {}),
+        ("PUT", "/v1/search", {"Context": "nodes"}),
+        ("GET", "/v1/agent/health", None),
+        ("GET", "/v1/nodes?filter=Name==a", None),
+    ],
+)
+async def test_other_kinds_of_request_pass_the_writes_that_wait(
+    api, method, path, body
+):
+    tasks = [await stall(api), await queued(api, write(api))]
+
+    assert (await api.ask(method, path, body)).status in {200, 400}
+
+    assert api.gauge(QUEUED) == 1
+    await reasons_after(api, *tasks)
+
+
+async def test_a_slow_body_a_blocking_query_and_a_stream_hold_no_place(api):
+    index = (await api.register()).index
+    begun = [
+        request_bytes("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {}})[:-1],
+        request_bytes("GET", f"/v1/nodes?filter=Name==a&index={index}"),
+        request_bytes("GET", "/v1/event/stream"),
+    ]
+    async with AsyncExitStack() as stack:
+        for request in begun:
+            _, writer = await stack.enter_async_context(api.connected())
+            writer.write(request)
+        await api.until(
+            lambda: api.services.waiting_count and api.services.stream_count
+        )
+
+        assert (await write(api)).status == 200
+        assert (await api.get("/v1/nodes?filter=Name==b")).status == 200
+
+
+@pytest.mark.parametrize(
+    "costly", ['Name matches "slow"', "any Meta as k { k == slow }"]
+)
+async def test_a_costly_filter_holds_up_no_cheap_one_and_ends_with_its_caller(
+    api, monkeypatch, costly
+):
+    running = []
+
+    async def update(_self, _view, selection):
+        if "slow" in selection.filter:
+            running.append(selection.filter)
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(KeptFilters, "update", update)
+    path = f"/v1/nodes?filter={quote(costly)}"
+    slow = asyncio.create_task(api.get(path))
+    await api.until(lambda: running)
+    alike = await queued(api, api.get(path.replace("slow", "next")))
+
+    assert (await api.get("/v1/nodes?filter=Name==a")).status == 200
+    slow.cancel()
+    assert (await alike).status == 200
+
+
+@pytest.mark.parametrize(
+    ("start", "name"),
+    [
+        (b"PUT /v1/var/a?lock-renew HTTP/1.1\r\n", "heartbeats"),
+        (b"PUT /v1/var/a HTTP/1.1\r\n", "writes"),
+        (b"GET /v1/agent/health HTTP/1.1\r\n", "health checks"),
+        (b"GET /%ff?%=& HTTP/1.1\r\n", "others"),
+        (b"\x16\x03\xff", "others"),
+    ],
+)
+async def test_the_first_bytes_of_a_connection_tell_its_kind(api, start, name):
+    assert api.server.arrivals._demand.kind_of_start(start).name == name

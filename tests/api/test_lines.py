@@ -1,0 +1,98 @@
+"""The rule of a busy server, on a model in virtual time that does one piece of work in each tick."""
+
+from collections import Counter, deque
+from itertools import count
+
+import pytest
+
+from nodestate.api.lines import NEWEST_FIRST_S, Line
+
+TICK_S = 0.04
+PATIENCE_TICKS = 50
+WORK_TICKS = 5
+"""From the start of work to its answer."""
+TICKS = 600
+
+
+def play(arrivals):
+    """Return each client's answers that came in time in the second half; callers try thrice."""
+    tick = 0
+    line = Line(lambda: tick * TICK_S)
+    numbers = count()
+    tries = deque()
+    answered = set()
+    useful = Counter()
+
+    def send(client, tries_left):
+        tries.append((tick, client, tries_left, next(numbers)))
+        line.add(tries[-1], client)
+
+    for tick in range(TICKS):
+        for client in arrivals(tick):
+            send(client, 2)
+        while tries and tries[0][0] + PATIENCE_TICKS <= tick:
+            _, client, tries_left, _ = work = tries.popleft()
+            if work in line.waiting:
+                line.give_up(work)
+            if tries_left and work not in answered:
+                send(client, tries_left - 1)
+        if line.waiting:
+            sent_tick, client, *_ = work = line.take()
+            if tick + WORK_TICKS < sent_tick + PATIENCE_TICKS:
+                answered.add(work)
+                useful[client] += tick >= TICKS / 2
+    return useful, line
+
+
+@pytest.mark.parametrize("times", [2, 5])
+def test_beside_a_greedy_tool_the_capacity_is_useful_and_another_client_is_served(
+    times,
+):
+    useful, _ = play(lambda tick: ["tool"] * times + ["other"] * (tick % 10 == 0))
+
+    assert (useful.total(), useful["other"]) == (TICKS / 2, TICKS / 20)
+
+
+def test_a_fleet_of_single_callers_is_served_at_the_capacity_too():
+    useful, _ = play(lambda tick: [(tick, 0), (tick, 1)])
+
+    assert useful.total() == TICKS / 2
+
+
+def test_in_the_order_of_arrival_nothing_would_be_useful(monkeypatch):
+    monkeypatch.setattr(Line, "give_up", Line.remove)
+
+    assert play(lambda _: ["tool"] * 2)[0].total() == 0
+
+
+def test_a_burst_ends_by_itself():
+    useful, line = play(lambda tick: ["tool"] * (3 if tick < 100 else tick % 5 < 3))
+
+    assert useful.total() >= 0.6 * TICKS / 2
+    assert not line.waiting
+
+
+def test_only_the_hasty_clients_order_is_turned_and_only_for_a_while():
+    now_s = 0
+    line = Line(lambda: now_s)
+    for work in ("h1", "h2", "h3", "h4", "h5", "h6", "p1", "p2", "p3"):
+        line.add(work, work[0])
+    assert [line.take(), line.take()] == ["h1", "p1"]
+
+    line.give_up("h2")
+    line.add("n1", "n")
+
+    assert [line.take(), line.take(), line.take()] == ["h6", "p2", "n1"]
+    now_s = NEWEST_FIRST_S
+    assert (line.take(), line.is_too_long) == ("h3", False)
+
+
+def test_a_caller_who_leaves_a_short_line_changes_no_order():
+    line = Line(lambda: 0)
+    for work in "abcde":
+        line.add(work, "tool")
+    assert [line.take(), line.take()] == ["a", "b"]
+
+    line.give_up("e")
+
+    assert (line.take(), line.is_too_long) == ("c", False)
