@@ -241,6 +241,12 @@ class Leadership(Protocol):
         That is 0 in the first term after an outage, and infinity if no outage is known.
         """
 
+    def since_outage_s(self) -> float:
+        """Return the time from the end of the servers' last outage to the latest election.
+
+        That is 0 in the first term after an outage, and infinity if no outage is known.
+        """
+
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call back on the loop whenever role, term, leader or readiness changed."""
 

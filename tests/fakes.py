@@ -168,6 +168,7 @@ class FakeLeadership:
         self.addresses = (ServerAddress("server1", "127.0.0.1:4647", "127.0.0.1:4646"),)
         self.applied_index = lambda: 0
         self.longest_term_s = math.inf
+        self.outage_ago_s = math.inf
         self._callbacks = []
 
     def status(self):
@@ -191,6 +192,9 @@ class FakeLeadership:
 
     def longest_term_since_outage_s(self):
         return self.longest_term_s
+
+    def since_outage_s(self):
+        return self.outage_ago_s
 
     def on_change(self, callback):
         self._callbacks.append(callback)

@@ -9,6 +9,8 @@ A node that is not heard passes through these steps:
 Being heard undoes all three. Nothing here is replicated, so a new leader gives each node a
 fresh period. No method visits all nodes: `advance` works in passes of a bounded size.
 
+After an outage of the servers, no node is suspected or judged until the *return wait* is over.
+
 External nodes have no record and no timer here.
 """
 
@@ -130,6 +132,7 @@ class Contacts:
         self._earlier_suspicions = EarlierSuspicions()
         self._is_term_new = True
         """True until each node has been reviewed once."""
+        self._logged_outage_ended_s = clock.now_s - term.since_outage_s
         self._receipts = Receipts(str(clock.wall_ns))
         self._steady_reports_s: dict[str, tuple[float, float]] = {}
         """By server, the first and the last of its latest reports that had no gap."""
@@ -158,6 +161,11 @@ class Contacts:
 
     def renewed_at_ns(self, key: NodeKey) -> int | None:
         return self._contacts[key].renewed_at_ns if key in self._contacts else None
+
+    def return_wait_ends_s(self) -> float:
+        """Return until when the fleet may return from the last outage; `NEVER` without one."""
+        ended_s = max(self._logged_outage_ended_s, self._clock.outage_ended_s)
+        return ended_s + self._periods.return_wait_s()
 
     # Hearing nodes
 
@@ -355,6 +363,8 @@ class Contacts:
         else:
             late_after_s = self._periods.fresh_late_after_s(node)
             next_step_s = late_after_s + self._periods.suspicion_delay_s(node)
+        # A term that lay within the return wait took no step, whichever nodes it heard.
+        next_step_s = max(next_step_s, self._periods.return_wait_s())
         # A term's length includes the election that ended it, and nobody led during that.
         led_s = self._term.longest_term_since_outage_s - OUTAGE_S_MIN
         contact.was_unheard_since_outage = led_s < next_step_s
@@ -380,6 +390,10 @@ class Contacts:
                 self._note_late(contact)
             return
         self._note_late(contact)
+        wait_ends_s = self.return_wait_ends_s()
+        if now_s < wait_ends_s:
+            self._suspicion_timers.start(key, wait_ends_s)
+            return
         contact.is_suspected = True
         self._on_suspicion(key)
 
@@ -414,8 +428,10 @@ class Contacts:
 
         A node whose TTL began before a long pause gets the rest of its fresh period instead.
         That is done here, so that the pause itself need not move any timer.
+        Likewise, a node gets the rest of the return wait.
         """
         state = self._term.view.state()
+        wait_ends_s = self.return_wait_ends_s()
         taken = []
         for key in take_first(self._overdue, count_max):
             node = state.ordinary_nodes.get(key)
@@ -430,6 +446,9 @@ class Contacts:
             if contact.ttl_began_s < resumed_s and self._clock.now_s < fresh_until_s:
                 contact.is_overdue = False
                 self._down_timers.start(key, fresh_until_s)
+            elif self._clock.now_s < wait_ends_s and not contact.is_silenced:
+                contact.is_overdue = False
+                self._down_timers.start(key, wait_ends_s)
             else:
                 taken.append(key)
         return taken

@@ -4,7 +4,7 @@ A doubt begins in `heartbeats`, as `planning/doubts.py` judges. From then on it 
 as the node's `doubted_until`, and so outlasts the leader.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from typing_extensions import override
@@ -33,8 +33,9 @@ class Doubts(LeaderService):
 
     name = "doubts"
 
-    def __init__(self, term: LeaderTerm) -> None:
+    def __init__(self, term: LeaderTerm, is_in_return_wait: Callable[[], bool]) -> None:
         super().__init__(term)
+        self._is_in_return_wait = is_in_return_wait
         self._generation: int | None = None
 
     def covers(self, node: Node) -> bool:
@@ -61,6 +62,8 @@ class Doubts(LeaderService):
             return 0.0
         if not state.doubted_keys:
             return IDLE_S_MAX
+        if self._is_in_return_wait():
+            return REST_S_MIN
 
         began_s = clock.monotonic_s()
         keys = list(state.doubted_keys)

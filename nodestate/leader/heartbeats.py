@@ -80,7 +80,7 @@ class Heartbeats(LeaderService):
         self.clock = TimerClock(term, metrics.standstills)
         self._contacts = Contacts(term, self._periods, self.clock, self._on_suspicion)
         self.suspicion = Suspicion(term, self._contacts.is_suspected)
-        self.doubts = Doubts(term)
+        self.doubts = Doubts(term, self._is_in_return_wait)
         self._proposed: dict[NodeKey, None] = {}
         """The nodes in a `MissHeartbeats` whose outcome is not known yet."""
         self._announced: dict[NodeKey, int] = {}
@@ -88,6 +88,10 @@ class Heartbeats(LeaderService):
 
     def _on_suspicion(self, key: NodeKey) -> None:
         self.suspicion.note_change(key)
+
+    def _is_in_return_wait(self) -> bool:
+        self.clock.check()
+        return self.clock.now_s < self._contacts.return_wait_ends_s()
 
     def timer_count(self) -> int:
         """Return the number of nodes with a timer."""

@@ -16,6 +16,7 @@ MOVE_S: Final = 11.0
 """How long agents may take to leave two silent servers, and to be heard through a third."""
 SHORT_FRESH_S: Final = 25.0
 """The least that a new leader gives a node with a short TTL, which may have to find it."""
+RETURN_WAIT_S_MAX: Final = 300.0
 
 # TTLs, as Nomad computes them
 
@@ -120,3 +121,13 @@ class Periods:
         if not self.has_short_ttl(node):
             return long_s
         return max(self.down_after_s(self.short_ttl_s), min(long_s, SHORT_FRESH_S))
+
+    def return_wait_s(self) -> float:
+        """Return for how long after an outage of the servers no node is judged.
+
+        All agents then connect at once, and the servers need time in proportion to their
+        number. An agent that was heard once is not safe yet: its next call may time out.
+        """
+        state = self._term.view.state()
+        agent_count = len(state.budget_counts.alive) + len(state.doubted_keys)
+        return min(agent_count / self._rules.per_second_max, RETURN_WAIT_S_MAX)

@@ -228,6 +228,7 @@ class LeaderServices:
             failures=self._failures,
             node_order=self._node_order,
             longest_term_since_outage_s=self._leadership.longest_term_since_outage_s(),
+            since_outage_s=self._leadership.since_outage_s(),
         )
         heartbeats = self._heartbeats = Heartbeats(term, self._heartbeat_metrics)
         external = self._external = ExternalHeartbeats(term, heartbeats.clock)

@@ -50,6 +50,8 @@ class LeaderTerm:
     node_order: NodeOrder = shuffled
     longest_term_since_outage_s: float = math.inf
     """As `Leadership` had it when this term began."""
+    since_outage_s: float = math.inf
+    """How long after the end of the servers' last outage this term began."""
     guards: dict[str, ServiceGuard] = field(default_factory=dict)
 
     def guard(self, name: str) -> ServiceGuard:

@@ -16,14 +16,18 @@ class LastOutage:
     def __init__(self) -> None:
         self.longest_term_since_s = math.inf
         """The longest time from one election to the next; infinity if no outage is known."""
+        self.since_s = math.inf
+        """The time from the outage's end to the latest election, or infinity likewise."""
         self._elected_at_ns = 0
 
     def note_election(self, at_ns: int, *, ends_outage: bool) -> None:
         if ends_outage:
             self.longest_term_since_s = 0.0
+            self.since_s = 0.0
         else:
             # A wrong clock may make the difference negative. The term's length is unknown
             # then, and must not pass for a short one.
             term_s = abs(at_ns - self._elected_at_ns) / NANOSECONDS
             self.longest_term_since_s = max(self.longest_term_since_s, term_s)
+            self.since_s += term_s
         self._elected_at_ns = at_ns

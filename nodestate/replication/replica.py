@@ -725,6 +725,9 @@ class Replica:
     def longest_term_since_outage_s(self) -> float:
         return self._last_outage.longest_term_since_s
 
+    def since_outage_s(self) -> float:
+        return self._last_outage.since_s
+
     def is_in_dispute(self) -> bool:
         """Say whether the last digest check found no majority of voters with the same state."""
         return self.engine is not None and self._agreement.is_in_dispute()

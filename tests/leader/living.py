@@ -88,7 +88,10 @@ class Living:
                 )
             )
 
-    async def elect(self, *, longest_term_since_outage_s=math.inf):
+    async def elect(
+        self, *, longest_term_since_outage_s=math.inf, since_outage_s=math.inf
+    ):
+        self.world.leadership.outage_ago_s = since_outage_s
         self.world.leadership.longest_term_s = longest_term_since_outage_s
         self.world.leadership.lose()
         await settle()

@@ -111,6 +111,7 @@ async def test_a_server_that_boots_late_learns_of_the_outage(cluster, leader):
     await on_leader(cluster).transfer_leadership(late, deadline_s=3.0)
 
     assert 5 < await longest_term_s(cluster) < 8
+    assert 5 < cluster.leader().replica.since_outage_s() < 8
     assert cluster.leader().server_id == late
 
 
@@ -127,3 +128,14 @@ def test_the_longest_term_counts_and_the_next_outage_begins_anew():
         seen_s.append(outage.longest_term_since_s)
 
     assert seen_s == [math.inf, 0, 7, 7, 9, 0]
+
+
+def test_the_time_since_an_outage_spans_all_later_terms():
+    outage = LastOutage()
+    seen_s = []
+
+    for at_s, ends_outage in (5, False), (9, True), (16, False), (18, False), (6, False), (99, True):  # fmt: skip
+        outage.note_election(at_s * 10**9, ends_outage=ends_outage)
+        seen_s.append(outage.since_s)
+
+    assert seen_s == [math.inf, 0, 7, 9, 21, 0]

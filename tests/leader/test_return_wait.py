@@ -1,0 +1,136 @@
+"""The time that a fleet gets to return after an outage of the servers."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.state import State
+from nodestate.model.node import NodeStatus
+from tests.build import key
+from tests.leader.living import living
+
+RATE = 0.075
+WAIT_S = 40.0
+"""The wait for three nodes at `RATE`."""
+
+
+async def end_outage(fleet, ago_s=0.0):
+    await fleet.elect(longest_term_since_outage_s=ago_s, since_outage_s=ago_s)
+
+
+async def assert_judged_after(fleet, seconds):
+    await fleet.run(seconds - 1)
+    assert (fleet.suspected, fleet.down) == (set(), set())
+    await fleet.run(2)
+    assert fleet.down == {1}
+
+
+async def test_no_node_is_judged_until_the_fleet_has_had_time_to_return():
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        await end_outage(fleet)
+
+        await assert_judged_after(fleet, WAIT_S)
+        assert fleet.doubted == {1}
+
+
+async def test_the_wait_covers_a_node_that_got_through_once():
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1, 2, 3)
+        await end_outage(fleet)
+        await fleet.run(1)
+        fleet.freeze(1)
+
+        await assert_judged_after(fleet, WAIT_S - 1)
+        assert fleet.doubted == set()
+
+
+async def test_a_cut_within_the_wait_raises_a_doubt_for_its_straggler():
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1, 2, 3)
+        await end_outage(fleet)
+        await fleet.run(1)
+        fleet.freeze(1, 2, 3)
+        await fleet.run(11)
+        await fleet.revive(2, 3)
+
+        await assert_judged_after(fleet, WAIT_S - 12)
+        assert fleet.doubted == {1}
+
+
+async def test_a_later_leader_waits_for_the_rest_and_still_doubts_an_unheard_node():
+    async with living(heartbeats_per_second_max=RATE / 2) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        await end_outage(fleet, ago_s=50.0)
+
+        await assert_judged_after(fleet, 2 * WAIT_S - 50)
+        assert fleet.doubted == {1}
+
+
+async def test_the_wait_ends_five_minutes_after_the_outage():
+    async with living(heartbeats_per_second_max=0.01) as fleet:
+        await fleet.join(1, 2, 3, 4)
+        fleet.freeze(1)
+        await end_outage(fleet, ago_s=270.0)
+
+        await assert_judged_after(fleet, 30)
+
+
+async def test_a_long_pause_of_the_leader_begins_the_wait():
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        fleet.world.clock.pause(20)
+
+        await assert_judged_after(fleet, WAIT_S)
+
+
+async def test_no_doubt_ends_within_the_wait():
+    async with living(heartbeats_per_second_max=RATE, network_doubt_s=5.0) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1, 2, 3)
+        await fleet.run(25)
+        await end_outage(fleet)
+
+        await fleet.run(WAIT_S - 1)
+        assert fleet.doubted == {1, 2, 3}
+        await fleet.run(2)
+
+        assert fleet.doubted == set()
+
+
+async def test_a_plain_election_begins_no_wait():
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1, 2, 3)
+        fleet.freeze(1)
+        await fleet.elect()
+
+        await fleet.run(11.5)
+
+        assert fleet.suspected == {1}
+
+
+@pytest.mark.parametrize("fields", [{"external": True}, {"status": NodeStatus.DOWN}])
+async def test_external_and_down_nodes_add_nothing_to_the_wait(fields):
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1)
+        other = replace(fleet.world.node(1), id=key(2), **fields)
+        fleet.world.replica.state().put_at(State.nodes, key(2), other)
+        fleet.freeze(1)
+        await end_outage(fleet)
+
+        await fleet.run(WAIT_S / 3 + 1)
+
+        assert fleet.suspected == {1}
+
+
+async def test_a_node_that_is_silenced_on_purpose_goes_down_within_the_wait():
+    async with living(heartbeats_per_second_max=RATE) as fleet:
+        await fleet.join(1, 2, 3)
+        await end_outage(fleet)
+
+        await fleet.beat(1, status=NodeStatus.DISCONNECTED)
+        await fleet.run(1)
+
+        assert fleet.down == {1}
