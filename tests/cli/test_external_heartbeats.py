@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -132,6 +133,27 @@ async def test_a_node_that_another_server_has_just_registered_is_found(api):
     api.replica.apply(registration)
 
     assert (await asking).json == NOTHING
+
+
+@pytest.mark.parametrize("body", [{"Down": ["web1"]}, {"Ready": ["web2"]}])
+async def test_a_report_whose_sender_has_hung_up_changes_no_status(api, body):
+    await api.put(PATH, {"Down": ["web2"]})
+    api.replica.read_gate.clear()
+    api.replica.linearizable_deadlines_s.clear()
+    content = json.dumps(body)
+    head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(content)}"
+    reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
+    with closing(writer):
+        writer.write(f"{head}\r\n\r\n{content}".encode())
+        await api.until(lambda: api.replica.linearizable_deadlines_s)
+        writer.write_eof()
+        await reader.read()
+
+    api.replica.read_gate.set()
+    await api.put("/v1/nodes", external("later"))
+    await api.put(PATH, {"Ready": ["later"]})
+
+    assert down(api) == ["web2"]
 
 
 async def test_a_failure_of_the_first_write_changes_nothing(api):

@@ -165,6 +165,10 @@ async def _write_changes(
     changed: set[NodeKey] = set()
     for keys, is_down in ((ready, False), (down, True)):
         for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
+            # A server that was frozen finds old reports in its sockets. Their sender has given
+            # up, and has sent newer ones to another server: an old one would undo those.
+            if call.is_gone():
+                return index, changed
             at_ns = call.services.clock.now_ns()
             command = ReportExternalNodes(at_ns=at_ns, keys=batch, is_down=is_down)
             with writing_batch(is_partly_written=bool(changed)):
