@@ -1,6 +1,7 @@
 """Commands that do not end by themselves, beside a cluster in virtual time."""
 
 import asyncio
+import errno
 import io
 from contextlib import contextmanager
 
@@ -19,6 +20,13 @@ RESTFUL = {
 
 
 class Lines(io.StringIO):
+    is_full = False
+
+    def write(self, text):
+        if self.is_full:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return super().write(text)
+
     def take(self):
         """Return the lines since the last call, each without its first word: the time."""
         lines = self.getvalue().splitlines()

@@ -10,8 +10,13 @@ import pytest
 
 from nodestate.cli.node import node_watch
 from nodestate.cli.node.notices import changes_between
+from nodestate.cli.session import CommandError
+from nodestate.model.command import DeleteTokens
 from nodestate.model.node import Node
 from nodestate.testing import simulated_cluster
+from tests.api.aclworld import bootstrapped
+from tests.api.conftest import running_api
+from tests.build import external_body
 from tests.cli.conftest import run_command
 from tests.cli.lasting import RESTFUL, lasting, start, stop
 from tests.waiting import soon
@@ -99,6 +104,49 @@ def test_changes_are_gathered_and_merged_until_the_command_succeeds(program):
         ],
     ]
     assert err.take() == ["Warning: the command exited with 1, and will be tried again"]
+
+
+def test_a_full_disk_under_the_output_holds_up_no_alert(program):
+    program.codes = [1]
+    with (
+        simulated_cluster(1, settings=RESTFUL) as cluster,
+        lasting(cluster, "node watch -- true") as (out, err),
+    ):
+        time.sleep(1)
+        out.is_full = err.is_full = True
+        cluster.add_node(External=True, Name="a")
+        time.sleep(20)
+
+    assert program.inputs == [['"a" has joined and is ready']] * 2
+
+
+@pytest.mark.parametrize("gather_s", [0.01, 600])
+async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
+    program, monkeypatch, gather_s
+):
+    monkeypatch.setattr(node_watch, "GATHER_S", gather_s)
+    program.seconds = 600
+    async with running_api(acl_enabled=True) as api:
+        world = await bootstrapped(api)
+        await world.put("/v1/nodes", {"Node": external_body("a", Status="down")})
+        await world.policy("watch", 'node { policy = "read" }')
+        token = await world.token("watch")
+        words = (
+            f"127.0.0.1:{api.port}",
+            f"node watch -token {token['SecretID']} -- true",
+        )
+        task, out, _ = start(*words)
+        await soon(lambda: program.inputs if gather_s < 1 else out.getvalue())
+        program.seconds, program.inputs = 0, []
+
+        api.replica.apply(DeleteTokens(at_ns=1, accessor_ids=(token["AccessorID"],)))
+        await api.clock.step(2)
+        for ending in (task, start(*words)[0]):
+            with pytest.raises(CommandError, match="403"):
+                await ending
+
+    ((waiting, last),) = program.inputs
+    assert (waiting, last[:19]) == ('"a" is down', "The watch has ended")
 
 
 @pytest.mark.slow

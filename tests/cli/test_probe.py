@@ -223,6 +223,36 @@ def test_a_verdict_on_an_old_address_is_not_reported(errors):
         assert (out.take(), down(cluster)) == ([], [])
 
 
+@pytest.mark.parametrize("cut_s", [7, 20])
+def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(errors, cut_s):
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        add(cluster, "dead", "80")
+        with lasting(cluster, "node probe -port 22 -every 40s") as (_, err):
+            time.sleep(39.5)
+            with cluster.cut():
+                errors.update({22: errno.ETIMEDOUT, 80: errno.ETIMEDOUT})
+                time.sleep(cut_s)
+                del errors[22]
+            time.sleep(15)
+
+        assert [one.name for one in cluster.client.nodes.outages().outages] == ["dead"]
+    assert "may be cut off" in err.getvalue()
+
+
+def test_a_full_disk_under_its_output_does_not_end_a_prober(errors):
+    errors.update({22: REFUSED, 23: errno.EMFILE})
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        with lasting(cluster, "node probe -port 22 -every 1s") as (out, err):
+            time.sleep(1)
+            out.is_full = err.is_full = True
+            for name, port in {"a": "", "b": "23", "c": ""}.items():
+                add(cluster, name, port)
+                time.sleep(3)
+
+        assert down(cluster) == ["a", "c"]
+
+
 FAULTS = {
     "lost answers": lambda cluster: cluster.lose_answers(path="/v1/nodes/heartbeat"),
     "frozen server": lambda cluster: cluster.pause("server1"),

@@ -9,8 +9,10 @@ from nodestate.cli.flags import Flag, duration, switch
 from nodestate.cli.node.notices import (
     SERVERS_BACK,
     SERVERS_SILENT,
+    WATCH_ENDED,
     Notice,
     changes_between,
+    log_line,
 )
 from nodestate.cli.programs import running
 from nodestate.cli.session import Session, command, duration_flag, failing
@@ -18,6 +20,7 @@ from nodestate.cli.watching import until_one_ends
 from nodestate.client import Client
 from nodestate.client.following import FollowedNodes
 from nodestate.clock import Backoff
+from nodestate.errors import NodestateError
 from nodestate.model.node import Node
 from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.query.filters import Filter, compile_filter
@@ -61,18 +64,29 @@ async def _watch(session: Session, client: Client) -> None:
     alerts = _Alerts(session)
 
     def tell(notice: Notice) -> None:
-        session.console.output(notice.line(is_json=args.json))
+        line = notice.line(is_json=args.json)
         if args.program:
             alerts.add(notice)
+            log_line(session.console.output, line)
+        else:
+            session.console.output(line)
 
     # All nodes are followed, and the filter is tested here. In a filtered list, a node that has
     # only left the filter looks like one that was purged.
     nodes = client.nodes.follow()
-    await until_one_ends(
-        _tell_of_nodes(session, nodes, wanted, tell),
-        _tell_of_servers(session, nodes, tell),
-        alerts.keep_sending(),
-    )
+    try:
+        await until_one_ends(
+            _tell_of_nodes(session, nodes, wanted, tell),
+            _tell_of_servers(session, nodes, tell),
+            alerts.keep_sending(),
+        )
+    except NodestateError:
+        # After a token has expired, no alert would look like no outage. A refusal at the start
+        # is not told: under systemd, that would be a mail at each restart.
+        if args.program and nodes.index:
+            tell(Notice(time=session.now(), changes=(WATCH_ENDED,)))
+            await alerts.send("is not tried again")
+        raise
 
 
 async def _tell_of_nodes(
@@ -135,13 +149,21 @@ class _Alerts:
         while True:
             await self._has_waiting.wait()
             await self._session.clock.sleep(pauses.next_pause_s())
-            sent = self._take()
+            if await self.send("will be tried again"):
+                pauses.reset()
+
+    async def send(self, after_failure: str) -> bool:
+        """Say whether the command took the notices. If not, or if cancelled, they wait again."""
+        sent = self._take()
+        failure = "was cancelled"
+        try:
             if failure := await self._run(sent):
-                self._warn(f"the command {failure}, and will be tried again")
+                self._warn(f"the command {failure}, and {after_failure}")
+        finally:
+            if failure:
                 for notice in [*sent, *self._take()]:
                     self.add(notice)
-            else:
-                pauses.reset()
+        return not failure
 
     def _take(self) -> list[Notice]:
         taken = [*self._waiting.values()]
@@ -166,4 +188,4 @@ class _Alerts:
         return f"exited with {process.returncode}" if process.returncode else ""
 
     def _warn(self, text: str) -> None:
-        self._session.console.error(f"{self._session.now()} Warning: {text}")
+        log_line(self._session.console.error, f"{self._session.now()} Warning: {text}")

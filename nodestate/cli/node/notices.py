@@ -1,5 +1,7 @@
 """What `node watch` tells: of a node that has changed, or of the servers."""
 
+import errno
+from collections.abc import Callable
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -12,12 +14,14 @@ from nodestate.model.text import quoted
 
 SERVERS_SILENT: Final = "servers silent"
 SERVERS_BACK: Final = "servers back"
+WATCH_ENDED: Final = "watch ended"
 _PHRASES: Final = {
     "joined": "has joined",
     "purged": "was purged",
     "drain ended": "drains no more",
     SERVERS_SILENT: "No server has answered with the nodes for a minute: changes go untold",
     SERVERS_BACK: "The servers answer again",
+    WATCH_ENDED: "The watch has ended, as a server refuses it: see its log, and its token",
 }
 """Any other change is what the node now is, such as `down` or `draining`."""
 
@@ -73,6 +77,15 @@ class Notice(Record, frozen=True, kw_only=True):
                 f"before that, since {self.earlier_time}: {', '.join(self.earlier)}"
             )
         return printable(f"{self.time} {'; '.join(parts)}")
+
+
+def log_line(write: Callable[[str], None], line: str) -> None:
+    """Write a line, or lose it if the disk is full: alerts and heartbeats must go on."""
+    try:
+        write(line)
+    except OSError as error:
+        if error.errno not in {errno.ENOSPC, errno.EDQUOT}:
+            raise
 
 
 def changes_between(old: Node | None, new: Node | None) -> list[str]:

@@ -7,7 +7,7 @@ machine nor a silent server holds up the probes of other machines.
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from itertools import islice
 from typing import Final, NamedTuple, NoReturn
@@ -17,10 +17,12 @@ import msgspec
 from nodestate.cli.flags import Flag, duration, repeated, switch
 from nodestate.cli.node.dialing import Dialer, Verdict, family_of
 from nodestate.cli.node.node_lists import node_entries
+from nodestate.cli.node.notices import log_line
 from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, duration_flag
 from nodestate.cli.terminal import counted
 from nodestate.cli.watching import RETRY_S, until_one_ends
 from nodestate.client import Client, Query
+from nodestate.client.following import FollowedNodes
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.inventory.machines import some_of
 from nodestate.model.node import PORT_MAX, Node, NodeStatus
@@ -35,6 +37,8 @@ REPORTS_APART_S: Final = 0.25
 REPORT_S_MAX: Final = 5.0
 """With `-every`, a report is then sent again: `follow()` has left a frozen server by then."""
 PROBES_PER_TTL_MIN: Final = 2
+CUT_OFF_S_MIN: Final = 4.0
+"""Above the usual age of the followed list, 2 s, and below the 5 s of a silent machine's probe."""
 
 _PORT_KEY: Final = "probe_port"
 _FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{_PORT_KEY}")
@@ -120,6 +124,8 @@ class _Prober:
         self._by_name: asyncio.Queue[Node] = asyncio.Queue()
         self._queued_s: dict[str, float] = {}
         """Since when each node waits for its verdict."""
+        self._doubted: dict[str, Node] = {}
+        """Nodes that failed while no server answered; they are probed again when one does."""
         self._unreported: dict[str, _Finding] = {}
         self._statuses: dict[str, NodeStatus | None] = {}
         """What was last reported of each node, or else its status at first sight."""
@@ -157,14 +163,23 @@ class _Prober:
             self._troubles.pop(gone_id, None)
         for node in nodes.values():
             self._statuses.setdefault(node.id, node.status)
-            if node.id not in self._queued_s:
-                self._queued_s[node.id] = self._clock.monotonic_s()
-                queue = self._by_ip if family_of(node.host) else self._by_name
-                queue.put_nowait(node)
+            self._enqueue(node)
+
+    def _enqueue(self, node: Node) -> None:
+        self._doubted.pop(node.id, None)
+        if node.id not in self._queued_s:
+            self._queued_s[node.id] = self._clock.monotonic_s()
+            queue = self._by_ip if family_of(node.host) else self._by_name
+            queue.put_nowait(node)
+
+    def _is_cut_off(self) -> bool:
+        nodes = self._nodes
+        return isinstance(nodes, FollowedNodes) and nodes.age_s >= CUT_OFF_S_MIN
 
     async def _work(self, queue: asyncio.Queue[Node]) -> NoReturn:
         while True:
             node = await queue.get()
+            was_cut_off = self._is_cut_off()
             address, own_ports = _target_of(node) or ("", "")
             if ports := parse_ports(own_ports) if own_ports else self._ports:
                 verdict = await self._dialer.probe(address, ports)
@@ -172,6 +187,15 @@ class _Prober:
                 verdict = Verdict(
                     None, f"Meta.{_PORT_KEY} must be none, or {_PORTS_RULE}"
                 )
+            # Without its own network, a prober finds every machine silent. It would report the
+            # whole fleet as down in the moment that the network returns.
+            if verdict.status is NodeStatus.DOWN and (
+                was_cut_off or self._is_cut_off()
+            ):
+                verdict = Verdict(
+                    None, "no server answers, so the prober may be cut off"
+                )
+                self._doubted[node.id] = node
             self._note(node, verdict)
 
     def _note(self, node: Node, verdict: Verdict) -> None:
@@ -216,6 +240,9 @@ class _Prober:
         is_failing = False
         while True:
             await self._clock.sleep(RETRY_S if is_failing else REPORTS_APART_S)
+            if not self._is_cut_off():
+                for node in [*self._doubted.values()]:
+                    self._enqueue(node)
             try:
                 await self._report(REPORT_S_MAX)
             except (NodestateError, TimeoutError) as error:
@@ -241,9 +268,8 @@ class _Prober:
             for finding in batch:
                 newer = self._unreported.pop(finding.node.id, finding)
                 if newer is not finding:
-                    self._unreported[finding.node.id] = (
-                        newer  # behind those that have waited
-                    )
+                    # It goes behind those that have waited.
+                    self._unreported[finding.node.id] = newer
 
     def _is_current(self, finding: _Finding) -> bool:
         """Say whether the node still has the address and the ports that were probed."""
@@ -267,9 +293,16 @@ class _Prober:
             self._statuses[node.id] = status
             if is_news and node.id not in purged:
                 machine = f"{quoted(node.name)} at {node.host}"
-                session.console.output(
-                    f"{session.now()} {machine} {verb} {status}: {cause}"
+                self._print(
+                    session.console.output, f"{machine} {verb} {status}: {cause}"
                 )
 
     def _warn(self, text: str) -> None:
-        self._session.console.error(f"{self._session.now()} Warning: {text}")
+        self._print(self._session.console.error, f"Warning: {text}")
+
+    def _print(self, write: Callable[[str], None], text: str) -> None:
+        line = f"{self._session.now()} {text}"
+        if self._every_s:
+            log_line(write, line)
+        else:
+            write(line)
