@@ -24,6 +24,7 @@ import uvloop
 from cluster.bench.cluster import BenchCluster, node_path, put
 from cluster.bench.hasty_tool import HastyTool
 from cluster.bench.load import LoadPlan, Request
+from cluster.bench.lost_majority import measure_lost_majority
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from nodestate.config.settings import split_address
@@ -143,4 +144,5 @@ def _measure(
 STEPS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     **{name: partial(_measure, partial(_play_load, name)) for name in LOADS},
     "sigterm": partial(_measure, _play_stop),
+    "lost-majority": measure_lost_majority,
 }
