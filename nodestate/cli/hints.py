@@ -54,6 +54,9 @@ OTHER_SECRET: Final = (
     "the servers know the id in {} with another secret: put the original file back, "  # noqa: S105  a text
     "or remove the file to join as a new node"
 )
+OLD_SERVER: Final = (
+    "the server may be of an older release than this command: upgrade it"
+)
 TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
 
 _BAD_FILTER: Final = "failed to read filter expression: "
@@ -149,6 +152,8 @@ def _response_hint(error: ResponseError, command: str) -> str:
         return f"{NO_LEADER}; -stale reads without one" if takes_stale else NO_LEADER
     if error.status == 429 or error.text.startswith("too m"):
         return TOO_BUSY
+    if error.text.startswith("no such path") and command != "operator api":
+        return OLD_SERVER
     if error.text.startswith("namespace must be one"):
         return NAME_NAMESPACE
     if "expiration time cannot be" in error.text:

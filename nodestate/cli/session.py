@@ -158,13 +158,19 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 retries=client.ONCE,
                 accept_gzip=True,
                 tls=self.tls() if is_https else None,
-                on_warning=lambda text: self.console.error(f"Warning: {text}"),
+                on_warning=self._warn,
                 on_attempt=self._note_attempt,
                 stale=getattr(self.args, "reads_stale", False),
                 reason=getattr(self.args, "history_reason", None) or "",
                 past=self._past(),
                 cluster_id=cluster_id,
             )
+
+    def _warn(self, text: str) -> None:
+        with contextlib.suppress(
+            OSError
+        ):  # a full disk under the log must fail no request
+            self.console.error(f"Warning: {text}")
 
     def _past(self) -> "Query":
         """Return the moment of `-at` or `-at-index`, and say how a time was understood."""

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from nodestate.history import outages as search, reading, recorder
-from nodestate.model.command import ReportExternalNodes
+from nodestate.model.command import MissHeartbeats, ReportExternalNodes
 from nodestate.model.node_id import node_key
 from nodestate.model.text import NANOSECONDS, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
@@ -124,6 +124,22 @@ async def test_the_reason_of_maintenance_outlasts_the_nodes_ten_events(
     (outage,) = await outages(api, f"since={now(api)}")
 
     assert (outage["Maintenance"], outage["Reason"]) == (True, reason)
+
+
+async def test_a_node_that_is_disconnected_and_then_down_has_one_outage(api):
+    await api.register(Status="ready")
+    at_ns = api.clock.now_ns()
+    api.replica.apply(
+        MissHeartbeats(
+            at_ns=at_ns, keys=(node_key(NODE_ID),), seed=bytes(16), doubt_ns=10**12
+        )
+    )
+    (first,) = await outages(api)
+
+    await api.register(Status="down")
+
+    assert (first["Status"], first["From"]) == ("disconnected", now(api))
+    assert await outages(api) == [first | {"Status": "down"}]
 
 
 async def test_all_before_a_restore_is_unknown(api):

@@ -8,6 +8,7 @@ import pytest
 from tests.api.restoring import restore, snapshot_of
 from tests.build import external_body
 from tests.cli.conftest import cells, run_at
+from tests.scripted_server import Answer
 
 IDS = [f"{digit * 8}-0000-4000-8000-000000000000" for digit in "123"]
 
@@ -79,3 +80,9 @@ async def test_an_outage_from_before_a_restore_has_an_unknown_start(api, run):
         "unknown|ongoing|at least 3s|=disks"
     )
     assert (await run("node outages -until 1m")).out == "No known outages\n"
+
+
+async def test_an_old_server_is_named_as_the_cause(scripted):
+    scripted.on("/v1/nodes/outages", Answer("no such path: /v1/nodes/outages", 404))
+
+    assert "older release" in (await run_at(scripted.address, "node outages")).hint
