@@ -3,7 +3,8 @@
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
 from hashlib import sha256
 from typing import Any, Final, NoReturn
 from urllib.parse import unquote_plus, unquote_to_bytes
@@ -202,6 +203,7 @@ PARTS_MAX: Final = 250_000
 largest batch has room for 500 for each node."""
 
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
+_READ_AHEAD: Final = web.RequestKey("read_ahead", bytes)
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _WHITE_SPACE: Final = " \t\n\r"
 _SURROGATES: Final = re.compile("[\ud800-\udfff]")
@@ -217,7 +219,7 @@ async def read_body(request: web.BaseRequest, *, setting: str, limit: int) -> by
     try:
         if content.is_eof():
             # Usually the whole body has arrived: read it without a task switch.
-            body = content.read_nowait()
+            body = content.read_nowait() or request.get(_READ_AHEAD, b"")
         else:
             _check_length(request, setting, limit)
             _say_continue(request)
@@ -227,6 +229,36 @@ async def read_body(request: web.BaseRequest, *, setting: str, limit: int) -> by
     if len(body) > limit:
         raise too_large(BODY_LENGTH, setting, limit)
     return body
+
+
+@asynccontextmanager
+async def read_ahead(
+    request: web.BaseRequest,
+    check: Callable[[bytearray], None],
+    *,
+    setting: str,
+    limit: int,
+) -> AsyncIterator[None]:
+    """Read the body, which `read_body` then returns inside the block.
+
+    After each piece, `check` gets all that has arrived, and may refuse the body by raising.
+    """
+    arrived = bytearray()
+    try:
+        async with asyncio.timeout(BODY_S_MAX):
+            async for piece in read_pieces(request, setting=setting, limit=limit):
+                arrived += piece
+                check(arrived)
+        request[_READ_AHEAD] = bytes(arrived)
+    except TimeoutError as error:
+        raise _fault(error) from None
+    finally:
+        arrived.clear()
+    try:
+        yield
+    finally:
+        # An idle connection may keep its last request.
+        del request[_READ_AHEAD]
 
 
 async def read_pieces(

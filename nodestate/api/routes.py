@@ -61,6 +61,7 @@ from nodestate.api.route import (
     Route,
 )
 from nodestate.api.shapes import encode
+from nodestate.api.strangers import with_stranger_limits
 from nodestate.calls.permissions import OPEN
 
 
@@ -123,7 +124,9 @@ _DECLARED: Final = (
         ),
     ),
 )
-ROUTES: Final[tuple[Route, ...]] = tuple(map(with_past, _DECLARED))
+ROUTES: Final[tuple[Route, ...]] = tuple(
+    with_stranger_limits(with_past(one)) for one in _DECLARED
+)
 
 
 class Resource:

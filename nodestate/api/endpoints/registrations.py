@@ -14,6 +14,7 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import ProblemError, too_large
 from nodestate.calls.sent_nodes import read_node, unused_node_keys
+from nodestate.clock import Pace
 from nodestate.errors import RequestError
 from nodestate.model.decoding import fit, list_at, unused_keys, value_at
 from nodestate.model.node_id import node_key
@@ -111,7 +112,11 @@ async def _register_external(call: HttpCall, sent: NodeSent) -> Reply:
 async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
     _warn_of_cas(call)
     _warn_of_keys(call, "Nodes", batch)
-    entries = [_read_entry(call, value, number) for number, value in enumerate(batch)]
+    entries = []
+    pace = Pace(call.services.clock)
+    for number, value in enumerate(batch):
+        entries.append(_read_entry(call, value, number))
+        await pace.pause_if_due()
     answer = await agent_calls.register_many(call, entries)
     accepted = [
         entry

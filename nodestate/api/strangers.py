@@ -1,0 +1,141 @@
+"""Limits on large bodies from strangers: callers without token, certificate or node secret.
+
+Some routes find their credential in the body, and so parse the body for anybody. A stranger's
+large body cannot simply be refused: it may have a join token, or known nodes further on. Such
+bodies share a budget of memory, and are handled one at a time, for at most half of the time.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from msgspec.structs import replace
+
+from nodestate.acl.permissions import nodes_with_secret
+from nodestate.api.call import HttpCall, Services
+from nodestate.api.replies import Reply
+from nodestate.api.request import read_ahead
+from nodestate.api.route import Route
+from nodestate.calls.caller import UNKNOWN, caller_of
+from nodestate.calls.problems import NO_LEADER, ProblemError, too_many
+from nodestate.clock import take_turn
+from nodestate.errors import NoLeaderError
+from nodestate.model.command import ANONYMOUS
+
+SMALL_BODY_BYTES_MAX: Final = 64 << 10
+"""A body up to this size never waits here; a real node has 5 to 50 KiB."""
+STRANGERS_BYTES_MAX: Final = 32 << 20
+"""What has arrived of all large bodies of strangers that are not answered yet."""
+TURN_WAIT_S_MAX: Final = 10.0
+REST_S_MAX: Final = 1.0
+"""The longest pause after a body, whose time may have been a wait for the leader."""
+
+_SECRET_ID: Final = re.compile(rb'"SecretID"\s*:\s*"([-0-9A-Fa-f]{36})"')
+
+
+class _LargeBodies:
+    """The large bodies of strangers on one server."""
+
+    def __init__(self) -> None:
+        self._byte_count = 0
+        self._turn = asyncio.Lock()
+        self._rest_until_s = float("-inf")
+
+    async def answer(self, call: HttpCall, route: Route) -> Reply:
+        """Read the body, and run the handler: at once, unless the body is large and a stranger's.
+
+        Only bytes that have arrived count, so a slow body keeps no other body waiting.
+        """
+        counted_bytes = 0
+        is_agent = False
+
+        def count(arrived: bytearray) -> None:
+            nonlocal counted_bytes, is_agent
+            if is_agent or len(arrived) <= SMALL_BODY_BYTES_MAX:
+                return
+            if not counted_bytes and _begins_with_node_secret(call, arrived):
+                is_agent = True
+                return
+            self._byte_count += len(arrived) - counted_bytes
+            counted_bytes = len(arrived)
+            if self._byte_count > STRANGERS_BYTES_MAX:
+                what = "bytes in large bodies without a token"
+                error = too_many(what, "STRANGERS_BYTES_MAX", STRANGERS_BYTES_MAX)
+                raise ProblemError(replace(error.problem, closes=True))
+
+        config = call.services.config
+        if route.name == "nodes.register":
+            setting, limit = "batch_body_bytes_max", config.batch_body_bytes_max
+        else:
+            setting, limit = "body_bytes_max", config.body_bytes_max
+        try:
+            async with read_ahead(call.request, count, setting=setting, limit=limit):
+                if counted_bytes:
+                    return await self._answer_in_turn(call, route)
+                return await route.handler(call)
+        finally:
+            self._byte_count -= counted_bytes
+
+    async def _answer_in_turn(self, call: HttpCall, route: Route) -> Reply:
+        """Keep the turn until the answer: a parsed body takes ten times its size or more."""
+        clock = call.services.clock
+        await call.wait_for_leader()
+        try:
+            async with asyncio.timeout(TURN_WAIT_S_MAX):
+                await self._turn.acquire()
+        except TimeoutError:
+            what = "large bodies without a token"
+            raise too_many(what, "TURN_WAIT_S_MAX", 1) from None
+        try:
+            await clock.sleep(max(self._rest_until_s - clock.monotonic_s(), 0.0))
+            await take_turn(clock)
+            if call.is_gone():
+                raise ConnectionResetError("the client has gone")
+            if call.services.is_stopping:
+                raise NoLeaderError(NO_LEADER)
+            await call.wait_for_leader()
+            call.restart_clock()
+            began_s = clock.monotonic_s()
+            try:
+                return await route.handler(call)
+            finally:
+                now_s = clock.monotonic_s()
+                self._rest_until_s = now_s + min(now_s - began_s, REST_S_MAX)
+        finally:
+            self._turn.release()
+
+
+_by_server: Final[WeakKeyDictionary[Services, _LargeBodies]] = WeakKeyDictionary()
+
+
+def with_stranger_limits(route: Route) -> Route:
+    """Limit the large bodies of strangers, if the route takes a body and checks no token."""
+    if route.need.is_met is not None or route.operation.body is None:
+        return route
+
+    def handler(call: HttpCall) -> Awaitable[Reply]:
+        if not call.services.config.acl_enabled or _is_exempt(call):
+            return route.handler(call)
+        return _by_server.setdefault(call.services, _LargeBodies()).answer(call, route)
+
+    return replace(route, handler=handler)
+
+
+def _is_exempt(call: HttpCall) -> bool:
+    """Say whether the request's head shows a small body, or a known caller."""
+    length = call.request.content_length
+    if length is not None and length <= SMALL_BODY_BYTES_MAX:
+        return True
+    return call.has_agent_certificate() or caller_of(call) not in {ANONYMOUS, UNKNOWN}
+
+
+def _begins_with_node_secret(call: HttpCall, body: bytearray) -> bool:
+    """Recognise an agent without parsing, so that its reports never wait behind strangers.
+
+    This grants no permission. No node's id is looked up, so a wait reveals no node.
+    """
+    found = _SECRET_ID.search(body, 0, SMALL_BODY_BYTES_MAX)
+    state = call.services.view.state()
+    return bool(found and nodes_with_secret(state, found[1].decode()))
