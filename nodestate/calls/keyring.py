@@ -5,7 +5,8 @@ a journal or a snapshot alone decrypts no variable. Servers send the keys to eac
 their peer connections.
 
 - Before each write a majority of the voters confirms that it has the key on disk, so an
-  acknowledged variable is as durable as its entry.
+  acknowledged variable is as durable as its entry. Writes that arrive together share one
+  exchange, which begins after the last of them has arrived.
 - Before a member gets a vote or is removed, the leader distributes every key, also those that
   only old snapshots need. A key that no server has does not block the change.
 - A server whose state names a key that it lacks asks its peers until it has the key.
@@ -35,7 +36,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from structlog.stdlib import BoundLogger
 
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
-from nodestate.clock import Clock
+from nodestate.clock import Clock, give_way
 from nodestate.errors import (
     JournalError,
     NodestateError,
@@ -43,7 +44,7 @@ from nodestate.errors import (
     OutcomeUnknownError,
     RequestError,
 )
-from nodestate.fsm.state import VARIABLES, State
+from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
 from nodestate.model.variable import Variable, VariableKey, variable_text
 from nodestate.ports import Disk, StateView
@@ -104,6 +105,14 @@ class _Exchange(NamedTuple):
             for one in server_ids
             if one not in self.holders
         )
+
+
+class _SharedExchange:
+    """An exchange that one caller runs for many; `result` stays `None` if it is cancelled."""
+
+    def __init__(self) -> None:
+        self.ended = asyncio.Event()
+        self.result: _Exchange | None = None
 
 
 class Cipher:
@@ -173,6 +182,8 @@ class Keyring:
         """The ids in the last warning about a failed erasure, so that it is logged once."""
         self._stand_in: Cipher | None = None
         """The key that this server last made because the active one was lost."""
+        self._not_begun: dict[bytes, _SharedExchange] = {}
+        """The exchanges that callers may still join, by the keys that they offer."""
 
     # Variables
 
@@ -398,8 +409,7 @@ class Keyring:
     async def run(self, watch: Watch) -> None:
         """Loop for ever: fetch the state's keys, erase removed keys, and repair the file."""
         reported: list[str] = []
-        watched = table_key(VARIABLES), table_key(State.root_keys.name)
-        with watch.waiter(*watched) as waiter:
+        with watch.waiter(table_key(State.root_keys.name)) as waiter:
             while True:
                 waiter.rearm()
                 self.mend_file()
@@ -419,17 +429,11 @@ class Keyring:
     ) -> None:
         """Repeat an exchange until a majority of the voters has answered.
 
-        With an empty offer, each exchange also waits for the remaining peers while a key that
-        the state names is missing. Raises the errors of `store_on_majority`.
+        Each caller judges a shared exchange itself, by the current voters and its own deadline.
+        Raises the errors of `store_on_majority`.
         """
-
-        def is_enough(exchange: _Exchange) -> bool:
-            named = self._view.state().root_keys.keys()
-            is_complete = bool(offered) or named <= self._ciphers.keys()
-            return is_complete and exchange.is_majority_of(self._members().voters)
-
         while True:
-            exchange = await self._exchange(offered, is_enough)
+            exchange = await self._shared_exchange(offered)
             voters = self._members().voters
             if exchange.is_majority_of(voters):
                 return
@@ -439,6 +443,37 @@ class Keyring:
             if self._clock.monotonic_s() + RETRY_S >= give_up_at_s:
                 raise NoLeaderError(NO_LEADER)
             await self._clock.sleep(RETRY_S)
+
+    async def _shared_exchange(self, offered: Collection[Cipher]) -> _Exchange:
+        """Run one exchange for all callers that come together with the same offer.
+
+        The exchange ends once a majority has answered. With an empty offer, it also waits for
+        the remaining peers while a key that the state names is missing.
+
+        No caller joins an exchange that has begun: a peer may have lost its file since it
+        answered. Nor does a caller wait for such an exchange, which silent peers may hold up.
+        """
+
+        def is_enough(exchange: _Exchange) -> bool:
+            named = self._view.state().root_keys.keys()
+            is_complete = bool(offered) or named <= self._ciphers.keys()
+            return is_complete and exchange.is_majority_of(self._members().voters)
+
+        lines = _lines_of(offered)
+        while joined := self._not_begun.get(lines):
+            await joined.ended.wait()
+            if joined.result is not None:
+                return joined.result
+        shared = self._not_begun[lines] = _SharedExchange()
+        try:
+            try:
+                await give_way(self._clock)
+            finally:
+                del self._not_begun[lines]
+            shared.result = await self._exchange(offered, is_enough)
+            return shared.result
+        finally:
+            shared.ended.set()
 
     async def _exchange(
         self, offered: Collection[Cipher], is_enough: Callable[[_Exchange], bool]

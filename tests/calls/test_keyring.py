@@ -22,6 +22,10 @@ class Servers:
         self.replica, self.logs = FakeReplica(), []
         self.keyrings, self.disks, self.down = {}, {}, set()
         self.silent = set()
+        self.asked = []
+        self.clock = FakeClock()
+        self.gate = asyncio.Event()
+        self.gate.set()
         self.membership_index = 1
         for name in "abc":
             self.wipe(name)
@@ -36,7 +40,7 @@ class Servers:
             disk=self.disks[name],
             view=self.replica,
             members=self.members,
-            clock=FakeClock(),
+            clock=self.clock,
             ask_peer=self.ask,
             logger=logger_into(self.logs),
         )
@@ -47,12 +51,15 @@ class Servers:
         )
 
     async def ask(self, name, keys, *, deadline_s):
+        self.asked.append(name)
         await asyncio.sleep(0)
         if name in self.silent:
             await asyncio.Event().wait()
         if name in self.down:
             raise NoLeaderError("not connected")
-        return await self.keyrings[name].answer(keys)
+        theirs = await self.keyrings[name].answer(keys)
+        await self.gate.wait()
+        return theirs
 
     async def write(self, name, path="p"):
         cipher = await self.keyrings[name].cipher_for_writing()
@@ -160,7 +167,7 @@ async def test_a_missing_key_is_logged_once(servers):
         servers.replica.apply(
             replace(put_variable(path), variable=replace(variable, path=path))
         )
-        await settle()
+        await servers.clock.step(1.0)
     running.cancel()
 
     assert [(line["event"], line["key_ids"]) for line in servers.logs] == [
@@ -214,3 +221,88 @@ async def test_what_is_no_key_stays_in_the_file(servers):
     await servers.write("a")
 
     assert servers.files()[0] == b"a typing error\n" + servers.files()[1]
+
+
+async def writers_amid_an_exchange(servers, *deadlines_s):
+    """Start writes at `a`; the peers store the key, but their answers wait at the gate."""
+    servers.gate.clear()
+    write = servers.keyrings["a"].cipher_for_writing
+    writers = [asyncio.create_task(write(one)) for one in deadlines_s]
+    await settle()
+    return writers
+
+
+async def test_writes_that_come_together_share_one_exchange(servers):
+    await servers.write("a")
+    servers.asked.clear()
+
+    await asyncio.gather(*(servers.write("a", path) for path in "xyz"))
+
+    assert servers.asked == ["b", "c"]
+
+
+async def test_a_write_does_not_trust_an_exchange_that_began_before_it(servers):
+    await servers.write("a")
+    early = await writers_amid_an_exchange(servers, 0.0)
+    servers.wipe("b")
+    servers.wipe("c")
+
+    late = await writers_amid_an_exchange(servers, 0.0)
+    servers.gate.set()
+    _, cipher = await asyncio.gather(*early, *late)
+
+    assert servers.files() == [cipher.line] * 3
+
+
+@pytest.mark.parametrize("cancelled", [0, 1])
+@pytest.mark.parametrize("turns", [1, 4])
+async def test_a_cancelled_writer_fails_no_other(servers, cancelled, turns):
+    await servers.write("a")
+    writers = [asyncio.create_task(servers.write("a", path)) for path in "xyz"]
+    for _ in range(turns):
+        await asyncio.sleep(0)
+
+    assert writers.pop(cancelled).cancel()
+
+    assert all(await asyncio.gather(*writers))
+
+
+async def test_writers_of_one_exchange_keep_their_own_deadlines(servers):
+    await servers.write("a")
+    servers.down = {"b", "c"}
+    hasty, patient = await writers_amid_an_exchange(servers, 0.0, 5.0)
+    assert isinstance(hasty.exception(), NoLeaderError)
+
+    servers.down = set()
+    servers.gate.set()
+    await servers.clock.step(1.0)
+
+    assert patient.result()
+
+
+async def test_a_shared_exchange_is_judged_by_the_members_at_its_end(servers):
+    await servers.write("a")
+    writers = await writers_amid_an_exchange(servers, 0.0, 0.0)
+
+    for name in "def":
+        servers.wipe(name)
+    servers.gate.set()
+    await settle()
+
+    assert [type(one.exception()) for one in writers] == [NoLeaderError] * 2
+
+
+async def test_only_a_new_key_wakes_the_keyring_and_not_each_variable(servers):
+    servers.down = {"c"}
+    running = asyncio.create_task(servers.keyrings["c"].run(servers.replica.watch))
+    await settle()
+    await servers.write("a")
+    await settle()
+    assert servers.files()[2] == servers.files()[0]
+    servers.disks["c"].replace_file(KEYRING_FILE, b"")
+
+    await servers.write("a", "other")
+    await settle()
+    running.cancel()
+
+    assert servers.files()[2] == b""
