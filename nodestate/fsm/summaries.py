@@ -29,6 +29,7 @@ from nodestate.model.event import (
     JobStopped,
     JobSummaryUpdated,
     NodeChanged,
+    VariableChanged,
 )
 from nodestate.model.job import (
     ChildrenSummary,
@@ -305,7 +306,7 @@ def decide_job_summaries(
     state: State, events: Sequence[Event], index: int
 ) -> list[Event]:
     """Return the changes of job summaries and statuses that follow from the events."""
-    if all(isinstance(event, NodeChanged) for event in events):
+    if all(isinstance(event, (NodeChanged, VariableChanged)) for event in events):
         return []
     changes = _JobChanges(state, index)
     for event in events:

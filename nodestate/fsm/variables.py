@@ -281,7 +281,8 @@ def _mark_unused_keys(
 
     `replaced` has the old records of the variables that this entry overwrites or deletes.
     """
-    if state.version < ROTATIONS_VERSION:
+    has_retired_key = len(state.root_keys) > 1
+    if state.version < ROTATIONS_VERSION or not has_retired_key:
         return []
     events: list[Event] = []
     lost_counts = Counter(one.key_id for one in replaced)
