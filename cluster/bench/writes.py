@@ -1,7 +1,8 @@
 """Part `writes`: the rate and the latency of writes from one client and from many.
 
 Its loads are long enough to contain the history's transactions, which the short rounds of
-`loads` may miss.
+`loads` may miss. Then 64 clients send each kind of write to the same 3,072 empty nodes: a fixed
+number of writes, so that all sides reach the next kind with the same state.
 
 With `--versus no-history`, the ratio of the p99 shows what the history costs.
 """
@@ -11,8 +12,8 @@ import json
 from functools import partial
 from typing import Final
 
-from cluster.bench.cluster import BenchCluster, eligibility_writes
-from cluster.bench.load import LoadPlan
+from cluster.bench.cluster import BenchCluster, eligibility_writes, node_path, put
+from cluster.bench.load import Load, LoadPlan, Request
 from cluster.bench.report import Report, clients_text
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
@@ -20,8 +21,10 @@ from cluster.bench.scheduling import memory_at_rest_mib
 CLIENTS: Final = (1, 64, 256)
 NODES_PER_LOAD: Final = 1024
 """A multiple of `CLIENTS`: each client then has its own nodes, and each write is a change."""
-LOAD_S: Final = 12.0
-QUICK_LOAD_S: Final = 3.0
+LOAD_S: Final = 7.0
+QUICK_LOAD_S: Final = 2.0
+KIND_CLIENTS: Final = 64
+DRAIN_DEADLINE_NS: Final = 3600 * 10**9
 HISTORY_PATH: Final = "/v1/history?per_page=1"
 
 
@@ -32,31 +35,73 @@ def measure_writes(report: Report, rounds: Rounds) -> None:
 
 def _play(load_s: float, cluster: BenchCluster) -> Round:
     cluster.start()
-    cluster.register(range(len(CLIENTS) * NODES_PER_LOAD))
-    found = {}
+    node_count = len(CLIENTS) * NODES_PER_LOAD
+    cluster.register(range(node_count))
+    found: dict[str, Measured] = {}
     for number, clients in enumerate(CLIENTS):
-        memory_at_rest_mib(cluster)
         writes = eligibility_writes(number * NODES_PER_LOAD, NODES_PER_LOAD)
-        before_index, before_s = cluster.index(), cluster.cpu_s()
-        # Not with wrk, whose connections take their requests from one list.
-        plan = LoadPlan(writes, clients, load_s)
-        load = asyncio.run(plan.run_sockets(cluster.address()))
-        load.cpu_s = cluster.cpu_s() - before_s
-        assert not load.failed, f"{load.failed} writes failed"
-        # Nomad answers a write that changes nothing without its log.
-        assert cluster.index() - before_index >= load.answers, "a write changed nothing"
+        load = _run(cluster, LoadPlan(writes, clients, load_s), "/v1/nodes")
         title = f"eligibility writes, {clients_text(clients)}"
+        found |= _figures(f"writes_{clients}", title, load)
+    # The timed loads have left some nodes ineligible.
+    reopening = eligibility_writes(0, node_count)[node_count:]
+    reopened = cluster.load(LoadPlan(reopening, KIND_CLIENTS))
+    assert not reopened.failed, "not every node was made eligible"
+    for kind, (writes, list_path) in writes_by_kind(node_count).items():
+        load = _run(cluster, LoadPlan(writes, KIND_CLIENTS), list_path)
+        title = f"kind {kind}, {clients_text(KIND_CLIENTS)}"
+        found |= _figures(f"writes_{kind}", title, load)
+    check_history(cluster)
+    return found
+
+
+def writes_by_kind(node_count: int) -> dict[str, tuple[list[Request], str]]:
+    """Return each kind's writes in the order of measuring, and the list that they change.
+
+    Evaluating an empty node changes no list, and Nomad answers that without its log.
+    """
+    paths = [node_path(number) for number in range(node_count)]
+    variables = [
+        put(f"/v1/var/bench/{number}", Items={"value": value})
+        for value in ("first", "second")
+        for number in range(node_count)
+    ]
+    spec = {"Deadline": DRAIN_DEADLINE_NS}
+    return {
+        "eligibility": (eligibility_writes(0, node_count), "/v1/nodes"),
+        "evaluate": ([Request("PUT", f"{one}/evaluate") for one in paths] * 2, ""),
+        "variable": (variables, "/v1/vars"),
+        "drain": ([put(f"{one}/drain", DrainSpec=spec) for one in paths], "/v1/nodes"),
+        "purge": ([Request("PUT", f"{one}/purge") for one in paths], "/v1/nodes"),
+    }
+
+
+def _run(cluster: BenchCluster, plan: LoadPlan, list_path: str) -> Load:
+    """Send writes to servers at rest; each must raise the index of `list_path`, if given."""
+    memory_at_rest_mib(cluster)
+    before_index = cluster.index()
+    before_s = cluster.cpu_s()
+    # Not with wrk, whose connections take their requests from one list.
+    load = asyncio.run(plan.run_sockets(cluster.address()))
+    load.cpu_s = cluster.cpu_s() - before_s
+    assert not load.failed, f"{load.failed} writes failed"
+    if list_path:
+        # Nomad answers a write that changes nothing without its log.
+        entry_count = cluster.index(list_path) - before_index
+        assert entry_count >= load.answers, "a write changed nothing"
+    return load
+
+
+def _figures(prefix: str, title: str, load: Load) -> dict[str, Measured]:
+    return {
+        f"{prefix}_{name}": Measured(f"{title}: {what}", value, unit)
         for name, what, value, unit in (
             ("rate", "rate", load.per_second, "/s"),
             ("p50", "p50", load.p50_ms, "ms"),
             ("p99", "p99", load.p99_ms, "ms"),
             ("cpu", "processor time each, on all servers", load.cpu_ms_each, "ms"),
-        ):
-            found[f"writes_{clients}_{name}"] = Measured(
-                f"{title}: {what}", value, unit
-            )
-    check_history(cluster)
-    return found
+        )
+    }
 
 
 def check_history(cluster: BenchCluster) -> None:

@@ -210,7 +210,7 @@ def test_writes_close_all_their_nodes_and_then_open_them():
 @pytest.mark.parametrize(
     ("counts", "node_count"),
     [
-        (writes.CLIENTS, writes.NODES_PER_LOAD),
+        ((*writes.CLIENTS, writes.KIND_CLIENTS), writes.NODES_PER_LOAD),
         (requests.WRITE_CLIENTS, requests.NODES_PER_LOAD),
         (comparisons.AGAINST_CLIENTS, comparisons.AGAINST_NODES_PER_LOAD),
         ([comparisons.CLIENTS], comparisons.ACL_NODES_PER_LOAD),
@@ -332,12 +332,13 @@ def test_scale_is_measured(measure):
 def test_writes_are_compared_with_and_without_the_history(measure):
     tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
-    found = measure("writes", writes, "--versus=no-history", **tiny)
+    found = measure("writes", writes, "--versus=no-history", KIND_CLIENTS=2, **tiny)
 
     assert found["writes_2_p99_ratio_no-history"] == pytest.approx(
         found["writes_2_p99_this"] / found["writes_2_p99_no-history"]
     )
-    assert found["writes_2_rate_this"] > 0
+    for load in "2", "eligibility", "drain", "purge", "evaluate", "variable":
+        assert found[f"writes_{load}_rate_this"] > 0
 
 
 @pytest.mark.release
