@@ -8,9 +8,11 @@ from nodestate.history import outages as search, reading, recorder
 from nodestate.model.command import MissHeartbeats, ReportExternalNodes
 from nodestate.model.node_id import node_key
 from nodestate.model.text import NANOSECONDS, format_rfc3339
+from tests.api import working
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID
 from tests.api.histories import CLOSE, OPEN, write_down
 from tests.api.restoring import restore, snapshot_of
+from tests.api.working import run_job
 from tests.build import external_body, id_of
 from tests.runner import sweeps
 
@@ -127,7 +129,8 @@ async def test_the_reason_of_maintenance_outlasts_the_nodes_ten_events(
 
 
 async def test_a_node_that_is_disconnected_and_then_down_has_one_outage(api):
-    await api.register(Status="ready")
+    await run_job(api)
+    working.report(api, "running")
     at_ns = api.clock.now_ns()
     api.replica.apply(
         MissHeartbeats(

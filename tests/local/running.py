@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 import psutil
 
 from nodestate.local.processes import tied_group
-from tests.waiting import until
+from tests.waiting import WORK_DEADLINE_S, until
 
 DONE_S = 100.0
 NODESTATE = (sys.executable, "-m", "nodestate")
@@ -50,7 +50,11 @@ def running_up(directory, *flags, program=NODESTATE, environment=None):
     with process:
         try:
             up = Up(process, path)
-            until(lambda: "Ctrl-C" in up.output() or process.poll() is not None)
+            # With `-demo`, the start takes half a minute of processor time.
+            until(
+                lambda: "Ctrl-C" in up.output() or process.poll() is not None,
+                WORK_DEADLINE_S,
+            )
             assert process.poll() is None, up.output()
             yield up
         finally:
