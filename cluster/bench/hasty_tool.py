@@ -1,20 +1,30 @@
-"""A client that sends at a fixed rate, hangs up on a slow answer, and tries again."""
+"""A client that sends at a fixed rate, hangs up on a slow answer, and tries again.
 
-import asyncio
+It uses a bare selector: with a task for each call, the tool took a whole core from the servers.
+"""
+
+import selectors
 import socket
 import time
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from cluster.bench.load import Request
 from nodestate.config.settings import split_address
 
 PATIENCE_S: Final = 2.0
-CALLS_MAX: Final = 7000
-TICK_S: Final = 0.01
+TICK_S: Final = 0.005
 ANSWER_BYTES_MAX: Final = 1 << 14
 """The answers of these loads are small, and arrive in one piece."""
+
+
+class _Try(NamedTuple):
+    request: bytes
+    call_began_s: float
+    number: int
+    ends_s: float
 
 
 class HastyTool:
@@ -25,15 +35,19 @@ class HastyTool:
         address: str,
         requests: Iterator[Request],
         *,
+        calls_max: int,
         tries: int = 1,
         source: str = "",
     ) -> None:
         self._address = address
         self._endpoint = split_address(address)
         self._requests = requests
+        self._calls_max = calls_max
         self._tries = tries
         self._source = source
+        self._selector = selectors.DefaultSelector()
         self._idle: list[socket.socket] = []
+        self._under_way: OrderedDict[socket.socket, _Try] = OrderedDict()
         self._began_s = 0.0
         self.beginnings: list[float] = []
         self.successes: list[tuple[float, float]] = []
@@ -42,53 +56,79 @@ class HastyTool:
     def _now_s(self) -> float:
         return time.monotonic() - self._began_s
 
-    async def run(self, phases: Sequence[tuple[float, float]]) -> None:
+    def run(self, phases: Sequence[tuple[float, float]]) -> None:
         """Send at each rate for its seconds, and wait for the tries that are under way."""
         self._began_s = time.monotonic()
-        calls: set[asyncio.Task[None]] = set()
         for rate, seconds in phases:
             start_s = self._now_s()
             count = 0
             while (passed_s := self._now_s() - start_s) < seconds:
                 due_count = int(passed_s * rate)
-                for _ in range(min(due_count - count, CALLS_MAX - len(calls))):
-                    call = asyncio.create_task(self._call(next(self._requests)))
-                    calls.add(call)
-                    call.add_done_callback(calls.discard)
+                for _ in range(
+                    min(due_count - count, self._calls_max - len(self._under_way))
+                ):
+                    self.beginnings.append(self._now_s())
+                    self._send(
+                        next(self._requests).to_bytes(self._address), self._now_s(), 1
+                    )
                 count = due_count
-                await asyncio.sleep(TICK_S)
+                self._take_answers()
         self._tries = 1
-        await asyncio.gather(*calls)
+        while self._under_way:
+            self._take_answers()
         for connection in self._idle:
             connection.close()
+        self._selector.close()
 
-    async def _call(self, request: Request) -> None:
-        began_s = self._now_s()
-        self.beginnings.append(began_s)
-        tried_count = 0
-        while tried_count < self._tries:
-            tried_count += 1
-            if await self._try(request.to_bytes(self._address)):
-                self.successes.append((began_s, self._now_s()))
-                return
+    def _send(self, request: bytes, call_began_s: float, number: int) -> None:
+        connection = self._idle.pop() if self._idle else self._connect()
+        self._under_way[connection] = _Try(
+            request, call_began_s, number, self._now_s() + PATIENCE_S
+        )
+        try:
+            connection.send(request)
+        except (
+            OSError
+        ):  # mostly: the server's backlog is full, so the connection is not made yet
+            self._selector.register(connection, selectors.EVENT_WRITE, connection)
+        else:
+            self._selector.register(connection, selectors.EVENT_READ, connection)
 
-    async def _try(self, request: bytes) -> bool:
-        loop = asyncio.get_running_loop()
-        is_new = not self._idle
-        connection = socket.socket() if is_new else self._idle.pop()
-        answer = b""
-        with suppress(OSError):  # which includes the time-out
-            async with asyncio.timeout(PATIENCE_S):
-                if is_new:
-                    connection.setblocking(False)
-                    if self._source:
-                        connection.bind((self._source, 0))
-                    await loop.sock_connect(connection, self._endpoint)
-                connection.sendall(request)
-                answer = await loop.sock_recv(connection, ANSWER_BYTES_MAX)
-        is_success = answer.startswith(b"HTTP/1.1 200")
+    def _connect(self) -> socket.socket:
+        connection = socket.socket()
+        connection.setblocking(False)
+        if self._source:
+            connection.bind((self._source, 0))
+        connection.connect_ex(self._endpoint)
+        return connection
+
+    def _take_answers(self) -> None:
+        time.sleep(TICK_S)
+        for key, events in self._selector.select(0):
+            connection = key.data
+            answer = b""
+            with suppress(OSError):
+                if events & selectors.EVENT_WRITE:
+                    connection.send(self._under_way[connection].request)
+                    self._selector.modify(connection, selectors.EVENT_READ, connection)
+                    continue
+                answer = connection.recv(ANSWER_BYTES_MAX)
+            self._end(connection, is_success=answer.startswith(b"HTTP/1.1 200"))
+        now_s = self._now_s()
+        while self._under_way:
+            connection, oldest = next(iter(self._under_way.items()))
+            if oldest.ends_s > now_s:
+                break
+            self._end(connection, is_success=False)
+
+    def _end(self, connection: socket.socket, *, is_success: bool) -> None:
+        ended = self._under_way.pop(connection)
+        self._selector.unregister(connection)
         if is_success and not self._source:
             self._idle.append(connection)
         else:
             connection.close()
-        return is_success
+        if is_success:
+            self.successes.append((ended.call_began_s, self._now_s()))
+        elif ended.number < self._tries:
+            self._send(ended.request, ended.call_began_s, ended.number + 1)

@@ -10,11 +10,11 @@ times. Figures are from the second half of a run. The tool shares the servers' c
 written for little cost. Nomad's limit of connections for one address is off, as in all parts.
 """
 
-import asyncio
 import itertools
 import json
 import socket
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -29,6 +29,7 @@ from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from nodestate.config.settings import split_address
 
+CALLS_MAX: Final = 7000
 NODES: Final = 3000
 WRITERS_AT_STOP: Final = 2000
 SECOND_ADDRESS: Final = "127.0.0.2"
@@ -80,13 +81,13 @@ def _play_load(name: str, scale: float, cluster: BenchCluster) -> Round:
     term = _term(cluster)
     phases = [(capacity * times, seconds * scale) for times, seconds in load.phases]
     total_s = sum(seconds for _, seconds in phases)
-    tool = HastyTool(cluster.address(), requests, tries=3)
-    second = HastyTool(cluster.address(), _of_second_client(), source=SECOND_ADDRESS)
-
-    async def play() -> None:
-        await asyncio.gather(tool.run(phases), second.run([(SECOND_RATE, total_s)]))
-
-    uvloop.run(play())
+    new_tool = partial(HastyTool, cluster.address(), calls_max=CALLS_MAX)
+    tool = new_tool(requests, tries=3)
+    second = new_tool(_of_second_client(), source=SECOND_ADDRESS)
+    with ThreadPoolExecutor() as threads:
+        asking = threads.submit(second.run, [(SECOND_RATE, total_s)])
+        tool.run(phases)
+        asking.result()
     half_s = total_s / 2
     useful = sum(half_s <= ended_s < total_s for _, ended_s in tool.successes) / half_s
     served = sum(began_s >= half_s for began_s, _ in second.successes)

@@ -18,7 +18,7 @@ from nodestate.api.lines import Line
 SET_UP_PER_TURN_MAX: Final = 32
 SET_UP_PER_BUSY_TURN_MAX: Final = 2
 """While a line is too long, more connections would only make it longer."""
-SWEEPS_APART_S: Final = 0.2
+SWEEPS_APART_S: Final = 0.4
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
 """The same without `POLLRDHUP`, where a hang-up cannot be seen behind an unread request."""
@@ -27,6 +27,7 @@ OVER_LIMIT_MAX: Final = 1024
 PEEKED_BYTES: Final = 4096
 POLLRDHUP: Final[int] = getattr(select, "POLLRDHUP", 0)
 
+_PEEK: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
 _OVER_LIMIT: Final = "over the limit"
 """Stands for the address of a connection that counts towards no limit, and will be refused."""
 
@@ -148,9 +149,7 @@ class Arrivals:
     def _sort(self, arrival: _Arrival) -> None:
         """Let each kind of request have its own turns: behind a proxy, all have one address."""
         with suppress(OSError):  # mostly: the request has not arrived yet
-            start = arrival.socket.recv(
-                PEEKED_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT
-            )
+            start = arrival.socket.recv(PEEKED_BYTES, _PEEK)
             arrival.is_sorted = True
             self._line.remove(arrival)
             self._line.add(
