@@ -50,6 +50,7 @@ Entries = list[dict[str, Any]]
 PREVIEW_TIMEOUT_S: Final = 60.0
 """A preview is limited by its work, not by time, so a busy server may take long to answer."""
 AMBIGUOUS_IDS_SHOWN_MAX: Final = 5
+_OUTAGES_SLACK_S: Final = 20.0  # for which a server may search its history
 _MILLISECOND_NS: Final = 1_000_000
 
 LOOKUP_S_MAX: Final = 3.0
@@ -182,7 +183,11 @@ class Nodes(Part):
                 filter=filter,
             )
             return self._calls.read(
-                path_of("nodes", "outages"), OutageList, query, parameters
+                path_of("nodes", "outages"),
+                OutageList,
+                query,
+                parameters,
+                slack_s=_OUTAGES_SLACK_S,
             )
 
         return self._calls.read_later(prepare, query)

@@ -1,6 +1,7 @@
 """Finds the outages of nodes by undoing the history, so an outage's end is met before its start."""
 
-from collections.abc import Callable, Collection
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
 from contextlib import aclosing
 from operator import attrgetter
 from typing import Final
@@ -16,7 +17,7 @@ from nodestate.history.chunks import Entry
 from nodestate.history.reading import NodeChange, Timeline
 from nodestate.model.node import INELIGIBLE, Node, NodeKey
 from nodestate.model.text import Timestamp
-from nodestate.planning.steps import mapped, ordered
+from nodestate.planning.steps import ordered
 from nodestate.wire.outages import Outage, OutageList
 
 OUTAGES_MAX: Final = 200_000
@@ -58,8 +59,13 @@ class OutageSearch:
         self._without_reason: dict[NodeKey, list[_Found]] = {}
         """A node keeps only ten events, so an older record may have to say why it is closed."""
 
-    async def between(self, since_ns: int, until_ns: int, now_ns: int) -> OutageList:
-        """Raise `RequestError` if the search is over a limit."""
+    async def between(
+        self, since_ns: int, until_ns: int, now_ns: int
+    ) -> tuple[OutageList, Iterator[Outage]]:
+        """Return the answer, and apart from it the outages; `RequestError` if over a limit.
+
+        Each outage is made and freed as it is taken: freeing all at once would hold up the loop.
+        """
         timeline = self._timeline
         begins = await timeline.travel_beginning()
         if until_ns >= min(begins.time.ns, now_ns):
@@ -88,16 +94,19 @@ class OutageSearch:
                 reason=found.reason,
             )
 
-        outages = await in_slices(mapped(shown, self._found), self._clock)
-        in_order = ordered(outages, attrgetter("from_index", "name", "node_id"))
-        return OutageList(
-            outages=tuple(await in_slices(in_order, self._clock)),
+        sorting = ordered(
+            self._found, attrgetter("start.index", "node.name", "node.id")
+        )
+        in_order = deque(await in_slices(sorting, self._clock))
+        self._found.clear()
+        answer = OutageList(
             since=Timestamp(since_ns),
             until=Timestamp(until_ns),
             travel_begins=begins,
             complete=since_ns >= begins.time.ns,
             joined=self._joined,
         )
+        return answer, (shown(in_order.popleft()) for _ in range(len(in_order)))
 
     async def _search(self, first_index: int) -> None:
         timeline = self._timeline

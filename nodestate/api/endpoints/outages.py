@@ -1,23 +1,25 @@
 """`/v1/nodes/outages`: when nodes were down or disconnected, read from the history."""
 
+import asyncio
+from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
-import msgspec
-from msgspec.structs import replace
-
 from nodestate.api.call import HttpCall, filter_of
-from nodestate.api.lists import encode_parts, joined
+from nodestate.api.lists import THREAD_PARTS_MIN
 from nodestate.api.past import TIME, parse_time, travelling
 from nodestate.api.replies import Reply
 from nodestate.api.route import READING, READS, Operation, Parameter, Route
 from nodestate.api.shapes import encode
 from nodestate.calls.permissions import NODE_READ
+from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.history.outages import OutageSearch
 from nodestate.history.reading import AHEAD_NS_MAX
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.node_id import node_key
-from nodestate.wire.outages import NODE_IDS_MAX, WINDOW_NS_DEFAULT, OutageList
+from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.wire.outages import NODE_IDS_MAX, WINDOW_NS_DEFAULT, Outage, OutageList
 
 
 async def list_outages(call: HttpCall) -> Reply:
@@ -31,10 +33,24 @@ async def list_outages(call: HttpCall) -> Reply:
         search = OutageSearch(
             timeline, clock, keys, lambda one: not wanted or wanted.matches(one)
         )
-        found = await search.between(since_ns, until_ns, now_ns)
-        outages = await joined(await encode_parts(clock, found.outages, encode))
+        answer, outages = await search.between(since_ns, until_ns, now_ns)
+        parts = await in_slices(_encode(answer, outages), clock)
+        is_large = len(parts) * STEP_RECORDS >= THREAD_PARTS_MIN
+        body = await asyncio.to_thread(b"".join, parts) if is_large else b"".join(parts)
     call.permit_again()
-    return call.json(replace(found, outages=msgspec.Raw(outages.plain)))
+    return call.encoded(body)
+
+
+def _encode(answer: OutageList, outages: Iterator[Outage]) -> Steps[list[bytes]]:
+    """Return the answer's JSON in parts, with the outages in its first and only list."""
+    start, bracket, end = encode(answer).partition(b"[")
+    parts = [start + bracket]
+    comma = b""
+    while some := [*islice(outages, STEP_RECORDS)]:
+        parts.append(comma + encode(some)[1:-1])
+        comma = b","
+        yield
+    return [*parts, end]
 
 
 def _named_keys(text: str) -> set[NodeKey] | None:

@@ -222,9 +222,9 @@ def _stand_for_digest(call: HttpCall, content: bytes, cipher: Cipher) -> None:
     A repeated request needs the digest by the key that was active the first time.
     """
     services, sent = call.services, call.idempotency()
-    used = sent and services.view.state().idempotency_keys.get(
-        (call.asked_by(), sent.key)
-    )
+    if sent is None:
+        return
+    used = services.view.state().idempotency_keys.get((call.asked_by(), sent.key))
     for one in services.keyring.ciphers() if used else ():
         call.stand_for(one.digest(content))
         if (
