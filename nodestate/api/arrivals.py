@@ -45,6 +45,7 @@ class _Arrival:
     socket: socket.socket
     address: str
     tls: dict[str, Any]
+    new_protocol: Callable[[], asyncio.Protocol]
     since_s: float
     is_sorted: bool = False
 
@@ -52,14 +53,8 @@ class _Arrival:
 class Arrivals:
     """Sets connections up by the rule of `lines`. `busy_answer` is for one that waits too long."""
 
-    def __init__(
-        self,
-        new_protocol: Callable[[], asyncio.Protocol],
-        demand: Demand,
-        busy_answer: bytes,
-    ) -> None:
+    def __init__(self, demand: Demand, busy_answer: bytes) -> None:
         self._loop = asyncio.get_running_loop()
-        self._new_protocol = new_protocol
         self._demand = demand
         self._busy_answer = busy_answer
         self._line: Line[_Arrival] = Line(self._loop.time)
@@ -80,7 +75,11 @@ class Arrivals:
         return not self._line.waiting and not self._setting_up
 
     def add(
-        self, accepted: socket.socket, address: str | None, tls: dict[str, Any]
+        self,
+        accepted: socket.socket,
+        address: str | None,
+        tls: dict[str, Any],
+        new_protocol: Callable[[], asyncio.Protocol],
     ) -> None:
         """Take a connection over; without `address`, it is over a limit."""
         if address is None:
@@ -89,7 +88,8 @@ class Arrivals:
                 accepted.close()
                 return
         self.counts[address] += 1
-        self._line.add(_Arrival(accepted, address, tls, self._loop.time()), address)
+        arrival = _Arrival(accepted, address, tls, new_protocol, self._loop.time())
+        self._line.add(arrival, address)
         if self._next_turn is None:
             self._swept_s = self._loop.time()
             self._next_turn = self._loop.call_soon(self._set_up_some)
@@ -99,9 +99,8 @@ class Arrivals:
         for arrival in [*self._line.waiting]:
             self._turn_away(arrival)
         if self._setting_up:
-            await asyncio.sleep(
-                0
-            )  # a task that never began would leave its socket open
+            # A task that never began would leave its socket open.
+            await asyncio.sleep(0)
         for task in self._setting_up:
             task.cancel()
         await asyncio.gather(*self._setting_up, return_exceptions=True)
@@ -127,7 +126,7 @@ class Arrivals:
         # The client may have gone or fail its TLS handshake; the transport closes the socket.
         with suppress(OSError):
             await self._loop.connect_accepted_socket(
-                self._new_protocol, arrival.socket, **arrival.tls
+                arrival.new_protocol, arrival.socket, **arrival.tls
             )
 
     def _sweep(self) -> None:

@@ -10,6 +10,7 @@ import socket
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
+from functools import partial
 from math import ceil
 from typing import Any, Final, cast
 
@@ -398,7 +399,7 @@ class ConnectionServer(web.Server):
         self.judge = judge
         self.refusals = Refusals(header_lines(config.http_response_headers))
         self.connection_count = 0
-        self.arrivals = Arrivals(self, demand, self.refusals.busy)
+        self.arrivals = Arrivals(demand, self.refusals.busy)
         self._has_changed = asyncio.Event()
         """Set when a connection has begun or ended."""
 
@@ -410,19 +411,31 @@ class ConnectionServer(web.Server):
     def take(self, accepted: socket.socket, host: str, tls: dict[str, Any]) -> None:
         """Put a socket that was just accepted into the line of connections."""
         address = counted_address(host)
-        refusal = self.refusal_of(address, accepted.fileno())
-        if isinstance(refusal, _Abort):
+        judge = partial(self.refusal_of, address, accepted.fileno(), is_newcomer=True)
+        refusal = judge()
+        if refusal is None:
+            self.arrivals.add(accepted, address, tls, self)
+        elif isinstance(refusal, _Abort):
             accepted.close()
-        else:
-            self.arrivals.add(accepted, address if refusal is None else None, tls)
+        else:  # there may be room by its turn
+            self.arrivals.add(accepted, None, tls, lambda: judge() or self())
 
-    def refusal_of(self, address: str, descriptor: int) -> asyncio.Protocol | None:
-        """Return the protocol that refuses a new connection, `None` if there is room."""
+    def refusal_of(
+        self, address: str, descriptor: int, *, is_newcomer: bool = False
+    ) -> asyncio.Protocol | None:
+        """Return the protocol that refuses a new connection, `None` if there is room.
+
+        Waiting connections count only against a newcomer. In a flood, newcomers fill the line
+        while a connection is being set up, and each would be refused after its wait.
+        """
         if not is_for_client(descriptor):
             return _Abort()
-        if self.connection_count + self.arrivals.count >= self.config.connections_max:
+        count, own_count = self.connection_count, self._counts[address]
+        if is_newcomer:
+            count += self.arrivals.count
+            own_count += self.arrivals.counts[address]
+        if count >= self.config.connections_max:
             return _Refusal(self.refusals.connections)
-        own_count = self._counts[address] + self.arrivals.counts[address]
         if own_count < self.config.connections_per_address_max:
             return None
         return _Refusal(self.refusals.address)

@@ -110,6 +110,26 @@ async def test_waiting_connections_count_towards_the_limits(api, set_pace, monke
 
 
 @pytest.mark.parametrize(
+    "api", [{"connections_max": 1}, {"connections_per_address_max": 1}], indirect=True
+)
+async def test_a_newcomer_does_not_cost_a_waiting_connection_its_room(api, set_pace):
+    waited = api.connect()
+    await until_waiting(api, 1)
+    set_pace(1)
+    while api.server.arrivals.count:  # noqa: ASYNC110  the very turn matters
+        await asyncio.sleep(0)
+    set_pace(0)
+    near, far = socket.socketpair()
+
+    with far:
+        api.server.take(near, "127.0.0.1", {})
+        answer = await answer_of(waited)
+        set_pace(1)
+
+    assert b" 404 " in answer
+
+
+@pytest.mark.parametrize(
     ("pace", "limit_s", "status"), [(1, DEADLINE_S, b" 404 "), (0, 0.01, b" 503 ")]
 )
 async def test_a_stop_answers_those_in_the_backlog(
