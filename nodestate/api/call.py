@@ -6,11 +6,12 @@ for, and then checks the caller's permission again.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from hmac import compare_digest
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
 import msgspec
 from aiohttp import web
@@ -41,7 +42,7 @@ from nodestate.api.shapes import (
     prettify,
     prettify_part,
 )
-from nodestate.api.sharing import SharedWork
+from nodestate.api.sharing import Readers, SharedList, SharedWork
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.changes import FIRST_INDEX, Interest
@@ -116,6 +117,7 @@ class Services(Backend):
         self.long_filters = asyncio.Lock()
         self.reader_queues = ReaderQueues()
         self.shared_work: SharedWork[Any] = SharedWork()
+        self.readers: WeakValueDictionary[Hashable, Readers] = WeakValueDictionary()
         self.event_lines = EventLines()
         self.streams_ended = self.metrics.counter(
             "nodestate_api_event_streams_ended_total",
@@ -695,31 +697,6 @@ async def read_list(
             await changes.wait(options, keys)
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
-    listing = _list_reply(call, options, view, selection, sees, encode, more_headers)
-    if selection.is_wanted is None or call.gate is _NO_GATE:
-        return await listing
-    # A filter may take minutes, and must not run on in its place after its caller has left.
-    task = asyncio.current_task()
-    assert task is not None
-    call.call_when_gone(task.cancel)  # type: ignore[arg-type]  # the result is not used
-    try:
-        with call.gate:
-            return await listing
-    finally:
-        call.call_when_gone(None)
-
-
-async def _list_reply(
-    call: HttpCall,
-    options: ReadOptions,
-    view: View[Any],
-    selection: Selection,
-    sees: Sees,
-    encode: Callable[[Any], bytes] | None,
-    more_headers: Callable[[int], bytes],
-) -> Reply:
-    services = call.services
-    state = services.view.state
     # Taken after the wait: a restore or an install replaces the caches, and a reader that
     # held the old ones would keep them in memory, and fill them a second time.
     lists = services.lists[view]
@@ -734,8 +711,9 @@ async def _list_reply(
         return Reply(200, JSON_TYPE + headers, listed.body)
     if encode is not None or not selection.is_one_step() or call.is_pretty():
         # Yield first: a hundred requests at once would otherwise each run a slice in one turn.
-        await take_turn(services.clock)
-        await services.filters.update(view, selection)
+        with call.gate, _while_wanted(call, call):
+            await take_turn(services.clock)
+            await services.filters.update(view, selection)
         call.permit_again()
         selection = replace(selection, sees=sees(call, selection.namespace))
 
@@ -754,10 +732,33 @@ async def _list_reply(
     # than the list has.
     contact = contact_lines(services, options)
     asked = call.asked(), view.is_personal and call.identity().token.accessor_id
-    shared = await services.lists.shared.at(
-        lambda: call.index_of(view.index(state())), asked, make
+    shared = await shared_list(
+        call, lambda: call.index_of(view.index(state())), asked, make
     )
     return Reply(200, JSON_TYPE + shared.headers + contact, shared)
+
+
+async def shared_list(
+    call: HttpCall,
+    index: Callable[[], int],
+    asked: Hashable,
+    make: Callable[[], Awaitable[tuple[bytes, Body]]],
+) -> SharedList:
+    """`SharedLists.at`, where only the request that makes the list takes a place."""
+
+    async def make_in_place() -> tuple[bytes, Body]:
+        with call.gate:
+            return await make()
+
+    with _while_wanted(call, (asked, index())):
+        return await call.services.lists.shared.at(index, asked, make_in_place)
+
+
+def _while_wanted(call: HttpCall, work: Hashable) -> AbstractContextManager[None]:
+    """End a filter's work, which may take minutes, once all its callers have left."""
+    if "filter" not in call.query or call.gate is _NO_GATE:
+        return nullcontext()
+    return call.services.readers.setdefault(work, Readers()).including(call)
 
 
 def next_page_line(token: str) -> bytes:

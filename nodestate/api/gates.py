@@ -70,6 +70,8 @@ class Gate:
         if services.is_stopping:
             raise NoLeaderError(NO_LEADER)  # which sends the client to another server
         if not is_admitted:
+            if services.leadership.status().leader_id is None:
+                raise NoLeaderError(NO_LEADER)
             raise TooBusyError(WAITED_TOO_LONG)
         if self._has_deadline:
             # A wait behind a stalled disk counts, so that the error comes in time. A wait behind

@@ -1,11 +1,13 @@
 """Lets concurrent identical requests share one computation, or one encoded list."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, TypeVar
+from collections.abc import Awaitable, Callable, Hashable, Iterator
+from contextlib import contextmanager
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from nodestate.api.replies import Body
+from nodestate.calls.caller import Caller
 
 T = TypeVar("T")
 
@@ -39,6 +41,40 @@ class SharedWork(Generic[T]):
             if share.result is None:
                 share.result = await work()
             return share.result
+
+
+class Readers:
+    """The requests that await one piece of work, which is cancelled once all their callers have left.
+
+    If the work ended with the first caller, the next would begin it anew, with less time left.
+    """
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._present: set[Caller] = set()
+
+    @contextmanager
+    def including(self, call: Caller) -> Iterator[None]:
+        if call.is_gone():
+            raise ConnectionResetError("the client has gone")
+
+        def note_gone() -> None:
+            self._present.discard(call)
+            if not self._present:
+                while self._tasks:
+                    self._tasks.pop().cancel()
+
+        task = asyncio.current_task()
+        assert task is not None
+        self._tasks.add(task)
+        self._present.add(call)
+        call.call_when_gone(note_gone)
+        try:
+            yield
+        finally:
+            call.call_when_gone(None)
+            self._tasks.discard(task)
+            note_gone()
 
 
 class SharedList(Body):

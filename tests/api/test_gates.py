@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack
+from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
@@ -10,7 +11,9 @@ import pytest
 from nodestate.api import request_kinds
 from nodestate.api.gates import ADMITTED_PER_TURN_MAX, TURN_S_MAX, Gate
 from nodestate.api.kept_filters import KeptFilters
+from nodestate.api.lists import TableLists
 from nodestate.api.middleware import Middleware
+from nodestate.calls import services as registry
 from nodestate.errors import OutcomeUnknownError
 from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
 from tests.api.guarding import KINDS
@@ -188,6 +191,18 @@ async def test_without_a_leader_no_write_waits_behind_another(api):
     assert {one.text for one in await writes} == {"No cluster leader"}
 
 
+async def test_a_write_that_waits_while_the_leader_is_lost_is_told_so(api):
+    first = await stall(api)
+    waiting = await queued(api, write(api))
+    api.leadership.leader_id = None
+
+    await api.clock.step(api.services.config.propose_timeout_s)
+
+    api.proposer.gate.set()
+    await first
+    assert (await waiting).text == "No cluster leader"
+
+
 async def test_a_stopping_server_refuses_the_requests_that_wait(api):
     first = await stall(api)
     waiting = await queued(api, write(api))
@@ -266,6 +281,81 @@ async def test_a_costly_filter_holds_up_no_cheap_one_and_ends_with_its_caller(
     assert (await api.get("/v1/nodes?filter=Name==a")).status == 200
     slow.cancel()
     assert (await alike).status == 200
+
+
+@pytest.fixture(
+    params=[
+        ("/v1/jobs?filter=ID==a", TableLists, "page"),
+        ("/v1/service/web?filter=ID==a", registry, "instances_matching"),
+    ],
+    ids=["table", "service"],
+)
+def slow_list(request, monkeypatch):
+    """A filtered list whose making waits for `may_end`; `makers` are the tasks that began it."""
+    path, owner, name = request.param
+    slow = SimpleNamespace(path=path, makers=[], may_end=asyncio.Event())
+    make = getattr(owner, name)
+
+    async def make_slowly(*arguments):
+        slow.makers.append(asyncio.current_task())
+        await slow.may_end.wait()
+        return await make(*arguments)
+
+    monkeypatch.setattr(owner, name, make_slowly)
+    monkeypatch.setattr(request_kinds, "LISTS_AT_ONCE_MAX", 2)
+    yield slow
+    slow.may_end.set()
+
+
+async def arrived(api, path):
+    asking = asyncio.create_task(api.get(path))
+    for _ in range(50):
+        await asyncio.sleep(0)
+    return asking
+
+
+async def hang_up(api, asking):
+    before = api.server.connection_count
+    asking.cancel()
+    await api.until(lambda: api.server.connection_count < before)
+
+
+async def test_identical_lists_take_one_place_and_outlast_their_first_caller(
+    api, slow_list
+):
+    first, *others = [await arrived(api, slow_list.path) for _ in range(5)]
+    assert api.gauge(QUEUED) == 0
+
+    await hang_up(api, first)
+    slow_list.may_end.set()
+
+    assert {one.status for one in await asyncio.gather(*others)} == {200}
+    assert len(slow_list.makers) == 1
+
+
+async def test_a_list_gives_up_its_place_when_its_last_caller_has_left(api, slow_list):
+    *same, other, last = [await arrived(api, slow_list.path + end) for end in "aabc"]
+    assert api.gauge(QUEUED) == 1
+
+    for asking in same:
+        await hang_up(api, asking)
+
+    await api.until(lambda: len(slow_list.makers) == 3)
+    assert slow_list.makers[0].cancelled()
+    slow_list.may_end.set()
+    await asyncio.gather(other, last)
+
+
+async def test_no_list_is_begun_for_a_caller_who_left_during_an_earlier_wait(
+    api, slow_list
+):
+    async with api.services.long_filters:
+        await hang_up(api, await arrived(api, slow_list.path + 200 * "a"))
+    slow_list.may_end.set()
+
+    await api.get(slow_list.path + 200 * "b")
+
+    assert len(slow_list.makers) == 1
 
 
 @pytest.mark.parametrize(

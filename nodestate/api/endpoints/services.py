@@ -21,6 +21,7 @@ from nodestate.api.call import (
     next_page_line,
     no_effect,
     read_news,
+    shared_list,
     written,
 )
 from nodestate.api.lists import encode_parts
@@ -191,7 +192,7 @@ async def read_service(call: HttpCall) -> Reply:
         return headers, await list_body(call, parts)
 
     contact = contact_lines(backend, options)
-    shared = await backend.lists.shared.at(index, (call.asked(), shown), make)
+    shared = await shared_list(call, index, (call.asked(), shown), make)
     return Reply(200, JSON_TYPE + shared.headers + contact, shared)
 
 
