@@ -18,6 +18,8 @@ from nodestate.api.lines import Line
 SET_UP_PER_TURN_MAX: Final = 32
 SET_UP_PER_BUSY_TURN_MAX: Final = 2
 """While a line is too long, more connections would only make it longer."""
+URGENT_PER_SWEEP_MAX: Final = 128
+"""Heartbeats that skip the line: a proxy brings more of them than a busy server has turns."""
 SWEEPS_APART_S: Final = 0.4
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
@@ -32,12 +34,19 @@ _OVER_LIMIT: Final = "over the limit"
 """Stands for the address of a connection that counts towards no limit, and will be refused."""
 
 
+class RequestKind(Hashable, Protocol):
+    """A `request_kinds.Kind`, which cannot be imported below the routes."""
+
+    @property
+    def is_urgent(self) -> bool: ...
+
+
 class Demand(Protocol):
     """What the requests' gates tell the line of connections."""
 
     def is_overloaded(self) -> bool: ...
 
-    def kind_of_start(self, start: bytes) -> Hashable: ...
+    def kind_of_start(self, start: bytes) -> RequestKind: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -114,13 +123,15 @@ class Arrivals:
         if not self.is_stopping and (line.is_too_long or self._demand.is_overloaded()):
             count = SET_UP_PER_BUSY_TURN_MAX
         for _ in range(min(count, len(line.waiting))):
-            arrival = line.take()
-            self._uncount(arrival)
-            task = self._loop.create_task(self._set_up(arrival))
-            self._setting_up.add(task)
-            task.add_done_callback(self._setting_up.discard)
+            self._begin(line.take())
         if line.waiting:
             self._next_turn = self._loop.call_soon(self._set_up_some)
+
+    def _begin(self, arrival: _Arrival) -> None:
+        self._uncount(arrival)
+        task = self._loop.create_task(self._set_up(arrival))
+        self._setting_up.add(task)
+        task.add_done_callback(self._setting_up.discard)
 
     async def _set_up(self, arrival: _Arrival) -> None:
         # The client may have gone or fail its TLS handshake; the transport closes the socket.
@@ -137,23 +148,31 @@ class Arrivals:
         for arrival in self._line.waiting:
             poll.register(arrival.socket, POLLRDHUP)
         hung_up = dict(poll.poll(0))
+        urgent = []
         for arrival in [*self._line.waiting]:
             if arrival.socket.fileno() in hung_up:
                 self._drop(arrival)
             elif arrival.since_s < oldest_s:
                 self._turn_away(arrival)
             elif not arrival.is_sorted and not arrival.tls:
-                self._sort(arrival)
-
-    def _sort(self, arrival: _Arrival) -> None:
-        """Let each kind of request have its own turns: behind a proxy, all have one address."""
-        with suppress(OSError):  # mostly: the request has not arrived yet
-            start = arrival.socket.recv(PEEKED_BYTES, _PEEK)
-            arrival.is_sorted = True
+                kind = self._sort(arrival)
+                if kind is not None and kind.is_urgent:
+                    urgent.append(arrival)
+        for arrival in urgent[:URGENT_PER_SWEEP_MAX]:
             self._line.remove(arrival)
-            self._line.add(
-                arrival, (arrival.address, self._demand.kind_of_start(start))
-            )
+            self._begin(arrival)
+
+    def _sort(self, arrival: _Arrival) -> RequestKind | None:
+        """Let each kind of request have its own turns: behind a proxy, all have one address."""
+        try:
+            start = arrival.socket.recv(PEEKED_BYTES, _PEEK)
+        except OSError:  # mostly: the request has not arrived yet
+            return None
+        kind = self._demand.kind_of_start(start)
+        arrival.is_sorted = True
+        self._line.remove(arrival)
+        self._line.add(arrival, (arrival.address, kind))
+        return kind
 
     def _turn_away(self, arrival: _Arrival) -> None:
         """Tell the client that nothing was done. With TLS, the client has sent no request yet."""

@@ -20,10 +20,11 @@ class Kind(NamedTuple):
     name: Hashable
     places: int | None = None
     has_deadline: bool = False
+    is_urgent: bool = False
 
 
 OTHERS: Final = Kind("others")
-HEARTBEATS: Final = Kind("heartbeats")
+HEARTBEATS: Final = Kind("heartbeats", is_urgent=True)
 """The leader's timers run on in a burst: behind it, a node would go down, or a lock be lost."""
 HEALTH_CHECKS: Final = Kind("health checks")
 WRITES: Final = Kind("writes", WRITES_AT_ONCE_MAX, has_deadline=True)

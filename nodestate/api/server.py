@@ -14,7 +14,7 @@ from typing_extensions import override
 from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
-from nodestate.calls.sockets import has_room_for_client
+from nodestate.calls.sockets import has_room_for_client, most_with_clients
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, listening_reason
@@ -145,9 +145,13 @@ class HttpListener:
     def _watch(self, listening: socket.socket) -> None:
         if listening in self._sockets:
             loop = asyncio.get_running_loop()
-            loop.add_reader(
-                listening.fileno(), self._accept, listening, ACCEPTS_PER_TURN_MAX
-            )
+            loop.add_reader(listening.fileno(), self._accept_some, listening)
+
+    def _accept_some(self, listening: socket.socket) -> None:
+        # The line gets half of the descriptors. With a low limit, a burst would take them all,
+        # and clients would be cut off who can wait in the backlog.
+        room = most_with_clients() // 2 - self._server.arrivals.count
+        self._accept(listening, min(room, ACCEPTS_PER_TURN_MAX))
 
     def _accept(self, listening: socket.socket, count_max: int) -> None:
         for _ in range(count_max):

@@ -6,10 +6,11 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodestate.api import arrivals
+from nodestate.api import arrivals, server
 from nodestate.api.server import HttpListener
 from nodestate.config.settings import ServerConfig, split_address
 from tests.api.conftest import NODE_PATH, request_bytes
+from tests.fakes import settle
 from tests.waiting import DEADLINE_S
 
 WRITE = request_bytes("PUT", f"{NODE_PATH}/evaluate")
@@ -82,16 +83,43 @@ async def test_without_pollrdhup_a_long_wait_ends_with_a_safe_refusal(
     assert api.server.arrivals.is_empty
 
 
-async def test_a_heartbeat_passes_the_other_connections_of_its_proxy(api, set_pace):
+async def test_a_health_check_passes_the_other_connections_of_its_proxy(api, set_pace):
     for _ in range(60):
         api.connect()
-    heartbeat = api.connect(request_bytes("PUT", f"{NODE_PATH}/heartbeat", {}))
+    check = api.connect(request_bytes("GET", "/v1/agent/health"))
     await until_waiting(api, 61)
 
     set_pace(1)
 
-    assert await answer_of(heartbeat)
+    assert await answer_of(check)
     assert api.server.arrivals.count > 30
+
+
+@pytest.mark.usefixtures("set_pace")
+@pytest.mark.parametrize("path", [f"{NODE_PATH}/heartbeat", "/v1/var/a?lock-renew"])
+async def test_heartbeats_are_not_held_to_the_pace_of_a_busy_server(api, path):
+    api.connect()
+    heartbeat = api.connect(request_bytes("PUT", path, {}))
+    await api.until(lambda: api.server.arrivals.count)
+    await settle()
+
+    assert api.server.arrivals.count == 1
+    assert await answer_of(heartbeat)
+    await api.server.arrivals.close()
+
+
+async def test_with_few_descriptors_a_burst_waits_in_the_backlog(
+    api, set_pace, monkeypatch
+):
+    monkeypatch.setattr(server, "most_with_clients", lambda: 4)
+    clients = [api.connect() for _ in range(5)]
+    await api.until(lambda: api.server.arrivals.count)
+    assert api.server.arrivals.count == 2
+
+    set_pace(1)
+
+    for client in clients:
+        assert b" 404 " in await answer_of(client)
 
 
 @pytest.mark.parametrize(
