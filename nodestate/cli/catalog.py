@@ -17,9 +17,9 @@ from nodestate.cli.session import DECLARED, Command
 _DECLARATION: Final = re.compile(rb'\n@command\(\s*(?:"([^"]+)")?')
 _LISTED_FIRST: Final = (
     "cluster/up", "cluster/agent", "node/nodes", "node/registration",
-    "node/probing", "node/node_watch", "node/outages", "node/node_agent", "node/join_tokens",
-    "node/metadata", "node/node_pools", "node/node_rules", "node/drains", "node/holds",
-    "node/conditions", "roll/roll", "job/jobs", "job/batch", "job/erasures", "job/restarts",
+    "node/probing", "node/node_watch", "node/outages", "node/node_agent", "node/metadata",
+    "node/drains", "node/join_tokens", "node/conditions", "roll/roll", "node/node_pools",
+    "node/holds", "node/node_rules", "job/jobs", "job/batch", "job/erasures", "job/restarts",
     "job/starts", "job/scaling", "job/deployments", "job/work", "job/tasks", "job/shell",
     "job/evaluations", "cluster/any_status", "cluster/history", "job/services",
     "access/namespaces", "access/variables", "access/locks", "access/acl",

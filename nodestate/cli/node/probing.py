@@ -277,13 +277,14 @@ class _Prober:
 
     async def _send(self, findings: list[_Finding]) -> None:
         session = self._session
+        client = self._client
         heard = ExternalHeard()
         if findings and not session.args.plan:
             ready = [
                 node.id for node, one in findings if one.status is NodeStatus.READY
             ]
             down = [node.id for node, one in findings if one.status is NodeStatus.DOWN]
-            heard = await self._client.nodes.heartbeat_external(ready, down)
+            heard = await client.nodes.heartbeat_external(ready, down)
         changed = set(heard.changed)
         purged = set(heard.unknown)
         verb = "would be" if session.args.plan else "is"
