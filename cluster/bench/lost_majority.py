@@ -21,7 +21,6 @@ from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.simulators import Simulators, find_verdicts, within
 from nodestate.config.settings import ServerConfig
-from nodestate.leader.periods import SHORT_FRESH_S
 from nodestate.local.probe import ask_standing, open_session
 from nodestate.ports import OUTAGE_S_MIN
 
@@ -33,6 +32,8 @@ TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
 POLL_S: Final = 1.0
 STEADY_S: Final = 5.0
 """How long the fleet must stay back: a thawed server still counts queries whose agents have left."""
+FRESH_PERIOD_S: Final = 25.0
+"""How long a new leader waits for a node whose agent answers pings."""
 VERDICTS_S: Final = 5.0
 """The time that the leader gets to write the verdicts that are due."""
 WAITING: Final = "nodestate_api_waiters"
@@ -125,8 +126,8 @@ class _FleetProbe:
         """Wait until the leader has judged each node that has not returned."""
         wait_s = self._nodes / ServerConfig().heartbeats_per_second_max
         # An election just before the fleet was back gave each node a fresh period.
-        fresh_until_s = time.monotonic() - STEADY_S + SHORT_FRESH_S
-        async with within(max(wait_s, SHORT_FRESH_S) + limit_s, "the leader's wait"):
+        fresh_until_s = time.monotonic() - STEADY_S + FRESH_PERIOD_S
+        async with within(max(wait_s, FRESH_PERIOD_S) + limit_s, "the leader's wait"):
             while self._written_s < max(self._outage_ended_s + wait_s, fresh_until_s):
                 await asyncio.sleep(POLL_S)
                 await self._write()

@@ -28,6 +28,7 @@ from cluster.bench import (
     moves,
     nomad,
     operations,
+    overload,
     requests,
     rules,
     scheduling,
@@ -655,3 +656,13 @@ def test_handovers_are_measured(measure):
     assert found["handovers_20_leaders_this"] > 1
     assert found["handovers_20_restart_cpu_this"] > 0
     assert found["handovers_20_turn_this"] > 0
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_overload_and_a_stop_are_measured(measure):
+    found = measure("overload", overload, "--steps", "double", "sigterm")
+
+    assert found["overload_double_capacity_this"] > 0
+    assert 0 <= found["overload_double_second_this"] <= 1
+    assert found["overload_stop_this"] == 0
