@@ -258,7 +258,7 @@ class ServerConfig(
     connections_max: Annotated[
         int,
         _number(
-            "most open connections of clients, and most queued requests",
+            "most open connections of clients",
             ge=1,
             le=1_000_000,
         ),
