@@ -56,7 +56,7 @@ def kind_of(route: Route | None, query: Query | None) -> Kind:
         if route.name == "variable.write" and RENEW in query:
             return HEARTBEATS
         return REPORTS if route.need is NODE_SECRET else WRITES
-    if query and (text := query.get("filter")):
+    if query and route.operation.takes_filter and (text := query.get("filter")):
         # Only lists of about the same cost share their places.
         cost = records_per_step(text).bit_length(), "matches" in text
         return Kind((route.name, cost), LISTS_AT_ONCE_MAX)

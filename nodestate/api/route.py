@@ -101,6 +101,10 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         """Say whether the route honours `Idempotency-Key`."""
         return HTTPStatus.UNPROCESSABLE_ENTITY in self.errors
 
+    @property
+    def takes_filter(self) -> bool:
+        return any(one.name == "filter" for one in self.parameters)
+
 
 class Route(msgspec.Struct, frozen=True):
     """One row of the route table; `name` is its operation id and metrics label.
