@@ -398,6 +398,7 @@ class DirectCall(HttpCall):
             headers=CIMultiDict({IDEMPOTENCY_KEY: key}) if key else {},
             content=SimpleNamespace(is_eof=lambda: True, read_nowait=lambda: body),
             transport=SimpleNamespace(get_extra_info=lambda _: None),
+            get=lambda _, default: default,  # nothing is stored on the request
         )
         now_s = server.clock.monotonic_s()
         super().__init__(server.services, request, id_text, query, now_s)
