@@ -21,8 +21,7 @@ from nodestate.calls.problems import ProblemError
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm.state import State
 from nodestate.model.encoding import from_json_value
-from nodestate.wire.history import HistoryEntry, HistoryPage
-from nodestate.wire.outages import OutageList
+from nodestate.wire.history import HistoryEntry, HistoryPage, OutageList
 
 PAST: Final = "a read of the past answers what a read then answered"
 OUTAGES: Final = "a node is in a listed outage exactly while lists showed it as down"

@@ -21,6 +21,7 @@ from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
 from nodestate.model.start_first import OLD_SERVERS
 from nodestate.model.text import NANOSECONDS, NO_TIME
+from nodestate.wire.history import OutageList
 from nodestate.wire.nodes import (
     REQUIRE_LEADER_HEADER,
     DrainShown,
@@ -36,7 +37,6 @@ from nodestate.wire.nodes import (
     ShutdownProgress,
     TaskTokens,
 )
-from nodestate.wire.outages import OutageList
 from nodestate.wire.services import NamesFound, ServicesUpdated
 from nodestate.wire.targets import TargetGroup
 from nodestate.wire.work import Allocation, AllocationsReported

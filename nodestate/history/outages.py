@@ -18,7 +18,7 @@ from nodestate.history.reading import NodeChange, Timeline
 from nodestate.model.node import INELIGIBLE, Node, NodeKey
 from nodestate.model.text import Timestamp
 from nodestate.planning.steps import ordered
-from nodestate.wire.outages import Outage, OutageList
+from nodestate.wire.history import Outage, OutageList
 
 OUTAGES_MAX: Final = 200_000
 _NO_ENTRY: Final = Entry(0, 0, "", "")

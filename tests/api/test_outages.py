@@ -212,7 +212,7 @@ async def test_one_nodes_outages_read_only_the_chunks_that_have_the_node(
         ("since=2200-01-01T00:00:00Z", "in the future"),
         ("filter=Nmae==a", "Nmae"),
         ("node_id=a", "36 characters"),
-        ("node_id=" + "," * 100, "NODE_IDS_MAX"),
+        ("node_id=" + "," * 100, "OUTAGE_NODE_IDS_MAX"),
     ],
 )
 async def test_a_wrong_query_is_refused(api, query, why):

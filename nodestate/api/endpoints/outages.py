@@ -19,7 +19,12 @@ from nodestate.history.reading import AHEAD_NS_MAX
 from nodestate.model.node import Node, NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.planning.steps import STEP_RECORDS, Steps
-from nodestate.wire.outages import NODE_IDS_MAX, WINDOW_NS_DEFAULT, Outage, OutageList
+from nodestate.wire.history import (
+    OUTAGE_NODE_IDS_MAX,
+    OUTAGE_WINDOW_NS_DEFAULT,
+    Outage,
+    OutageList,
+)
 
 
 async def list_outages(call: HttpCall) -> Reply:
@@ -57,8 +62,10 @@ def _named_keys(text: str) -> set[NodeKey] | None:
     if not text:
         return None
     ids = text.split(",")
-    if len(ids) > NODE_IDS_MAX:
-        raise RequestError(f"`node_id` has more than {NODE_IDS_MAX} ids (NODE_IDS_MAX)")
+    if len(ids) > OUTAGE_NODE_IDS_MAX:
+        raise RequestError(
+            f"`node_id` has more than {OUTAGE_NODE_IDS_MAX} ids (OUTAGE_NODE_IDS_MAX)"
+        )
     return set(map(node_key, ids))
 
 
@@ -71,7 +78,9 @@ def _window(call: HttpCall, now_ns: int) -> tuple[int, int]:
         raise RequestError("`since` is in the future")
     until_ns = now_ns if until_ns is None else min(until_ns, now_ns)
     since_ns = (
-        until_ns - WINDOW_NS_DEFAULT if since_ns is None else min(since_ns, until_ns)
+        until_ns - OUTAGE_WINDOW_NS_DEFAULT
+        if since_ns is None
+        else min(since_ns, until_ns)
     )
     return max(since_ns, 0), max(until_ns, 0)
 

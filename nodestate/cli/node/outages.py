@@ -9,7 +9,7 @@ from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client
 from nodestate.inventory.exports import csv_of
 from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
-from nodestate.wire.outages import WINDOW_NS_DEFAULT, Outage
+from nodestate.wire.history import OUTAGE_WINDOW_NS_DEFAULT, Outage
 
 _HEADINGS: Final = ("Name", "ID", "Status", "From", "To")
 
@@ -42,7 +42,9 @@ async def _outages(
         raise session.refuse("A node's name is empty")
     now_ns = session.clock.now_ns()
     until_ns = min(time_flag(session, "until") or now_ns, now_ns)
-    since = Timestamp(time_flag(session, "since") or until_ns - WINDOW_NS_DEFAULT)
+    since = Timestamp(
+        time_flag(session, "since") or until_ns - OUTAGE_WINDOW_NS_DEFAULT
+    )
     ids = [one for node in nodes for one in await node_ids_since(client, node, since)]
     read = await client.nodes.outages(
         *dict.fromkeys(ids),
