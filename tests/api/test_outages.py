@@ -231,7 +231,7 @@ async def test_a_wrong_query_is_refused(api, query, why):
 )
 async def test_a_search_over_a_limit_is_refused(api, monkeypatch, module, limit, why):
     await add(api, Status="down")
-    monkeypatch.setattr(module, limit, -1)
+    monkeypatch.setattr(module, limit, 0 if module is search else -1)
 
     answer = await api.get(PATH)
 

@@ -141,3 +141,28 @@ async def test_a_large_node_joins_with_a_join_token(guarded):
     body = {"Node": node_body(NEW_NODE, SecretID=WRONG), "JoinSecret": secret}
 
     assert (await guarded.put(NODES, "", large(body))).status == 200
+
+
+async def test_a_stopping_server_parses_no_waiting_body(guarded):
+    async with turn_taken(guarded):
+        second = await begun(guarded.put(NODES, "", large("no object")))
+        await guarded.api.clock.step(0.5)
+    guarded.api.services.is_stopping = True
+
+    await guarded.api.clock.step(0.5)
+
+    assert (await second).text == strangers.NO_LEADER
+
+
+async def test_the_body_of_a_caller_who_has_left_is_not_handled(guarded):
+    changed = large({"Nodes": [node_body(Name="left")]})
+    async with turn_taken(guarded):
+        async with guarded.api.connected() as (_, writer):
+            writer.write(request_bytes("PUT", NODES, changed))
+            await begun(writer.drain())
+        last = await begun(guarded.put(NODES, "", large("no object")))
+
+    assert (await last).status == 400
+    assert "left" not in {
+        one.name for one in guarded.api.replica.state().nodes.values()
+    }

@@ -313,3 +313,13 @@ async def test_the_csv_has_the_external_nodes_and_is_registered_again_unchanged(
     )
     await run("node purge -yes a")
     assert (await run(f"node status -out csv -at-index {index}")).out == sheet
+
+
+async def test_the_status_flag_leaves_known_nodes_alone(api, run):
+    await run(IMPORT, typed=SHEET)
+
+    await run(f"{IMPORT} -status down -meta os=bsd", typed=SHEET)
+
+    assert {(one.status, one.meta["os"]) for one in nodes(api).values()} == {
+        ("ready", "bsd")
+    }

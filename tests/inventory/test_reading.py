@@ -351,3 +351,17 @@ def test_only_a_workbook_imports_openpyxl():
     )
 
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_json_takes_no_column():
+    with pytest.raises(TextError, match="takes no -column"):
+        read('[{"Name": "a"}]', Name="1")
+
+
+def test_totals_are_known_by_a_label_outside_the_column_of_names():
+    assert addresses("Rack,Name,IP,Cores\nr1,a,192.0.2.1,4\nTotal,,,4\n") == A
+    assert "totals" in remarks("Rack,Name,IP,Cores\nr1,a,192.0.2.1,4\nTotal,,,4\n")
+
+
+def test_a_cell_with_other_words_is_not_cut_to_its_first_address():
+    assert addresses("Name,IP\na,192.0.2.1 old\n") == {"a": "192.0.2.1 old"}
