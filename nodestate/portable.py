@@ -20,7 +20,11 @@ MACOS_OPEN_FILES_MAX: Final = 10_240
 # Young objects of a request die young; a collection every 700 of them costs more than
 # it frees when almost nothing that lives long is in a cycle. One of 50,000 would hold
 # the event loop for 20 to 60 ms.
-GC_THRESHOLDS: Final = (10_000, 100, 50)
+#
+# The middle generation must stay small too. An agent's connections are over 200 objects,
+# which outlive the young generation and end as cycles. After a fleet has reconnected, one
+# collection of a million objects would hold the event loop for long enough to cost an election.
+GC_THRESHOLDS: Final = (10_000, 8, 100)
 
 
 def sync_data(descriptor: int) -> None:
