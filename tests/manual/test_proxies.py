@@ -6,7 +6,7 @@ import os
 import re
 import socket
 import subprocess
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -294,3 +294,28 @@ async def test_nginx_leaves_a_frozen_server_although_its_clients_hang_up(
                 await asyncio.wait([asking])
 
     assert seen.count(200) >= 28
+
+
+@pytest.mark.parametrize("program", ["nginx", "haproxy"])
+async def test_a_server_learns_that_a_writer_has_hung_up(program, tmp_path):
+    arrived = asyncio.Event()
+    hung_up = asyncio.Event()
+
+    async def serve(reader, writer):
+        if (await reader.read(3)) != b"PUT":  # a health check
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+            await reader.read()
+            return
+        arrived.set()
+        with suppress(ConnectionResetError):
+            await reader.read()
+        hung_up.set()
+
+    async with raw_server(serve) as busy:
+        with proxy(program, block_in_manual(program), [busy] * 3, tmp_path) as url:
+            port = int(url.rpartition(":")[2])
+            with socket.create_connection(("127.0.0.1", port)) as client:
+                client.sendall(b"PUT /v1/system/gc HTTP/1.1\r\nHost: proxy\r\n\r\n")
+                await soon(arrived.is_set)
+
+            await soon(hung_up.is_set)
