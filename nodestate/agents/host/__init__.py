@@ -1,6 +1,7 @@
 """The local machine as a node: what `nodestate node agent` runs.
 
 - `service`: start, periodic upkeep and shutdown; `cleaning`: strays and finished allocations;
+- `lineage`: which allocation replaces which, and so where a sticky disk is;
 - `machine`: all that the agent asks of its machine; `local`: this computer as one;
 - `lifecycle`: an allocation's record, and what it does next, as pure functions;
 - `allocation`, `task_runner`: carry those steps out; `recorder`, `record_file`: save the record;

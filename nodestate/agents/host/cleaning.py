@@ -9,14 +9,17 @@ import structlog
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.drivers.interface import Driver
-from nodestate.agents.host.lifecycle.record import AllocationRecord
+from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.record_file import FOLDER
 from nodestate.agents.host.threads import READERS, WRITERS
 from nodestate.errors import RpcError
+from nodestate.model.allocation import RUN
 
 FINISHED_KEPT_MAX: Final = 50
 """Finished allocations whose records and directories, and so their logs, are kept."""
+ANCESTORS_KEPT_MAX: Final = 50
+"""Records kept for each sticky disk, which lead to the disk from a restored allocation."""
 STRAYS_WAIT_S_MAX: Final = 60.0
 """Longest wait of new work for the strays of other allocations, which may have its ports."""
 
@@ -119,27 +122,33 @@ class Collector:
     async def collect(self, left_behind_ids: Collection[str]) -> None:
         """Remove what the servers have forgotten, and all but the latest of the rest.
 
-        Allocations of a cluster that the node has left do not count as forgotten. A restore
-        may bring them back, and with them the need for their results and sticky disks.
+        Sticky disks, and allocations of a cluster that the node has left, are kept although
+        they are forgotten. A restore may bring back the need for their data and results.
         """
         works, machine = self._agent.machines, self._machine
+        directories = set(await READERS.run(machine.folders.ids))
         found = {
-            *await READERS.run(machine.folders.ids),
+            *directories,
             *await READERS.run(machine.store.names, FOLDER),
             *self._allocations,
         }
-        finished = self._finished(found)
         # A removed node is sent no list, and reports these ends if it joins again.
         is_ready = self._agent.is_ready
-        known = [
-            id_
-            for id_ in finished
-            if id_ in works or id_ in left_behind_ids or not is_ready
-        ]
-        kept = set(known[-FINISHED_KEPT_MAX:])
+        forgotten = found.difference(works, left_behind_ids) if is_ready else set()
+        lineage = Lineage(self._allocations, works)
+        disks = set(filter(lineage.is_sticky, directories))
+        # By age alone: the disks of purged jobs would otherwise take all places for ever.
+        finished = self._finished(found, by_age=forgotten)
+        known = [id_ for id_ in finished if id_ in disks or id_ not in forgotten]
+        removed = set(finished).difference(known[-FINISHED_KEPT_MAX:])
+        links = {
+            ancestor
+            for id_ in disks - removed
+            for ancestor in lineage.ancestors(id_)[:ANCESTORS_KEPT_MAX]
+        }
         for id_ in finished:
-            if id_ not in kept:
-                await self._remove(id_, has_record=is_ready)
+            if id_ in removed and (id_ in directories or id_ not in links):
+                await self._remove(id_, has_record=is_ready and id_ not in links)
 
     async def make_room(self, needed_mb: int = 0, *, is_forced: bool = False) -> None:
         folders = self._machine.folders
@@ -169,45 +178,54 @@ class Collector:
             async with self._one_removal:
                 pass
 
-    def predecessors(self, record: AllocationRecord) -> list[str]:
-        """Return the allocations that one replaces, back to the latest that has begun."""
-        ids: list[str] = []
-        assignment = record.assignment
-        while (id_ := assignment.previous_allocation) and id_ not in ids:
-            ids.append(id_)
-            # One that was lost before it arrived here has no record.
-            own = self._allocations.get(id_)
-            work = own or self._agent.machines.get(id_)
-            if work and not (own and own.record.has_begun):
-                assignment = work.assignment
-        return ids
-
-    def _finished(self, ids: set[str]) -> list[str]:
+    def _finished(self, ids: set[str], by_age: Collection[str] = ()) -> list[str]:
         """Return the oldest first, but last a sticky disk, which a successor may yet want."""
 
         def rank(id_: str) -> tuple[bool, bool, int, str]:
             work, own = self._agent.machines.get(id_), self._allocations.get(id_)
-            is_awaited = bool(own and own.record.is_sticky) and id_ not in replaced
+            is_awaited = bool(own and own.record.is_sticky) and id_ not in unawaited
+            if work is None:
+                return is_awaited, False, own.record.finished_ns if own else 0, id_
             # Until the servers have dated an end, the time is that of the start.
-            is_new = work is not None and not work.is_settled
-            return is_awaited, is_new, work.assignment.modify_time if work else 0, id_
+            return is_awaited, not work.is_settled, work.assignment.modify_time, id_
 
-        replaced = {
-            one.assignment.previous_allocation for one in self._allocations.values()
+        unawaited = self._replaced_ids().union(by_age)
+        return sorted(filter(self._has_ended, ids - self._claimed_ids()), key=rank)
+
+    def _replaced_ids(self) -> set[str]:
+        """Return the allocations with a successor on this node that no restore has undone."""
+        return {
+            one.record.assignment.previous_allocation
+            for id_, one in self._allocations.items()
+            if id_ in self._agent.machines
         }
-        return sorted(filter(self._is_finished, ids), key=rank)
 
     def _is_finished(self, id_: str) -> bool:
+        return self._has_ended(id_) and id_ not in self._claimed_ids()
+
+    def _has_ended(self, id_: str) -> bool:
         id_ = id_.removesuffix(".new")  # a record that is being written
         work = self._allocations.get(id_) or self._agent.machines.get(id_)
         # Without a record, only the servers can say whether its tasks are still wanted.
-        if id_ in self._running or not (work.is_over if work else self._agent.has_read):
-            return False
-        records = (self._allocations[one].record for one in self._running)
-        return not any(
-            not one.has_begun and one.is_sticky and id_ in self.predecessors(one)
-            for one in records
-        )
+        is_over = work.is_over if work else self._agent.has_read
+        return is_over and id_ not in self._running
+
+    def _claimed_ids(self) -> set[str]:
+        """Return the allocations whose sticky disks are about to be taken over."""
+        works = self._agent.machines
+        lineage = Lineage(self._allocations, works)
+        sticky = set(filter(lineage.is_sticky, self._allocations))
+        claimed = set() if self._agent.has_answer.is_set() else set(sticky)
+        for id_ in sticky.intersection(self._running):
+            if not self._allocations[id_].record.has_run_here:
+                claimed.update(lineage.disk_sources(id_))
+        # A restored allocation that has ended here is replaced only once the servers know that.
+        forgotten = sticky.difference(works)
+        related = {x for id_ in forgotten for x in lineage.ancestors(id_)} | sticky
+        for id_ in related.intersection(works) - self._replaced_ids():
+            if works[id_].is_over and works[id_].assignment.desired_status == RUN:
+                claimed.update(forgotten.intersection(lineage.disk_sources(id_)))
+        return claimed
 
     async def _remove(
         self,

@@ -140,7 +140,7 @@ class LocalFolders:
         old, new = Tree(self.root / previous_id), Tree(self.root / id_)
         await WRITERS.run(make_passable, new.root)
         for folder, name in ((SHARED, "data"), *((one, "local") for one in tasks)):
-            await WRITERS.run(_move, old, new, folder, name)
+            await WRITERS.finish(_move, old, new, folder, name)
 
     async def close(self, id_: str) -> None:
         await WRITERS.run(unmount_secrets, self.root / id_)

@@ -23,6 +23,7 @@ from nodestate.agents.host.health.conditions import Conditions
 from nodestate.agents.host.health.node_checks import NodeCheck, twin_check
 from nodestate.agents.host.known_servers import Connect, KnownServers
 from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.metadata import Metadata
 from nodestate.agents.host.names.catalog import Catalog
@@ -546,14 +547,18 @@ class HostAgent:
         del self._running[id_]
 
     async def _until_its_turn(self, work: HostAllocation) -> None:
-        """Wait for what stops and has the allocation's place, port or device; make room."""
         await self._may_work.wait()
-        if work.record.has_begun:
-            return
-        own, replaced = (
-            work.record.assignment,
-            self._collector.predecessors(work.record),
-        )
+        if not work.record.has_begun:
+            await self._until_room(work)
+        if work.record.is_sticky:
+            await self._take_sticky_disk(work)
+
+    async def _until_room(self, work: HostAllocation) -> None:
+        """Wait for what stops and has the allocation's place, port or device; make room."""
+        own = work.record.assignment
+        replaced = Lineage(self.allocations, self._agent.machines).predecessors(own.id)
+        if recorded := [id_ for id_ in replaced if id_ in self.allocations]:
+            work.recorder.put(inputs.linked(work.record, recorded[0]))
         # A wait of the servers that is still there has run out, or was freed.
         awaited = set(replaced) - {own.waits_for.alloc_id if own.waits_for else ""}
         if earlier := [
@@ -569,10 +574,36 @@ class HostAgent:
         await self._strays.until_stopped()
         disk = own.group.ephemeral_disk if own.group else None
         await self._collector.make_room(disk.size_mb if disk else 0)
-        await self._collector.until_removed(own.id, *replaced)
-        for id_ in replaced if work.record.is_sticky else ():
+        await self._collector.until_removed(own.id)
+
+    async def _take_sticky_disk(self, work: HostAllocation) -> None:
+        """Move in what the allocation lacks of its disk, once the disk's writer has ended."""
+        own = work.record.assignment
+        while True:
+            if work.record.has_run_here or work.record.dropped_s is not None:
+                return
+            lineage = Lineage(self.allocations, self._agent.machines)
+            sources = lineage.disk_sources(own.id)
+            writers = [
+                self._running[id_]
+                for id_ in sources[len(lineage.predecessors(own.id)) :]
+                if id_ in self._running and self._must_outwait(work, id_)
+            ]
+            if not writers:
+                break
+            await asyncio.wait(writers, timeout=RETRY_S)
+        await self._collector.until_removed(own.id, *sources)
+        for id_ in sources:
             if id_ not in self._running or self.allocations[id_].is_over:
                 await self._machine.folders.inherit(own.id, id_, own.task_names)
+
+    def _must_outwait(self, work: HostAllocation, writer_id: str) -> bool:
+        writer = self.allocations[writer_id]
+        if work.is_stopping:  # two allocations with poststop tasks would wait for each other
+            return writer.record.dropped_s is not None
+        # The last agent may have ended before it could record the writer's stop.
+        is_unsure = writer.record.has_begun and not self._agent.has_answer.is_set()
+        return writer.is_stopping or is_unsure
 
     # Upkeep
 

@@ -76,6 +76,8 @@ def assigned(
         # An update in place: the tasks run on, and are judged anew.
         record = replace(record, health=None, judged_from_s=None)
     own = _own_part(assignment)
+    if previous_id := record.assignment.previous_allocation:  # see `linked`
+        own = replace(own, previous_allocation=previous_id)
     if own.group is None or set(own.task_names) != record.tasks.keys():
         # A finished one comes without its job.
         own = replace(own, job=record.assignment.job)
@@ -99,6 +101,12 @@ def listed(
         record = replace(record, health=assignment.deployment_status)
     is_trusted = keeps_tasks and not record.is_interrupted
     return replace(record, is_trusted=is_trusted, dropped_s=None)
+
+
+def linked(record: AllocationRecord, previous_id: str) -> AllocationRecord:
+    """Skip predecessors without a record here, of which a restore would leave no trace."""
+    assignment = replace(record.assignment, previous_allocation=previous_id)
+    return replace(record, assignment=assignment)
 
 
 def waiting(record: AllocationRecord, wait: Wait, now: Now) -> AllocationRecord:
@@ -149,6 +157,9 @@ def merged(
         if (state.restarts, state.state == DEAD) > (task.state.restarts, task.is_dead):
             if state.state != DEAD and task.phase is RunPhase.RUNNING:
                 state = replace(state, state=RUNNING)
+            if task.state.started_at.ns > state.started_at.ns:
+                # A restore has brought back an earlier end. The last to start has the disk.
+                state = replace(state, started_at=task.state.started_at)
             record = replace(record.with_task(name, state=state), has_begun=True)
     return record
 

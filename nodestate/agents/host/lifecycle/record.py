@@ -155,6 +155,15 @@ class AllocationRecord(Record, frozen=True, kw_only=True):
         return disk is not None and (disk.sticky or disk.migrate)
 
     @property
+    def has_run_here(self) -> bool:
+        """Say whether the record knows of a run; `has_begun` may come from a snapshot."""
+        return any(one.run_id or one.ended_run_ids for one in self.tasks.values())
+
+    @property
+    def finished_ns(self) -> int:
+        return max((one.state.finished_at.ns for one in self.tasks.values()), default=0)
+
+    @property
     def failed_name(self) -> str:
         return next((name for name, one in self.tasks.items() if one.state.failed), "")
 
