@@ -25,6 +25,7 @@ from nodestate.model.job import JobKey
 from nodestate.planning.demands import Demand
 from nodestate.planning.drains import in_batches
 from nodestate.planning.observers import StateObserver
+from nodestate.planning.placement import is_kept_waiting
 from nodestate.planning.plan import key_of_id
 from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.planning.vacancies import Vacancies
@@ -192,6 +193,23 @@ class BlockedEvaluations:
                 reason in (one.constraint_filtered or ()) for one in metrics
             )
             return index if is_kept_off else 0
+
+        return self._wake_queues(room_index)
+
+    def unblock_awaiting_disks(self, nodes_index: int) -> list[Evaluation]:
+        """Remove and return the evaluations that may wait for the node of a sticky disk.
+
+        Such a wait also ends if that node is closed or purged, or goes down, and none of those
+        is a vacancy. Only an evaluation whose last attempt was before `nodes_index` is woken.
+        The first evaluations of queues that were awake already are returned too.
+        """
+
+        def room_index(queue: _Queue) -> int:
+            # Such an evaluation has no `Demand`, and a system job has nowhere else to go.
+            if isinstance(queue.demand, Demand) or queue.latest.type.runs_on_every_node:
+                return 0
+            metrics = (queue.latest.failed_tg_allocs or {}).values()
+            return nodes_index if any(map(is_kept_waiting, metrics)) else 0
 
         return self._wake_queues(room_index)
 

@@ -22,6 +22,7 @@ from nodestate.model.node_id import hyphenated
 from nodestate.model.node_rule import Step, case_key
 from nodestate.model.outcome import Accepted
 from nodestate.planning.fleet import is_ready
+from nodestate.planning.ranking import why_passed_over
 from nodestate.planning.room import Room, find_room
 
 RETRY_S_MIN: Final = 1.0
@@ -193,15 +194,15 @@ class RuleDrains(LeaderService):
     async def _take_step(self, key: str, command: TakeRuleStep, room: Room) -> bool:
         """Propose to begin the drain, or to postpone it if the preview found no room.
 
-        Nothing is proposed if the case is gone, if a node that the preview counted on is no
-        longer ready and reachable, or if the drain is already postponed for the same reason.
+        Nothing is proposed if the case is gone, if a node that the preview counted on no
+        longer takes work, or if the drain is already postponed for the same reason.
         Return false only if a proposal got no answer.
         """
         term = self._term
         case = term.view.state().rule_cases.get(key)
         targets = map(term.view.state().node, room.targets)
         are_targets_ready = all(
-            node and is_ready(node) and not node.is_unreachable for node in targets
+            node and is_ready(node) and not why_passed_over(node) for node in targets
         )
         if case is None or not are_targets_ready:
             return True

@@ -346,8 +346,10 @@ class Scheduler(LeaderService):
         # Set before the search, so that `_block` can lower it meanwhile.
         self._room_index = index
         # Nodes come to fit without a change of their own: when the last node with Consul
-        # goes, and when the state's version is raised to one with devices.
+        # goes, when the node with a sticky disk is waited for no longer, and when the state's
+        # version is raised to one with devices.
         self._enqueue_all(self._blocked.unblock_kept_off(MISSING_CONSUL, nodes_index))
+        self._enqueue_all(self._blocked.unblock_awaiting_disks(nodes_index))
         self._enqueue_all(
             self._blocked.unblock_kept_off(MISSING_DEVICES, settings_index)
         )

@@ -9,10 +9,14 @@ SUBSYSTEM: Final = "Condition"
 """That of the node events about conditions."""
 SERVERS_SOURCE: Final = "nodestate-servers"
 UNREACHABLE: Final = "unreachable"
+READ_ONLY: Final = "read-only"
 DUPLICATE_AGENT: Final = "duplicate-agent"
 NOT_HEARD: Final = "no server hears the node's agent"
 NODE_UNREACHABLE: Final = "node is unreachable"
-"""Why no work is placed on such a node."""
+NODE_READ_ONLY: Final = "node is read-only"
+NODE_INITIALIZING: Final = "node is initializing"
+PASSING_REASONS: Final = (NODE_UNREACHABLE, NODE_READ_ONLY, NODE_INITIALIZING)
+"""Why a node gets no work for now. Its work stays, and work that needs this very node waits."""
 RESERVED_NAME: Final = (
     f'the servers replace the condition "{UNREACHABLE}" with their own verdict:'
     " choose another name"

@@ -36,9 +36,13 @@ CHECKS_KEPT_MAX: Final = 100_000
 
 def is_ready(node: Node) -> bool:
     """Say whether new work may be placed on the node."""
+    return node.status is NodeStatus.READY and is_open(node)
+
+
+def is_open(node: Node) -> bool:
+    """Say whether the node takes new work whenever its status is `ready`."""
     return (
-        node.status is NodeStatus.READY
-        and node.scheduling_eligibility == ELIGIBLE
+        node.scheduling_eligibility == ELIGIBLE
         and not node.is_draining
         and not node.external
     )

@@ -37,13 +37,13 @@ from nodestate.model.allocation import (
     held_instances,
     total_cpu,
 )
-from nodestate.model.conditions import NODE_UNREACHABLE
+from nodestate.model.conditions import PASSING_REASONS
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
 from nodestate.model.versions import DEVICES_VERSION, RESERVED_CORES_VERSION
 from nodestate.planning.devices import Grant
-from nodestate.planning.fleet import Cohort, Findings, Fleet, Ready, is_ready
+from nodestate.planning.fleet import Cohort, Findings, Fleet, Ready, is_open
 from nodestate.planning.guard import of_node
 from nodestate.planning.occupancy import GroupCounts, Occupancy
 from nodestate.planning.ports import allocated_ports, assign_network
@@ -98,6 +98,8 @@ class Choice(NamedTuple):
 
     selected: Selected | None
     metrics: AllocMetric
+    awaits_preferred: bool = False
+    """Whether no other node was looked at, because the preferred one is waited for."""
 
     @property
     def is_filtered(self) -> bool:
@@ -106,8 +108,9 @@ class Choice(NamedTuple):
 
 
 def is_kept_waiting(metrics: AllocMetric) -> bool:
-    """Say whether a search has passed over a node that is only suspected."""
-    return NODE_UNREACHABLE in (metrics.constraint_filtered or ())
+    """Say whether a search has passed over a node that may soon take work again."""
+    reasons = metrics.constraint_filtered or ()
+    return any(one in reasons for one in PASSING_REASONS)
 
 
 class PlacementContext(NamedTuple):
@@ -596,13 +599,15 @@ class NodeSelector:
         """Choose a node for one allocation of the group, and take its resources.
 
         `penalised` are nodes where it failed before. `preferred` wins if it is ready and
-        fits, and is waited for while it is unreachable: it has the data. The search passes
+        fits, and is waited for during `PASSING_REASONS`: it has the data. The search passes
         over the other nodes for which `is_withheld` is true.
         """
-        if preferred is not None and self._may_place_on(preferred):
+        if preferred is not None and self._may_stay_on(preferred):
             choice = yield from self.choose_on(group, preferred)
-            if choice.selected is not None or is_kept_waiting(choice.metrics):
+            if choice.selected is not None:
                 return choice
+            if is_kept_waiting(choice.metrics):
+                return choice._replace(awaits_preferred=True)
         if self._searches is None or self._searches.needs.group is not group:
             needs = yield from self._needs_of(group)
             # Groups are placed one after the other: keep only one group's searches.
@@ -690,9 +695,11 @@ class NodeSelector:
             and fits_once_stopped(state.nodes[key], state.allocations_on(key))
         )
 
-    def _may_place_on(self, key: NodeKey) -> bool:
+    def _may_stay_on(self, key: NodeKey) -> bool:
         node = self._context.state.node(key)
-        return node is not None and self._job.is_for(node) and is_ready(node)
+        if node is None or node.is_silent:
+            return False
+        return self._job.is_for(node) and is_open(node)
 
     def _needs_of(self, group: TaskGroup) -> Steps[Needs]:
         needs = self._needs.get(group.name)

@@ -229,7 +229,9 @@ class _PlanBuilder:
         self._annotations: list[Annotation] = []
         self._follow_ups: list[Evaluation] = []
         self._failed: dict[str, AllocMetric] = {}
-        self._returned = ReturnedNodes(attempt.state, attempt.job, attempt.now_ns)
+        self._returned = ReturnedNodes(attempt.state, attempt.now_ns)
+        self._homeless_groups: set[str] = set()
+        """The groups in `_failed` for which no node has room."""
         self._held_back_groups: set[str] = set()
         """The groups in `_failed` for which a node that has just returned may have room."""
         self._full_keys: dict[NodeKey, None] = {}
@@ -589,10 +591,10 @@ class _PlanBuilder:
             selector.keep(previous)
         if request.node_key is not None:
             self._full_keys[request.node_key] = None
-        if JUST_RETURNED not in reasons:
-            self._held_back_groups.discard(request.group.name)
-        elif failed is None:
+        if JUST_RETURNED in reasons:
             self._held_back_groups.add(request.group.name)
+        elif not choice.awaits_preferred:
+            self._homeless_groups.add(request.group.name)
         if failed is not None:
             self._coalesce(request, failed)
         else:
@@ -605,8 +607,9 @@ class _PlanBuilder:
         # An old version may fit where the canaries do not.
         if request.node_key is not None or request.old_job is not None:
             return False
-        has_more_nodes = is_withheld is None
-        return not (has_more_nodes and request.group.name in self._held_back_groups)
+        if request.group.name in self._homeless_groups:
+            return True
+        return is_withheld is not None and request.group.name in self._held_back_groups
 
     def _coalesce(self, request: PlacementRequest, failed: AllocMetric) -> None:
         self._failed[request.group.name] = replace(

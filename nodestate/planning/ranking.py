@@ -52,15 +52,23 @@ from nodestate.model.allocation import (
     total_cpu,
     total_memory_mb,
 )
-from nodestate.model.conditions import NODE_UNREACHABLE
+from nodestate.model.conditions import (
+    NODE_INITIALIZING,
+    NODE_READ_ONLY,
+    NODE_UNREACHABLE,
+    PASSING_REASONS,
+    READ_ONLY,
+)
 from nodestate.model.job import Constraint, Job, Spread, TaskGroup, VolumeRequest
 from nodestate.model.node import (
     DEFAULT_NETWORK,
+    ConditionStatus,
     CpuResources,
     MemoryResources,
     NetworkResource,
     Node,
     NodeKey,
+    NodeStatus,
     Port,
 )
 from nodestate.model.text import parse_bool
@@ -413,10 +421,22 @@ NOT_ON_THIS_AGENT: Final = "unsupported on the node's agent: "
 MISSING_CONSUL: Final = "missing Consul, which other nodes of the job have"
 
 
+def why_passed_over(node: Node) -> str | None:
+    """Return which of `PASSING_REASONS` keeps new work off the node, if any."""
+    if node.is_unreachable:
+        return NODE_UNREACHABLE
+    if node.status is NodeStatus.INITIALIZING:
+        return NODE_INITIALIZING
+    disk = node.condition(READ_ONLY)
+    if disk is not None and disk.status is ConditionStatus.UNHEALTHY:
+        return NODE_READ_ONLY
+    return None
+
+
 def spares_running(reason: str) -> bool:
     """Say whether a refusal keeps only new allocations off a node; such checks come last."""
     return reason.startswith(
-        (NOT_ON_THIS_AGENT, NOT_ON_OWN_AGENT, MISSING_CONSUL, NODE_UNREACHABLE)
+        (NOT_ON_THIS_AGENT, NOT_ON_OWN_AGENT, MISSING_CONSUL, *PASSING_REASONS)
     )
 
 
@@ -702,8 +722,9 @@ class Conditions:
             offers = yield from self.devices.offers_of(node)
         if offers is None:
             return NodeCheck(node, MISSING_DEVICES)
-        if refusal is not None or node.is_unreachable:
-            return NodeCheck(node, refusal or NODE_UNREACHABLE)
+        refusal = refusal or why_passed_over(node)
+        if refusal is not None:
+            return NodeCheck(node, refusal)
         affinity = yield from self.affinities.score(node)
         values = self.spreads.values_of(node)
         totals = totals_of(node)

@@ -8,12 +8,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from nodestate.fsm.disconnects import is_in_doubt
-from nodestate.fsm.returns import is_left_as_it_was, wants_same_tasks
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
-from nodestate.model.job import Job
-from nodestate.model.node import Node, NodeKey
+from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.text import NANOSECONDS
 
 FOLLOW_NS: Final = 30 * NANOSECONDS
@@ -26,11 +23,10 @@ IsWithheld = Callable[[NodeKey, Node], bool]
 
 
 class ReturnedNodes:
-    """Withholds the nodes that have just returned, during one plan for `job`."""
+    """Withholds the nodes that have just returned, during one plan."""
 
-    def __init__(self, state: State, job: Job | None, now_ns: int) -> None:
+    def __init__(self, state: State, now_ns: int) -> None:
         self._state = state
-        self._job = job
         self._now_ns = now_ns
         self.first_free_ns: int | None = None
         """When the first of the nodes that were withheld may be used; `None` if none was."""
@@ -38,20 +34,12 @@ class ReturnedNodes:
     def withheld_from(self, previous: Allocation | None) -> IsWithheld | None:
         """Return which nodes must not replace `previous`; `None` if every node may."""
         node = self._state.node(previous.node_key) if previous else None
-        if previous is None or node is None or not node.is_silent:
+        # An `initializing` node is still following: it may yet report that the work is done.
+        if previous is None or node is None or node.status is NodeStatus.READY:
             return None
         if previous.is_migrating:
             return None  # it would be stopped even if its node were back
-        if previous.is_unknown and is_in_doubt(self._state, previous):
-            return partial(self._is_withheld, doubted=node)
-        if not is_left_as_it_was(self._state, previous):
-            return None
-        # A dry run plans for a version that is not stored yet, and that may call the work off.
-        stored = self._state.jobs[previous.job_key]
-        planned = self._job or stored
-        if planned is stored or wants_same_tasks(planned, stored, previous):
-            return self._is_withheld
-        return None
+        return partial(self._is_withheld, doubted=node if node.doubted_until else None)
 
     def _is_withheld(
         self, key: NodeKey, node: Node, doubted: Node | None = None

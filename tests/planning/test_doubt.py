@@ -114,7 +114,7 @@ def test_the_rest_of_a_long_plan_does_not_go_to_the_first_node_that_returns():
 def test_without_the_mark_the_work_is_lost_and_replaced_and_the_node_is_down(fields):
     cluster = running(job(**fields)).cut(1, 2, 3).rest().back(3).rest()
 
-    cluster.end_doubt(1, 2).rest()
+    cluster.end_doubt(1, 2).rest().after(30)
 
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 

@@ -449,12 +449,13 @@ def test_other_placements_use_a_node_that_has_just_returned():
     assert sorted(one.name for one in cluster.on(2)) == ["job.g[1]", "other.g[0]"]
 
 
-def test_work_that_cannot_be_taken_back_moves_at_once():
+def test_work_whose_job_was_updated_waits_for_its_node_as_long():
     cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
 
     cluster.register(job(user="new")).rest()
 
-    assert cluster.statuses() == ["lost", "running"]
+    assert cluster.statuses() == ["lost"]
+    assert cluster.after(30).statuses() == ["lost", "running"]
 
 
 @pytest.mark.parametrize("wanted", [job(), job(Count=2), job(user="new")])

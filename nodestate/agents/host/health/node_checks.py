@@ -15,10 +15,10 @@ import psutil
 
 from nodestate.agents.host.drivers.commands import run_for_output
 from nodestate.errors import RpcError, system_reason
+from nodestate.model.conditions import READ_ONLY
 
 DISK: Final = "disk"
 INODES: Final = "inodes"
-READ_ONLY: Final = "read-only"
 MEMORY: Final = "memory"
 
 MIB: Final = 1 << 20

@@ -37,7 +37,7 @@ BUDGET_NODES_MAX: Final = 1_000_000
 RELAPSES_MAX: Final = 100
 """A case keeps the time of as many closings."""
 BUILT_IN_CONDITIONS: Final = frozenset(
-    {"disk", "inodes", "memory", "read-only", "duplicate-agent"}
+    {"disk", "inodes", "memory", conditions.READ_ONLY, conditions.DUPLICATE_AGENT}
     | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING, conditions.UNREACHABLE}
 )
 """The agent's and the servers' conditions, which no node has until its first fault."""
