@@ -233,7 +233,7 @@ def decide_register(
     if is_maybe_purged or (known is not None and known.status is NodeStatus.DOWN):
         events += _decide_services_again(state, key, node.status, cause)
     if known is not None and known.is_silent and not node.is_silent:
-        events += decide_take_back(state, key, cause)
+        events += decide_take_back(state, key, node, cause)
     return events
 
 
@@ -468,7 +468,7 @@ def _decide_status(
     if node.status is NodeStatus.DOWN:
         decided += _decide_services_again(state, key, status, cause)
     if node.is_silent and not updated.is_silent:
-        decided += decide_take_back(state, key, cause)
+        decided += decide_take_back(state, key, updated, cause)
     return decided
 
 

@@ -10,22 +10,30 @@ This is the only way in which an allocation that was told to stop is wanted agai
 agent is not told of the stop (`as_told_to_agent`).
 """
 
+from collections import Counter
 from typing import Final
 
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_canary
+from nodestate.fsm.buckets import Host, host_of
+from nodestate.fsm.capacity import claim_of
 from nodestate.fsm.deployments import decide_rested, with_counters
 from nodestate.fsm.disconnects import is_left_to_doubt, with_state
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.rules import evolves
 from nodestate.fsm.state import State
 from nodestate.model.allocation import LOST, RUN, UNKNOWN, Allocation, StopReason
-from nodestate.model.event import AllocationUpdated, Event, SilenceUpdated
-from nodestate.model.job import Job
-from nodestate.model.node import NodeKey
+from nodestate.model.event import (
+    AllocationMarked,
+    AllocationUpdated,
+    Event,
+    SilenceUpdated,
+)
+from nodestate.model.job import Job, JobKey, JobType
+from nodestate.model.node import Node, NodeKey
 from nodestate.model.silence import Silence
-from nodestate.model.versions import RETURNS_VERSION
+from nodestate.model.versions import HARMLESS_RETURNS_VERSION, RETURNS_VERSION
 
 TAKEN_BACK: Final = "alloc was not replaced, and is unknown until its node reports it"
 _JOB_FIELDS_OF_TASKS: Final = ("meta", "datacenters", "node_pool", "constraints")
@@ -55,11 +63,13 @@ def decide_give_up_work(state: State, key: NodeKey) -> list[Event]:
     return [SilenceUpdated(key, replace(silence, job_versions={}))]
 
 
-def decide_take_back(state: State, key: NodeKey, cause: Cause) -> list[Event]:
+def decide_take_back(
+    state: State, key: NodeKey, node: Node, cause: Cause
+) -> list[Event]:
     """Return what follows when a node stops being down or disconnected.
 
-    The node takes back its lost allocations that `is_kept_for_node`. If it was in doubt, the
-    progress deadlines of its jobs begin again. `state` still has the node as silent.
+    The node takes back its `work_to_take_back`. If it was in doubt, the progress deadlines of
+    its jobs begin again. `node` is the new record: `state` still has the node as silent.
     """
     if state.version < RETURNS_VERSION:
         return []
@@ -70,19 +80,119 @@ def decide_take_back(state: State, key: NodeKey, cause: Cause) -> list[Event]:
     silence = state.silences.get(key)
     if silence is None or silence.returned_ns:
         return events  # this silence did not begin with a missed heartbeat
-    for id_ in silence.job_versions:
-        one = state.allocations.get(id_)
-        if one is None or one.client_status != LOST:
+    taken_ids = {one.id for one in work_to_take_back(state, key, node)}
+    for one in _remembered_work(state, key):
+        if one.client_status != LOST:
             continue
         # The agent has to fetch the allocation again also if the loss stands: the agent may
         # have read it while it was still kept for the node.
         written = replace(one, modify_index=index, alloc_modify_index=index)
-        if is_kept_for_node(state, one):
+        if one.id in taken_ids:
             written = replace(_wanted_again(written), modify_time=cause.at_ns)
             written = with_state(written, cause.at_ns)
         events.append(AllocationUpdated(written))
+    events += _decide_leave_old_addresses(state, key, node, index)
     events = with_counters(state, events, index, cause.at_ns)
     return [*events, SilenceUpdated(key, Silence(returned_ns=cause.at_ns))]
+
+
+def _remembered_work(state: State, key: NodeKey) -> list[Allocation]:
+    silence = state.silences.get(key)
+    ids = silence.job_versions if silence else ()
+    return [state.allocations[id_] for id_ in ids if id_ in state.allocations]
+
+
+def work_to_take_back(state: State, key: NodeKey, node: Node) -> list[Allocation]:
+    """Return the lost allocations that a silent node takes back if it returns now, as `node`.
+
+    Of those that are kept for the node, two kinds would do harm. One with a port on an address
+    that is gone could only fail. And one more than its service lacks would have the scheduler
+    stop a healthy instance as surplus, before the returned instance has started.
+    """
+    kept = [x for x in _remembered_work(state, key) if is_kept_for_node(state, x)]
+    if state.version < HARMLESS_RETURNS_VERSION:
+        return kept
+    taken = []
+    taken_counts: Counter[tuple[JobKey, str]] = Counter()
+    for one in sorted(kept, key=lambda one: (one.index, one.id)):
+        if _has_port_elsewhere(one, node):
+            continue
+        if _is_interchangeable(state, one):
+            group_key = (one.job_key, one.task_group)
+            if _is_surplus(state, one, taken_counts[group_key]):
+                continue
+            taken_counts[group_key] += 1
+        taken.append(one)
+    return taken
+
+
+def _is_interchangeable(state: State, one: Allocation) -> bool:
+    """Say whether any other instance of its group may stand for the allocation."""
+    return (
+        state.version >= HARMLESS_RETURNS_VERSION
+        and one.job_type is JobType.SERVICE
+        and not is_canary(one)
+    )
+
+
+def _is_surplus(state: State, kept: Allocation, taken_count: int) -> bool:
+    """Say whether its group was scaled down, and has enough with `taken_count` more instances.
+
+    Any other group has a place for the allocation, even if a second copy of another instance
+    fills the count for a moment.
+    """
+    job = state.jobs[kept.job_key]
+    count = _count_in(job, kept)
+    version_then = state.silences[kept.node_key].job_versions[kept.id]
+    is_scaled_down = kept.index >= count or any(
+        _count_in(earlier, kept) > count
+        for earlier in state.versions_of(job.key)
+        if earlier.version >= version_then
+    )
+    serving_count = sum(
+        size
+        for one, size in state.headcount(job.key)
+        if one.task_group == kept.task_group
+        and not (one.is_terminal or one.next_allocation or is_canary(one))
+        and host_of(state.node(one.node_key)) is not Host.GONE
+    )
+    return is_scaled_down and serving_count + taken_count >= count
+
+
+def _count_in(job: Job, one: Allocation) -> int:
+    group = job.group(one.task_group)
+    return group.count if group else 0
+
+
+def _has_port_elsewhere(one: Allocation, node: Node) -> bool:
+    """Say whether the node lists its addresses, and a port of the allocation is on none of them."""
+    offered = {
+        address.address
+        for interface in node.node_networks
+        for address in interface.addresses or ()
+    }
+    networks = claim_of(one.allocated_resources).networks
+    return bool(offered) and any(x.ports and x.ip not in offered for x in networks)
+
+
+def _decide_leave_old_addresses(
+    state: State, key: NodeKey, node: Node, index: int
+) -> list[Event]:
+    """Have work replaced that a doubt kept from being lost, if the address of a port is gone.
+
+    The work is marked as by `alloc stop`. So its replacement uses no attempt, waits for its end,
+    and does not repeat finished batch work. The change of the networks evaluates the jobs.
+    """
+    is_unchanged = node.node_networks == state.nodes[key].node_networks
+    if is_unchanged or state.version < HARMLESS_RETURNS_VERSION:
+        return []
+    events: list[Event] = []
+    for one in _remembered_work(state, key):
+        if not one.is_terminal and _has_port_elsewhere(one, node):
+            transition = replace(one.desired_transition, migrate=True)
+            marked = replace(one, desired_transition=transition, modify_index=index)
+            events.append(AllocationMarked(marked))
+    return events
 
 
 def _wanted_again(lost: Allocation) -> Allocation:
@@ -105,21 +215,21 @@ def as_told_to_agent(state: State, one: Allocation) -> Allocation:
 
 
 def is_kept_for_node(state: State, one: Allocation) -> bool:
-    """Say whether the allocation is lost, and its node would take it back by returning now."""
+    """Say whether the allocation is lost, and was neither replaced nor called off."""
     return (
         one.client_status == LOST
         and one.was_stopped_for(StopReason.NODE_DOWN)
-        and is_left_as_it_was(state, one)
+        and _is_left_as_it_was(state, one)
         and not _is_replaced(state, one)
     )
 
 
-def is_left_as_it_was(state: State, one: Allocation) -> bool:
+def _is_left_as_it_was(state: State, one: Allocation) -> bool:
     """Say whether the allocation's node is silent, and nobody has called its work off since.
 
     The work is called off if the node was given up or drained, if the allocation was stopped, or
     if its job was purged, stopped or changed. A job that was only scaled counts as unchanged, as
-    long as every new count includes the allocation's number.
+    long as every new count includes the allocation's number, or for a service is above 0.
     """
     silence = state.silences.get(one.node_key)
     if silence is None or one.id not in silence.job_versions or one.is_migrating:
@@ -142,6 +252,9 @@ def is_left_as_it_was(state: State, one: Allocation) -> bool:
     # Only the newest versions are kept, and one that is gone may have been a stop.
     if len(later_jobs) != job.version - version_then:
         return False
+    count_min = 1 if _is_interchangeable(state, one) else one.index + 1
+    if any(_count_in(later, one) < count_min for later in later_jobs):
+        return False
     # In a deployment the two may differ. Scaling repeats the job's version, a revert the other.
     known_jobs = [
         kept for kept in versions if kept.version in (version_then, one.job_version)
@@ -156,7 +269,7 @@ def wants_same_tasks(later: Job, earlier: Job, one: Allocation) -> bool:
     """Say whether two versions of the allocation's job differ for it at most in the count."""
     group = later.group(one.task_group)
     earlier_group = earlier.group(one.task_group)
-    if later.stop or group is None or earlier_group is None or one.index >= group.count:
+    if later.stop or group is None or earlier_group is None:
         return False
     return replace(group, count=earlier_group.count) == earlier_group and all(
         getattr(later, name) == getattr(earlier, name) for name in _JOB_FIELDS_OF_TASKS

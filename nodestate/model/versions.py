@@ -160,6 +160,9 @@ WHOLE_STOPS_VERSION: Final = 9
 """The wait for a lost allocation allows for tasks that stop in turn, and holds on its own node."""
 EXTERNAL_NODES_VERSION: Final = 9
 """Adds external nodes, and the metadata that servers keep for a node."""
+HARMLESS_RETURNS_VERSION: Final = 10
+"""A node takes back no more instances than a service lacks, and no ports on an address that is
+gone. A node rule that lacks room repairs a node that is down without a drain."""
 LATEST_VERSION: Final = 10
 """The newest version of the state that this code knows."""
 

@@ -599,6 +599,7 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
         yield from _stop_surplus(inputs, sets, found, group)
+        yield from _stop_surplus_in_doubt(inputs, sets, found, group)
         alone = yield from sets.without_copy(inputs.view, group)
         yield from stop_all(inputs, alone, found)
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
@@ -666,9 +667,7 @@ def _classify_unknown(
         allocation.next_allocation or allocation.is_migrating
     )
     if absence is Absence.WAIT and is_in_doubt(inputs.view, allocation):
-        is_away = allocation.next_allocation or (
-            allocation.index < group.count and inputs.is_replaced_in_doubt(allocation)
-        )
+        is_away = allocation.next_allocation or inputs.is_replaced_in_doubt(allocation)
         (sets.away if is_away else sets.kept).append(allocation)
     elif absence is Absence.WAIT or is_awaited_in_place:
         sets.kept.append(allocation)
@@ -829,6 +828,35 @@ def _stop_surplus(
     yield from sets.drop(stopped + dropped)
     found.stops += yield from mapped(lambda one: _stop_or_lose(inputs, one), stopped)
     found.changes_of(group.name).stopped += len(stopped)
+
+
+def _stop_surplus_in_doubt(
+    inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
+) -> Steps[None]:
+    """Stop the doubted instances that wait for a replacement which a lower count has cancelled.
+
+    On its return such an instance would displace a healthy one with a higher number, although its
+    own machine may just have booted.
+    """
+    if not sets.away:
+        return
+    taken = yield from sets.taken()
+    unreplaced = yield from filtered(
+        lambda one: (
+            not one.next_allocation
+            and one.index not in taken
+            and is_in_doubt(inputs.view, one)
+        ),
+        sets.away,
+    )
+    serving = yield from filtered(
+        lambda one: not (one.is_terminal or one.is_unknown), sets.counted()
+    )
+    lack = max(0, group.count - inputs.steady_in(group).total - len(serving))
+    numbers = sorted({one.index for one in unreplaced})
+    surplus_numbers = set(numbers[lack:])
+    surplus = yield from filtered(lambda one: one.index in surplus_numbers, unreplaced)
+    yield from stop_all(inputs, surplus, found)
 
 
 def _stop_or_lose(

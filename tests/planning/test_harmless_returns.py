@@ -1,0 +1,159 @@
+"""A node takes nothing back that would displace healthy work, or that could not start."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.allocation import TaskEvent, TaskState
+from nodestate.model.node import NodeAddress, NodeNetwork, NodeStatus
+from nodestate.model.versions import HARMLESS_RETURNS_VERSION
+from tests.build import set_version
+from tests.fsm.versions import around
+from tests.planning.clusters import roomy
+from tests.planning.doubting import (
+    BATCH,
+    STATELESS,
+    STICKY,
+    SYSTEM,
+    Doubting,
+    job,
+    running,
+)
+from tests.planning.rolling import with_group
+
+PORT = {"Networks": [{"DynamicPorts": [{"Label": "http"}]}]}
+OLD = "10.0.0.1"
+NEW = "10.0.0.2"
+
+
+def scale(cluster, count):
+    return cluster.register(with_group(cluster.job, count=count)).rest()
+
+
+def spread_over(*counts, **fields):
+    """Each node runs so many instances, in the order of their numbers, and is then closed."""
+    cluster = running(job(Count=counts[0], **fields), 1)
+    cluster.set_eligibility(1, "ineligible")
+    for number in range(2, len(counts) + 1):
+        scale(cluster.add(roomy(number)), sum(counts[:number]))
+        cluster.set_eligibility(number, "ineligible")
+    return cluster
+
+
+def numbers(cluster):
+    return sorted(one.index for one in cluster.live())
+
+
+@around(HARMLESS_RETURNS_VERSION)
+def test_a_service_that_lacks_nothing_takes_nothing_back(version, is_new):
+    cluster = spread_over(1, 1)
+    set_version(cluster.state, version)
+    scale(cluster.lose(1).rest(), 1)
+
+    assert numbers(cluster.back(1).rest()) == ([1] if is_new else [0])
+
+
+@pytest.mark.parametrize("silence", ["lose", "cut"])
+@pytest.mark.parametrize(
+    ("count", "left"), [(2, [3, 4]), (3, [0, 3, 4]), (4, [0, 1, 3, 4])]
+)
+def test_a_service_gets_back_as_many_instances_as_it_lacks(silence, count, left):
+    cluster = spread_over(3, 2)
+    scale(getattr(cluster, silence)(1).rest(), count)
+
+    assert numbers(cluster.back(1).rest()) == left
+
+
+@pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
+def test_the_first_node_to_return_fills_the_lack_whatever_the_number(first, second):
+    cluster = scale(spread_over(1, 1).lose(1, 2).rest(), 1)
+
+    cluster.set_status(first, NodeStatus.INITIALIZING).lead()
+    cluster.back(second).rest().back(first).rest()
+
+    assert numbers(cluster) == [first - 1]
+
+
+def test_an_instance_that_was_replaced_under_another_number_stays_lost():
+    cluster = scale(spread_over(1, 1).lose(1).rest(), 1).back(1).rest()
+    cluster.add(roomy(3)).lose(2).rest()
+
+    cluster.set_status(2, NodeStatus.INITIALIZING)
+
+    assert numbers(cluster) == [0]
+
+
+@pytest.mark.parametrize(("count", "left"), [(1, [0]), (2, [0, 1])])
+def test_batch_work_is_taken_back_by_its_number(count, left):
+    cluster = scale(spread_over(2, 1, **BATCH).lose(1).rest(), count)
+
+    assert numbers(cluster.back(1).rest()) == left
+
+
+def machine(*addresses, status=NodeStatus.INITIALIZING, number=1):
+    node = roomy(number, status=status)
+    offered = [NodeAddress(alias="default", address=one) for one in addresses]
+    networks = [NodeNetwork(mode="host", addresses=offered)]
+    return replace(
+        node, node_resources=replace(node.node_resources, node_networks=networks)
+    )
+
+
+def listening(**fields):
+    cluster = Doubting().add(machine(OLD, status=NodeStatus.READY))
+    return cluster.register(job(**PORT, **fields)).rest()
+
+
+@pytest.mark.parametrize("silence", ["lose", "cut"])
+@pytest.mark.parametrize("fields", [STATELESS, STICKY, BATCH, SYSTEM])
+def test_work_on_an_address_that_is_gone_is_replaced_at_once(silence, fields):
+    cluster = listening(**fields)
+    getattr(cluster, silence)(1).rest()
+
+    cluster.add(machine(NEW)).lead().back(1).lead()
+
+    if fields is SYSTEM:
+        cluster.rest()
+    (new,) = cluster.live()
+    assert new.allocated_resources.shared.ports[0].host_ip == NEW
+    assert new.reschedule_tracker is None
+
+
+@around(HARMLESS_RETURNS_VERSION)
+def test_an_address_that_is_gone_counts_from_its_version_on(version, is_new):
+    cluster = listening()
+    set_version(cluster.state, version)
+
+    cluster.lose(1).rest().add(machine(NEW))
+
+    assert cluster.statuses() == ["lost" if is_new else "unknown"]
+
+
+@pytest.mark.parametrize("silence", ["lose", "cut"])
+def test_work_runs_on_if_its_address_is_still_one_of_the_node(silence):
+    cluster = getattr(listening(), silence)(1).rest()
+
+    assert cluster.add(machine(NEW, OLD)).back(1).rest().statuses() == ["running"]
+
+
+def test_work_without_ports_is_taken_back_on_any_address():
+    cluster = Doubting().add(machine(OLD, status=NodeStatus.READY))
+    cluster.register(job(Networks=[{"Mode": "host"}])).rest().lose(1).rest()
+
+    assert cluster.add(machine(NEW)).statuses() == ["unknown"]
+
+
+@pytest.mark.parametrize("silence", ["lose", "cut"])
+def test_finished_batch_work_on_an_address_that_is_gone_does_not_run_again(silence):
+    cluster = listening(**BATCH)
+    cluster.add(machine("10.0.0.9", status=NodeStatus.READY, number=2))
+    getattr(cluster, silence)(1, 2).rest().back(2).rest()
+    done = TaskState(state="dead", events=(TaskEvent(type="Terminated"),))
+
+    cluster.add(machine(NEW)).add(roomy(3, cpu=1)).lead()
+    assert not [one for one in cluster.started() if one.id != cluster.original.id]
+    cluster.report(
+        cluster.original, client_status="complete", task_states={"app": done}
+    )
+
+    assert not cluster.started()
+    assert not cluster.back(1).after(60).live()
