@@ -63,7 +63,11 @@ from nodestate.model.node_rule import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.model.versions import LIVE_BUDGETS_VERSION, REPAIRS_VERSION
+from nodestate.model.versions import (
+    HARMLESS_RETURNS_VERSION,
+    LIVE_BUDGETS_VERSION,
+    REPAIRS_VERSION,
+)
 
 GONE: Final = "down for a day"
 """The reason that the leader gives when it releases a node that is not expected back."""
@@ -324,16 +328,33 @@ def _dispatch(
     """Dispatch the rule's repair job for the node, and write the new job's id into the case.
 
     Refused if the rule has no repair job, or has dispatched it since it closed the node. If the
-    rule drains, also refused until that drain has begun and the node no longer drains. A
-    refusal of the dispatch itself is passed on.
+    repair `awaits_drain`, also refused until that drain has begun and the node no longer
+    drains. A refusal of the dispatch itself is passed on.
     """
-    is_early = rule.action is Action.DRAIN and (node.is_draining or not case.is_drained)
+    is_drain_over = case.is_drained and not node.is_draining
+    is_early = awaits_drain(state, rule, node, case) and not is_drain_over
     if case.dispatched_job_id or rule.dispatch is None or is_early:
         return OUTDATED
     asked = dispatch_for(state, rule, node, command.at_ns, command.seed)
     case = replace(case, dispatched_job_id=asked.child_id, modify_index=index)
     decided = decide_dispatch_job(state, asked, index)
     return decided if isinstance(decided, Refused) else _with_case(case, decided.events)
+
+
+def awaits_drain(state: State, rule: NodeRule, node: Node, case: RuleCase) -> bool:
+    """Say whether the rule's repair comes only after a drain.
+
+    A dead node whose work has no room is not drained, so that it can take that work back. Its
+    repair cannot wait: the repair may be all that brings the node and its work back.
+    """
+    is_dead_without_room = (
+        state.version >= HARMLESS_RETURNS_VERSION
+        and bool(case.postponed)
+        and node.status is NodeStatus.DOWN
+        and not node.doubted_until
+        and ailment_of(rule, node, case) is not None
+    )
+    return rule.action is Action.DRAIN and not is_dead_without_room
 
 
 def dispatch_for(

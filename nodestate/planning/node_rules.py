@@ -18,7 +18,7 @@ from nodestate.fsm.cases import (
     needs_census,
 )
 from nodestate.fsm.children import decide_dispatch_job
-from nodestate.fsm.node_rules import GONE, dispatch_for
+from nodestate.fsm.node_rules import GONE, awaits_drain, dispatch_for
 from nodestate.fsm.repairs import is_repair_placed, repair_jobs
 from nodestate.fsm.state import State
 from nodestate.fsm.waits import overdue_after_ns
@@ -354,6 +354,8 @@ def _unrecovered(
     if rule.action is Action.DRAIN and not case.is_drained:
         if rule.standing is Standing.SUSPENDED:
             return Finding(key, Phase.HELD, "the rule is suspended")
+        if dispatch is not None:  # it says why a dead node's repair cannot begin
+            return dispatch._replace(step=Step.DRAIN)
         phase = Phase.NEEDS_ROOM if case.postponed else Phase.HELD
         return Finding(key, phase, case.postponed or LOOKING_FOR_ROOM, Step.DRAIN)
     return dispatch or Finding(key, Phase.DRAINING if node.is_draining else Phase.HELD)
@@ -396,7 +398,7 @@ def _dispatching(
     changed_index = max(rule.modify_index, job.job_modify_index if job else 0)
     if changed_index >= case.modify_index and not _is_unhealthy(rule, node):
         return None  # the repair may have been added long after the recovery
-    if rule.action is Action.DRAIN:
+    if awaits_drain(state, rule, node, case):
         if not case.is_drained or node.is_draining:
             return None
         if node.last_drain is None or node.last_drain.status != "complete":

@@ -3,9 +3,11 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from nodestate.fsm.returns import work_to_take_back
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import DrainStrategy, NodeKey
+from nodestate.model.versions import HARMLESS_RETURNS_VERSION
 from nodestate.planning.placement import NodeSelector
 from nodestate.planning.preview import Fate, Rehearsal, private_copy
 from nodestate.planning.randomness import NodeOrder, shuffled
@@ -37,6 +39,19 @@ def has_room(state: State, one: Allocation, roster: Roster) -> Steps[bool]:
     return (yield from selector.choose(group)).selected is not None
 
 
+def _lost_without_room(state: State, key: NodeKey) -> int:
+    """Count the lost allocations that the node would get back, but for a drain.
+
+    They need no rehearsal: with room, the scheduler would have replaced them.
+    """
+    node = state.node(key)
+    # In an older state a repair needs the drain, and the repair may be what revives the node.
+    if node is None or state.version < HARMLESS_RETURNS_VERSION:
+        return 0
+    lost = work_to_take_back(state, key, node)
+    return len([one for one in lost if not one.job_type.runs_on_every_node])
+
+
 def find_room(
     state: State,
     index: int,
@@ -50,6 +65,8 @@ def find_room(
     A new drain may be quicker than an earlier one, and take the room that was found for
     that. So the earlier drains must fare no worse than they would alone.
     """
+    if lost_count := sum(_lost_without_room(state, key) for key in keys):
+        return Room(f"no room for {lost_count} of its allocations")
     if all(
         one.is_terminal or one.job_type.runs_on_every_node
         for key in keys

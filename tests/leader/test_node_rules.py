@@ -13,6 +13,7 @@ from nodestate.model.batch import Parameterized
 from nodestate.model.command import (
     ConditionReport,
     DeleteNodeRule,
+    MissHeartbeats,
     SetConditions,
     SetHold,
     SetOverallBudget,
@@ -22,13 +23,16 @@ from nodestate.model.holds import HOLDS_MAX
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import NodeStatus, compute_class
 from nodestate.model.node_rule import Action, Budget, Repair, Step
+from nodestate.model.versions import HARMLESS_RETURNS_VERSION
 from nodestate.planning import node_rules as planning
 from nodestate.planning.room import GIVEN_UP, TAKEN
 from nodestate.query.filters import Filter
 from tests import build
 from tests.build import SECOND_NS
 from tests.fsm.ruling import plan_rule, put_rule
+from tests.fsm.versions import around
 from tests.leader.worlds import Clients, World
+from tests.planning import doubting
 from tests.planning.clusters import roomy
 from tests.planning.works import group, job
 
@@ -469,6 +473,78 @@ async def test_a_node_without_room_is_only_held_until_room_comes(fleet, previews
         1,
         [("held", "")],
     )
+
+
+async def lose_node_without_room(fleet):
+    await fleet.run_on([0, 1], service("web", 2))
+    fleet.tell(1)
+    await fleet.step(5)
+    assert not fleet.repairs()
+    keys = (fleet.key(1),)
+    at_ns = fleet.world.clock.now_ns()
+    fleet.accept(MissHeartbeats(at_ns=at_ns, keys=keys, seed=b"cut", keeps_work=True))
+    await fleet.step(40)
+
+
+async def test_a_node_is_not_drained_of_lost_work_that_has_no_room(fleet):
+    fleet.start(2, **DRAINING)
+    await lose_node_without_room(fleet)
+    assert fleet.findings() == [("needs_room", "no room for 1 of its allocations")]
+
+    fleet.set_status(1, NodeStatus.READY)
+    await fleet.work(10)
+
+    assert (len(fleet.running(1)), fleet.drained()) == (1, [])
+
+
+@around(HARMLESS_RETURNS_VERSION)
+async def test_a_dead_node_without_room_is_repaired_once(fleet, version, is_new):
+    fleet.put_repair_job()
+    fleet.start(2, dispatch=Repair(job_id="repair"), **DRAINING)
+    build.set_version(fleet.state, version)
+
+    await lose_node_without_room(fleet)
+    assert (len(fleet.repairs()), fleet.drained()) == (1, [] if is_new else [1])
+
+    fleet.add(roomy(2, 2000))
+    await fleet.step(70)
+    assert (len(fleet.repairs()), fleet.drained()) == (1, [1])
+
+
+async def test_a_missing_repair_job_is_named_while_a_dead_node_lacks_room(fleet):
+    fleet.start(2, dispatch=Repair(job_id="repair"), **DRAINING)
+
+    await lose_node_without_room(fleet)
+    ((phase, description),) = fleet.findings()
+    assert phase == "needs_person"
+    assert description.startswith("cannot dispatch")
+
+    fleet.add(roomy(2, 2000))
+    await fleet.step(70)
+    assert fleet.drained() == [1]
+
+
+@pytest.mark.parametrize("end", ["down", "ineligible", "purged"])
+async def test_sticky_work_moves_once_its_node_is_no_longer_waited_for(fleet, end):
+    fleet.start(2)
+    await fleet.run_on([1], doubting.job(**doubting.STICKY))
+    fleet.set_eligibility(0, "ineligible")
+    fleet.set_status(1, NodeStatus.DOWN)
+    await fleet.step(2)
+    fleet.set_status(1, NodeStatus.INITIALIZING)
+    fleet.set_eligibility(0, "eligible")
+    await fleet.step(2)
+    assert not fleet.running(0)
+
+    if end == "down":
+        fleet.set_status(1, NodeStatus.DOWN)
+    elif end == "ineligible":
+        fleet.set_eligibility(1, "ineligible")
+    else:
+        fleet.purge(1)
+    await fleet.step(2)
+
+    assert fleet.running(0)
 
 
 async def test_new_room_is_first_for_the_work_that_waits_for_it(fleet):

@@ -6,6 +6,7 @@ from nodestate.model.job import Constraint, JobType
 from nodestate.planning import room
 from nodestate.planning.room import GIVEN_UP, TAKEN, Room, find_room
 from tests.planning.clusters import roomy
+from tests.planning.doubting import job, running
 from tests.planning.test_preview import ENDLESS, HOUR, cluster_of, sized
 from tests.steps import finish
 
@@ -66,3 +67,19 @@ def test_a_rehearsal_that_is_given_up_finds_no_room(monkeypatch):
     cluster = cluster_of(100).register(sized("web", 1)).rest().add(roomy(2))
 
     assert found(cluster) == Room(GIVEN_UP)
+
+
+@pytest.mark.parametrize("is_marked_lost", [True, False])
+@pytest.mark.parametrize("kind", ["service", "batch", "system"])
+def test_a_drain_needs_room_for_work_that_a_down_node_may_get_back(
+    kind, is_marked_lost
+):
+    cluster = running(job(kind), 1).lose(1)
+    if is_marked_lost:
+        cluster.rest()
+
+    assert bool(found(cluster).lack) is (kind != "system")
+
+
+def test_a_drain_needs_no_room_for_work_that_is_lost_for_good():
+    assert found(running(job(), 1).miss(1).rest()) == Room()
