@@ -12,6 +12,7 @@ from nodestate.model.allocation import (
     AllocatedResources,
     DeploymentStatus,
     DesiredTransition,
+    RescheduleTracker,
     TaskState,
     Wait,
 )
@@ -58,6 +59,7 @@ class Assignment(Record, frozen=True, kw_only=True):
     deployment_id: str = ""
     deployment_status: DeploymentStatus | None = None
     previous_allocation: str = ""
+    reschedule_tracker: RescheduleTracker | None = None
     waits_for: Wait | None = None
     alloc_modify_index: int = 0
     modify_time: int = 0

@@ -13,6 +13,7 @@ import dns.asyncquery
 import dns.message
 import pytest
 
+from nodestate.agents.host.lifecycle.stalls import DISK_WAIT_S_MAX
 from nodestate.local.processes import take_free_ports
 from nodestate.testing.programs import at_the_end
 from tests.agents.assigned import SECOND
@@ -203,3 +204,46 @@ async def test_a_stalled_disk_or_log_harms_no_task_and_holds_up_no_fence(
         assert not any(one.restarts for one in started)
         assert [await tasks_of(client, f"web-{name}") for name in ports] == before
         assert await asyncio.to_thread(fenced["kept"].wait, 60) == 0
+
+
+@pytest.mark.slow
+async def test_work_that_cannot_start_on_a_frozen_disk_goes_to_another_node(
+    tmp_path, disk
+):
+    async def submit(name, datacenter):
+        policy = {"Attempts": 1, "Interval": 600 * SECOND, "Delay": 5 * SECOND}
+        policy |= {"DelayFunction": "constant", "Unlimited": False}
+        group = {"ReschedulePolicy": policy, "RestartPolicy": {"Delay": SECOND}}
+        task = script(f"echo $$ >>{tmp_path}/{name}.pid; exec sleep 300")
+        await client.jobs.register(
+            job(name, task, group=group, Datacenters=[datacenter, "spare"])
+        )
+        await read_soon(lambda: client.jobs.allocations(name), bool)
+
+    def start(name, place, *flags):
+        running.enter_context(
+            agent(place / name, f"-datacenter={name}", *flags, **joining)
+        )
+
+    async def statuses():
+        lists = [await client.jobs.allocations(x) for x in ("kept", "tied", "new")]
+        return [sorted(one.client_status for one in each) for each in lists]
+
+    async with cluster(tmp_path) as (client, joining), AsyncExitStack() as running:
+        start("kept", disk, "-keep-tasks")
+        start("tied", disk)
+        for name in ("kept", "tied"):
+            await submit(name, name)
+            await until_running(client, name)
+
+        with frozen(disk):
+            for name in ("kept", "tied"):
+                (await take_pids(tmp_path / f"{name}.pid"))[0].kill()
+            await submit("new", "kept")
+            start("spare", tmp_path)
+            await watch_nodes(client, {}, DISK_WAIT_S_MAX)
+            await read_soon(statuses, lambda x: x == [["failed", "running"]] * 3)
+
+        await watch_nodes(client, {}, 2)
+        for name in ("kept", "tied", "new"):
+            assert len(await take_pids(tmp_path / f"{name}.pid")) == 1

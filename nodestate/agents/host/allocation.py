@@ -16,7 +16,7 @@ from nodestate.agents.assignments import Assignment
 from nodestate.agents.host.drivers.interface import Command
 from nodestate.agents.host.health.checks import Checks
 from nodestate.agents.host.launch import LaunchError
-from nodestate.agents.host.lifecycle import inputs
+from nodestate.agents.host.lifecycle import inputs, stalls
 from nodestate.agents.host.lifecycle.health import CheckSummary, judged
 from nodestate.agents.host.lifecycle.record import (
     AllocationRecord,
@@ -46,6 +46,8 @@ PUBLISH_S_MAX: Final = SAVE_S_MAX + 1
 """Longest wait of a step for its record, which may queue behind another save."""
 FENCED_SAVE_S_MAX: Final = 0.5
 """Longest wait for a save once `stop_on_client_after` has run out: the servers allow for none."""
+PROBE_EVERY_S: Final = 10.0
+"""How often a start that takes long finds out whether the disk is the reason."""
 
 log = structlog.get_logger()
 
@@ -80,6 +82,8 @@ class HostAllocation(Work):
         self._is_assigned = False
         """Whether a server has listed the allocation to this agent."""
         self._has_its_turn = False
+        self._freed_s = math.inf
+        """When the wait that the servers have asked for ended."""
         self._lookups: dict[tuple[str, ...], asyncio.Task[None]] = {}
         """For the tasks of each stop in its usual delay, the search for other instances."""
         self._unrelieved: set[tuple[str, ...]] = set()
@@ -193,6 +197,8 @@ class HostAllocation(Work):
                 recorder.put(inputs.waiting(self.record, wait, recorder.now()))
                 limit_s = math.inf if wait.limit is None else wait.limit / 1e9
                 await recorder.until(has_changed, limit_s)
+        self._freed_s = recorder.now().monotonic_s
+        recorder.wake()
         await until_its_turn()
         self._has_its_turn = True
         recorder.wake()
@@ -216,9 +222,35 @@ class HostAllocation(Work):
                 return
             for act, name in steps.acts:
                 self._runners[name].take(act, group)
-            due_s = min(steps.due_s, self.checks.due_s)
+            stall_due_s = self._follow_stalled_start()
+            due_s = min(steps.due_s, self.checks.due_s, stall_due_s)
             wait_s = max(due_s - recorder.now().monotonic_s, TIMER_GRAIN_S)
             await recorder.until(news.is_set, wait_s)
+
+    def _follow_stalled_start(self) -> float:
+        """Fail work that the disk keeps from starting, if it can move; return when to look again."""
+        recorder = self.recorder
+        now = recorder.now()
+        due_s = stalls.start_due_s(self.record, has_its_turn=self._has_its_turn)
+        since_s = max(due_s, self._freed_s, recorder.save_began_s)
+        if since_s == math.inf:
+            return math.inf
+        limit_s = stalls.DISK_WAIT_S_MAX if recorder.is_stalled else PROBE_EVERY_S
+        if now.monotonic_s < since_s + limit_s:
+            return since_s + limit_s
+        # Without a server nothing is replaced, and the disk may yet come back.
+        has_server = self._is_assigned and now.monotonic_s < self._site.ttl_end_s()
+        may_run = any(one.is_launching for one in self._runners.values())
+        if (
+            has_server
+            and not may_run
+            and stalls.is_replaceable(self.record, now.wall_ns)
+        ):
+            if recorder.is_stalled:
+                recorder.put(stalls.given_up(self.record, now))
+            else:
+                recorder.probe_disk()
+        return now.monotonic_s + PROBE_EVERY_S
 
     def _follow_delays(
         self, delayed: Collection[tuple[str, ...]], group: asyncio.TaskGroup

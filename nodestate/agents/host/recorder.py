@@ -52,6 +52,7 @@ class Recorder:
         """Why the latest save has failed."""
         self.is_stalled = False
         """Whether the save under way has taken over `SAVE_S_MAX`."""
+        self.save_began_s = 0.0
         self._file = file
         self._clock = clock
         self._tried_version = self._known_version = -1
@@ -81,6 +82,12 @@ class Recorder:
         self.record = record
         self.version += 1
         self.wake()
+
+    def probe_disk(self) -> None:
+        """Save the record again unless a save is due: only a save finds the disk stalled."""
+        if self._tried_version == self.version:
+            self.version += 1
+            self.wake()
 
     def wake(self) -> None:
         """Have every `until` look again."""
@@ -145,6 +152,7 @@ class Recorder:
     async def save(self) -> None:
         """Try once; others call this only outside `saving`."""
         version = self.version
+        self.save_began_s = self._clock.monotonic_s()
         stall = self._clock.call_later(SAVE_S_MAX, self._note_stall)
         try:
             await self._file.save(self.record, self.now())

@@ -96,6 +96,8 @@ class TaskRunner:
     ) -> None:
         self.name = name
         self.run: Run | None = None
+        self.is_launching = False
+        """Whether the driver has the start, so that a process may exist without a `run`."""
         self.network: Mapping[str, str] = {}
         """The `network_variables` of its latest run."""
         self._recorder = recorder
@@ -200,6 +202,7 @@ class TaskRunner:
             except Exception as error:  # noqa: BLE001  the other tasks still stop in order
                 reason = defect(error, recorder.record.assignment.id)
                 self._record(inputs.failed, self.secrets.masked(reason))
+            self.is_launching = False
             if self.task.is_dead:
                 self.close_templates()
 
@@ -216,6 +219,7 @@ class TaskRunner:
                 if recorder.fault:
                     raise LaunchError(f"the start cannot be recorded: {recorder.fault}")
                 start = self._start_of(spec)
+                self.is_launching = True
                 async with self._site.machine.drivers[spec.driver].running(
                     start
                 ) as run:
@@ -272,6 +276,7 @@ class TaskRunner:
         self._record(inputs.started, run.id)
         recorder.put(recorder.record.with_task(self.name, network=self.network))
         self.run = run
+        self.is_launching = False
         inherited = self.task.stop  # an earlier agent may have sent that stop's signal
         try:
             end = end or await run.wait()
@@ -347,8 +352,8 @@ class TaskRunner:
         if self._recorder.is_stalled:
             # Wait here, where a stop can still call the start off.
             await self._recorder.until_saved(unless=self._is_called_off)
-            if self._is_called_off():
-                return
+        if self._is_called_off():
+            return
         assignment, spec = self._recorder.record.assignment, self._spec()
         if spec.secrets:
             await self._read_secrets(spec)
@@ -360,7 +365,7 @@ class TaskRunner:
         await self._read_owner()
         if spec.secrets:
             await WRITERS.finish(self.secrets.save)
-        if spec.artifacts:
+        if spec.artifacts and not self._is_called_off():
             node = self._site.node
             await self._fetch(
                 await READERS.run(Artifacts, assignment, spec, node, launch)

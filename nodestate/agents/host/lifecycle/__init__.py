@@ -3,6 +3,7 @@
 - `record`: all that the agent knows of an allocation;
 - `inputs`: how the record changes when the servers, a user or a driver say something;
 - `steps`: what follows from the record: starts, the one sequence of a stop, and the end;
+- `stalls`: which work fails when its start waits for a disk that hangs;
 - `health`: the verdict for deployments and drains;
 - `report`: what the servers are told.
 

@@ -89,6 +89,7 @@ class TaskRecord(Record, frozen=True, kw_only=True):
     started_s: float = 0.0
     stop: Stop | None = None
     not_before_s: float = 0.0
+    """When the next start is due; during a start, when that began."""
     interval_began_s: float = 0.0
     failure_count: int = 0
 

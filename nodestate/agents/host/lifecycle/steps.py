@@ -410,6 +410,7 @@ class _Turn:
                     state=tasks.set_up(task.state, self._now.wall_ns),
                     phase=RunPhase.STARTING,
                     stop=None,
+                    not_before_s=self._now.monotonic_s,
                 )
                 self.acts.append((Act.START, spec.name))
 
