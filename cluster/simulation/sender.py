@@ -370,6 +370,35 @@ def registration(
     )
 
 
+class _Request(dict[object, object]):
+    """Like aiohttp's request, it has attributes, and stores what a handler puts into it."""
+
+    def __init__(self, **attributes: object) -> None:
+        super().__init__()
+        vars(self).update(attributes)
+
+
+class _ArrivedBody:
+    """Stands for aiohttp's stream of a body that has arrived whole."""
+
+    def __init__(self, body: bytes) -> None:
+        self._unread = body
+
+    def is_eof(self) -> bool:
+        return True
+
+    def at_eof(self) -> bool:
+        return not self._unread
+
+    def read_nowait(self) -> bytes:
+        piece = self._unread
+        self._unread = b""
+        return piece
+
+    async def readany(self) -> bytes:
+        return self.read_nowait()
+
+
 class DirectCall(HttpCall):
     """An HTTP call without a socket or a token, whose client never disconnects."""
 
@@ -387,7 +416,7 @@ class DirectCall(HttpCall):
         self._connection = SimpleNamespace(
             address="client", on_lost=None, permitted=None
         )
-        request: Any = SimpleNamespace(
+        request: Any = _Request(
             protocol=self._connection,
             method=method,
             path=path,
@@ -396,9 +425,8 @@ class DirectCall(HttpCall):
             body_exists=bool(body),
             content_length=len(body),
             headers=CIMultiDict({IDEMPOTENCY_KEY: key}) if key else {},
-            content=SimpleNamespace(is_eof=lambda: True, read_nowait=lambda: body),
+            content=_ArrivedBody(body),
             transport=SimpleNamespace(get_extra_info=lambda _: None),
-            get=lambda _, default: default,  # nothing is stored on the request
         )
         now_s = server.clock.monotonic_s()
         super().__init__(server.services, request, id_text, query, now_s)
