@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 from nodestate.fsm.returns import work_to_take_back
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
+from nodestate.model.job import JobType
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.versions import HARMLESS_RETURNS_VERSION
 from nodestate.planning.placement import NodeSelector
@@ -17,6 +18,7 @@ from nodestate.planning.steps import Steps
 WORK_MAX: Final = 100_000
 """The steps of one rehearsal."""
 GIVEN_UP: Final = "too much work would move for a preview to find room"
+AWAITED: Final = "its services cannot move until the node returns"
 TAKEN: Final = "the room is needed by drains that are under way"
 
 
@@ -89,6 +91,15 @@ def find_room(
         is_ruled_out = any(one and one.is_ruled_out for one in failures)
         start = "no node fits" if is_ruled_out else "no room for"
         return Room(f"{start} {len(failures)} of its allocations")
+    # Without a deadline, such a service is moved only when its node returns, with or without room.
+    if any(
+        one.fate is Fate.STAYS
+        and one.allocation.is_unknown
+        and one.allocation.job_type is JobType.SERVICE
+        and one.allocation.node_key in asked
+        for one in prospects
+    ):
+        return Room(AWAITED)
     if homeless:
         rehearsal = Rehearsal(copy, index, now_ns, node_order)
         yield from rehearsal.ask_about(others)

@@ -4,10 +4,14 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import SERVER, EndDoubt, MissHeartbeats, SuspectNodes
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky
+from tests.planning.works import SECOND_NS
 
 STATELESS = {}
 STICKY = {"EphemeralDisk": {"Sticky": True}}
 NEVER_TWO = {"Migrate": {"StartFirst": False}}
+FENCED = {"StopAfterClientDisconnect": SECOND_NS}
+IN_PLACE = {"Disconnect": {"Replace": False}}
+PATIENT = {"Disconnect": {"LostAfter": 3600 * SECOND_NS}}
 BATCH = {"kind": "batch"}
 SYSTEM = {"kind": "system"}
 AWAITED = [STICKY, NEVER_TWO, BATCH]

@@ -6,12 +6,17 @@ from msgspec.structs import replace
 from nodestate.model.command import ConditionReport, SetConditions
 from nodestate.model.node import NodeStatus
 from tests.planning.clusters import roomy
-from tests.planning.doubting import BATCH, STATELESS, STICKY, SYSTEM, job, running
-from tests.planning.works import SECOND_NS
-
-FENCED = {"StopAfterClientDisconnect": SECOND_NS}
-IN_PLACE = {"Disconnect": {"Replace": False}}
-PATIENT = {"Disconnect": {"LostAfter": 3600 * SECOND_NS}}
+from tests.planning.doubting import (
+    BATCH,
+    FENCED,
+    IN_PLACE,
+    PATIENT,
+    STATELESS,
+    STICKY,
+    SYSTEM,
+    job,
+    running,
+)
 
 
 def places(cluster):

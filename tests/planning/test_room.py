@@ -6,7 +6,7 @@ from nodestate.model.job import Constraint, JobType
 from nodestate.planning import room
 from nodestate.planning.room import GIVEN_UP, TAKEN, Room, find_room
 from tests.planning.clusters import roomy
-from tests.planning.doubting import job, running
+from tests.planning.doubting import IN_PLACE, STICKY, job, running
 from tests.planning.test_preview import ENDLESS, HOUR, cluster_of, sized
 from tests.steps import finish
 
@@ -79,6 +79,14 @@ def test_a_drain_needs_room_for_work_that_a_down_node_may_get_back(
         cluster.rest()
 
     assert bool(found(cluster).lack) is (kind != "system")
+
+
+@pytest.mark.parametrize("strategy", [HOUR, ENDLESS])
+@pytest.mark.parametrize("fields", [STICKY, IN_PLACE])
+def test_a_drain_needs_room_for_a_service_that_waits_for_its_node(fields, strategy):
+    cluster = running(job(**fields), 1).cut(1).rest()
+
+    assert found(cluster, strategy=strategy).lack
 
 
 def test_a_drain_needs_no_room_for_work_that_is_lost_for_good():
