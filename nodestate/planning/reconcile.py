@@ -13,6 +13,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import (
     has_ended_early,
     is_in_doubt,
@@ -500,12 +501,13 @@ class _Classified:
     replaced without being stopped. `vacated` has, by name, the newest allocation if it
     ended early or was left for its agent to stop. `retries_ns` are when the reschedule
     delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
-    which is the instance.
+    which is the instance. `gaps` are the numbers of the instances that need a successor.
     """
 
     __slots__ = (
         "away",
         "ended",
+        "gaps",
         "kept",
         "later",
         "lost",
@@ -527,6 +529,7 @@ class _Classified:
         self.later: list[_DelayedReschedule] = []
         self.vacated: dict[str, Allocation] = {}
         self.retries_ns: list[int] = []
+        self.gaps: set[int] = set()
 
     def counted(self) -> list[Allocation]:
         return [*self.kept, *self.migrating, *self.now]
@@ -542,7 +545,7 @@ class _Classified:
         copies += (
             one
             for one in self.vacated.values()
-            if one.client_status == COMPLETE and one.index < group.count
+            if one.client_status == COMPLETE and not _is_scaled_away(view, one, group)
         )
         ids = {one.id for one in copies}
         alone = [one for one in self.outgoing if one.next_allocation not in ids]
@@ -599,28 +602,49 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
         yield from _stop_surplus(inputs, sets, found, group)
-        yield from _stop_surplus_in_doubt(inputs, sets, found, group)
+        yield from _stop_absent_surplus(inputs, sets, found, group)
         alone = yield from sets.without_copy(inputs.view, group)
         yield from stop_all(inputs, alone, found)
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
         yield from _update(inputs, sets, found, group, versions)
+        yield from _find_gaps(inputs, sets, job, group, groups[group.name])
         yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
         yield from _place(inputs, sets, found, group, job)
         found.later += sets.later
         found.kept[group.name] = sets.kept
     if found.placements:
-        own = yield from filtered(
-            lambda one: (
-                one.job_create_index == job.create_index
-                and not one.was_stopped_for(StopReason.DRAIN_CANCELLED)
-            ),
-            allocations,
-        )
-        own_names = yield from mapped(attrgetter("name"), own)
-        newest = dict(zip(own_names, own, strict=True))
-        left = yield from filtered(attrgetter("is_unreplaced"), list(newest.values()))
+        left = yield from _unreplaced(job, allocations)
         found.unreplaced = {one.name: one for one in left}
     return found
+
+
+def _unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocation]]:
+    """Return the newest allocation of each name, if it was moved or lost and had no room."""
+    own = yield from filtered(
+        lambda one: (
+            one.job_create_index == job.create_index
+            and not one.was_stopped_for(StopReason.DRAIN_CANCELLED)
+        ),
+        allocations,
+    )
+    own_names = yield from mapped(attrgetter("name"), own)
+    newest = dict(zip(own_names, own, strict=True))
+    return (yield from filtered(attrgetter("is_unreplaced"), list(newest.values())))
+
+
+def _is_scaled_away(view: WorkView, one: Allocation, group: TaskGroup) -> bool:
+    """Say whether a lower count has removed the allocation's number.
+
+    A service that is scaled from 2 to 1 while `[0]` is lost goes on with `[1]`. That instance
+    then runs a version whose count does not include it, and needs a successor like any other.
+    """
+    if 0 <= one.index < group.count:
+        return False
+    if one.job_type is not JobType.SERVICE or is_canary(one) or not group.count:
+        return True
+    own_job = view.job_of(one)
+    own_group = own_job.group(group.name) if own_job else None
+    return own_group is None or one.index < own_group.count
 
 
 def _classify(
@@ -671,7 +695,7 @@ def _classify_unknown(
         (sets.away if is_away else sets.kept).append(allocation)
     elif absence is Absence.WAIT or is_awaited_in_place:
         sets.kept.append(allocation)
-    elif absence is Absence.LOST or allocation.index >= group.count:
+    elif absence is Absence.LOST or _is_scaled_away(inputs.view, allocation, group):
         sets.lost.append(allocation)
     elif allocation.next_allocation:
         sets.away.append(allocation)
@@ -830,10 +854,10 @@ def _stop_surplus(
     found.changes_of(group.name).stopped += len(stopped)
 
 
-def _stop_surplus_in_doubt(
+def _stop_absent_surplus(
     inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
 ) -> Steps[None]:
-    """Stop the doubted instances that wait for a replacement which a lower count has cancelled.
+    """Stop a service's unknown instances whose replacement a lower count has cancelled.
 
     On its return such an instance would displace a healthy one with a higher number, although its
     own machine may just have booted.
@@ -845,7 +869,7 @@ def _stop_surplus_in_doubt(
         lambda one: (
             not one.next_allocation
             and one.index not in taken
-            and is_in_doubt(inputs.view, one)
+            and one.job_type is JobType.SERVICE
         ),
         sets.away,
     )
@@ -919,6 +943,41 @@ def _update(
             changes.updated_in_place += 1
 
 
+def _find_gaps(
+    inputs: ReconcilerInput,
+    sets: _Classified,
+    job: Job,
+    group: TaskGroup,
+    allocations: list[Allocation],
+) -> Steps[None]:
+    """Choose which of the instances that are gone get a successor, as many as the group lacks.
+
+    The latest job version goes first. An instance that was lost before a scale-down would
+    otherwise take the place of one that has served since, whose disk and fence are what counts.
+    """
+    lack = group.count - inputs.steady_in(group).total - len(sets.counted())
+    if lack <= 0:
+        return
+    taken = yield from sets.taken()
+    earlier = yield from _unreplaced(job, allocations)
+    gone = yield from filtered(
+        lambda one: (
+            not one.next_allocation
+            and one.index not in taken
+            and not _is_scaled_away(inputs.view, one, group)
+        ),
+        [*sets.lost, *sets.away, *sets.vacated.values(), *earlier],
+    )
+    # Before all go copies: an outgoing allocation would wait for ever if another took the place.
+    copy_ids = {one.next_allocation for one in sets.outgoing}
+    gone = yield from ordered(
+        gone,
+        lambda x: (x.id not in copy_ids, -x.job_version, x.is_terminal, x.index),
+    )
+    numbers = dict.fromkeys((yield from mapped(attrgetter("index"), gone)))
+    sets.gaps = set(itertools.islice(numbers, lack))
+
+
 def _delay_replacements(
     inputs: ReconcilerInput,
     sets: _Classified,
@@ -931,19 +990,18 @@ def _delay_replacements(
     found.retry_by(min(sets.retries_ns, default=None))
     if not (sets.lost or sets.vacated):
         return
-    taken = yield from sets.taken()
     completed_ids = yield from ids_of_completed(allocations)
     for count, one in enumerate((*sets.lost, *sets.vacated.values()), 1):
         if count % STEP_RECORDS == 0:
             yield
-        if one.next_allocation or one.index in taken or one.index >= group.count:
+        if one.next_allocation or one.index not in sets.gaps:
             continue
         if one.client_status == COMPLETE:
             due = completed_due_at_ns(one, completed_ids)
         else:
             due = inputs.stopped_at_ns(one)
         if due > inputs.now_ns:
-            taken.add(one.index)
+            sets.gaps.remove(one.index)
             waiting.append(one)
             found.retry_by(due)
 
@@ -982,8 +1040,11 @@ def _place(
     if missing:
         taken = yield from sets.taken()
         taken.update((yield from mapped(attrgetter("index"), waiting)))
-        requests = yield from _successors(inputs.view, sets, group, taken, missing)
-        free = (number for number in steady.other_numbers() if number not in taken)
+        requests = yield from _successors(inputs.view, sets, group, taken)
+        late = yield from ordered(list(sets.gaps - taken), int)
+        taken.update(late)
+        unused = (number for number in steady.other_numbers() if number not in taken)
+        free = itertools.chain(late, unused)
         while count := min(missing - len(requests), STEP_RECORDS):
             yield
             requests += (
@@ -1010,7 +1071,7 @@ def _place(
 
 
 def _successors(
-    view: WorkView, sets: _Classified, group: TaskGroup, taken: set[int], count_max: int
+    view: WorkView, sets: _Classified, group: TaskGroup, taken: set[int]
 ) -> Steps[list[PlacementRequest]]:
     """Return replacements of lost and ended allocations, and add their numbers to `taken`."""
     away_ids = {one.id for one in sets.away if not is_in_doubt(view, one)}
@@ -1022,8 +1083,8 @@ def _successors(
     for count, lost in enumerate(gone, 1):
         if count % STEP_RECORDS == 0:
             yield
-        is_free = 0 <= lost.index < group.count and lost.index not in taken
-        if is_free and not lost.next_allocation and len(requests) < count_max:
+        is_free = lost.index in sets.gaps and lost.index not in taken
+        if is_free and not lost.next_allocation:
             taken.add(lost.index)
             requests.append(
                 PlacementRequest(

@@ -156,7 +156,10 @@ class Roster:
         numbers = self._steadiness.get(group_name, bytearray())
         if not 0 <= number < len(numbers):
             # Whether the current version has ever run decides about a new deployment.
-            return not (standing or any(map(versions.is_current, members)))
+            # And an instance that has outlasted a scale-down may still need its successor.
+            return not standing and not any(
+                versions.is_current(one) or one.is_unreplaced for one in members
+            )
         found = Steadiness.OPEN
         if len(standing) == 1 and _is_instance(standing[0]):
             if versions.is_current(standing[0]):

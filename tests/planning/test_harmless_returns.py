@@ -6,11 +6,14 @@ from msgspec.structs import replace
 from nodestate.model.allocation import TaskEvent, TaskState
 from nodestate.model.node import NodeAddress, NodeNetwork, NodeStatus
 from nodestate.model.versions import HARMLESS_RETURNS_VERSION
+from nodestate.planning import roster
 from tests.build import set_version
 from tests.fsm.versions import around
 from tests.planning.clusters import roomy
 from tests.planning.doubting import (
     BATCH,
+    FENCED,
+    PATIENT,
     STATELESS,
     STICKY,
     SYSTEM,
@@ -74,8 +77,8 @@ def test_the_first_node_to_return_fills_the_lack_whatever_the_number(first, seco
 
 
 def test_an_instance_that_was_replaced_under_another_number_stays_lost():
-    cluster = scale(spread_over(1, 1).lose(1).rest(), 1).back(1).rest()
-    cluster.add(roomy(3)).lose(2).rest()
+    cluster = scale(spread_over(1, 1).lose(1, 2).rest(), 1)
+    cluster.add(roomy(3)).rest()
 
     cluster.set_status(2, NodeStatus.INITIALIZING)
 
@@ -87,6 +90,47 @@ def test_batch_work_is_taken_back_by_its_number(count, left):
     cluster = scale(spread_over(2, 1, **BATCH).lose(1).rest(), count)
 
     assert numbers(cluster.back(1).rest()) == left
+
+
+def test_an_instance_with_a_disconnect_block_displaces_no_healthy_one():
+    cluster = scale(spread_over(1, 1, **PATIENT).lose(1).rest().after(60), 1)
+
+    assert numbers(cluster.back(1).rest()) == [1]
+
+
+def without_the_first(count, **fields):
+    """Instance 0 was lost with node 1, and scaled away. That node is back, and has room."""
+    cluster = spread_over(*[1] * (count + 1), **fields).lose(1).rest().after(60)
+    scale(cluster, count).back(1).after(60)
+    return cluster.set_eligibility(1, "eligible").set_eligibility(2, "eligible")
+
+
+@pytest.mark.parametrize("roster_min", [0, 64])
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(
+    ("block", "user"), [({}, ""), ({}, "new"), (FENCED, ""), (PATIENT, "")]
+)
+def test_an_instance_that_outlasted_a_lower_number_keeps_its_disk(
+    monkeypatch, roster_min, count, block, user
+):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
+    cluster = without_the_first(count, **STICKY, **block)
+    (old,) = cluster.on(2)
+    cluster.lose(1, 2).rest()
+    cluster.register(job(user=user, Count=count, **STICKY, **block)).after(60)
+
+    cluster.back(1).after(5).back(2).after(60)
+
+    new = min(cluster.live(), key=lambda one: one.index)
+    assert new.node_key == old.node_key
+    assert old.id in (new.id, new.previous_allocation)
+
+
+def test_a_single_writer_with_a_number_above_the_count_is_waited_for():
+    cluster = without_the_first(1, **FENCED)
+
+    assert not cluster.lose(2).lead().live()
+    assert numbers(cluster.after(60)) == [1]
 
 
 def machine(*addresses, status=NodeStatus.INITIALIZING, number=1):

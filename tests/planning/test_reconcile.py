@@ -457,7 +457,8 @@ def test_what_a_removed_group_had_is_stopped_once():
 
 @pytest.mark.row("D8")
 def test_a_lost_name_that_is_not_wanted_has_no_successor():
-    found = Work(job(group(count=2))).runs([0, 5]).set_down(5).reconcile()
+    old = counted(6)
+    found = Work(with_count(changed(old), 2)).runs([0, 5], old).set_down(5).reconcile()
 
     assert (found.lost, found.placed) == ([5], [1])
     assert found.found.placements[0].previous is None
