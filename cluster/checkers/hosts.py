@@ -69,6 +69,8 @@ class HostJudge:
     """When the servers were last out of reach."""
     shutdown_s = math.inf
     """When the machine began to go down in order; infinite again under the next agent."""
+    _status: NodeStatus | None = None
+    """The node's latest status in the trace."""
     _interrupted: frozenset[SimulatedRun] = frozenset()
     """The runs that an agent was about to stop at its end; the next may go on with that."""
 
@@ -147,6 +149,9 @@ class HostJudge:
         """Take the state after an entry, from the first server that has applied it."""
         self._state, before, now_s = state, self._allocations, self._now_s()
         self._allocations = {one.id: one for one in state.allocations_on(self._key)}
+        if (node := self.node()) and node.status is not self._status:
+            self._status = node.status
+            self.note(f"servers: the node is {node.status}")
         is_restored = restore_index(state) != self._restore_index
         if is_restored:
             self._restore_index = restore_index(state)
@@ -325,6 +330,14 @@ class HostJudge:
             and not self._is_told_to_stop
         )
 
+    def must_know_end(self, run: SimulatedRun) -> bool:
+        """Say whether a run has ended by itself, and no fault may have erased that."""
+        return self._ended.get(run.key) is run
+
+    def may_lack_record(self, id_: str) -> bool:
+        """Say whether an allocation's record was damaged, or was refused by the disk."""
+        return id_ in self._uncounted
+
     def _forget_ends(self, id_: str) -> None:
         self._ended = {key: run for key, run in self._ended.items() if key[0] != id_}
 
@@ -496,6 +509,7 @@ class HostJudge:
             or run in self._restarted | self._without_files | self._interrupted
             or run in self._may_repeat
             or self._may_time_out(id_)
+            or self.machine.has_dead_ports(run)
         ):
             return True
         if self.is_going_down or (self._is_told_to_stop and not driver.keeps_tasks):

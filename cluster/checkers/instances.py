@@ -38,6 +38,7 @@ ALONE: Final = "an instance with state or start_first = false never runs twice w
 DONE: Final = "batch work is a success only if it ran to its end, and else runs again"
 ONCE: Final = "batch work that is known to be done does not run again"
 STICKY: Final = "a sticky disk survives each replacement on its node, and a reboot"
+RESTORED: Final = "a restore deletes no sticky disk, and restored work finds its data"
 SEEN: Final = "no end is reported that did not happen"
 
 FIRST_BEAT_S_MAX: Final = 3.0
@@ -78,10 +79,16 @@ class InstanceJudge:
         self._hosts: dict[str, HostJudge] = {}
         self._state = State()
         self._restore_index = 0
+        self._known_ids: set[str] = set()
+        """The allocations that the servers had after the latest entry."""
         self._lives: dict[str, _Life] = {}
         self._instances: dict[tuple[str, str], list[_Life]] = defaultdict(list)
         """By name, and for a system job by node too; in the order of their placement."""
         self._last_run: dict[tuple[str, str], SimulatedRun] = {}
+        self._restored: dict[tuple[str, str], list[_Life]] = {}
+        """By instance, the sticky allocation that the last restore wanted, and all later ones."""
+        self._forgotten: dict[SimulatedRun, _Life] = {}
+        """The runs whose data was on a sticky disk when a restore removed their allocation."""
         self._ordered: set[tuple[type, str]] = set()
         """What operators have asked for, each with its node or job."""
 
@@ -99,6 +106,8 @@ class InstanceJudge:
 
     def see(self, state: State) -> None:
         self._state = state
+        known_ids = self._known_ids
+        self._known_ids = set(state.allocations)
         is_restored = restore_index(state) != self._restore_index
         self._restore_index = restore_index(state)
         for id_, one in state.allocations.items():
@@ -113,7 +122,7 @@ class InstanceJudge:
                     old.is_client_terminal != life.record.is_client_terminal
                 )
             elif new is None:
-                life.is_collected = True
+                life.is_collected |= id_ in known_ids
             elif new is not old:
                 self._check_ends(life)
                 self._check_loss(life, old)
@@ -123,6 +132,26 @@ class InstanceJudge:
             self._follow_node(life)
         for *_, latest in self._instances.values():
             latest.is_given_up |= not self._is_wanted(latest)
+        if is_restored:
+            self._note_disks()
+        for *_, latest in self._restored.values():
+            latest.is_given_up |= not self._is_wanted(latest)
+
+    def _note_disks(self) -> None:
+        """Note what the sticky disks hold at a restore."""
+        self._restored.clear()
+        for id_, life in self._lives.items():
+            runs = life.host.runs(id_)
+            has_data = runs and life.host.machine.folders.has_data_of(runs[-1])
+            if not (has_data and life.group.ephemeral_disk.sticky):
+                continue
+            if life.record.is_terminal:
+                continue
+            if id_ in self._state.allocations:
+                self._restored[instance_of(life.record)] = [life]
+            else:
+                self._forgotten[runs[-1]] = life
+                self._judge.count("sticky disks judged that a restore forgot")
 
     def _add_life(self, one: Allocation) -> None:
         job, host = self._state.job_of(one), self._hosts[one.node_id]
@@ -132,6 +161,7 @@ class InstanceJudge:
         life = _Life(one, group, host, host.machine.loop.time(), is_canary)
         self._lives[one.id] = life
         self._instances[instance_of(one)].append(life)
+        self._restored.get(instance_of(one), []).append(life)
 
     def _follow_node(self, life: _Life) -> None:
         node, now_s = life.host.node(), life.host.machine.loop.time()
@@ -241,6 +271,7 @@ class InstanceJudge:
         last, self._last_run[instance] = self._last_run.get(instance), run
         if last is not None and life.group.ephemeral_disk.sticky:
             self._check_disk(life, last)
+            self._check_restored_disk(life)
         self._judge.counts["starts after a move judged"] += (
             last is not None and self._lives[last.allocation_id].host is not host
         )
@@ -302,7 +333,8 @@ class InstanceJudge:
             and old.job_version < new.job_version
         ):
             return
-        # The agent removes what the servers have forgotten, and what a full disk has no room for.
+        # The agent removes what the servers have collected, and what a full disk has no room for.
+        # `_check_restored_disk` judges what a restore has undone.
         if any(x.is_undone or x.is_collected for x in chain) or last in folders.evicted:
             return
         self._judge.counts["sticky disks judged after a replacement"] += (
@@ -310,6 +342,31 @@ class InstanceJudge:
         )
         if last not in folders.written[life.record.id]:
             life.host.blame(STICKY, f"{life} lacks the data of {before}")
+
+    def _check_restored_disk(self, life: _Life) -> None:
+        """Check that a run finds what the allocation in the snapshot had written."""
+        chain = self._restored.get(instance_of(life.record), [])
+        if life not in chain:
+            return
+        chain = chain[: chain.index(life) + 1]
+        # These get no data without a restore either.
+        if any(one.host is not life.host or one.is_canary for one in chain):
+            return
+        if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
+            return
+        first_run = life.host.runs(chain[0].record.id)[0]
+        if self._may_lose(life, first_run):
+            return
+        self._judge.count("sticky disks judged after a restore")
+        if first_run not in life.host.machine.folders.written[life.record.id]:
+            life.host.blame(RESTORED, f"{life} lacks the data of {chain[0]}")
+
+    def _may_lose(self, life: _Life, run: SimulatedRun) -> bool:
+        """Say whether a collection, a lost record or a full disk may have cost a run's data."""
+        return run in life.host.machine.folders.evicted or any(
+            one.is_collected or one.host.may_lack_record(one.record.id)
+            for one in self._instances[instance_of(life.record)]
+        )
 
     def _is_over(self, life: _Life) -> bool:
         """Say whether batch work has run to its end, or to its `max_run_duration`."""
@@ -321,6 +378,13 @@ class InstanceJudge:
     # At rest
 
     def unfinished(self) -> Iterator[Violation]:
+        yield from self._cut_short()
+        for run, life in self._forgotten.items():
+            is_kept = life.host.machine.folders.has_data_of(run)
+            if not (is_kept or self._may_lose(life, run)):
+                yield Violation(RESTORED, f"the data of {life} is deleted")
+
+    def _cut_short(self) -> Iterator[Violation]:
         """Yield the batch work that a drain or a shutdown has cut short for good."""
         for lives in self._instances.values():
             life = lives[-1]

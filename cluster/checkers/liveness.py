@@ -1,8 +1,9 @@
 """The promises about silence, and the judge of when a node is down or waited for.
 
 Who could be heard is taken from the faults (`presence`), and what was harmed from the machines'
-processes. `silent_work` judges what becomes of a silent node's work, and `suspects` what readers
-of services are told. Each exception to a promise is named at its check.
+processes. `silent_work` judges what becomes of a silent node's work, `returns` what a return
+must not cost, and `suspects` what readers of services are told. Each exception to a promise is
+named at its check.
 """
 
 from collections.abc import Iterator
@@ -27,6 +28,13 @@ ONE_STAYS: Final = "of two copies of an instance, one stays"
 FOLLOWED: Final = "for 30 s after its return, a node replaces no work of silent nodes"
 MOVES: Final = "30 s after a node's return, stateless work of silent nodes moves there"
 USED: Final = "a node that has returned takes new work at once"
+# Their return
+WITH_ITS_DATA: Final = "sticky work stays with its data on a node that is back"
+SERVES_ON: Final = "a take-back stops no instance that serves"
+DEAD_PORTS: Final = "lost work whose address is gone does not come back to fail"
+FINISHED: Final = (
+    "batch work that finished in a silence is not repeated after the return"
+)
 # Their services
 HARMLESS: Final = "suspicion stops no task"
 NOTICED: Final = "a dead machine leaves the healthy answers in time"

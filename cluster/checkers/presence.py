@@ -159,6 +159,8 @@ class Fleet:
                 continue
             if isinstance(step, ops.EndAgent):
                 node.struck_by.add(step.how)
+                if step.changes_address:
+                    node.struck_by.add("new_address")
             elif not isinstance(step, ops.Partition | ops.AddMachine):
                 node.struck_by.add(type(step).__name__)
             if isinstance(step, ops.DrainNode) and node.absence:

@@ -34,7 +34,7 @@ from cluster.checkers.raft import Judge, Violation
 from cluster.simulation.machine import SimulatedRun
 from cluster.workload import operations as ops
 from cluster.workload.jobs import datacenters_of
-from nodestate.model.allocation import LOST, RUNNING, Allocation
+from nodestate.model.allocation import LOST, RUNNING, UNKNOWN, Allocation
 from nodestate.model.command import SERVER, EndDoubt, MarkAllocations, SetDrain
 from nodestate.model.job import Job, JobType, TaskGroup
 
@@ -76,6 +76,8 @@ class _Work:
     called_off_by: str = ""
     """What has happened while its node was away, so that its loss must be final."""
     was_lost: bool = False
+    may_follow: bool = False
+    """It was live when its node fell silent, and operators have at most updated it since."""
     objection: tuple[str, str] | None = None
     """The promise that it breaks by starting, and how."""
 
@@ -165,6 +167,8 @@ class SilentWorkJudge:
         for work in self._works.values():
             if work.node is not node:
                 continue
+            is_staying = not (work.record.is_terminal or work.record.is_migrating)
+            work.may_follow = is_staying and node.has_missed_heartbeats
             # A group's own block wins.
             if not is_covered or work.group.has_disconnect:
                 work.is_excused = True
@@ -197,6 +201,11 @@ class SilentWorkJudge:
         record = self._fleet.state.allocations.get(work.record.id)
         was_live = not work.record.is_terminal
         work.record = record or work.record
+        # A lower count decides on lost work at the return, and on doubted work at once.
+        is_doubted = work.record.client_status == UNKNOWN
+        is_decided = not node.is_silent if work.was_lost else is_doubted
+        if is_decided and work.record.is_terminal and not work.is_excused:
+            work.is_excused = self._is_surplus(work)
         if node.is_suspected and not work.promise:
             work.promise = HARMLESS
             self._count("suspected work judged", work)
@@ -204,6 +213,7 @@ class SilentWorkJudge:
             is_collected = record is None or node.host.node() is None
             reason = "collected" if is_collected else self._order_against(work, command)
             work.called_off_by = work.called_off_by or reason
+            work.may_follow &= reason in ("", "changed")
             work.was_lost |= work.record.client_status == LOST
             return
         if not work.was_lost:
@@ -243,7 +253,22 @@ class SilentWorkJudge:
         (group,) = job.task_groups
         if group.tasks[0].env != before.task_groups[0].tasks[0].env:
             return "changed"
-        return "scaled away" if record.index >= group.count else ""
+        # A service keeps as many instances as its count, whatever their numbers.
+        count_min = 1 if record.job_type is JobType.SERVICE else record.index + 1
+        return "scaled away" if group.count < count_min else ""
+
+    def _is_surplus(self, work: _Work) -> bool:
+        """Say whether a service that was scaled has enough instances without this one."""
+        state = self._fleet.state
+        job = state.job(work.record.job_key)
+        if job is None or job.type is not JobType.SERVICE or not job.version:
+            return False
+        names = {
+            one.name
+            for one in state.allocations.values()
+            if one.job_key == job.key and not one.is_terminal
+        }
+        return len(names - {work.record.name}) >= job.task_groups[0].count
 
     def _add_work(self, record: Allocation) -> None:
         job = self._fleet.state.job_of(record)
@@ -263,7 +288,7 @@ class SilentWorkJudge:
     def _objection(self, old: _Work, target: Presence) -> tuple[str, str] | None:
         """Return the promise that forbids to replace `old` on `target` now, and why."""
         if not self._is_protected(old):
-            return None
+            return self._objection_to_haste(old, target.returned_s)
         # As in Nomad, a new count is a new version, which runs finished batch work again.
         is_scaled = len(self._orders[old.record.job_id].counts) > 1
         if is_scaled and old.node.host.has_finished(old.record.id):
@@ -283,6 +308,16 @@ class SilentWorkJudge:
         back_s = target.returned_s
         if is_waited_for and target.heard_again_s > old.node.suspected_s:
             back_s = max(back_s, target.heard_again_s)
+        return self._objection_to_haste(old, back_s)
+
+    def _objection_to_haste(self, old: _Work, back_s: float) -> tuple[str, str] | None:
+        """Object to a node that is only just back, also after an update or with `disconnect`."""
+        fleet = self._fleet
+        if fleet.is_restored or not fleet.config.network_doubt_s:
+            return None
+        if not (old.node.is_silent and old.may_follow):
+            return None
+        name = old.record.name
         if back_s > -math.inf:
             self._judge.count("replacements on returned nodes judged")
         back_for_s = self._fleet.now_s() - back_s
@@ -338,6 +373,8 @@ class SilentWorkJudge:
         if absence is None or not absence.lasts or absence.is_drained:
             return False
         if work.record.job_type.runs_on_every_node or work.group.has_disconnect:
+            return False
+        if self._orders[work.record.job_id].first.has_distinct_hosts:
             return False
         # After a scale-down, another instance may stand in for this one.
         if len(self._orders[work.record.job_id].counts) > 1:

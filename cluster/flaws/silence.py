@@ -2,8 +2,13 @@
 
 from typing import Any
 
+from typing_extensions import override
+
+from cluster.checkers.instances import RESTORED
 from cluster.checkers.liveness import (
     CALLED_OFF,
+    DEAD_PORTS,
+    FINISHED,
     FOLLOWED,
     HARMLESS,
     MENDED,
@@ -11,19 +16,26 @@ from cluster.checkers.liveness import (
     NAMED,
     ONE_STAYS,
     RETIRED,
+    SERVES_ON,
     TAKEN_BACK,
     USED,
     WAITED_FOR,
+    WITH_ITS_DATA,
 )
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from cluster.scenarios.generator import SILENCE
+from nodestate.agents.agent import NodeAgent
+from nodestate.agents.host import cleaning
+from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.names import zone
 from nodestate.agents.host.templates import rendering
 from nodestate.fsm import liveness, returns
 from nodestate.jobspec.blocks import Template
 from nodestate.leader import contacts
+from nodestate.model.node import NodeStatus
 from nodestate.planning import reconcile, returns as withholding
 from nodestate.planning.doubts import Judgement
+from nodestate.planning.placement import NodeSelector
 from nodestate.planning.returns import ReturnedNodes
 
 
@@ -80,6 +92,68 @@ def keeps_both_copies_after_a_doubt(patch: Patches) -> None:
 def gives_a_returned_node_the_work_of_others(patch: Patches) -> None:
     """The first node that is back gets the services of those that are a moment behind."""
     patch.put(ReturnedNodes, "withheld_from", lambda *_: None)
+
+
+@flaw(FOLLOWED, SILENCE, 0)
+@instead_of(ReturnedNodes, "withheld_from")
+def hurries_the_work_of_an_updated_job(real: Any, nodes: Any, old: Any) -> Any:
+    """After an update, the first node that is back gets the work of the others."""
+    is_updated = old and nodes._state.job(old.job_key).version != old.job_version
+    return None if is_updated else real(nodes, old)
+
+
+@flaw(FOLLOWED, SILENCE, 0)
+@instead_of(ReturnedNodes, "withheld_from")
+def hurries_work_with_a_disconnect_block(real: Any, nodes: Any, old: Any) -> Any:
+    """The first node that is back gets the fenced writers of the others."""
+    has_block = old and nodes._state.job_of(old).group(old.task_group).has_disconnect
+    return None if has_block else real(nodes, old)
+
+
+@flaw(WITH_ITS_DATA, SILENCE, 0)
+@instead_of(NodeSelector, "_may_stay_on")
+def passes_over_an_initializing_node(real: Any, selector: Any, key: Any) -> Any:
+    """Sticky work goes elsewhere while the node with its data is about to be ready."""
+    nodes = selector._context.state.nodes
+    return real(selector, key) and nodes[key].status is NodeStatus.READY
+
+
+@flaw(RESTORED, SILENCE, 0)
+def deletes_a_forgotten_disk(patch: Patches) -> None:
+    """The agent removes a sticky disk whose allocation the restored servers do not know."""
+
+    class WithoutDisks(Lineage):
+        @override
+        def is_sticky(self, id_: str) -> bool:
+            return False
+
+    patch.put(cleaning, "Lineage", WithoutDisks)
+
+
+@flaw(RESTORED, SILENCE, 0)
+def leaves_the_disk_with_a_forgotten_successor(patch: Patches) -> None:
+    """After a restore has undone an update, the service starts with an empty disk."""
+    patch.put(Lineage, "disk_sources", Lineage.predecessors)
+
+
+@flaw(SERVES_ON, SILENCE, 0)
+def takes_back_more_than_a_service_lacks(patch: Patches) -> None:
+    """After a scale-down, a lost instance displaces a healthy one with a higher number."""
+    patch.put(returns, "_is_surplus", lambda *_: False)
+
+
+@flaw(DEAD_PORTS, SILENCE, 0)
+def takes_back_dead_ports(patch: Patches) -> None:
+    """A machine that boots with another address takes back work on the old address."""
+    patch.put(returns, "_has_port_elsewhere", lambda *_: False)
+
+
+@flaw(FINISHED, SILENCE, 0)
+@instead_of(NodeAgent, "_send_unreported")
+async def repeats_finished_work_with_dead_ports(real: Any, agent: Any) -> None:
+    """A node is ready before it reports, so lost work is replaced although it has finished."""
+    if agent.is_ready:
+        await real(agent)
 
 
 @flaw(MOVES, SILENCE, 0)

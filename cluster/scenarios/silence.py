@@ -7,6 +7,9 @@ lose power, also with machines that boot late.
 
 The jobs are plain, and operators give at most two orders for each incident. So the judges can
 blame most stops on silence; `cluster.checkers.liveness` has their promises.
+
+Most seeds add one complication to a silence, with a job that it may harm: an update of a sticky
+service, a scale-down without spare room, a restore, or a machine's new address.
 """
 
 import itertools
@@ -58,9 +61,17 @@ OTHER_JOBS: Final[dict[str, dict[str, Any]]] = {
     "fenced": {"stop_after_disconnect_ms": 3000},
 }
 ORDERS: Final = ("stop", "change", "scale", "drain", "give_up", "collect", "new_job")
+COMPLICATIONS: Final = ("", "update", "update", "scale_down", "restore", "new_address")
+DISCONNECTS: Final = (
+    {},
+    {},
+    {},
+    *(OTHER_JOBS[x] for x in ("patient", "hasty", "fenced")),
+)
 
 _Drawn = Iterator[Step | ops.Operation]
-_Fault = Step | ops.Partition | ops.EndAgent
+_Absence = ops.Partition | ops.EndAgent
+_Fault = Step | _Absence
 
 
 def draw_silence(seed: int, server_count: int | None) -> Scenario:
@@ -80,23 +91,37 @@ def draw_silence(seed: int, server_count: int | None) -> Scenario:
         drawn += [*faults, *draw.orders(faults)]
         end_ms = max(end_ms, *(one.at_ms + one.for_ms for one in faults))
         at_ms = rng.choice((rng.randrange(at_ms, end_ms), end_ms, end_ms + 12_000))
+    absences = _absences(drawn)
     drawn += draw.retirements(end_ms)
+    settings: dict[str, Any] = {
+        **SETTINGS,
+        "network_doubt_s": rng.choice(DOUBTS_S),
+        "short_heartbeat_ttls": rng.random() < 0.9,
+    }
+    environment = Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0)))
+    if absences and (name := rng.choice(COMPLICATIONS)):
+        drawn += getattr(draw, name)(max(absences, key=lambda one: one.for_ms))
     drawn.sort(key=lambda one: one.at_ms)
     return Scenario(
         name=f"silence {seed}",
         seed=seed,
         servers=len(draw.servers),
-        duration_ms=end_ms,
+        duration_ms=max(end_ms, drawn[-1].at_ms),
         has_jobs=True,
-        settings={
-            **SETTINGS,
-            "network_doubt_s": rng.choice(DOUBTS_S),
-            "short_heartbeat_ttls": rng.random() < 0.9,
-        },
-        environment=Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0))),
+        settings=settings,
+        environment=environment,
         steps=tuple(one for one in drawn if isinstance(one, Step)),
         operations=tuple(one for one in drawn if not isinstance(one, Step)),
     )
+
+
+def _absences(drawn: Sequence[Step | ops.Operation]) -> list[_Absence]:
+    """Return the faults in which no server hears a node."""
+    return [
+        one
+        for one in drawn
+        if isinstance(one, _Absence) and not getattr(one, "servers", ())
+    ]
 
 
 class _Draw:
@@ -265,17 +290,73 @@ class _Draw:
             for_ms=self._rng.choice((3000, 9000)),
         )
 
+    # Complications
+
+    def update(self, absence: _Absence) -> _Drawn:
+        job = self._job_at_risk(is_sticky=True, **self._rng.choice(DISCONNECTS))
+        yield job
+        yield replace(job, **self._sent_at(self._moment_in(absence)), version=1)
+
+    def scale_down(self, absence: _Absence) -> _Drawn:
+        count = max(len(self._nodes), 2)
+        job = self._job_at_risk(count=count, has_distinct_hosts=len(self._nodes) > 1)
+        yield job
+        sent = self._sent_at(self._moment_in(absence))
+        yield replace(job, **sent, count=self._rng.randrange(1, count))
+
+    def restore(self, absence: _Absence) -> _Drawn:
+        """Undo one update or two, which the absent node may have seen."""
+        rng = self._rng
+        job = self._job_at_risk(is_sticky=True)
+        yield job
+        at_ms = rng.choice((absence.at_ms - 2000,) * 2 + (self._moment_in(absence),))
+        yield ops.SaveState(**self._sent_at(at_ms))
+        for version in range(1, rng.choice((2, 2, 3))):
+            at_ms += rng.choice(GAPS_MS[2:6])
+            yield replace(job, **self._sent_at(at_ms), version=version)
+        back_ms = absence.at_ms + absence.for_ms
+        restore_ms = rng.choice((self._moment_in(absence), back_ms + 4000))
+        yield ops.RestoreState(**self._sent_at(max(restore_ms, at_ms + 1000)))
+
+    def new_address(self, absence: _Absence) -> _Drawn:
+        """Restart the absent machine, or only its agent, just before it is heard again."""
+        rng = self._rng
+        fields: dict[str, Any] = {"has_distinct_hosts": rng.random() < 0.7}
+        if rng.random() < 0.5:
+            run_s = absence.at_ms // 1000 + rng.choice((2, 2, 30))
+            task = ops.TaskPlan(name="main", command=f"task run_s={run_s}")
+            fields |= {"kind": "batch", "tasks": (task,)}
+        yield self._job_at_risk(has_port=True, **fields)
+        yield ops.EndAgent(
+            at_ms=absence.at_ms + absence.for_ms - 2000,
+            node=absence.node,
+            how="power_cut" if rng.random() < 0.7 else "kill",
+            for_ms=rng.choice((500, 2000)),
+            changes_address=True,
+        )
+
+    def _job_at_risk(self, **fields: Any) -> ops.RunTasks:
+        job = ops.RunTasks(
+            **self._sent_at(BEGINNING_MS),
+            job="risk",
+            count=len(self._nodes),
+            datacenters=(DATACENTER, REMOTE),
+            tasks=(ops.TaskPlan(name="main"),),
+        )
+        return replace(job, **fields)
+
+    def _moment_in(self, absence: _Absence) -> int:
+        """Return a time in an absence, mostly once the node is down."""
+        is_late = absence.for_ms > DOWN_MS and self._rng.random() < 0.75
+        earliest_ms = DOWN_MS if is_late else 0
+        return absence.at_ms + self._rng.randrange(earliest_ms, absence.for_ms)
+
     # Operators
 
     def orders(self, faults: Sequence[_Fault]) -> _Drawn:
         """Give up to two orders while a node is away, mostly once it is down."""
         rng = self._rng
-        absences = [
-            one
-            for one in faults
-            if not isinstance(one, Step) and not getattr(one, "servers", ())
-            if one.for_ms > DOWN_MS
-        ]
+        absences = [one for one in _absences(faults) if one.for_ms > DOWN_MS]
         for _ in range(rng.choice((0, 0, 1, 1, 2)) if absences else 0):
             absence = rng.choice(absences)
             earliest_ms = rng.choice((0, DOWN_MS, DOWN_MS, DOWN_MS))

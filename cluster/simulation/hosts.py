@@ -19,6 +19,7 @@ from cluster.checkers.liveness import LivenessJudge
 from cluster.checkers.names import NameJudge
 from cluster.checkers.presence import Fleet, Presence
 from cluster.checkers.raft import Violation
+from cluster.checkers.returns import ReturnJudge
 from cluster.checkers.silent_work import SilentWorkJudge
 from cluster.checkers.suspects import SuspectJudge
 from cluster.scenario import Scenario
@@ -68,6 +69,7 @@ class SimulatedHosts(SimulatedJobs):
         self._fleet = Fleet(config, stage.cluster.loop.time)
         self._liveness = LivenessJudge(judge, self._fleet)
         self._silent_work = SilentWorkJudge(judge, self._fleet)
+        self._returns = ReturnJudge(judge, self._fleet)
         self._suspects = SuspectJudge(judge, self._fleet, self._silent_work)
         self._new_host = partial(Host, stage, HttpPorts(stage.cluster), self._fleet)
         self._instances = InstanceJudge(judge)
@@ -84,6 +86,7 @@ class SimulatedHosts(SimulatedJobs):
             self._hosts[step.node] = host = self._new_host(step, self._scenario.seed)
             self._instances.add(host.judge)
             self._silent_work.add(host.presence)
+            self._returns.add(host.presence)
             self._suspects.add(host.presence)
         elif not isinstance(step, ops.MachineStep):
             self._instances.on_order(step)
@@ -107,6 +110,7 @@ class SimulatedHosts(SimulatedJobs):
             self._liveness.on_silent(node)
             self._silent_work.on_silent(node)
         self._silent_work.see(command)
+        self._returns.see()
         self._suspects.see()
 
     async def _look(self) -> None:
@@ -216,6 +220,7 @@ class Host:
         """The addresses that the next agent must know."""
         self._is_list_damaged = False
         self._keeps_tasks = step.keeps_tasks
+        self._is_address_due = False
         self._join_secret = ""
         self._disk_faults: list[ops.BreakDisk] = []
         self._hangs: list[ops.Hang] = []
@@ -238,6 +243,9 @@ class Host:
 
     async def _run_agent(self) -> None:
         machine = self.machine
+        if self._is_address_due:
+            self._is_address_due = False
+            machine.change_address()
         given = machine.for_agent(keeps_tasks=self._keeps_tasks)
         given = given._replace(is_going_down=lambda: self.judge.is_going_down)
 
@@ -297,6 +305,7 @@ class Host:
 
         self._down_s = step.for_ms / 1000
         self._keeps_tasks ^= step.switches_keeping
+        self._is_address_due |= step.changes_address
         if self._agent is None:
             return
         machine.struck[f"agents ended by {step.how}"] += 1

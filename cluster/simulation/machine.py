@@ -21,7 +21,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Self
 
+from msgspec.structs import replace
+
 from cluster.workload.operations import CHECK
+from nodestate.agents.environment import addresses_of
 from nodestate.agents.host.drivers.interface import (
     Command,
     Exit,
@@ -162,11 +165,12 @@ class SimulatedMachine:
         self.name = name
         self.rng = random.Random(f"{name} {seed}")  # noqa: S311  it has to be repeatable
         self.spec = spec or HostSpec(name=name, has_raw_exec=True)
-        fleet = FleetSpec(node_count=1, seed=name, drivers=(), cpu_mhz=cpu_mhz)
-        (self._identity,) = identities(fleet)
+        self._fleet = FleetSpec(node_count=1, seed=name, drivers=(), cpu_mhz=cpu_mhz)
+        (self._identity,) = identities(self._fleet)
         self.node_id, self.secret_id = self._identity.node_id, self._identity.secret_id
         self.clock = SimulatedClock()
         self.boot_count = 0
+        self._former_addresses: set[str] = set()
         self.process = Process(loop, name)
         self.store = MemoryStore(self)
         self.folders = MemoryFolders(self, root)
@@ -198,6 +202,7 @@ class SimulatedMachine:
             folders=self.folders,
             drivers={"raw_exec": self.driver},
             read_facts=self._read_facts,
+            has_address=lambda address: address not in self._former_addresses,
         )
 
     def alive(self, task: str = "") -> list["SimulatedRun"]:
@@ -223,6 +228,21 @@ class SimulatedMachine:
             offset_ns=self.clock.offset_ns,
             boot_s=self.rng.uniform(5, 50) - self.loop.time(),
         )
+
+    @property
+    def address(self) -> str:
+        return str(self._identity.node["Attributes"]["unique.network.ip-address"])
+
+    def change_address(self) -> None:
+        self._former_addresses.add(self.address)
+        self._fleet = replace(self._fleet, first_address=self._fleet.first_address + 1)
+        (self._identity,) = identities(self._fleet)
+        self.struck["addresses changed"] += 1
+
+    def has_dead_ports(self, run: "SimulatedRun") -> bool:
+        """Say whether a run's ports are on an address that the machine no longer has."""
+        addresses = addresses_of(run.assignment).values()
+        return not self._former_addresses.isdisjoint(addresses)
 
     def step_clock(self, by_s: float) -> None:
         self.clock.offset_ns += round(by_s * 1e9)
@@ -260,7 +280,10 @@ class SimulatedMachine:
         self, drivers: Mapping[str, Fingerprint], *_: object
     ) -> dict[str, Any]:
         node = {key: one for key, one in self._identity.node.items() if key != "ID"}
+        address = {"Family": "ipv4", "Alias": "default", "Address": self.address}
+        network = {"Mode": "host", "Device": "eth0", "Addresses": [address]}
         return node | {
+            "NodeResources": {**node["NodeResources"], "NodeNetworks": [network]},
             "Name": self.spec.name or self.name,
             "Datacenter": self.spec.datacenter,
             "NodeClass": self.spec.node_class,
@@ -403,6 +426,9 @@ class MemoryFolders:
 
     def ids(self) -> list[str]:
         return sorted(self.made)
+
+    def has_data_of(self, run: "SimulatedRun") -> bool:
+        return any(run in runs for runs in self.written.values())
 
     def is_short_of_room(self, _needed_mb: int = 0, /) -> bool:
         return self._store.is_full or len(self.made) > self.room

@@ -292,6 +292,10 @@ def job_with_tasks(step: ops.RunTasks) -> dict[str, Any]:
     }
     if step.max_run_ms:
         group["MaxRunDuration"] = step.max_run_ms * MS
+    if step.has_port:
+        group["Networks"] = [{"DynamicPorts": [{"Label": "http"}]}]
+    if step.has_distinct_hosts:
+        group["Constraints"] = [{"Operand": "distinct_hosts", "RTarget": "true"}]
     if step.stops_first:
         group["Meta"] = {"nodestate_start_first": "false"}
     health = {

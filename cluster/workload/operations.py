@@ -381,6 +381,8 @@ class RunTasks(_Request, frozen=True, kw_only=True, tag="run_tasks"):
     has_update: bool = False
     has_canary: bool = False
     is_sticky: bool = False
+    has_port: bool = False
+    has_distinct_hosts: bool = False
     stops_first: bool = False
     """The group says `start_first = false`."""
     may_reschedule: bool = True
@@ -404,6 +406,8 @@ class EndAgent(_Operation, frozen=True, kw_only=True, tag="end_agent"):
     at_write: int | None = None
     for_ms: int = 100
     switches_keeping: bool = False
+    changes_address: bool = False
+    """The next agent finds the machine with another IP address."""
 
 
 class BreakDisk(_Operation, frozen=True, kw_only=True, tag="break_disk"):

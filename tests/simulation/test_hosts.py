@@ -70,6 +70,7 @@ def test_real_agents_keep_their_promises_and_each_fault_strikes():
 
 SILENCE_SEEDS = range(1, 13)
 SILENCE_EFFECTS = {
+    "addresses changed",
     "answers judged after a death",
     "deaths judged",
     "instances withheld as unreachable",
@@ -80,7 +81,11 @@ SILENCE_EFFECTS = {
     "names of suspects judged",
     "observed pause",
     "retired nodes judged",
+    "serving instances judged at a take-back",
     "sockets opened",
+    "sticky disks judged after a restore",
+    "sticky disks judged that a restore forgot",
+    "sticky replacements judged",
     "suspected work judged",
     "templates judged beside a suspect",
     "waits for returned nodes judged",
