@@ -12,6 +12,7 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.fleet import is_open
 
 FOLLOW_NS: Final = 30 * NANOSECONDS
 """How long the other silent nodes get to follow a node that has returned."""
@@ -37,8 +38,8 @@ class ReturnedNodes:
         # An `initializing` node is still following: it may yet report that the work is done.
         if previous is None or node is None or node.status is NodeStatus.READY:
             return None
-        if previous.is_migrating:
-            return None  # it would be stopped even if its node were back
+        if previous.is_migrating and not is_open(node):
+            return None  # it would leave its node even if that were back
         return partial(self._is_withheld, doubted=node if node.doubted_until else None)
 
     def _is_withheld(

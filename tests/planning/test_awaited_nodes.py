@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.command import ConditionReport, SetConditions
+from nodestate.model.command import ConditionReport, MarkAllocations, SetConditions
 from nodestate.model.node import NodeStatus
 from tests.planning.clusters import roomy
 from tests.planning.doubting import (
@@ -96,6 +96,17 @@ def test_sticky_work_stays_if_its_node_follows_the_first(silence, block, user):
 
     assert not cluster.on(2)
     assert len(cluster.live()) == 1
+
+
+@pytest.mark.parametrize("silence", ["lose", "cut"])
+def test_sticky_work_that_was_stopped_by_hand_stays_if_its_node_follows(silence):
+    cluster = running(job(**STICKY), 2).suspect(1, 2)
+    cluster.do(MarkAllocations, ids=(cluster.original.id,)).lead()
+    getattr(cluster, silence)(1, 2).after(60)
+
+    cluster.back(2).after(5).back(1).rest()
+
+    assert places(cluster) == [(1, 0)]
 
 
 def test_in_a_doubt_fenced_work_spares_a_node_that_was_only_suspected():
