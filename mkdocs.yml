@@ -101,6 +101,7 @@ nav:
       - API reference: reference/api.md
       - reference/python-api.md
       - reference/fixtures.md
+      - reference/fault-search.md
       - Metrics: reference/metrics.md
       - reference/limits.md
       - reference/compatibility.md
