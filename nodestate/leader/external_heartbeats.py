@@ -4,6 +4,10 @@ The timers follow the state: each ready node with a TTL has one. A heartbeat onl
 and a timer that then fires too soon is started again. These times are in no log, so an election,
 a restore or an error in following the state gives every node its whole TTL again. A pause of this
 process adds only its own length: else a nightly pause would hide every death from a TTL of a day.
+
+A server passes each batch of heartbeats to the leader, which replies with the nodes that are down,
+or that it is just marking down. Only then does that server propose to make those nodes ready, so
+in the log the proposal comes after any entry that marks them down.
 """
 
 from collections.abc import Callable, Sequence

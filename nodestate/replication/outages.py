@@ -3,6 +3,12 @@
 A candidate learns of an outage from its votes, and says so in its term's first entry. So a
 later leader knows of it too, even one that was still switched off during that election. A
 server misses the outage only if it gets that entry inside a snapshot.
+
+Each voter says whether it has been without a leader since its start, or for many election
+timeouts. There was an outage if all who elect the candidate say so. The times in the terms' first
+entries tell a later leader how much is left of the wait for the fleet, in which no node is judged
+and no doubt expires. A pause that a leader outlasts without an election leaves no entry, so a
+later leader does not wait for the fleet after such a pause.
 """
 
 import math
