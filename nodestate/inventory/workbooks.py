@@ -119,7 +119,8 @@ def _shown(cell: Any) -> str:
         case None:
             return ""
         case str():
-            return unescape(value).encode(errors="replace").decode()  # type: ignore[no-any-return]
+            text: str = unescape(value)
+            return text.encode(errors="replace").decode()
         case bool():
             return str(value).upper()
         case int() | float():
