@@ -1,4 +1,4 @@
-"""The README and the quick start, played with a wheel in an empty environment."""
+"""The README, the quick start and a real drain, played with a wheel in an empty environment."""
 
 import json
 import os
@@ -101,12 +101,12 @@ def test_the_commands_of_the_readme(programs, tmp_path):
     found = reader.run("python -c 'import nodestate; print(nodestate.__file__)'")
     assert found.stdout.startswith(str(programs.parent))
 
-    def play(*beginnings, before=(), after=()):
-        script = "\n".join([*before, *map(reader.take, beginnings), *after])
+    def play(beginning, before=()):
+        script = "\n".join([*before, reader.take(beginning)])
         for number, address in enumerate(up.addresses.split(","), 4):
             script = script.replace(f"127.0.0.1:{number}646", address)
-        on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
-        return reader.run(script.replace("-raw-exec", on_loopback)).stdout
+        port = up.addresses.split(",")[0].rpartition(":")[2]
+        return reader.run(script.replace("-port 4646", f"-port {port}")).stdout
 
     with (
         running_up(
@@ -131,31 +131,56 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         until(lambda: reader.run("nodestate local status").returncode == 0)
 
         reader.take("cd ")
+        reader.play("cat > machines.csv")
+        reader.play("nodestate node register")
+        assert "db1" in play("nodestate node probe")
+        assert {one.name: one.status for one in client.nodes.list()} == {
+            "web1": "ready",
+            "app1": "ready",
+            "app2": "ready",
+            "db1": "down",
+        }
+        assert "db1" in reader.play("nodestate node outages")
+
         reader.play("cat > patch.sh")
         (finding,) = re.findall(r"```text\n… (.*)", text_of("README.md"))
         report = reader.play("nodestate test", code=1)
         assert finding in report
         assert "of 2 writes; the command exited with an error in 1 run\n" in report
+    assert reader.left == []
 
+
+def test_a_real_web_server_answers_throughout_the_drain_in_the_guide(
+    programs, tmp_path
+):
+    page = "docs/operate/maintenance.md"
+    reader = Reader(page, programs, tmp_path)
+    *commands, ending = [command for command, is_run in commands_of(page) if not is_run]
+    lines = [
+        "set -e",
+        f"trap '{ending}; wait' EXIT",
+        *commands,
+        "wait $!",
         # The job's own comment promises that the page follows a variable.
-        welcome = (
-            "nodestate var put nomad/jobs/web greeting=Welcome",
-            "until curl -s $(web 2) | grep Welcome; do sleep 0.1; done",
-        )
-        *_, ending = reader.left
-        drained = play(
-            *["nodestate node agent"] * 2,
-            *("nodestate job init", "nodestate job scale", "web()"),
-            *("nodestate node drain", "while"),
-            before=["set -e", f"trap '{ending}; wait' EXIT"],
-            after=["wait $!", *welcome],
-        )
+        "nodestate var put nomad/jobs/web greeting=Welcome",
+        "until curl -s $(web 2) | grep Welcome; do sleep 0.1; done",
+    ]
+    on_loopback = f"-raw-exec -network-interface={loopback_interface()}"
+
+    with (
+        running_up(
+            reader.folder, program=["nodestate"], environment=reader.environment
+        ) as up,
+        SyncClient(up.addresses) as client,
+    ):
+        reader.environment["NODESTATE_ADDR"] = up.addresses
+        drained = reader.run("\n".join(lines).replace("-raw-exec", on_loopback)).stdout
+
         assert "Hello" in drained
         assert "Welcome" in drained
         assert not re.search("Warning|curl:", drained), drained
         moved = [one for one in client.jobs.allocations("web") if one.next_allocation]
         assert len(moved) == 1
-    assert reader.left == [ending]
 
 
 WITH_A_FIXTURE = """
