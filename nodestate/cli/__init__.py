@@ -4,7 +4,7 @@ A command is a function under `@command(...)`, in any file of a folder, and is r
 nowhere else; `session.Command` describes the declaration. Imports dominate start-up time,
 so `catalog` finds the declarations in the source text, and imports only the file of the
 requested command. The folders' `__init__.py` import nothing, and the machinery imports no
-folder.
+folder. `overview` says under which heading the help lists a command.
 
 Commands reach servers through `nodestate.client` only; only `agent` may import the
 server. Where Nomad has the same command, flags, columns and texts are those of Nomad

@@ -27,7 +27,7 @@ _LISTED_FIRST: Final = (
     "cluster/requests", "cluster/figures", "cluster/folders", "cluster/tls",
     "node/simulate_agents", "cluster/fault_search", "cluster/page", "completion",
 )  # fmt: skip
-"""The order of the help. A file needs no entry here: other files follow, by their names."""
+"""The order of the reference. A file needs no entry: other files follow, by their names."""
 
 
 def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
@@ -41,7 +41,7 @@ def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
 
 
 def all_commands(noun: str = "") -> Mapping[str, Command]:
-    """Return every command, or those with this first word, in the order of the help."""
+    """Return every command, or those with this first word, in the order of the reference."""
     return {one: _load(one) for one in _files() if noun in {"", one.split()[0]}}
 
 

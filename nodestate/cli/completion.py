@@ -100,8 +100,8 @@ def next_words(commands: Mapping[str, Command], words: Sequence[str]) -> list[st
             continue
         word = parts[len(typed)]
         is_whole = len(parts) == len(typed) + 1
-        # A group of commands has no synopsis of its own.
-        text = each.synopsis if is_whole else f"{' '.join(parts[: len(typed) + 1])} …"
+        # A group of commands has no summary of its own.
+        text = each.summary if is_whole else f"{' '.join(parts[: len(typed) + 1])} …"
         offered.setdefault(word, text)
     return _lines(offered.items(), current)
 

@@ -6,8 +6,7 @@ import difflib
 import gc
 import os
 import sys
-import textwrap
-from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -70,14 +69,9 @@ def _module_hidden(name: str) -> Iterator[None]:
 # Running a command
 
 EXIT_INTERRUPTED: Final = 130
-OVERVIEW_WIDTH: Final = 80
-NOUN_WIDTH: Final = 10
-"""A longer noun moves only its own line: the others need the room for their verbs."""
 WORDS_MAX: Final = 4
 """Most words that are quoted of an unknown command."""
 _SLIP_RATIO_MIN: Final = 0.75
-_NO_BREAK: Final = "\N{NO-BREAK SPACE}"
-"""Placeholder for spaces at which `textwrap` must not break."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -220,41 +214,9 @@ def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
     )
 
 
-def _synopses(names: Sequence[str]) -> str:
-    width = max(map(len, names))
-    commands = all_commands()
-    return "Commands:\n" + "\n".join(
-        f"  {name.ljust(width)}  {commands[name].synopsis}" for name in names
-    )
-
-
-def _overview(names: Iterable[str]) -> str:
-    """Return all commands on one screen, grouped by noun, as in `hold add|release`."""
-    verbs: dict[str, list[str]] = {}
-    for name in names:
-        noun, _, verb = name.partition(" ")
-        text = verb.replace(" ", _NO_BREAK) or all_commands()[name].synopsis
-        each = verbs.setdefault(noun, [])
-        group, _, last = text.rpartition(_NO_BREAK)
-        if group and each and each[-1].rpartition(_NO_BREAK)[0] == group:
-            each[-1] += f"|{last}"
-        else:
-            each.append(text)
-    lines = [
-        textwrap.fill(
-            ", ".join(each),
-            OVERVIEW_WIDTH,
-            break_on_hyphens=False,
-            initial_indent=f"  {noun.ljust(NOUN_WIDTH)}  ",
-            subsequent_indent=" " * (NOUN_WIDTH + 4),
-        )
-        for noun, each in verbs.items()
-    ]
-    short = f"Short forms: {', '.join(SHORT_FORMS)}."
-    return "\n".join([*lines, short]).replace(_NO_BREAK, " ")
-
-
 def _without_command(arguments: Sequence[str], console: Console) -> int:
+    from nodestate.cli import overview  # noqa: PLC0415  # no command needs it
+
     words = [word for word in arguments if not word.startswith("-")]
     flags = {word.lstrip("-") for word in arguments if word.startswith("-")}
     if not words and flags & {"v", "version"}:
@@ -267,9 +229,9 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
     if reason := why_absent(words):
         console.error(reason)
         return EXIT_OK if is_help else EXIT_USAGE
-    hint = "; -help behind a noun or command says more"
-    text = f"{hint}\n{_overview(commands)}" if is_all else f"\n\n{_synopses(listed)}"
-    usage = f"Usage: nodestate <command> [options]{text}"
+    listing = overview.list_nouns() if is_all else overview.list_commands(listed)
+    hint = "; add -help to any command for more" if is_all else ""
+    usage = f"Usage: nodestate <command> [options]{hint}\n\n{listing}"
     if is_help:
         console.output(f"{DESCRIPTION}\n\n{usage}" if is_all else usage)
         return EXIT_OK

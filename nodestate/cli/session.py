@@ -329,11 +329,14 @@ DECLARED: Final[dict[str, "Command"]] = {}
 class Command:
     """Declares a command, as the decorator of its function.
 
-    The function's docstring is the synopsis. Its first parameter is the `Session`; in an
-    `async` function, a second one named `client` gets an open client. The others are the
-    arguments: `node_pool: str` is `<node-pool>`, a default makes it optional, `*node` takes
-    any number, and `Annotated[str, "<file>|-"]` says how the help shows it. The function
-    returns an exit code, or `None` for `EXIT_OK`.
+    The function's docstring is the synopsis, which `-help` prints as it is written. Lists
+    of commands show only its first line, the summary.
+
+    The function's first parameter is the `Session`; in an `async` function, a second one
+    named `client` gets an open client. The others are the arguments: `node_pool: str` is
+    `<node-pool>`, a default makes it optional, `*node` takes any number, and
+    `Annotated[str, "<file>|-"]` says how the help shows it. The function returns an exit
+    code, or `None` for `EXIT_OK`.
     """
 
     words: str
@@ -369,7 +372,8 @@ class Command:
     def __call__(self, function: Function) -> Function:
         self._function: Callable[..., Any] = function
         self.whole_example = f"nodestate {self.words} {self.example}".rstrip()
-        self.synopsis = " ".join((function.__doc__ or "").split())
+        self.synopsis = inspect.getdoc(function) or ""
+        self.summary = self.synopsis.partition("\n")[0]
         _, *parameters = inspect.signature(function).parameters.values()
         self._arguments = [one for one in parameters if one.name != "client"]
         self._places = " ".join(map(_place, self._arguments))

@@ -36,18 +36,45 @@ def test_the_version_by_a_flag(words):
 
 
 @pytest.mark.parametrize("words", [["-h"], ["--help"], ["help"]])
-def test_help_lists_all_commands(words):
+def test_help_gives_each_noun_one_line_and_begins_with_the_three_uses(words):
     ran = run_command(words)
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.startswith(main_module.DESCRIPTION)
-    for words_of_command in COMMANDS:
-        noun, _, verb = words_of_command.partition(" ")
-        assert f"\n  {noun}  " in ran.out
-        group, _, last = verb.rpartition(" ")
-        assert re.search(rf"{group} ([\w-]+\|)*{last}", " ".join(ran.out.split()))
-    assert len(ran.out.splitlines()) <= 48
+    rows = [re.split(r"  +", line) for line in ran.out.splitlines() if "  " in line]
+    uses = [use for use, _, _ in rows if use]
+    assert uses[:3] == ["Your machines", "Local cluster", "Finding bugs"]
+    assert "Other" not in uses, "describe the new noun in cli/overview.py"
+    nouns = {name.split()[0] for name in COMMANDS}
+    assert sorted(noun for _, noun, _ in rows) == sorted(nouns)
+    assert len(ran.out.splitlines()) <= 35
     assert max(map(len, ran.out.splitlines())) <= 80
+
+
+@pytest.mark.parametrize(
+    "noun", sorted({name.split()[0] for name in COMMANDS if " " in name})
+)
+def test_a_nouns_help_gives_each_command_one_line_of_80_columns(noun):
+    lines = run_command([noun, "-help"]).out.splitlines()
+
+    listed = [line.split("  ")[1] for line in lines if line.startswith("  ")]
+    assert sorted(listed) == sorted(all_commands(noun))
+    assert [line for line in lines if len(line) > 80] == []
+    assert "Other:" not in lines, "give the new command a group in cli/overview.py"
+
+
+def test_a_synopsis_begins_with_a_whole_sentence_and_fits_80_columns():
+    for name, command in COMMANDS.items():
+        assert command.summary.endswith("."), name
+        assert max(map(len, command.synopsis.splitlines())) <= 80, name
+
+
+def test_only_a_commands_own_help_has_the_details():
+    detail = "-external -file machines.csv"
+
+    assert detail in run_command(["node", "register", "-help"]).out
+    assert detail not in run_command(["node", "-help"]).out
+    assert detail not in run_command(["__complete", "node", "reg"]).out
 
 
 @pytest.mark.parametrize(
@@ -98,7 +125,7 @@ def test_without_a_command_the_commands_are_listed(words, first):
     ran = run_command(words)
 
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err.splitlines()[0].partition("; -help")[0] == first
+    assert ran.err.splitlines()[0].partition("; add -help")[0] == first
     assert "drain" in ran.err
 
 
@@ -336,7 +363,7 @@ def test_a_new_command_needs_only_its_function(tmp_path, monkeypatch, request):
 
     assert run_command(["fleet", "paint", "-m", "why", "red"]).out == "red 1 why\n"
     assert "<wall-colour> [<coats>]" in run_command(["fleet", "paint"]).err
-    assert "\n  fleet       paint\nShort forms" in run_command(["help"]).out
+    assert "  fleet       Paint all nodes.\n" in run_command(["help"]).out
     assert run_command(["__complete", "fleet", ""]).out == "paint\tPaint all nodes.\n"
 
 
@@ -382,6 +409,7 @@ def test_a_command_that_asks_a_server_loads_only_what_it_needs(words):
     loaded = loaded_by(f"from nodestate.cli.main import main\nmain({arguments})")
 
     assert "aiohttp" in loaded
+    assert "nodestate.cli.overview" not in loaded
     assert loaded.isdisjoint({"cryptography", "lark", "re2", "structlog", "uvloop"})
     assert len([name for name in loaded if name.startswith("nodestate.")]) <= 110
 

@@ -257,7 +257,7 @@ async def test_a_server_shows_its_figures(site):
 
 
 def test_short_forms_are_completed():
-    assert run_command(["__complete", "ru"]).out.startswith("run\tRegister a job")
+    assert run_command(["__complete", "ru"]).out.startswith("run\tSubmit or update")
     assert run_command(["__complete", "logs", "-stde"]).out.startswith("-stderr\t")
 
 

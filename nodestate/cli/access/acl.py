@@ -94,7 +94,10 @@ def _token_flags(*, default_type: str) -> list[Flag]:
     takes="at most one argument: <path>",
 )
 async def _bootstrap(session: Session, client: Client, path: str | None = None) -> None:
-    """Create the first management token; its secret is generated, or read from a file (- for standard input)."""
+    """Create the first management token.
+
+    The secret is generated, or read from a file (- for standard input).
+    """
     with failing("Error reading bootstrap token"):
         secret = "" if path is None else session.read_text(path).strip()
     token = await client.acl.bootstrap(secret)
@@ -150,7 +153,7 @@ def _roles(args: argparse.Namespace) -> list[RoleLink]:
 async def _show_token(
     session: Session, client: Client, accessor_id: _AccessorId
 ) -> None:
-    """Show a token, its secret too."""
+    """Show a token, including its secret."""
     show_token(session, await client.acl.token(accessor_id))
 
 
@@ -255,7 +258,10 @@ async def _delete_token(
     takes="two arguments: <name> and <path>",
 )
 async def _apply(session: Session, client: Client, name: str, path: str) -> None:
-    """Create or replace a policy from an HCL or JSON file (- for standard input)."""
+    """Create or replace a policy from a file.
+
+    The file is HCL or JSON; - reads standard input.
+    """
     with failing("Failed to read file"):
         rules = session.read_text(path)
     args, job_acl = session.args, None
@@ -406,7 +412,7 @@ async def _show_role(session: Session, client: Client, role_id: _RoleId) -> None
     failing="Error updating ACL role",
 )
 async def _update_role(session: Session, client: Client, role_id: _RoleId) -> None:
-    """Change a role; policies are added to those that it has."""
+    """Update a role; the given policies are added to the role."""
     args = session.args
     if not (args.name or args.description or args.policy):
         raise session.refuse(NO_FLAG)

@@ -91,10 +91,10 @@ async def _lock(
     client: Client,
     *given: Annotated[str, "[<path>] [@<file>] <command>..."],
 ) -> int:
-    """Wait for a variable's lock, and run a command while it is held.
+    """Wait for a variable's lock, and run a command while holding it.
 
-    The command finds the fencing number in NODESTATE_LOCK_INDEX, and is stopped if the lock
-    cannot be renewed.
+    The command finds the fencing number in NODESTATE_LOCK_INDEX, and is stopped
+    if the lock cannot be renewed.
     """
     args, (path, read, words) = session.args, _arguments(session, [*given])
     in_file = read.lock or LockShown()
@@ -275,9 +275,10 @@ def _noting_signals() -> Iterator[list[int]]:
     failing="Error revoking the lock",
 )
 async def _unlock(session: Session, client: Client, path: str) -> None:
-    """Take a variable's lock from its holder, which can then neither renew it nor write.
+    """Revoke a variable's lock.
 
-    The lock is free once twice its TTL and its delay are over. Needs a management token.
+    The holder can then neither renew the lock nor write. The lock is free once
+    twice its TTL and its delay are over. Needs a management token.
     """
     args = session.args
     variable = await client.variables.revoke_lock(

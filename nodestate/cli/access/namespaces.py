@@ -44,7 +44,7 @@ def _table(namespaces: list[Namespace]) -> str:
 
 @command("namespace list", does="read", template=True, failing=_READING)
 async def _list(session: Session, client: Client) -> None:
-    """List the namespaces in which your token may do anything."""
+    """List the namespaces that your token has access to."""
     read = await client.namespaces.list().answer()
     if not session.wrote_json(read, "newest first"):
         session.console.output(
@@ -54,7 +54,7 @@ async def _list(session: Session, client: Client) -> None:
 
 @command("namespace inspect", "ops", does="read", template=True, failing=_READING)
 async def _inspect(session: Session, client: Client, namespace: str) -> None:
-    """Write a namespace as JSON."""
+    """Print a namespace as JSON."""
     session.args.json = True
     await _status(session, client, namespace)
 
@@ -92,7 +92,10 @@ async def _status(session: Session, client: Client, namespace: str) -> None:
     failing="Error applying namespace",
 )
 async def _apply(session: Session, client: Client, name_or_path: str) -> None:
-    """Create or update a namespace, by name or from an HCL or JSON file (- for standard input)."""
+    """Create or update a namespace, by name or from a file.
+
+    The file is HCL or JSON; - reads standard input.
+    """
     named, description = name_or_path, session.args.description
     # No name has a dot or a slash, so a misspelt path does not become a namespace.
     if named == "-" or {".", "/"} & set(named) or Path(named).is_file():  # noqa: ASYNC240  nothing else runs

@@ -179,7 +179,7 @@ async def _put(
 ) -> None:
     """Create a variable, or replace all of its items.
 
-    @file is read from that file and - from standard input: as a value, or as a whole
+    @file reads a file, and - reads standard input: as a value, or as a whole
     variable in HCL or JSON.
     """
     args = session.args
@@ -291,7 +291,7 @@ async def _list(session: Session, client: Client, prefix: str = "") -> None:
 
 @command("var purge", "nomad/jobs/web", does="destroy", flags=_CONDITION_FLAGS)
 async def _purge(session: Session, client: Client, path: str) -> None:
-    """Delete a variable for good."""
+    """Delete a variable permanently."""
     cas, lock_id = session.args.check_index, _lock_id(session)
     try:
         with failing("Error purging variable"):

@@ -35,7 +35,10 @@ _NOUNS: Final = {
 async def _status(
     session: Session, client: Client, id_: str | None = None
 ) -> int | None:
-    """List the jobs, or show whatever has this id or id prefix."""
+    """List the jobs, or show the record that has this id or id prefix.
+
+    A node's name works too, unless the id of another kind of record begins so.
+    """
     noun, ids = "job", []
     if id_ is not None:
         noun, id_ = await _identify(client, id_.strip())

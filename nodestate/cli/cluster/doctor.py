@@ -48,7 +48,7 @@ _OF_SYSTEMD: Final = ("systemctl", "journalctl")
     error_code=EXIT_CODES[UNKNOWN],
 )
 async def _doctor(session: Session) -> int:
-    """Say what is wrong with servers and node rules, and what mends it."""
+    """Diagnose the cluster, and suggest a fix for each problem."""
     for name in session.args.ignore:
         if name not in CHECKS:
             similar = difflib.get_close_matches(name, CHECKS, n=1)

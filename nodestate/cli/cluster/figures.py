@@ -8,7 +8,7 @@ from nodestate.client import Client
 
 @command("server info", does="read", template=True, failing="Error querying agent info")
 async def _info(session: Session, client: Client) -> None:
-    """Show the figures that a server gives of itself, as Nomad's agent-info does."""
+    """Show a server's statistics, as Nomad's agent-info does."""
     read = await client.status.agent().answer()
     if session.wrote_json(read):
         return
@@ -34,7 +34,7 @@ async def _info(session: Session, client: Client) -> None:
     failing="Error getting metrics",
 )
 async def _metrics(session: Session, client: Client) -> None:
-    """Write a server's metrics."""
+    """Print a server's metrics."""
     args = session.args
     if session.has_template:
         session.wrote_json(await client.status.metrics().answer())

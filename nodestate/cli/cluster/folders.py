@@ -190,7 +190,10 @@ _FOLDER_FLAG: Final = Flag("dir", "<path>", "the folder that 'cluster init' wrot
     ],
 )
 def _init(session: Session) -> None:
-    """Write a folder for each server of a new cluster, with TLS and ACLs."""
+    """Write the settings of a new cluster, with TLS and ACLs.
+
+    Each server gets a folder.
+    """
     args = session.args
     if not args.out or len(args.server) not in CLUSTER_SIZES:
         raise session.refuse("-out is needed, and -server one, three or five times")
@@ -250,7 +253,10 @@ def _init(session: Session) -> None:
     flags=[_FOLDER_FLAG, *_server_flags("once")],
 )
 def _add_server(session: Session) -> None:
-    """Write the folder for one more server, and list it in the other files."""
+    """Write the settings folder for one more server.
+
+    Also adds the server to the cluster's other files.
+    """
     args = session.args
     if len(args.server) != 1:
         raise session.refuse("-server is needed, once")
@@ -288,7 +294,10 @@ def _add_server(session: Session) -> None:
     flags=[_FOLDER_FLAG, Flag("server", "<name>", "the server's name")],
 )
 def _remove_server(session: Session) -> None:
-    """Delete a server's settings and key, and take it out of the other files."""
+    """Delete a server's settings and key.
+
+    Also removes the server from the cluster's other files.
+    """
     folder, name = session.args.dir, session.args.server
     if not (folder and name):
         raise session.refuse("-dir and -server are needed")
@@ -327,7 +336,7 @@ def _remove_server(session: Session) -> None:
     ],
 )
 def _nomad_agent(session: Session) -> None:
-    """Write the folder for one of Nomad's agents."""
+    """Write the settings folder for a Nomad agent."""
     name = session.args.name
     if not name:
         raise session.refuse("-name is needed")
@@ -385,7 +394,10 @@ acl {{ enabled = true }}
     flags=[_FOLDER_FLAG, _DAYS_FLAG],
 )
 def _renew(session: Session) -> None:
-    """Renew the certificates of all servers and agents in a cluster's folder."""
+    """Renew the certificates in a cluster's folder.
+
+    Covers all servers and agents.
+    """
     # Keep the keys: then a machine needs one new file, which is no secret.
     folder, authority = _open_cluster(session)
     validity = certificates.validity_of(session.clock.now_ns(), checked_days(session))

@@ -160,7 +160,7 @@ async def _history(session: Session, client: Client, *words: _KindAndId) -> None
 
 @command("node history", "web1", does="read", json=True, flags=_ENTRY_FLAGS)
 async def _node_history(session: Session, client: Client, node: str) -> None:
-    """Show who changed a node, when and why; it may have been purged."""
+    """Show who changed a node, when and why, even after a purge."""
     await _show_record(session, client, "node", node)
 
 
@@ -168,7 +168,7 @@ async def _node_history(session: Session, client: Client, node: str) -> None:
 async def _allocation_history(
     session: Session, client: Client, allocation: str
 ) -> None:
-    """Show what became of an allocation; it may have been collected."""
+    """Show an allocation's history, even after garbage collection."""
     await _show_record(session, client, "allocation", allocation)
 
 
@@ -188,7 +188,7 @@ async def _allocation_history(
     failing="Error comparing",
 )
 async def _diff(session: Session, client: Client) -> None:
-    """Show what differs between two moments."""
+    """Compare the cluster's state at two times."""
     first, last = moment_flag(session, "from"), moment_flag(session, "to")
     if first is None:
         raise session.refuse("-from or -from-index must say what to compare with")

@@ -40,7 +40,10 @@ NAMES_MAX: Final = 3
     ],
 )
 def _import(session: Session, file: str) -> None:
-    """Write a new cluster's data directory from a snapshot of Nomad or nodestate."""
+    """Create a new cluster's data directory from a snapshot.
+
+    The snapshot may be Nomad's or nodestate's.
+    """
     # Imported late: help and completion do not need the server's storage.
     from nodestate.takeover import reading, report as reports, seeding  # noqa: PLC0415
 

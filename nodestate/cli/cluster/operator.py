@@ -130,7 +130,7 @@ def _rows(members: list[Member], leaders: dict[str, str]) -> list[list[str]]:
     failing="Error starting monitor",
 )
 async def _monitor(session: Session, client: Client) -> None:
-    """Show what a server logs, as it logs it, until interrupted."""
+    """Follow a server's log until interrupted."""
     args, rest = session.args, b""
     log = client.status.log(
         level=args.log_level or "", is_json=args.json, server_id=args.server_id or ""
@@ -146,7 +146,11 @@ async def _monitor(session: Session, client: Client) -> None:
 
 @command("system gc", does="destroy", failing="Error running system garbage-collection")
 async def _collect_garbage(_session: Session, client: Client) -> None:
-    """Remove ended jobs, allocations, evaluations and deployments, and empty nodes that are down, whatever their age."""
+    """Run garbage collection now.
+
+    Removes ended jobs, allocations, evaluations and deployments, and empty nodes
+    that are down, whatever their age.
+    """
     await client.operator.collect_garbage()
 
 
@@ -157,7 +161,10 @@ async def _collect_garbage(_session: Session, client: Client) -> None:
     failing="Error running system summary reconciliation",
 )
 async def _reconcile_summaries(_session: Session, client: Client) -> None:
-    """Do nothing: the summaries of jobs are always right."""
+    """Do nothing; exists for Nomad compatibility.
+
+    Job summaries are always up to date.
+    """
     await client.operator.reconcile_summaries()
 
 
@@ -232,7 +239,10 @@ async def _set_autopilot(session: Session, client: Client) -> int:
     failing="Error querying Autopilot health",
 )
 async def _health(session: Session, client: Client) -> int:
-    """Show the servers' health; fails if one is unhealthy, or a service of the leader fails."""
+    """Show the health of the servers.
+
+    Fails if a server is unhealthy, or if a service of the leader is failing.
+    """
     health = await client.operator.health()
     if not session.wrote_json(health):
         rows = [
@@ -294,7 +304,7 @@ def report_update(session: Session, *, is_done: bool) -> int:
 
 @command("operator journal", "/var/lib/nodestate/data", does="read", asks="nobody")
 def _journal(session: Session, directory: Annotated[str, "<data directory>"]) -> None:
-    """Write a stopped server's entries as lines of JSON."""
+    """Print a stopped server's log entries as JSON Lines."""
     from nodestate.replication.inspection import FaultFound, read_entries  # noqa: PLC0415  other commands need no storage code
     from nodestate.storage.disk import SystemDisk  # noqa: PLC0415  other commands need no storage code
 
@@ -329,7 +339,11 @@ def _journal(session: Session, directory: Annotated[str, "<data directory>"]) ->
     ],
 )
 def _hand_back(session: Session, imported: str, copy: str) -> None:
-    """Copy the snapshot of Nomad that was imported, so that Nomad can take over again."""
+    """Prepare a snapshot for going back to Nomad.
+
+    Copies the Nomad snapshot that was imported, so that Nomad can take over
+    again.
+    """
     from nodestate.takeover import handing_back, reading  # noqa: PLC0415  other commands need no storage code
 
     args, console = session.args, session.console
@@ -405,7 +419,7 @@ async def _list_peers(session: Session, client: Client) -> None:
     failing="Error adding peer",
 )
 async def _add_peer(session: Session, client: Client) -> None:
-    """Add a server to the cluster, or change its addresses."""
+    """Add a server, or change its addresses."""
     args = session.args
     if not (args.peer_id and args.peer_address and args.peer_http):
         raise session.refuse("-peer-id, -peer-address and -peer-http are all required")
@@ -456,7 +470,10 @@ async def _remove_peer(session: Session, client: Client) -> None:
     failing="Error transferring leadership",
 )
 async def _transfer(session: Session, client: Client) -> None:
-    """Transfer leadership, by default to the most up-to-date server."""
+    """Make another server the leader.
+
+    The default is the most up-to-date server.
+    """
     server_id, address = _named_peer(session)
     done = await client.operator.transfer_leadership(
         server_id=server_id, address=address
@@ -567,7 +584,10 @@ NO_SNAPSHOT: Final = "does not begin as a snapshot does"
     ],
 )
 async def _save(session: Session, client: Client, file: str) -> None:
-    """Save the cluster's state to a file, which alone cannot open its variables."""
+    """Back up the cluster's state to a file.
+
+    The file alone is not enough to decrypt its variables.
+    """
     path, keyring = Path(file), keyring_file(session, file)
     check_public_keys("-public-key", session.args.public_key)
     with _writing(path) as write, failing("Failed to get snapshot file"):
@@ -727,7 +747,10 @@ async def _restore(session: Session, client: Client, file: str) -> None:
     flags=[switch("json", "write what is found as JSON")],
 )
 def _inspect(session: Session, file: str) -> None:
-    """Check a snapshot file, and show what is in it and whether it needs a keyring."""
+    """Check a snapshot file, and summarize its contents.
+
+    Also shows whether the snapshot needs a keyring.
+    """
     path, console = Path(file), session.console
     found = _read(path)
     if session.args.json:
@@ -794,7 +817,11 @@ def _description(found: "SnapshotFile") -> dict[str, object]:
     ],
 )
 def _verify(session: Session, file: str) -> None:
-    """Show what a snapshot would restore, and fail unless every variable opens."""
+    """Test whether a snapshot can be restored.
+
+    Shows what would be restored, and fails unless every variable can be
+    decrypted.
+    """
     from nodestate.calls.keyring import ciphers_in  # noqa: PLC0415  slow to import
     from nodestate.storage.snapshots import find_misfit  # noqa: PLC0415  slow to import
     from nodestate.takeover.keystore import read_keyring  # noqa: PLC0415  slow to import
@@ -847,7 +874,7 @@ def _verdict(unreadable: "list[Unreadable]") -> str:
 
 @command("operator snapshot state", "backup.snap", does="read", asks="nobody")
 def _state(session: Session, file: str) -> None:
-    """Write the records of a snapshot file as lines of JSON."""
+    """Print a snapshot's records as JSON Lines."""
     records = _read(Path(file)).records()
     for count, (table, key, record) in enumerate(records, start=1):
         line = encode_json({"Table": table, "Key": key, "Record": record})

@@ -34,7 +34,10 @@ _HEADER: Final = re.compile(r"([\w-]+): *([ -~]*)", re.ASCII)
     ],
 )
 async def _api(session: Session, client: Client, request: str) -> None:
-    """Send a request to the HTTP API, and write the answer; standard input is the body."""
+    """Send a request to the HTTP API, and print the answer.
+
+    Standard input is the request's body.
+    """
     args = session.args
     path, _, query = request.partition("?")
     if not path.startswith("/"):

@@ -59,7 +59,10 @@ async def _rotate(session: Session, client: Client) -> None:
     failing="Error removing the root key",
 )
 async def _remove(session: Session, client: Client, key: str) -> None:
-    """Erase a key that no variable needs from every server; save the keyring first."""
+    """Erase an unused key from every server.
+
+    No variable may still need the key. Save the keyring first.
+    """
     keys = await client.variables.root_keys(Query(consistent=True))
     found = [one.key_id for one in keys if one.key_id.startswith(key)]
     if len(found) > 1 or not key:

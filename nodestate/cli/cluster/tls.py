@@ -70,7 +70,7 @@ def _create_ca(session: Session) -> None:
     ],
 )
 def _create_certificate(session: Session) -> None:
-    """Make a certificate for a server, an agent or the command line."""
+    """Create a certificate for a server, an agent or the CLI."""
     from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
@@ -121,7 +121,7 @@ def _subject(session: Session) -> tuple["Subject", str]:
 
 @command("tls key create", does="write", asks="nobody")
 def _create_key(session: Session) -> None:
-    """Print a new cluster key, with which servers prove who they are."""
+    """Print a new cluster key, which authenticates servers."""
     session.console.output(new_cluster_key())
 
 

@@ -91,7 +91,10 @@ _CLEAR: Final = "\x1b[H\x1b[J"
     ],
 )
 def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) -> None:
-    """Run a cluster on this machine until it is interrupted."""
+    """Run a cluster on this machine until it is interrupted.
+
+    In another terminal, 'nodestate local' breaks and heals the cluster.
+    """
     args = session.args
     if args.docker and not args.node:
         raise session.refuse("-docker needs -node")
@@ -309,42 +312,42 @@ def to_table(
     flags=[switch("live", "again every second"), _ADDRESS_FLAG],
 )
 def _status(session: Session) -> int:
-    """Say which server of 'nodestate up' leads, and which have a fault."""
+    """Show which server leads, and which servers have a fault."""
     with _running(session) as cluster:
         return show_status(cluster, live=session.args.live)
 
 
 @command("local isolate", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _isolate(session: Session, server: _Server) -> None:
-    """Cut a server off from the others; clients still reach it."""
+    """Partition a server from its peers; clients still reach it."""
     with _running(session) as cluster:
         cluster.isolate(server)
 
 
 @command("local kill", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _kill(session: Session, server: _Server) -> None:
-    """End a server at once, with SIGKILL."""
+    """Crash a server, with SIGKILL."""
     with _running(session) as cluster:
         cluster.send_signal(server, "kill")
 
 
 @command("local pause", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _pause(session: Session, server: _Server) -> None:
-    """Stop a server in its tracks."""
+    """Freeze a server, with SIGSTOP."""
     with _running(session) as cluster:
         cluster.send_signal(server, "pause")
 
 
 @command("local resume", LEADER, does="write", asks="nobody", flags=[_ADDRESS_FLAG])
 def _resume(session: Session, server: _Server) -> None:
-    """Let a paused server go on."""
+    """Unfreeze a paused server."""
     with _running(session) as cluster:
         cluster.send_signal(server, "resume")
 
 
 @command("local restart", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
 def _restart(session: Session, server: _Server) -> None:
-    """Stop a server if it runs, and start it."""
+    """Restart a server, or start a killed one."""
     with _running(session) as cluster:
         cluster.restart(server)
 
@@ -360,7 +363,10 @@ def _heal(session: Session, server: _AnyServer = "") -> None:
     "local silence", _FILTER_EXAMPLE, does="destroy", asks="nobody", flags=_FILTER_FLAGS
 )
 def _silence(session: Session, node: str = "") -> None:
-    """Cut off simulated nodes, by name, ID or filter: they go down."""
+    """Stop the heartbeats of simulated nodes, so that they go down.
+
+    Choose the nodes by name, id or filter.
+    """
     _set_silence(session, node, is_silencing=True)
 
 
@@ -368,7 +374,7 @@ def _silence(session: Session, node: str = "") -> None:
     "local revive", _FILTER_EXAMPLE, does="write", asks="nobody", flags=_FILTER_FLAGS
 )
 def _revive(session: Session, node: str = "") -> None:
-    """Bring silent simulated nodes back."""
+    """Resume the heartbeats of silenced nodes."""
     _set_silence(session, node, is_silencing=False)
 
 

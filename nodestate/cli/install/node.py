@@ -84,7 +84,10 @@ TasksMax=infinity
     flags=[service.DRY_RUN, repeated("unset", "an earlier flag to take away"), *_FLAGS],
 )
 def _install(session: Session) -> None:
-    """Run this machine's agent as a service of systemd; earlier flags stay."""
+    """Install this machine's agent as a systemd service.
+
+    The flags of an earlier installation are kept.
+    """
     variables = service.read_earlier(session, VARIABLES)
     earlier = _earlier_flags(session, variables)
     unset = {name.lstrip("-").replace("-", "_") for name in session.args.unset}
@@ -248,7 +251,7 @@ def _make_task_user(name: str) -> None:
 
 @command("node uninstall", does="destroy", asks="nobody", flags=[service.DELETE_DATA])
 def _uninstall(session: Session) -> None:
-    """Stop this machine's agent and its tasks, and remove the service."""
+    """Stop the agent and its tasks, and remove the service."""
     service.require_systemd()
     if service.read_earlier(session, UNIT).startswith(service.MARK):
         with suppress(CommandError):  # the agent may not run

@@ -19,7 +19,10 @@ CONFIG_OF_0_4_0: Final = Path("/etc/systemd/resolved.conf.d/nodestate.conf")
 
 @command("node route-dns", "8600", does="write", asks="nobody")
 def _route_dns(_: Session, port: str) -> None:
-    """Have systemd-resolved ask the agent for .consul. The service runs this."""
+    """Route systemd-resolved's .consul queries to the agent.
+
+    The service of 'node install' runs this command.
+    """
     unit_state = call("systemctl", "show", "-pActiveState", "systemd-resolved")
     if "=active" not in unit_state:
         raise CommandError("systemd-resolved does not run")

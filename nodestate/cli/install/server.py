@@ -52,7 +52,7 @@ SystemCallErrorNumber=EPERM
     "server install", "server1", does="write", asks="nobody", flags=[service.DRY_RUN]
 )
 def _install(session: Session, folder: str | None = None) -> None:
-    """Run a server's folder as a service of systemd."""
+    """Install a server as a systemd service, from its folder."""
     flags, user = service.made_by_hand(session, UNIT)
     if user and (len(flags), flags[:1]) != (2, ["-config"]):
         raise CommandError(f"{UNIT}: move all flags but -config into the settings")

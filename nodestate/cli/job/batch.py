@@ -76,7 +76,10 @@ async def _dispatch(
     job: str,
     path: Annotated[str | None, "[<file>|-]"] = None,
 ) -> int:
-    """Run a child of a parameterized job, with a file or standard input as its payload."""
+    """Run an instance of a parameterized job.
+
+    The payload comes from a file or standard input.
+    """
     args = session.args
     if not 0 <= args.priority <= PRIORITY_MAX:
         raise session.refuse(f"-priority must be from 1 to {PRIORITY_MAX}")
@@ -118,7 +121,7 @@ def _read_payload(session: Session, path: str) -> bytes:
     failing="Error forcing periodic job",
 )
 async def _force(session: Session, client: Client, job: str) -> int:
-    """Launch a child of a periodic job now."""
+    """Run an instance of a periodic job now."""
     launched = await act_on_job(
         client, job, client.jobs.force_launch, kind="periodic job"
     )
@@ -167,7 +170,7 @@ async def _allocs(session: Session, client: Client, job: str) -> None:
     failing="Error inspecting job",
 )
 async def _inspect(session: Session, client: Client, job: str | None = None) -> None:
-    """Write a job with all its defaults, as JSON that `job run` takes."""
+    """Print a job with its defaults, as JSON that `job run` accepts."""
     args = session.args
     if job is None:
         if not args.json:

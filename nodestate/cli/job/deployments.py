@@ -371,7 +371,7 @@ async def _find(session: Session, client: Client, named: str) -> Deployment:
     failing=_READING,
 )
 async def _status(session: Session, client: Client, deployment: str) -> int:
-    """Show how far a deployment is, and what it waits for."""
+    """Show a deployment's progress, and what it waits for."""
     if session.args.monitor and session.args.json:
         raise session.refuse("The -monitor flag cannot be used with -json or -t")
     found = await _find(session, client, deployment)
@@ -392,7 +392,7 @@ PROMOTION_FLAGS: Final = [
     "deployment promote", "5b1c8e2a", does="write", json=True, flags=PROMOTION_FLAGS
 )
 async def _promote(session: Session, client: Client, deployment: str) -> int:
-    """Accept a deployment's canaries, and follow the rest of the update."""
+    """Promote the canaries, and follow the rest of the update."""
     return await promote(session, client, await _find(session, client, deployment))
 
 
@@ -427,7 +427,7 @@ def _report_and_detach(
 
 @command("deployment fail", "5b1c8e2a", does="destroy", json=True, flags=MONITOR_FLAGS)
 async def _fail(session: Session, client: Client, deployment: str) -> int:
-    """Stop a deployment; with AutoRevert, follow the rollback."""
+    """Fail a deployment; with AutoRevert, follow the rollback."""
     found = await _find(session, client, deployment)
     with _changing("Error failing deployment", found):
         written = await client.deployments.fail(found.id)
@@ -447,7 +447,7 @@ async def _fail(session: Session, client: Client, deployment: str) -> int:
     flags=[switch("verbose", "full ids")],
 )
 async def _pause(session: Session, client: Client, deployment: str) -> None:
-    """Replace no more allocations until the deployment is resumed."""
+    """Pause a deployment: no more allocations are replaced."""
     found = await _find(session, client, deployment)
     with _changing("Error pausing deployment", found):
         written = await client.deployments.pause(found.id)
@@ -457,7 +457,7 @@ async def _pause(session: Session, client: Client, deployment: str) -> None:
 
 @command("deployment resume", "5b1c8e2a", does="write", json=True, flags=MONITOR_FLAGS)
 async def _resume(session: Session, client: Client, deployment: str) -> int:
-    """Let a paused deployment go on, and follow it."""
+    """Resume a paused deployment, and follow it."""
     found = await _find(session, client, deployment)
     with _changing("Error resuming deployment", found):
         written = await client.deployments.resume(found.id)

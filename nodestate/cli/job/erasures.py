@@ -43,7 +43,10 @@ gone on by snapshot_tail_entries and one segment. Saved snapshots and backups ho
 async def _erase(
     session: Session, client: Client, *jobs: Annotated[str, "<job>"]
 ) -> int:
-    """Erase a purged job's past from the history of all servers, for good."""
+    """Permanently erase a purged job from the history.
+
+    The job is erased on all servers.
+    """
     if session.args.status:
         if jobs:
             raise session.refuse("-status takes no job")

@@ -22,7 +22,10 @@ from nodestate.client import Client
 async def _delete(
     session: Session, client: Client, *ids: Annotated[str, "[<evaluation>]"]
 ) -> None:
-    """Delete an evaluation by its full id, or many; the broker must be paused."""
+    """Delete one evaluation by its full id, or many evaluations.
+
+    The evaluation broker must be paused: see 'operator scheduler set-config'.
+    """
     args = session.args
     if len(ids) + bool(args.filter) != 1:
         raise session.refuse("This command takes either one <evaluation> or -filter")

@@ -258,7 +258,7 @@ def _show_checks(
     flags=[duration("timeout", "then give up, with exit code 2", default="15m")],
 )
 async def _wait(session: Session, client: Client, job: str) -> None:
-    """Wait until a job's current version is healthy, or has done all its work."""
+    """Wait until a job's current version is healthy or has completed."""
     clock = session.clock
     end_s = clock.monotonic_s() + duration_flag(session, "timeout") / NANOSECONDS
     read = partial(client.jobs.read, query=_LATEST)

@@ -110,7 +110,10 @@ _JobFile = Annotated[str, "<file>|-"]
     takes="one argument at most: <file>",
 )
 def _init(session: Session, file: str | None = None) -> None:
-    """Write an example of a job file: JSON, or HCL for a name in .hcl or .nomad."""
+    """Write an example job file.
+
+    The file is HCL if its name ends in .hcl or .nomad, and otherwise JSON.
+    """
     args = session.args
     if args.type not in tuple(JobType):
         raise session.refuse(f'No job type "{args.type}": it is one of {_TYPES}')
@@ -230,7 +233,7 @@ _SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
     ],
 )
 async def _run(session: Session, path: _JobFile) -> int:
-    """Register a job, or a new version of it, and follow its deployment."""
+    """Submit or update a job, and follow its deployment."""
     check_wait(session)
     args, console = session.args, session.console
     job, submission = read_job(session, path)
@@ -682,7 +685,10 @@ _CHANGING: Final = ("place", "stop", "migrate", "destructive_update", "canary")
     ],
 )
 async def _plan(session: Session, *paths: _JobFile) -> int:
-    """Preview a job file; exit code 1 if allocations change, 255 on errors."""
+    """Preview what running a job file would change.
+
+    The exit code is 1 if allocations would change, and 255 on errors.
+    """
     try:
         if len(paths) != 1:  # counted here, for the exit code
             raise session.refuse("This command takes one argument: <file>")
@@ -847,7 +853,10 @@ def _version_text(job: Job, diff: JobDiff | None) -> str:
     failing="Error reverting job",
 )
 async def _revert(session: Session, client: Client, job: str, version: str) -> int:
-    """Go back to an earlier version of a job, and follow its deployment."""
+    """Roll a job back to an earlier version.
+
+    Follows the deployment.
+    """
     check_wait(session)
     number = _whole_number(session, "version", version)
     written = await client.jobs.revert(await find_job_id(client, job), number)
@@ -893,7 +902,10 @@ async def _follow_unless_detached(
 async def _scale(
     session: Session, client: Client, *words: Annotated[str, "<job> [<group>] <count>"]
 ) -> int:
-    """Change the count of a group; a job's only group need not be named."""
+    """Change the number of allocations of a task group.
+
+    If the job has only one group, the group's name may be left out.
+    """
     check_wait(session)
     if len(words) not in {2, 3}:
         raise session.refuse(
@@ -921,7 +933,10 @@ async def _scale(
     failing="Error promoting job",
 )
 async def _promote(session: Session, client: Client, job: str) -> int:
-    """Accept the canaries of a job's latest deployment, and follow the rest."""
+    """Promote the canaries of a job's latest deployment.
+
+    Follows the rest of the deployment.
+    """
     job_id = await find_job_id(client, job)
     deployment = await client.jobs.deployment(job_id)
     if deployment is None:

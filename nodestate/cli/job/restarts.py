@@ -90,7 +90,10 @@ _DOING: Final = "Error restarting job"
     failing=_DOING,
 )
 async def _restart(session: Session, client: Client, job: str) -> int:
-    """Restart a job's allocations in batches, and wait until each batch is healthy."""
+    """Restart a job's allocations in batches.
+
+    Waits until each batch is healthy.
+    """
     args = session.args
     size = re.fullmatch("0*([1-9][0-9]{0,8})(%?)", args.batch_size)
     if size is None:

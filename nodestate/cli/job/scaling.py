@@ -20,7 +20,7 @@ from nodestate.wire.deployments import ScalingPolicyStub
     failing="Error listing scaling events",
 )
 async def _events(session: Session, client: Client, job: str) -> None:
-    """List how the counts of a job's groups were changed, the newest first."""
+    """List the changes to a job's counts, the newest first."""
     job_id = await find_job_id(client, job)
     status = await client.jobs.scale_status(job_id).answer()
     if session.wrote_json(status):
@@ -61,7 +61,7 @@ async def _events(session: Session, client: Client, job: str) -> None:
     failing="Error listing scaling policies",
 )
 async def _list(session: Session, client: Client) -> None:
-    """List the scaling blocks of all jobs."""
+    """List the scaling policies of all jobs."""
     args = session.args
     listed = await client.scaling_policies.list(job=args.job, type=args.type).answer()
     if not session.wrote_json(listed):

@@ -24,7 +24,7 @@ def _tags(tags: tuple[str, ...]) -> str:
     failing="Error listing service registrations",
 )
 async def _list(session: Session, client: Client) -> None:
-    """List the registered services, with the tags of their instances."""
+    """List the registered services and their tags."""
     read = await client.services.list().answer()
     if session.wrote_json(read):
         return
@@ -124,7 +124,10 @@ def _in_full(one: ServiceInstance) -> str:
     failing="Error deleting service registration",
 )
 async def _delete(session: Session, client: Client, service: str, id_: str) -> None:
-    """Delete one instance of a service; `service info -verbose` shows its id."""
+    """Delete one instance of a service.
+
+    `service info -verbose` shows the instance's id.
+    """
     await _enter_namespace(client, service)
     await client.services.delete(service, id_)
     session.console.output("Successfully deleted service registration")

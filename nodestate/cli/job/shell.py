@@ -92,7 +92,10 @@ async def _exec(
     failing="Error querying job",
 )
 async def _action(session: Session, client: Client, action: str) -> int:
-    """Run an action of a job's task, and exit with the action's code."""
+    """Run an action that a job's task defines.
+
+    Exits with the action's exit code.
+    """
     args = session.args
     if not args.job:
         raise session.refuse("This command takes -job")

@@ -178,7 +178,7 @@ async def _copy(
     failing="Error reading logs",
 )
 async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
-    """Write a task's output, or follow it."""
+    """Print a task's output, or follow it."""
     args, is_tail = session.args, _is_tail(session)
     named, task = _arguments(session, words, "task")
     is_both = args.f and not is_tail and args.stdout == args.stderr
@@ -219,7 +219,7 @@ async def _follow_both(session: Session, source: Source) -> None:
 async def _files(
     session: Session, client: Client, *words: Annotated[str, "<allocation> [<path>]"]
 ) -> None:
-    """List a directory of an allocation, or write one of its files."""
+    """List a directory of an allocation, or print one of its files."""
     named, path = _arguments(session, words, "path")
     path = path or "/"
     id_ = (await named_allocation(session, client, named)).id
@@ -257,7 +257,7 @@ def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
     failing="Error querying allocation checks",
 )
 async def _checks(session: Session, client: Client, allocation: str) -> None:
-    """Show the latest results of the checks of an allocation's services."""
+    """Show the latest results of an allocation's health checks."""
     console = session.console
     found = await named_allocation(session, client, allocation)
     checks = await client.tasks.checks(found.id)

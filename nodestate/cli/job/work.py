@@ -637,7 +637,10 @@ async def _stop(session: Session, client: Client, allocation: str) -> int:
 
 @command("alloc start", "0af996ed", does="destroy", failing="Error starting allocation")
 async def _start(session: Session, client: Client, allocation: str) -> None:
-    """Let an allocation start whose predecessor does not stop; both may then run."""
+    """Start a replacement before the old allocation has stopped.
+
+    Both allocations may then run at once.
+    """
     found = await find_allocation(session, client, allocation)
     written = await client.allocations.start(found.value.id)
     said = "waits no longer" if written.index else "was not waiting for another"

@@ -57,7 +57,7 @@ def troubles_of(stub: NodeStub) -> str:
     failing="Error setting condition",
 )
 async def _set(session: Session, client: Client, node: str, condition: str) -> None:
-    """Report a condition of a node as healthy or unhealthy."""
+    """Report a node's condition as healthy or unhealthy."""
     args = session.args
     if args.healthy == args.unhealthy:
         raise session.refuse("Either -healthy or -unhealthy must be given")

@@ -380,7 +380,7 @@ _TOGGLING: Final = "Error toggling drain mode"
     ],
 )
 async def _drain(session: Session, client: Client, *nodes: NodeName) -> int:
-    """Move everything off nodes, or stop doing so."""
+    """Move all allocations off nodes, or cancel a drain."""
     _check_flags(session, nodes)
     args = session.args
     spec = DrainSpec(

@@ -92,7 +92,10 @@ def _owner(session: Session) -> str:
     ],
 )
 async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Keep nodes closed, or change your hold on them."""
+    """Put a hold on nodes, or change your hold.
+
+    A node with a hold gets no new allocations.
+    """
     args, doing = session.args, "Error holding node"
     check_choice(session, nodes, NODES_OR_FILTER)
     owner, until, drain = _owner(session), _until(session), None
@@ -173,7 +176,10 @@ def _until(session: Session) -> Timestamp:
     flags=[*_OWNER_FLAGS, Flag("m", "<text>", "why, kept in the node's events")],
 )
 async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Release a hold; a node opens when its last one goes."""
+    """Release a hold on nodes.
+
+    A node stays ineligible until its last hold is released.
+    """
     args, owner, doing = session.args, _owner(session), "Error releasing hold"
     check_choice(session, nodes, NODES_OR_FILTER)
     choice = await choose_nodes(session, client, nodes, doing)

@@ -61,7 +61,10 @@ async def _node_id(session: Session, client: Client) -> str:
     failing="Error reading dynamic node metadata",
 )
 async def _read(session: Session, client: Client) -> None:
-    """Show a node's metadata: all of it, the applied keys, and the registered ones."""
+    """Show a node's metadata, and where each key came from.
+
+    Lists all keys, the keys set by 'node meta apply', and the registered keys.
+    """
     node_id = await _node_id(session, client)
     read = await client.tasks.node_meta(node_id)
     if session.wrote_json(read):
@@ -102,7 +105,7 @@ def _rows(meta: Mapping[str, str | None] | None) -> str:
 async def _apply(
     session: Session, client: Client, *words: Annotated[str, "[<key>=<value>...]"]
 ) -> None:
-    """Set or remove keys of a node's metadata, and keep the others."""
+    """Set or remove metadata keys; the other keys stay."""
     parts = (word.partition("=") for word in words)
     meta: dict[str, str | None] = {key: text for key, _, text in parts}
     meta |= dict.fromkeys(filter(None, ",".join(session.args.unset).split(",")))

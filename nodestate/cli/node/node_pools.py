@@ -76,7 +76,10 @@ async def _info(session: Session, client: Client, node_pool: str) -> None:
     "node pool apply", "gpu.nomad.hcl", does="write", failing="Error applying node pool"
 )
 async def _apply(session: Session, client: Client, path: str) -> None:
-    """Create or update a node pool from an HCL or JSON file (- for standard input)."""
+    """Create or update a node pool from a file.
+
+    The file is HCL or JSON; - reads standard input.
+    """
     pool = read_pool(session, path)
     await client.node_pools.put(pool.name, description=pool.description, meta=pool.meta)
     session.console.output(f'Successfully applied node pool "{pool.name}"!')
@@ -84,7 +87,7 @@ async def _apply(session: Session, client: Client, path: str) -> None:
 
 @command("node pool delete", "gpu", does="destroy", failing="Error deleting node pool")
 async def _delete(session: Session, client: Client, node_pool: str) -> None:
-    """Delete a node pool in which there are no nodes and no jobs."""
+    """Delete a node pool that has no nodes and no jobs."""
     await client.node_pools.delete(node_pool)
     session.console.output(f'Successfully deleted node pool "{node_pool}"!')
 
@@ -114,7 +117,7 @@ async def _nodes(session: Session, client: Client, node_pool: str) -> None:
     failing="Error querying node pool jobs",
 )
 async def _jobs(session: Session, client: Client, node_pool: str) -> None:
-    """List the jobs that name a pool."""
+    """List the jobs of a pool."""
     read = await client.node_pools.jobs(node_pool).answer()
     if not session.wrote_json(read):
         table = job_table(read.value, with_namespace=session.is_in_all_namespaces)

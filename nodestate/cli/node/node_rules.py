@@ -33,7 +33,10 @@ _NAME_FLAG: Final = Flag(
     failing="Error applying node rule",
 )
 async def _apply(session: Session, client: Client, path: str) -> None:
-    """Create or replace a node rule from an HCL or JSON file (- for standard input)."""
+    """Create or replace a node rule from a file.
+
+    The file is HCL or JSON; - reads standard input.
+    """
     name, sent = read_rule(session, path)
     await client.node_rules.put(name, sent, cas=session.args.check_index)
     session.console.output(f'Applied node rule "{name}"')
@@ -54,7 +57,7 @@ def _budget_text(budget: Budget) -> str:
     lists="node rule",
 )
 async def _list(session: Session, client: Client) -> None:
-    """List the rules that close unhealthy nodes."""
+    """List the node rules."""
     read = await client.node_rules.list().answer()
     if session.wrote_json(read):
         return
@@ -145,7 +148,10 @@ async def _status(session: Session, client: Client, name: str) -> None:
 
 @command("node rule resume", "disk", does="write", failing="Error resuming node rule")
 async def _resume(session: Session, client: Client, name: str) -> None:
-    """Let a rule go on that was suspended because most of its nodes were unhealthy."""
+    """Resume a suspended rule.
+
+    A rule is suspended when most of its nodes are unhealthy.
+    """
     await client.node_rules.resume(name)
     session.console.output(f'Node rule "{name}" acts, within its budget')
 
@@ -174,7 +180,10 @@ async def _delete(session: Session, client: Client, name: str) -> None:
     failing="Error setting the budget",
 )
 async def _budget(session: Session, client: Client) -> None:
-    """Show or replace the budget of all node rules together."""
+    """Show or set how many nodes all rules together may hold.
+
+    A new budget replaces the whole old budget.
+    """
     nodes, percent = session.args.nodes, session.args.percent
     budget = Budget(nodes=nodes or 0, percent=percent or 0)
     if nodes is None and percent is None:
@@ -200,7 +209,7 @@ async def _budget(session: Session, client: Client) -> None:
     failing="Error testing node rule",
 )
 async def _test(session: Session, client: Client, path: str) -> None:
-    """Say from the history what a rule would have done; nothing is changed."""
+    """Dry-run a rule against the history; nothing is changed."""
     name, sent = read_rule(session, path)
     since = rfc3339_flag(session, "since")
     trial = await client.node_rules.test(name, sent, since=since)

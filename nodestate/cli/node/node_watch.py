@@ -53,7 +53,10 @@ WAITING_NODES_MAX: Final = 200_000
     failing="Error watching nodes",
 )
 async def _watch(session: Session, client: Client) -> None:
-    """Print a line when a node changes, and pass the lines to a command if you give one."""
+    """Print each change of a node, or pass it to an alert command.
+
+    The command follows --, and gets the lines on standard input.
+    """
     args = session.args
     with failing("Error in -filter"):
         wanted = compile_filter(args.filter, Node) if args.filter else None

@@ -89,7 +89,12 @@ _MIB = 1 << 20
     takes="either one or no arguments",
 )
 async def _status(session: Session, client: Client, node: str | None = None) -> int:
-    """List all nodes, or show one by its id, an id prefix or its name."""
+    """List the nodes and whether they are down, or show one node.
+
+    Name a node by its id, an id prefix or its name. To list only dead machines,
+    use -filter 'Status == "down"'. A machine without an agent is checked by 'node
+    probe'.
+    """
     if node is None and not session.args.self:
         if not session.args.watch:
             return await _list_nodes(session, client)
@@ -418,7 +423,7 @@ def _resource_table(node: Node, allocations: list[Allocation]) -> str:
     ],
 )
 async def _set_eligibility(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Open nodes for new allocations, or close them."""
+    """Allow or forbid new allocations on nodes."""
     args = session.args
     if args.enable == args.disable:
         raise session.refuse("Either the '-enable' or '-disable' flag must be set")
@@ -461,7 +466,11 @@ async def _evaluate(session: Session, client: Client, node: str) -> None:
 
 @command("node give-up", "f7476465", does="destroy", failing="Error giving up nodes")
 async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Declare dead the silent nodes that are waited for, or some; their work is replaced."""
+    """Stop waiting for silent nodes, and reschedule their work.
+
+    Declares the named nodes dead, or without names all silent nodes that the
+    servers are waiting for.
+    """
     found = [
         await find_node(session, client, one, prefers_living=False) for one in nodes
     ]
@@ -484,7 +493,10 @@ async def _give_up(session: Session, client: Client, *nodes: NodeName) -> None:
     ],
 )
 async def _purge(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Remove nodes; a running agent stops its tasks, and joins again if it may."""
+    """Remove nodes from the cluster.
+
+    An agent that still runs stops its tasks, and joins again if it is allowed to.
+    """
     doing = "Error purging node"
     check_choice(session, nodes, NODES_OR_FILTER)
     reason = session.args.m or ""

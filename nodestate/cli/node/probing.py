@@ -60,7 +60,10 @@ _PORTS_RULE: Final = f"up to {PORTS_MAX} ports from 1 to {PORT_MAX}, such as 22,
     failing="Error probing",
 )
 async def _probe(session: Session, client: Client) -> int:
-    """Connect to each external node, and report it as ready or down."""
+    """Check machines without an agent; mark each ready or down.
+
+    Opens a TCP connection to each external node. -port is required.
+    """
     ports = parse_ports(",".join(session.args.port))
     if not ports:
         raise session.refuse(f"-port is required, with {_PORTS_RULE}")

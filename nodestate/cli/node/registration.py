@@ -90,7 +90,13 @@ _SECRET_ID_FLAGS: Final = [
     failing=_REGISTERING,
 )
 async def _register(session: Session, client: Client) -> int:
-    """Register a list of machines, an external node, or a node as its agent would."""
+    """Import machines from a spreadsheet or list, or add one node.
+
+    To import a sheet, use -external -file machines.csv. An external node is a
+    machine without an agent; 'node probe' checks whether it is up. Without
+    -external, the node is registered as its agent would register it, and goes
+    down unless heartbeats follow.
+    """
     args, console = session.args, session.console
     _check_plan_flags(session)
     given = given_machines(session)
@@ -191,7 +197,10 @@ def _given_secret_id(session: Session) -> str:
     failing="Error sending heartbeat",
 )
 async def _heartbeat(session: Session, client: Client, *nodes: NodeName) -> None:
-    """Send a heartbeat for a node, named by its full id, or for many external nodes."""
+    """Send a heartbeat for a node, or for many external nodes.
+
+    Name a node that is not external by its full id.
+    """
     if session.args.external:
         await heartbeat_external(session, client, nodes)
         return

@@ -128,7 +128,10 @@ _DOING: Final = "Error preparing the roll"
     failing=_DOING,
 )
 async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
-    """Drain nodes in turn, run a command for each, and open it when it is back."""
+    """Drain nodes in turn, and run a command for each node.
+
+    The roll releases its hold on each node when that node is back.
+    """
     _check_flags(session, nodes)
     options, console = _options(session, nodes), session.console
     skipped = [await find_node(session, client, one) for one in session.args.skip]
