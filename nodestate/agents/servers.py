@@ -56,7 +56,8 @@ class View(Generic[C]):
 
     Calls go to one server, the home. A silent server gets none until it answers a probe. Calls
     that wait there move only once another server has answered quickly: if all are slow, or the
-    fault is the agent's own, new connections would make things worse.
+    fault is the agent's own, new connections would make things worse. While no server answers,
+    each new call is tried at all of them.
     """
 
     def __init__(

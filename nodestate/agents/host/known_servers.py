@@ -50,7 +50,13 @@ class KnownServers:
         self.links = list(given)
         self.given = sorted(one.address for one in given)
         self.may_be_copied = False
-        """Whether the list is of another boot, whose shutdown the servers do not know of."""
+        """Whether the list is of another boot, whose shutdown the servers do not know of.
+
+        If so, the machine counts as a possible clone in the agent's first minute, as it does
+        whenever its node has the condition `duplicate-agent`. The agent then ignores the SIGUSR2
+        of `node uninstall`, which still stops the tasks, so that the original's node stays up.
+        Without `-keep-tasks` that minute is not protected: SIGTERM alone tells the servers.
+        """
         self.left_behind_ids = frozenset[str]()
         """The finished allocations of a cluster that the node has left."""
         self.returns_closed: bool | None = None

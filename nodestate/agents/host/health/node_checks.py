@@ -67,6 +67,8 @@ class Reserve(NamedTuple):
             return HEALTHY
         if free < limit:
             return Verdict(False, f"less than {limit / unit:.0f} {noun}")
+        # A quarter more than the limit may be out of reach. So above two thirds of the total,
+        # halfway between the limit and the total is enough.
         is_ample = free >= min(limit * 1.25, (limit + total) / 2)
         return HEALTHY if is_ample else UNDECIDED
 

@@ -103,6 +103,7 @@ def choose_resolvers(
     # Without the agent, a container on Docker's default bridge asks the uplinks. The stub
     # treats some names differently: it tries LLMNR for seconds for `nas`, refuses
     # `db.local`, and answers 127.0.1.1, flagged as authoritative, for the machine's name.
+    # So the uplinks are asked if the stub refuses a name, or finds it in /etc/hosts.
     if uplinks and _ONE_LABEL.match(query):
         return Choice(uplinks)
     return Choice(of_machine, instead_of_stub=uplinks)
