@@ -150,6 +150,10 @@ class Audit(Enum):
     """Audited, but served even if the log fails.
 
     For a dry run, a prober's heartbeats, and those writes of agents that running work depends on.
+    A refusal of those writes would do this:
+    - registering again: a restarted agent would send no heartbeats, and its node would go down;
+    - reports: finished batch work could run again, and a healthy deployment could be reverted;
+    - services: Nomad's agent would fail the allocation, and nodestate's would send no reports.
     """
     ROUTINE = "routine"
     """Not audited: agents call all the time, and a full disk must not take their nodes down."""

@@ -6,6 +6,10 @@
 
 Each is an `Observer` of the replica, so each server remembers for itself. Where a memory does not
 reach back far enough, the reader gets the whole answer. That is harmless; a missed change is not.
+
+Nothing is saved on disk. After a restart, `ChangeLogs` has only the writes to nodes that were
+replayed after the latest snapshot. It keeps no write to allocations until a request first needs
+them, such as a filtered list of allocations.
 """
 
 from bisect import bisect_left

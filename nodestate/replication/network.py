@@ -497,6 +497,7 @@ class _Handshakes:
         self._complaints.note(connection.remote_host, reason)
 
     def _make_room(self) -> None:
+        """Close the oldest connection of the address that has the most pending handshakes."""
         hosts = Counter(connection.remote_host for connection in self._timers)
         busiest, _ = hosts.most_common(1)[0]
         oldest = next(each for each in self._timers if each.remote_host == busiest)
