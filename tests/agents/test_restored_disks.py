@@ -77,7 +77,9 @@ async def test_a_restore_after_an_update_keeps_the_data(node, disk, how, after_s
 
 
 @pytest.mark.parametrize("how", ["", "restart", "reboot", "no servers"])
-@pytest.mark.parametrize(("heir", "is_erased"), [(FIRST, True), (NEW, True), (NEW, False)])
+@pytest.mark.parametrize(
+    ("heir", "is_erased"), [(FIRST, True), (NEW, True), (NEW, False)]
+)
 @virtual
 async def test_the_disk_comes_back_only_when_the_successor_has_ended(
     node, how, heir, is_erased

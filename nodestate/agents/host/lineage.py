@@ -61,7 +61,7 @@ class Lineage:
             for one in branch:
                 successors = [x for x in self._next[one] if x not in seen]
                 seen.update(successors)
-                branch.extend(successors)  # noqa: B909  a queue
+                branch.extend(successors)
             if self._started_ns(ancestor) <= started_ns:
                 branch.remove(ancestor)
             branch.sort(key=self._started_ns)

@@ -599,7 +599,8 @@ class HostAgent:
 
     def _must_outwait(self, work: HostAllocation, writer_id: str) -> bool:
         writer = self.allocations[writer_id]
-        if work.is_stopping:  # two allocations with poststop tasks would wait for each other
+        if work.is_stopping:
+            # Two allocations with poststop tasks would wait for each other.
             return writer.record.dropped_s is not None
         # The last agent may have ended before it could record the writer's stop.
         is_unsure = writer.record.has_begun and not self._agent.has_answer.is_set()
