@@ -173,3 +173,33 @@ async def test_work_waits_until_a_server_can_replace_it(node):
     await node.at(130)
 
     assert node.status() == "failed"
+
+
+@pytest.mark.parametrize("deployment_id", ["", "one"])
+@virtual
+async def test_a_progress_deadline_of_0_protects_only_work_that_is_being_deployed(
+    node, deployment_id
+):
+    healthy_s = 1 if deployment_id else 50
+    update = {
+        "ProgressDeadline": 0,
+        "MinHealthyTime": healthy_s * SECOND,
+        "HealthyDeadline": 300 * SECOND,
+    }
+    restart = ONE_RESTART | {"Delay": 20 * SECOND}
+    fields = {"DeploymentID": deployment_id}
+    add(node, CRASHING, Update=update, RestartPolicy=restart, fields=fields)
+    await stall(node)
+
+    await expect_failure(node, 90)
+
+
+@virtual
+async def test_work_that_is_stopped_during_its_wait_does_not_fail(node):
+    await stall(node)
+    add(node, id_=OTHER_ID)
+    await node.at(30)
+    node.update(OTHER_ID, desired_status="stop")
+    await node.at(120)
+
+    assert not node.agent.allocations[OTHER_ID].record.failed_name

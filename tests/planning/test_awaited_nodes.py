@@ -116,6 +116,18 @@ def test_in_a_doubt_fenced_work_spares_a_node_that_was_only_suspected():
     assert cluster.after(10).on(2)
 
 
+def test_an_ineligible_node_gets_time_to_follow_too():
+    cluster = running(job(), 2).set_eligibility(1, "ineligible").lose(1, 2).rest()
+
+    assert not cluster.back(2).after(29).on(2)
+
+
+def test_the_work_of_a_purged_node_goes_to_a_returned_node_at_once():
+    cluster = running(job(), 2).lose(2).back(2)
+
+    assert places(cluster.purge(1).rest()) == [(2, 0)]
+
+
 # A node whose disk cannot be written
 
 

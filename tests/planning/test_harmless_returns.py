@@ -133,6 +133,33 @@ def test_a_single_writer_with_a_number_above_the_count_is_waited_for():
     assert numbers(cluster.after(60)) == [1]
 
 
+def test_a_failed_instance_does_not_fill_the_lack():
+    cluster = scale(spread_over(1, 1).lose(1).rest(), 1)
+    cluster.fail(*cluster.live()).lead()
+
+    assert numbers(cluster.back(1).rest()) == [0]
+
+
+def test_an_instance_of_another_group_does_not_fill_the_lack():
+    cluster = spread_over(2)
+    (group,) = cluster.job.task_groups
+    other = replace(group, name="other")
+    cluster.add(roomy(2)).register(replace(cluster.job, task_groups=(group, other)))
+    cluster.rest().set_eligibility(2, "ineligible").lose(1).rest()
+    fewer = replace(cluster.job, task_groups=(replace(group, count=1), other))
+
+    cluster.register(fewer).rest().back(1).rest()
+
+    assert [one.name for one in cluster.on(1) if not one.is_terminal] == ["job.g[0]"]
+
+
+def test_an_unknown_replacement_does_not_make_another_instance_surplus():
+    cluster = spread_over(1, 1).add(roomy(3)).cut(1).rest()
+    cluster.cut(2, 3).rest().back(1).rest()
+
+    assert [one.is_unknown for one in cluster.on(2)] == [True]
+
+
 def machine(*addresses, status=NodeStatus.INITIALIZING, number=1):
     node = roomy(number, status=status)
     offered = [NodeAddress(alias="default", address=one) for one in addresses]
@@ -170,6 +197,16 @@ def test_an_address_that_is_gone_counts_from_its_version_on(version, is_new):
     cluster.lose(1).rest().add(machine(NEW))
 
     assert cluster.statuses() == ["lost" if is_new else "unknown"]
+
+
+@around(HARMLESS_RETURNS_VERSION)
+def test_doubted_work_leaves_an_old_address_from_its_version_on(version, is_new):
+    cluster = listening()
+    set_version(cluster.state, version)
+
+    cluster.cut(1).rest().add(machine(NEW))
+
+    assert cluster.original.is_migrating is is_new
 
 
 @pytest.mark.parametrize("silence", ["lose", "cut"])
