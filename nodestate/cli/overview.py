@@ -11,7 +11,7 @@ from nodestate.cli.nomad_commands import SHORT_FORMS
 
 USES: Final[Mapping[str, Mapping[str, str]]] = {
     "Your machines": {
-        "node": "Import, probe and drain machines; see what is down",
+        "node": "List, register, probe and drain machines",
         "history": "Show who changed what, when and why",
         "diff": "Compare the cluster's state at two times",
         "ui": "Open the web page",

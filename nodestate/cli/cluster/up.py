@@ -247,7 +247,7 @@ _FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
 _ADDRESS_FLAG: Final = Flag(
     "address",
     "<url>",
-    f"a server of it; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
+    f"a local server; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
 )
 _FILTER_FLAGS: Final = [
     Flag("filter", "<expression>", "which nodes, as for 'node status'"),

@@ -53,7 +53,7 @@ WAITING_NODES_MAX: Final = 200_000
     failing="Error watching nodes",
 )
 async def _watch(session: Session, client: Client) -> None:
-    """Print each change of a node, or pass it to an alert command.
+    """Print each change of a node; can also run an alert command.
 
     The command follows --, and gets the lines on standard input.
     """

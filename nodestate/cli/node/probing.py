@@ -63,6 +63,7 @@ async def _probe(session: Session, client: Client) -> int:
     """Check machines without an agent; mark each ready or down.
 
     Opens a TCP connection to each external node. -port is required.
+    Afterwards, 'node status' shows which machines are down.
     """
     ports = parse_ports(",".join(session.args.port))
     if not ports:

@@ -92,7 +92,8 @@ _SECRET_ID_FLAGS: Final = [
 async def _register(session: Session, client: Client) -> int:
     """Import machines from a spreadsheet or list, or add one node.
 
-    To import a sheet, use -external -file machines.csv. An external node is a
+    To import a sheet, use -external -file machines.csv, with headings such as
+    name,address,rack. Columns such as rack become metadata. An external node is a
     machine without an agent; 'node probe' checks whether it is up. Without
     -external, the node is registered as its agent would register it, and goes
     down unless heartbeats follow.
