@@ -160,6 +160,14 @@ def test_an_unknown_replacement_does_not_make_another_instance_surplus():
     assert [one.is_unknown for one in cluster.on(2)] == [True]
 
 
+def test_an_instance_gets_its_successor_beside_one_that_was_replaced_earlier():
+    cluster = spread_over(1, 1).add(roomy(3)).cut(1).rest()
+
+    (second,) = cluster.cut(2).rest().on(2)
+
+    assert second.next_allocation in {one.id for one in cluster.on(3)}
+
+
 def machine(*addresses, status=NodeStatus.INITIALIZING, number=1):
     node = roomy(number, status=status)
     offered = [NodeAddress(alias="default", address=one) for one in addresses]
