@@ -207,6 +207,7 @@ async def test_a_stalled_disk_or_log_harms_no_task_and_holds_up_no_fence(
 
 
 @pytest.mark.slow
+@pytest.mark.release
 async def test_work_that_cannot_start_on_a_frozen_disk_goes_to_another_node(
     tmp_path, disk
 ):
