@@ -72,9 +72,12 @@ async def _copy_lines(
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    with suppress(OSError, TimeoutError):
-        os.killpg(process.pid, signal.SIGTERM)
-        await asyncio.wait_for(process.wait(), END_S_MAX)
-    with suppress(OSError, TimeoutError):
-        os.killpg(process.pid, signal.SIGKILL)
-        await asyncio.wait_for(process.wait(), END_S_MAX)
+    # No `asyncio.timeout`: in a task that was cancelled, Python 3.11.2 would skip the SIGKILL.
+    ended = asyncio.create_task(process.wait())
+    try:
+        for number in (signal.SIGTERM, signal.SIGKILL):
+            with suppress(OSError):
+                os.killpg(process.pid, number)
+                await asyncio.wait([ended], timeout=END_S_MAX)
+    finally:
+        ended.cancel()

@@ -166,7 +166,8 @@ async def serve(testbed: Testbed, parent_pid: int, say: Callable[[str], None]) -
             say(encode_json(served | {"control": own}).decode())
             while os.getppid() == parent_pid and not ended.is_set():
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(ended.wait(), PARENT_POLL_S)
+                    async with asyncio.timeout(PARENT_POLL_S):
+                        await ended.wait()
         finally:
             await runner.cleanup()
             await loop.run_in_executor(one_by_one, control.end_all)

@@ -147,7 +147,7 @@ class HttpFaults:
             fault.is_due = not fault.ended.is_set()
             self.run(self._strike(fault))
             with suppress(TimeoutError):
-                self.run(asyncio.wait_for(fault.ended.wait(), seconds))
+                self.run(asyncio.wait_for(fault.ended.wait(), seconds))  # noqa: TID251  its task does nothing else
         if required and fault.is_due:
             self._expect_hit(fault, fault.name)
 

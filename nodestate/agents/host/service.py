@@ -176,7 +176,8 @@ class HostAgent:
                     log.info("the node goes down, so its tasks stop")
                     keeps_tasks = False
                     with suppress(TimeoutError):  # the agent may only just have started
-                        await asyncio.wait_for(self._has_resumed.wait(), RESUME_S_MAX)
+                        async with asyncio.timeout(RESUME_S_MAX):
+                            await self._has_resumed.wait()
                 deadline_s = self._machine.spec.drain_deadline_s
                 is_node = (self._registered or self._running) and not is_leaving
                 if deadline_s and is_node and not keeps_tasks:
@@ -208,7 +209,8 @@ class HostAgent:
         if not has_told_end:
             await self._tell_end(keeps_tasks=keeps_tasks)
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._save_refused(), SAVE_S_MAX)
+            async with asyncio.timeout(SAVE_S_MAX):
+                await self._save_refused()
         if not (self._agent.is_removed or self._agent.is_suspected_twin):
             self._hold.log_waiting(one.record for one in self.allocations.values())
 
@@ -622,7 +624,8 @@ class HostAgent:
         # Only a node that is known to have no run may join another cluster.
         while self._strays.is_silent(driver) and not has_answer.is_set():
             with suppress(TimeoutError):
-                await asyncio.wait_for(has_answer.wait(), CLEAN_EVERY_S)
+                async with asyncio.timeout(CLEAN_EVERY_S):
+                    await has_answer.wait()
             await self._strays.look(driver)
         await has_answer.wait()
         while not self._is_ending:

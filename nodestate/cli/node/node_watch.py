@@ -181,9 +181,8 @@ class _Alerts:
         write_line = self._session.console.error
         try:
             async with running(args.program, write_line, has_input=True) as process:
-                await asyncio.wait_for(
-                    process.communicate(lines.encode()), self._limit_s
-                )
+                async with asyncio.timeout(self._limit_s):
+                    await process.communicate(lines.encode())
         except TimeoutError:
             return f"took longer than {args.command_timeout} (-command-timeout)"
         except OSError as error:

@@ -465,7 +465,8 @@ async def _costs(
     names = {id_: survey.fleet[id_].name for id_ in ids}
     asking = client.nodes.preview(ids, options.drain, parallel=options.parallel)
     try:
-        preview = await asyncio.wait_for(asking, PREVIEW_WAIT_S)
+        async with asyncio.timeout(PREVIEW_WAIT_S):
+            preview = await asking
     except (NodestateError, TimeoutError):
         unknown = "Who would notice is not known: the server gave no preview"
         return [unknown, *data_left(known, names), _DATA_UNKNOWN]

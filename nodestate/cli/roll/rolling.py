@@ -542,9 +542,8 @@ class Roll:
                 # No reason to end the program halfway: the next write fails as well.
                 with suppress(StopError):
                     await self._note(target, program=process_mark(process.pid))
-                code = await asyncio.wait_for(
-                    process.wait(), self._options.command_s_max
-                )
+                async with asyncio.timeout(self._options.command_s_max):
+                    code = await process.wait()
         except TimeoutError:
             raise StopError("the command was ended at -command-timeout") from None
         except OSError as error:

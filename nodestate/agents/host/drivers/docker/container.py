@@ -86,7 +86,8 @@ class Container:
     async def outwait_silence(self) -> bool:
         show = partial(self._engine.call_if_there, "GET", f"{self._path}/json")
         with suppress(EngineError, TimeoutError):
-            await asyncio.wait_for(show(), ANSWER_S_MAX)
+            async with asyncio.timeout(ANSWER_S_MAX):
+                await show()
             return False
         await self._insist(show)
         return True

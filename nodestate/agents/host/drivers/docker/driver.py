@@ -162,7 +162,8 @@ class Docker:
                 start.note("Waiting for Docker to answer")
                 has_waited = True
             with suppress(TimeoutError):
-                await asyncio.wait_for(start.until_stopped(), CHECK_EVERY_S)
+                async with asyncio.timeout(CHECK_EVERY_S):
+                    await start.until_stopped()
                 raise failure
         async with self._following(id_, start) as run:
             yield run
