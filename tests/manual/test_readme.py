@@ -81,7 +81,7 @@ class Reader:
         assert ran.returncode == code, ran.stdout
         return ran.stdout
 
-    def run(self, command):
+    def run(self, command, wait_s_max=DONE_S):
         return subprocess.run(
             ["bash", "-c", command],
             check=False,
@@ -91,7 +91,7 @@ class Reader:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=DONE_S,
+            timeout=wait_s_max,
         )
 
 
@@ -174,7 +174,8 @@ def test_a_real_web_server_answers_throughout_the_drain_in_the_guide(
         SyncClient(up.addresses) as client,
     ):
         reader.environment["NODESTATE_ADDR"] = up.addresses
-        drained = reader.run("\n".join(lines).replace("-raw-exec", on_loopback)).stdout
+        script = "\n".join(lines).replace("-raw-exec", on_loopback)
+        drained = reader.run(script, 2 * DONE_S).stdout  # a dozen commands
 
         assert "Hello" in drained
         assert "Welcome" in drained
