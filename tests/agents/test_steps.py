@@ -48,6 +48,7 @@ class Runner:
         self.record, self.now_s, self.due_s = record, 0.0, math.inf
         self.starting, self.running, self.run_count = set(), {}, 0
         self.is_finished = False
+        self.listed = ()
         self.turn()
 
     @property
@@ -55,7 +56,7 @@ class Runner:
         return Now(self.now_s, round(self.now_s * SECOND) + 1)
 
     def turn(self):
-        around = Surroundings(True, (), CheckSummary(), math.inf, 30.0)
+        around = Surroundings(True, self.listed, CheckSummary(), math.inf, 30.0)
         for _ in range(10):
             before = self.record
             steps = next_steps(before, around, self.now)
@@ -204,3 +205,19 @@ def test_the_health_of_an_earlier_deployment_is_not_reported():
 
     assert progress_of(saved, saved.assignment).health == saved.health
     assert progress_of(saved, later).health is None
+
+
+@pytest.mark.parametrize("cause", ["stop", "restart"])
+@pytest.mark.parametrize(("now_s", "acts"), [(64.9, []), (65.0, [Act.SIGNAL])])
+def test_a_new_agent_has_the_whole_wait_for_the_registry(cause, now_s, acts):
+    runner = Runner(first_record())
+    runner.play("launch")
+    runner.listed = set(runner.record.tasks)
+    runner.play(cause)
+    around = Surroundings(
+        True, runner.listed, CheckSummary(), math.inf, 30.0, taken_up_s=60.0
+    )
+
+    steps = next_steps(runner.record, around, Now(now_s, 1))
+
+    assert [act for act, _ in steps.acts] == acts

@@ -81,6 +81,8 @@ class HostAllocation(Work):
         )
         self._is_assigned = False
         """Whether a server has listed the allocation to this agent."""
+        self._taken_up_s = math.inf
+        """When no run was sought any more."""
         self._has_its_turn = False
         self._freed_s = math.inf
         """When the wait that the servers have asked for ended."""
@@ -208,6 +210,8 @@ class HostAllocation(Work):
         for runner in self._runners.values() if self.record.is_sought else ():
             runner.take_up(group)
         while True:
+            if not self.record.is_sought:
+                self._taken_up_s = min(self._taken_up_s, recorder.now().monotonic_s)
             variables = self._variables()
             if is_ending(self.record):
                 self.checks.stop()
@@ -288,6 +292,7 @@ class HostAllocation(Work):
             kill_timeout_s_max=spec.kill_timeout_s_max,
             answers_names=bool(spec.dns_address or spec.consul_api_address),
             unrelieved=self._unrelieved,
+            taken_up_s=self._taken_up_s,
         )
 
     async def _publish(self) -> None:

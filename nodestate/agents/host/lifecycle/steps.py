@@ -60,6 +60,8 @@ class Surroundings(NamedTuple):
     """Whether the agent has `-dns` or `-consul-api`."""
     unrelieved: Collection[tuple[str, ...]] = ()
     """Those of `NextSteps.delayed` whose requests no other instance can take."""
+    taken_up_s: float = -math.inf
+    """When this agent had found the runs of the agent before, and could tell the registry."""
 
 
 class Act(Enum):
@@ -351,8 +353,9 @@ class _Turn:
             self._now.monotonic_s,
             self.record.assignment.desired_transition,
         )
+        asked_s = max(stop.since_s, self._around.taken_up_s)
         if stop.stage is StopStage.UNLISTING and (
-            not is_listed or self._has_come(stop.since_s + REGISTRY_S_MAX)
+            not is_listed or self._has_come(asked_s + REGISTRY_S_MAX)
         ):
             stop = replace(stop, stage=StopStage.DELAYING, since_s=now_s)
         delay_s = 0.0 if transition and transition.no_shutdown_delay else delay_ns / 1e9
