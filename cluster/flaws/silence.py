@@ -29,7 +29,7 @@ from nodestate.agents.host import cleaning
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.names import zone
 from nodestate.agents.host.templates import rendering
-from nodestate.fsm import liveness, returns
+from nodestate.fsm import liveness, returns, waits
 from nodestate.jobspec.blocks import Template
 from nodestate.leader import contacts
 from nodestate.model.node import NodeStatus
@@ -149,11 +149,16 @@ def takes_back_dead_ports(patch: Patches) -> None:
 
 
 @flaw(FINISHED, SILENCE, 0)
-@instead_of(NodeAgent, "_send_unreported")
-async def repeats_finished_work_with_dead_ports(real: Any, agent: Any) -> None:
-    """A node is ready before it reports, so lost work is replaced although it has finished."""
-    if agent.is_ready:
-        await real(agent)
+def repeats_finished_work_with_dead_ports(patch: Patches) -> None:
+    """A node is ready before it reports, and no replacement waits for that report."""
+    real = vars(NodeAgent)["_send_unreported"]
+
+    async def mutant(agent: Any) -> None:
+        if agent.is_ready:
+            await real(agent)
+
+    patch.put(NodeAgent, "_send_unreported", mutant)
+    patch.put(waits, "_may_be_done", lambda *_: False)
 
 
 @flaw(MOVES, SILENCE, 0)

@@ -40,7 +40,11 @@ from nodestate.model.job import TaskGroup
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.start_first import is_exclusive, starts_first
 from nodestate.model.text import NANOSECONDS
-from nodestate.model.versions import WAITS_VERSION, WHOLE_STOPS_VERSION
+from nodestate.model.versions import (
+    HARMLESS_RETURNS_VERSION,
+    WAITS_VERSION,
+    WHOLE_STOPS_VERSION,
+)
 
 OVERDUE_NS: Final = 30 * NANOSECONDS
 """A stop is overdue this long after its shutdown delays and kill timeouts have run out.
@@ -160,8 +164,8 @@ def _wait_for(
     that time has passed, or if the group does not ask the agent to do so.
 
     Exclusive or batch work waits without a limit for a stopping `old` that `is_in_doubt`. If the
-    node of a lost `old` is back, exclusive work waits at least until the stop is overdue, counted
-    from the node's return, unless that wait `_is_left_to_agent`.
+    node of a lost `old` is back, such work waits at least until the stop is overdue, counted from
+    the node's return: batch work always, and exclusive work unless its wait `_is_left_to_agent`.
     """
     if not (old.is_stopping or old.client_status == LOST):
         return None
@@ -189,13 +193,24 @@ def _wait_for(
     if must_run_alone and old.is_stopping and is_in_doubt(state, old):
         return wait  # at the latest until the doubt ends, and `old` is lost
     end_ns = stopped_by_agent_at_ns(old, old_job, at_ns, state.version)
-    needs_wait = is_strict and not _is_left_to_agent(state, old, new)
-    if node and not node.is_silent and needs_wait:
+    may_overlap = is_strict and not _is_left_to_agent(state, old, new)
+    if node and not node.is_silent and (may_overlap or _may_be_done(state, old)):
         # The node is back, and stops the lost allocation. This wait needs a limit: an agent
         # that has no record of the allocation reports no end.
         back_ns = node.status_updated_at * NANOSECONDS
         end_ns = max(end_ns, min(back_ns + overdue_after_ns(group), TIME_NS_MAX))
     return replace(wait, limit=end_ns - at_ns) if end_ns > at_ns else None
+
+
+def _may_be_done(state: State, lost: Allocation) -> bool:
+    """Say whether the agent's report may yet show that a lost allocation has done its work.
+
+    A `ready` node is no proof that the report has come: the heartbeats that a cut has held up
+    arrive in any order.
+    """
+    return (
+        state.version >= HARMLESS_RETURNS_VERSION and lost.job_type.runs_to_completion
+    )
 
 
 def _is_left_to_agent(state: State, old: Allocation, new: Allocation) -> bool:

@@ -81,8 +81,6 @@ class NodeContact(msgspec.Struct, gc=False):
     """The wall time of its last heartbeat, or of a sign of life that counted as one."""
     restart_announced_s: float = NEVER
     receipt_span: ReceiptSpan | None = None
-    rejoin_receipt: str | None = None
-    """The receipt that its agent showed when it last made the node `initializing`."""
 
     late_since_s: float | None = None
     is_suspicion_delayed: bool = False
@@ -204,17 +202,6 @@ class Contacts:
         renewal = self._receipts.renew(shown, contact.receipt_span)
         contact.receipt_span = renewal.span
         return renewal.receipt, renewal.has_twin
-
-    def note_rejoin(self, beat: Heartbeat) -> None:
-        self._contact(beat.key).rejoin_receipt = beat.receipt
-
-    def predates_rejoin(self, beat: Heartbeat) -> bool:
-        """Say whether a heartbeat was sent before the answer to its agent's `initializing`.
-
-        The heartbeats that a cut has held up arrive in any order, and still say `ready`.
-        """
-        before = self._contact(beat.key).rejoin_receipt
-        return bool(before) and beat.receipt == before
 
     def note_report(self, server_id: str) -> None:
         """Note that a server has reported signs of life, even if it had none to report."""

@@ -152,7 +152,10 @@ class Heartbeats(LeaderService):
         accepted = Accepted(node_count=len(state.ordinary_nodes))
         answer = self._answer(question, accepted)
         self._contacts.note_renewal(question.key)
-        return answer
+        if question.receipt is None:
+            return answer
+        receipt, has_twin = self._contacts.renew_receipt(question.key, question.receipt)
+        return replace(answer, receipt=receipt, has_twin=has_twin)
 
     def count_signs(self, question: SignsOfLife) -> SignsAnswer:
         """Hear the nodes that are up, and begin a new TTL for those that have a short one."""
@@ -196,16 +199,11 @@ class Heartbeats(LeaderService):
             return HeartbeatAnswer(
                 Accepted(node_count=len(state.ordinary_nodes)), ttl_ns=0
             )
-        is_down = node.is_silent or question.key in self._proposed
-        if question.unless_down and (
-            is_down or self._contacts.predates_rejoin(question)
-        ):
+        if question.unless_down and (node.is_silent or question.key in self._proposed):
             # Its agent must first report what has ended, or that work would run again.
             return HeartbeatAnswer(
                 Accepted(node_count=len(state.ordinary_nodes)), ttl_ns=0
             )
-        if question.status is NodeStatus.INITIALIZING:
-            self._contacts.note_rejoin(question)
         return await self._write_status(question, _wanted_status(node, question.status))
 
     def start_timers(self, question: StartTimers) -> TimersAnswer | None:
@@ -268,11 +266,7 @@ class Heartbeats(LeaderService):
 
     def _answer(self, question: Heartbeat, accepted: Accepted) -> HeartbeatAnswer:
         ttl_ns, check_in_ns = self._restart_if_up(question.key, question)
-        answer = HeartbeatAnswer(accepted, ttl_ns, check_in_ns=check_in_ns)
-        if question.receipt is None:
-            return answer
-        receipt, has_twin = self._contacts.renew_receipt(question.key, question.receipt)
-        return replace(answer, receipt=receipt, has_twin=has_twin)
+        return HeartbeatAnswer(accepted, ttl_ns, check_in_ns=check_in_ns)
 
     def _restart_if_up(
         self, key: NodeKey, beat: Heartbeat | None = None

@@ -162,7 +162,8 @@ EXTERNAL_NODES_VERSION: Final = 9
 """Adds external nodes, and the metadata that servers keep for a node."""
 HARMLESS_RETURNS_VERSION: Final = 10
 """A node takes back no more instances than a service lacks, and no ports on an address that is
-gone. A node rule that lacks room repairs a node that is down without a drain."""
+gone. The replacement of its lost batch work waits for its report. A node rule that lacks room
+repairs a node that is down without a drain."""
 LATEST_VERSION: Final = 10
 """The newest version of the state that this code knows."""
 

@@ -684,25 +684,6 @@ async def test_a_heartbeat_unless_down_brings_no_node_back(
     assert not world.proposed(UpdateNodeStatus)
 
 
-@pytest.mark.parametrize("is_repeated", [False, True])
-async def test_a_heartbeat_from_before_a_rejoin_makes_no_node_ready(
-    world, services, timer, is_repeated
-):
-    first = await ask(services, replace(heartbeat_of(1), receipt=""))
-    held_up = replace(heartbeat_of(1), receipt=first.receipt, unless_down=True)
-    rejoin = replace(held_up, status=NodeStatus.INITIALIZING, unless_down=False)
-    await world.clock.step(OWN_S + 1)
-    answer = await ask(services, rejoin)
-    if is_repeated:
-        answer = await ask(services, replace(rejoin, receipt=answer.receipt))
-
-    await ask(services, held_up)
-    assert world.node(1).status is NodeStatus.INITIALIZING
-
-    await ask(services, replace(held_up, receipt=answer.receipt))
-    assert world.node(1).status is NodeStatus.READY
-
-
 @pytest.mark.parametrize("is_marked", [False, True])
 async def test_unless_down_makes_a_node_ready_that_is_not_being_marked_down(
     world, services, timer, is_marked

@@ -246,3 +246,40 @@ def test_finished_batch_work_on_an_address_that_is_gone_does_not_run_again(silen
 
     assert not cluster.started()
     assert not cluster.back(1).after(60).live()
+
+
+def replaced_before_its_report(new_number):
+    """Batch work was lost with its address, and its agent has not yet said how it ended."""
+    cluster = listening(**BATCH).lose(1).rest().after(60).add(machine(NEW))
+    if new_number == 1:
+        cluster.back(1)  # by a heartbeat that the cut has held up
+    else:
+        cluster.add(machine("10.0.0.9", status=NodeStatus.READY, number=2))
+    return cluster.lead()
+
+
+@pytest.mark.parametrize("new_number", [1, 2])
+@pytest.mark.parametrize(("end", "started_count"), [("complete", 0), ("failed", 1)])
+def test_lost_batch_work_is_repeated_only_after_its_returned_agent_reports(
+    new_number, end, started_count
+):
+    cluster = replaced_before_its_report(new_number)
+    assert [one.node_key for one in cluster.live()] == [cluster.key(new_number)]
+    assert not cluster.started()
+    dead = TaskState(state="dead", events=(TaskEvent(type="Terminated"),))
+
+    cluster.report(cluster.original, client_status=end, task_states={"app": dead})
+
+    assert len(cluster.lead().started()) == len(cluster.live()) == started_count
+
+
+@around(HARMLESS_RETURNS_VERSION)
+def test_the_wait_for_a_report_of_lost_batch_work_has_a_limit(version, is_new):
+    cluster = listening(**BATCH)
+    set_version(cluster.state, version)
+    cluster.cut(1).rest().end_doubt(1).rest()
+
+    (new,) = cluster.back(1).lead().live()
+
+    limit_ns = new.waits_for.limit if new.waits_for else 0
+    assert limit_ns / 1e9 == pytest.approx(35 if is_new else 0, abs=1)
