@@ -825,7 +825,10 @@ def _stop_reconnect_losers(
 def _stop_surplus(
     inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
 ) -> Steps[None]:
-    """Scale down: skip reschedules, then stop migrating ones, then the highest numbers."""
+    """Scale down: skip reschedules, then stop migrating ones, then the highest numbers.
+
+    A service first stops its unknown instances, which may be dead, and keeps those that serve.
+    """
     kept, migrating, now = sets.kept, sets.migrating, sets.now
     if sets.outgoing:
         # While its copy has ended, an outgoing allocation is the instance.
@@ -845,6 +848,9 @@ def _stop_surplus(
     running = yield from filtered(lambda one: not one.is_terminal, kept)
     stopped = yield from _highest_first(migrating)
     stopped += yield from _highest_first(running)
+    stopped = yield from ordered(
+        stopped, lambda one: not (one.is_unknown and one.job_type is JobType.SERVICE)
+    )
     del stopped[surplus - len(dropped) :]
     stopped += (yield from _highest_first(now))[: len(now) - max(0, room)]
     if copy_ids := {one.next_allocation for one in stopped if one.is_outgoing}:

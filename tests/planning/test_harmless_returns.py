@@ -13,6 +13,8 @@ from tests.planning.clusters import roomy
 from tests.planning.doubting import (
     BATCH,
     FENCED,
+    IN_PLACE,
+    NEVER_TWO,
     PATIENT,
     STATELESS,
     STICKY,
@@ -64,6 +66,25 @@ def test_a_service_gets_back_as_many_instances_as_it_lacks(silence, count, left)
     scale(getattr(cluster, silence)(1).rest(), count)
 
     assert numbers(cluster.back(1).rest()) == left
+
+
+@pytest.mark.parametrize("roster_min", [0, 64])
+@pytest.mark.parametrize("fields", [STICKY, NEVER_TWO, IN_PLACE])
+@pytest.mark.parametrize(("count", "left"), [(1, [2]), (2, [2, 3]), (3, [0, 2, 3])])
+def test_a_scale_down_in_a_doubt_keeps_the_instances_that_serve(
+    monkeypatch, roster_min, fields, count, left
+):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
+    cluster = scale(spread_over(2, 2, **fields).cut(1).rest(), count)
+
+    assert numbers(cluster) == left
+    assert numbers(cluster.back(1).after(60)) == left
+
+
+def test_batch_work_in_a_doubt_is_scaled_down_by_its_number():
+    cluster = scale(spread_over(1, 1, **BATCH).cut(1).rest(), 1)
+
+    assert numbers(cluster) == [0]
 
 
 @pytest.mark.parametrize(("first", "second"), [(1, 2), (2, 1)])
