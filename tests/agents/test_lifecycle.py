@@ -181,6 +181,32 @@ async def test_the_signal_waits_for_the_registry_but_not_for_long(
     assert node.times("stop") == [signal_s]
 
 
+@pytest.mark.parametrize("found_s", [13, 30])
+@virtual
+async def test_a_new_agent_waits_for_the_registry_from_when_it_has_found_the_task(
+    node, found_s
+):
+    taken_up = node.machine.driver.taken_up
+
+    @asynccontextmanager
+    async def taken_up_late(start):
+        await node.at(found_s)
+        async with taken_up(start) as run:
+            yield run
+
+    node.add("service", task(Services=[SERVICE]))
+    await node.at(10)
+    node.client.update_services = lambda *_, **__: asyncio.sleep(1000)
+    node.stop()
+    await node.at(12)
+
+    node.machine.driver.taken_up = taken_up_late
+    node.start()
+    await node.at(40)
+
+    assert node.times("stop") == [found_s + 5]
+
+
 @virtual
 async def test_the_delays_of_group_and_task_add_up(node):
     node.add("service", task(ShutdownDelay=2 * SECOND), ShutdownDelay=3 * SECOND)

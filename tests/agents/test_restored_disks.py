@@ -202,3 +202,15 @@ async def test_a_forgotten_disk_and_its_records_go_when_enough_others_have_finis
     node.add("batch", task("run_s=1"), id_=OTHER, fields=fields)
     await asyncio.sleep(20)
     assert node.machine.folders.ids() == node.machine.store.names("records") == [OTHER]
+
+
+@virtual
+async def test_a_directory_may_make_room_once_the_heir_of_its_disk_runs(node):
+    restore(node, await update_after_snapshot(node))
+    await place(node, NEW, FIRST)
+
+    node.machine.folders.room = 0
+    await asyncio.sleep(20)
+
+    assert node.machine.folders.ids() == [NEW]
+    assert writers(node, NEW) == [FIRST, SECOND, NEW]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.agents.assigned import SECOND
+from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.virtual import ONE_RESTART, OTHER_ID, task, virtual
 
 ALWAYS = {"Unlimited": True, "Delay": 30 * SECOND}
@@ -17,6 +17,16 @@ def add(node, *tasks, kind="service", **group):
 async def stall(node, at_s=5):
     await node.at(at_s)
     node.machine.store.hang.set(is_on=True)
+
+
+def stall_after_the_first_save(node):
+    make = node.machine.folders.make
+
+    async def hang_and_make(*arguments):
+        await stall(node, 1)
+        await make(*arguments)
+
+    node.machine.folders.make = hang_and_make
 
 
 async def expect_failure(node, at_s):
@@ -63,13 +73,7 @@ async def test_a_restart_fails_a_minute_after_its_delay(node, keeps_tasks):
 
 @virtual
 async def test_a_start_fails_if_the_disk_hangs_only_after_the_record_is_saved(node):
-    make = node.machine.folders.make
-
-    async def hang_and_make(*arguments):
-        await stall(node, 1)
-        await make(*arguments)
-
-    node.machine.folders.make = hang_and_make
+    stall_after_the_first_save(node)
     add(node)
 
     await expect_failure(node, 70)
@@ -203,3 +207,31 @@ async def test_work_that_is_stopped_during_its_wait_does_not_fail(node):
     await node.at(120)
 
     assert not node.agent.allocations[OTHER_ID].record.failed_name
+
+
+@virtual
+async def test_work_does_not_fail_while_its_agent_ends(node):
+    node.start(keeps_tasks=False)
+    add(node, task("stop_s=25", KillTimeout=30 * SECOND), id_=OTHER_ID)
+    await node.at(0.5)
+    stall_after_the_first_save(node)
+    add(node)
+    await node.at(55)
+    node.told_to_stop.set()
+    await node.at(75)
+
+    assert node.status() == "pending"
+
+
+@virtual
+async def test_a_restart_without_a_record_fails_behind_a_stalled_predecessor(node):
+    add(node, task("stop_s=4"), id_=OTHER_ID)
+    add(node, CRASHING, fields={"PreviousAllocation": OTHER_ID})
+    await node.at(2)
+    node.machine.store.remove(f"records/{ALLOCATION_ID}")
+    node.start()
+    node.update(client_status="pending", task_states=None)  # as after a restore
+    node.update(OTHER_ID, desired_status="stop")
+    await stall(node)
+
+    await expect_failure(node, 70)

@@ -189,6 +189,24 @@ def test_an_instance_gets_its_successor_beside_one_that_was_replaced_earlier():
     assert second.next_allocation in {one.id for one in cluster.on(3)}
 
 
+def test_an_instance_on_another_silent_node_does_not_fill_the_lack():
+    cluster = spread_over(1, 1, 1, **PATIENT).lose(1).rest().after(60)
+    scale(cluster.lose(2).rest(), 2)
+
+    cluster.back(1).rest()
+
+    assert cluster.original.client_status == "running"
+
+
+def test_an_unknown_instance_gets_the_successor_before_one_whose_replacement_is_lost():
+    cluster = spread_over(1, 1, 1).add(roomy(4)).cut(1).rest()
+    scale(cluster.lose(4).cut(2).rest(), 2)
+
+    (new,) = cluster.add(roomy(5)).rest().on(5)
+
+    assert [one.next_allocation for one in cluster.on(2)] == [new.id]
+
+
 def machine(*addresses, status=NodeStatus.INITIALIZING, number=1):
     node = roomy(number, status=status)
     offered = [NodeAddress(alias="default", address=one) for one in addresses]
@@ -304,3 +322,9 @@ def test_the_wait_for_a_report_of_lost_batch_work_has_a_limit(version, is_new):
 
     limit_ns = new.waits_for.limit if new.waits_for else 0
     assert limit_ns / 1e9 == pytest.approx(35 if is_new else 0, abs=1)
+
+
+def test_lost_batch_work_is_repeated_at_once_while_its_node_stays_down():
+    cluster = running(job(**BATCH), 2).lose(1).lead()
+
+    assert [one.node_key for one in cluster.started()] == [cluster.key(2)]

@@ -171,6 +171,12 @@ def test_work_that_was_called_off_meanwhile_is_not_taken_back(name):
     assert cluster.original.alloc_modify_index > told_index
 
 
+def test_work_is_taken_back_if_the_removal_of_its_group_is_undone_in_time():
+    cluster = running(job(), 1).register(job(Name="other")).lose(1)
+
+    assert is_taken_back(cluster.register(job()).rest())
+
+
 def test_an_agent_that_only_reads_learns_of_a_late_replacement():
     cluster = alone(job())
     told_index = cluster.original.alloc_modify_index

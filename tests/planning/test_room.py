@@ -91,3 +91,10 @@ def test_a_drain_needs_room_for_a_service_that_waits_for_its_node(fields, strate
 
 def test_a_drain_needs_no_room_for_work_that_is_lost_for_good():
     assert found(running(job(), 1).miss(1).rest()) == Room()
+
+
+def test_a_running_service_that_waits_for_its_turn_to_move_lacks_no_room():
+    cluster = running(job(**STICKY), 2).set_eligibility(1, "ineligible")
+    cluster.register(job(Count=2, **STICKY)).rest().add(roomy(3)).cut(2).rest()
+
+    assert found(cluster, strategy=ENDLESS) == Room()
