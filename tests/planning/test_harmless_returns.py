@@ -196,6 +196,7 @@ def test_an_instance_on_another_silent_node_does_not_fill_the_lack():
     cluster.back(1).rest()
 
     assert cluster.original.client_status == "running"
+    assert numbers(cluster) == [0, 2]
 
 
 def test_an_unknown_instance_gets_the_successor_before_one_whose_replacement_is_lost():
