@@ -828,7 +828,13 @@ def _stop_surplus(
     """Scale down: skip reschedules, then stop migrating ones, then the highest numbers.
 
     A service first stops its unknown instances, which may be dead, and keeps those that serve.
+    Not so with `replace = false`: a later scale-up would start a second copy of such an instance.
     """
+
+    def goes_first(one: Allocation) -> bool:
+        is_service = one.job_type is JobType.SERVICE
+        return is_service and one.is_unknown and group.on_disconnect.replace
+
     kept, migrating, now = sets.kept, sets.migrating, sets.now
     if sets.outgoing:
         # While its copy has ended, an outgoing allocation is the instance.
@@ -848,9 +854,7 @@ def _stop_surplus(
     running = yield from filtered(lambda one: not one.is_terminal, kept)
     stopped = yield from _highest_first(migrating)
     stopped += yield from _highest_first(running)
-    stopped = yield from ordered(
-        stopped, lambda one: not (one.is_unknown and one.job_type is JobType.SERVICE)
-    )
+    stopped = yield from ordered(stopped, lambda one: not goes_first(one))
     del stopped[surplus - len(dropped) :]
     stopped += (yield from _highest_first(now))[: len(now) - max(0, room)]
     if copy_ids := {one.next_allocation for one in stopped if one.is_outgoing}:

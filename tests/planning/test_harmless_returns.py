@@ -69,7 +69,7 @@ def test_a_service_gets_back_as_many_instances_as_it_lacks(silence, count, left)
 
 
 @pytest.mark.parametrize("roster_min", [0, 64])
-@pytest.mark.parametrize("fields", [STICKY, NEVER_TWO, IN_PLACE])
+@pytest.mark.parametrize("fields", [STICKY, NEVER_TWO])
 @pytest.mark.parametrize(("count", "left"), [(1, [2]), (2, [2, 3]), (3, [0, 2, 3])])
 def test_a_scale_down_in_a_doubt_keeps_the_instances_that_serve(
     monkeypatch, roster_min, fields, count, left
@@ -79,6 +79,16 @@ def test_a_scale_down_in_a_doubt_keeps_the_instances_that_serve(
 
     assert numbers(cluster) == left
     assert numbers(cluster.back(1).after(60)) == left
+
+
+@pytest.mark.parametrize("fields", [STICKY, NEVER_TWO, IN_PLACE])
+def test_scaling_down_and_up_starts_no_second_copy_of_an_unknown_instance(fields):
+    cluster = scale(spread_over(1, 1, **fields).cut(1).rest(), 1).add(roomy(3))
+
+    cluster.register(with_group(cluster.job, count=2)).lead()
+
+    assert numbers(cluster) == [0, 1]
+    assert [one.index for one in cluster.started() if not one.is_unknown] == [1]
 
 
 def test_batch_work_in_a_doubt_is_scaled_down_by_its_number():
