@@ -41,6 +41,8 @@ NOT_OFFERED: Final = {
     # The servers tell the kinds of agent apart by these.
     "nodestate.model.node.ADOPTED",
     "nodestate.model.node.OWN_BUILD",
+    # The servers word their own errors with this.
+    "nodestate.errors.listening_reason",
 }
 """Names without an underscore that the manual does not offer, and that are not recorded."""
 NODE_PROPERTIES: Final = {
@@ -57,6 +59,9 @@ WORDS_NOT_OFFERED: Final = {
     "nodestate.wire.nodes.DrainSpec": {".keeps_start_first"},
     # These tell the server how to read the body.
     "nodestate.wire.nodes.ExternalHeartbeatsSent": {".decisive_key", ".lenient_keys"},
+    # The client reads this to block on a record that does not exist yet.
+    "nodestate.client.NodeChangedError": {".index"},
+    "nodestate.errors.ResponseError": {".index"},
     # The cluster's `reboot` reads the secrets.
     "test_agents": {".secrets"},
     # `nodestate test` and the fixtures pass these; they may change with its faults.
