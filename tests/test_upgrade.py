@@ -49,6 +49,7 @@ RELEASES = (
     Release("7e56301", "0.4.0", 7),
     Release("a66e279", "0.5.0", 8),
     Release("2a48d51", "0.6.0", 9),
+    Release("93be210", "0.7.0", 10),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {
