@@ -370,6 +370,16 @@ class HttpCall(Caller):
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
         self.connection().on_lost = callback
 
+    def is_patient(self) -> bool:
+        """Say whether a write may wait at its gate beyond its deadline.
+
+        Our client retries after a refusal, but leaves after 10 s with an unknown outcome. And
+        writes whose hang-ups a proxy hides must not take the connections that heartbeats need.
+        """
+        if api_request.is_from_our_client(self.request.headers):
+            return False
+        return not self.connection().is_near_limit()
+
     def connection(self) -> Connection:
         protocol = self.request.protocol
         assert isinstance(protocol, Connection)

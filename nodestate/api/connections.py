@@ -30,6 +30,7 @@ from nodestate.calls.sockets import (
     address_of,
     counted_address,
     is_for_client,
+    most_with_clients,
 )
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
@@ -45,6 +46,8 @@ WRITE_S_MAX: Final = 30.0
 FAREWELL_S_MAX: Final = 0.1
 """A stopping server still answers, with `Connection: close`, until no connection has begun or ended
 for so long. A client that sends just after a close cannot know whether its request was done."""
+NEAR_LIMIT_PART: Final = 7 / 8
+"""From this part of a limit on connections, overdue writes wait no longer."""
 
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _ANSWER: Final = (
@@ -229,6 +232,9 @@ class Connection(RequestHandler):
                 self._count_head(data)
         elif self._head_timer is not None:
             self._end_head()
+
+    def is_near_limit(self) -> bool:
+        return self._server.is_near_limit(self.address)
 
     def _is_in_body(self) -> bool:
         """Say whether the next bytes belong to a request body or to a WebSocket."""
@@ -439,6 +445,14 @@ class ConnectionServer(web.Server):
         if own_count < self.config.connections_per_address_max:
             return None
         return _Refusal(self.refusals.address)
+
+    def is_near_limit(self, address: str) -> bool:
+        """Say whether only a few more connections from this address would be accepted."""
+        count = self.connection_count + self.arrivals.count
+        count_max = min(self.config.connections_max, most_with_clients())
+        own_count = self._counts[address] + self.arrivals.counts[address]
+        own_count_max = self.config.connections_per_address_max
+        return max(count / count_max, own_count / own_count_max) > NEAR_LIMIT_PART
 
     @override
     def connection_made(

@@ -9,11 +9,13 @@ So a slow body, a blocking query, a stream, or a wait for a leader holds no plac
 
 import asyncio
 import sys
+from collections.abc import Callable
 from typing import Final
 
-from nodestate.api.lines import Line
+from nodestate.api.lines import NEWEST_FIRST_S, Line
 from nodestate.calls.caller import Backend, Caller, caller_of
 from nodestate.calls.problems import NO_LEADER
+from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import NoLeaderError, TooBusyError
 
 TURN_S_MAX: Final = 0.02
@@ -21,9 +23,16 @@ TURN_S_MAX: Final = 0.02
 ADMITTED_PER_TURN_MAX: Final = 32
 WAIT_S_MAX: Final = 60.0
 """How long a request waits that has no deadline of its own."""
+WRITE_WAIT_S_MAX: Final = 25.0
+"""How long a write waits behind writes that succeed. With the write itself, that stays below the
+30 s after which many proxies give up."""
+OVERDUE_CHECK_S: Final = NEWEST_FIRST_S / 2
 WAITED_TOO_LONG: Final = (
     "the server is overloaded or stalled, and has not begun this request"
 )
+
+IsPatient = Callable[[], bool]
+"""Says whether a write may stay in its line once it is overdue: older than its deadline."""
 
 
 class Gate:
@@ -61,10 +70,10 @@ class Gate:
     def _end_turn(self) -> None:
         self._turn_ends_s = None
 
-    async def wait(self, call: Caller) -> None:
+    async def wait(self, call: Caller, is_patient: IsPatient) -> None:
         """Return at the request's turn. After any error, nothing of the request was done."""
         services = self._services
-        is_admitted = not call.is_gone() and await self._stand_in_line(call)
+        is_admitted = not call.is_gone() and await self._stand_in_line(call, is_patient)
         if call.is_gone():
             raise ConnectionResetError("the client has gone")
         if services.is_stopping:
@@ -84,7 +93,8 @@ class Gate:
         """Note that a caller waited for its turn, and then left before the answer."""
         self.line.note_too_long(_client_of(call))
 
-    async def _stand_in_line(self, call: Caller) -> bool:
+    async def _stand_in_line(self, call: Caller, is_patient: IsPatient) -> bool:
+        clock = self._services.clock
         admitted: asyncio.Future[bool] = self._loop.create_future()
 
         def give_up() -> None:
@@ -92,9 +102,20 @@ class Gate:
                 self.line.give_up(admitted)
                 admitted.set_result(False)
 
+        def check_overdue() -> None:
+            nonlocal timer
+            extra_s = self._extra_wait_s(call)
+            if admitted.done() or extra_s < TIMER_GRAIN_S or not is_patient():
+                give_up()
+                return
+            self.line.note_overdue(admitted)
+            timer = clock.call_later(min(extra_s, OVERDUE_CHECK_S), check_overdue)
+
         self.line.add(admitted, _client_of(call))
-        wait_s = call.remaining_s() if self._has_deadline else WAIT_S_MAX
-        timer = self._services.clock.call_later(wait_s, give_up)
+        if self._has_deadline:
+            timer = clock.call_later(call.remaining_s(), check_overdue)
+        else:
+            timer = clock.call_later(WAIT_S_MAX, give_up)
         call.call_when_gone(give_up)
         self.admit_soon()
         try:
@@ -102,6 +123,13 @@ class Gate:
         finally:
             timer.cancel()
             call.call_when_gone(None)
+
+    def _extra_wait_s(self, call: Caller) -> float:
+        """Return how much longer an overdue write may wait, if no other write succeeds."""
+        services = self._services
+        stalled_at_s = services.last_outcome_s + services.config.propose_timeout_s
+        until_s = min(stalled_at_s, call.started_at_s + WRITE_WAIT_S_MAX)
+        return until_s - services.clock.monotonic_s()
 
     def admit_soon(self) -> None:
         if not self._is_admitting:

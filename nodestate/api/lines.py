@@ -4,7 +4,8 @@ Work waits before it begins, and clients take turns. If the line takes longer th
 wait, the newest work goes first. In the order of arrival, each piece of work would begin just as
 its caller gives up, and the retries would keep the line that long for ever.
 
-No time-out is guessed: a caller who leaves shows how long callers wait.
+A caller who leaves shows how long callers wait. A proxy may hide that, so work that is overdue
+counts in the same way.
 """
 
 from collections import OrderedDict
@@ -67,8 +68,17 @@ class Line(Generic[T]):
         self.remove(work)
         if len(self.waiting) > taken_meanwhile:
             self.note_too_long(client)
+        self._note_round(taken_meanwhile)
+
+    def note_overdue(self, work: T) -> None:
+        """Let newer work pass work that stays in the line, although its caller may have left."""
+        client = self.waiting[work]
+        self.note_too_long(client)
+        self._note_round(self._taken_count - self._clients[client][work])
+
+    def _note_round(self, taken_meanwhile: int) -> None:
+        """Put new clients first if even one turn for each takes too long, as when a fleet returns."""
         if len(self._clients) > taken_meanwhile:
-            # Even one turn for each client takes too long, as when a whole fleet returns.
             self._newcomers_first_until_s = self._too_long_until_s
 
     def note_too_long(self, client: Hashable) -> None:

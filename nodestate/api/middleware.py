@@ -480,7 +480,7 @@ class Middleware:
 
     async def _wait(self, gate: Gate, call: HttpCall) -> Problem | None:
         try:
-            await gate.wait(call)
+            await gate.wait(call, call.is_patient)
         except NoLeaderError as error:
             return problem_of(error)
         return None

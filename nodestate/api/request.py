@@ -33,7 +33,7 @@ from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.namespace import NAMESPACE_PATTERN
 from nodestate.model.text import SHOWN_MAX, excerpt, parse_bool, parse_duration_ns
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
-from nodestate.wire.nodes import REASON_CHARACTERS_MAX
+from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REASON_CHARACTERS_MAX
 
 # Query parameters: split, decoded, and validated in the same order as in Nomad.
 
@@ -419,6 +419,15 @@ def read_reason(headers: CIMultiDictProxy[str]) -> str:
             " allowed"
         )
     return reason
+
+
+def is_from_our_client(headers: Mapping[str, str]) -> bool:
+    """Recognise `nodestate.client` of any release; it sends no `User-Agent` that names it."""
+    if headers.get(INDEX_CLUSTER_HEADER) == "*":
+        return True
+    # Releases before 0.5.0 lack that header.
+    is_nameless = "Accept" in headers and "User-Agent" not in headers
+    return is_nameless and IDEMPOTENCY_KEY in headers
 
 
 def read_key(headers: CIMultiDictProxy[str]) -> str:

@@ -14,7 +14,8 @@ from nodestate.api.kept_filters import KeptFilters
 from nodestate.api.lists import TableLists
 from nodestate.api.middleware import Middleware
 from nodestate.calls import services as registry
-from nodestate.errors import OutcomeUnknownError
+from nodestate.client import ONCE, Client
+from nodestate.errors import OutcomeUnknownError, ResponseError
 from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
 from tests.api.guarding import KINDS
 from tests.waiting import DEADLINE_S
@@ -82,9 +83,10 @@ def _one_place(monkeypatch):
     monkeypatch.setattr(request_kinds, "LISTS_AT_ONCE_MAX", 1)
 
 
-def write(api, reason="", token=""):
+def write(api, reason="", token="", headers=None):
     body = {"Eligibility": "ineligible", "Reason": reason}
-    return api.ask("PUT", f"{NODE_PATH}/eligibility", body, {"X-Nomad-Token": token})
+    headers = {"X-Nomad-Token": token, **(headers or {})}
+    return api.ask("PUT", f"{NODE_PATH}/eligibility", body, headers)
 
 
 async def stall(api, token=""):
@@ -179,6 +181,96 @@ async def test_only_a_wait_behind_failing_writes_uses_up_the_deadline(
     await asyncio.gather(first, waiting)
 
     assert deadlines_s == [pytest.approx(left_s)]
+
+
+async def let_one_succeed(api, after_s):
+    await api.clock.step(after_s)
+    api.proposer.gate.set()
+    api.proposer.gate.clear()
+    await api.clock.step(0)
+
+
+async def statuses_on_a_slow_disk(api, count, headers=None):
+    """Queue writes at a disk that takes 3 s for each; return how often each status came."""
+    tasks = [await stall(api)]
+    tasks += [await queued(api, write(api, headers=headers)) for _ in range(count)]
+    for _ in tasks:
+        await let_one_succeed(api, 3)
+    return Counter(one.status for one in await asyncio.gather(*tasks))
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {},
+        {"Idempotency-Key": "k"},
+        {"Accept": "*/*"},
+        {"Idempotency-Key": "k", "Accept": "*/*", "User-Agent": "curl/8"},
+    ],
+)
+async def test_a_write_waits_behind_writes_that_succeed_for_up_to_25_seconds(
+    api, headers
+):
+    assert await statuses_on_a_slow_disk(api, 9, headers) == {200: 9, 503: 1}
+
+
+async def test_our_oldest_clients_are_refused_before_they_would_leave(api):
+    headers = {"Idempotency-Key": "k", "Accept": "*/*"}
+
+    assert await statuses_on_a_slow_disk(api, 3, headers) == {200: 2, 503: 2}
+
+
+async def test_our_client_is_refused_before_it_would_leave_even_without_a_key(api):
+    tasks = [await stall(api), await queued(api, write(api))]
+    async with Client(f"127.0.0.1:{api.port}", retries=ONCE) as client:
+        keyless = await queued(api, client.acl.bootstrap())
+        await let_one_succeed(api, 3)
+        await api.clock.step(1)
+
+        assert api.gauge(QUEUED) == 0
+        with pytest.raises(ResponseError) as refusal:
+            await keyless
+
+    assert (refusal.value.status, refusal.value.outcome) == (503, "none")
+    await reasons_after(api, *tasks)
+
+
+@pytest.mark.parametrize("limit", ["connections_max", "connections_per_address_max"])
+async def test_overdue_writes_leave_room_for_other_connections(make_api, limit):
+    api = await make_api(**{limit: 16})
+    tasks = [await stall(api)]
+    tasks += [await queued(api, write(api)) for _ in range(15)]
+    await let_one_succeed(api, 3)
+
+    await api.clock.step(1)
+
+    api.proposer.gate.set()
+    assert {one.status for one in await asyncio.gather(*tasks)} == {200, 503}
+
+
+async def test_an_overdue_write_gets_its_error_once_the_disk_stalls(api):
+    tasks = [await stall(api), await queued(api, write(api))]
+    last = await queued(api, write(api))
+    await let_one_succeed(api, 2.5)
+
+    await api.clock.step(3.9)
+    assert api.gauge(QUEUED) == 1
+    await api.clock.step(0.1)
+
+    assert api.gauge(QUEUED) == 0
+    assert (await last).outcome == "none"
+    await reasons_after(api, *tasks)
+
+
+async def test_the_newest_write_goes_first_for_as_long_as_any_is_overdue(api):
+    """Behind a proxy that hides hang-ups, the callers of the overdue writes may have left."""
+    tasks = [await stall(api)]
+    tasks += [await queued(api, write(api, reason)) for reason in "abcd"]
+    for _ in range(3):
+        await let_one_succeed(api, 3)
+    tasks += [await queued(api, write(api, "new"))]
+
+    assert await reasons_after(api, *tasks) == ["first", "a", "d", "c", "new", "b"]
 
 
 async def test_without_a_leader_no_write_waits_behind_another(api):

@@ -96,3 +96,14 @@ def test_a_caller_who_leaves_a_short_line_changes_no_order():
     line.give_up("e")
 
     assert (line.take(), line.is_too_long) == ("c", False)
+
+
+def test_new_clients_pass_a_fleet_whose_work_is_overdue():
+    line = Line(lambda: 0)
+    for work in "abc":
+        line.add(work, work)
+
+    line.note_overdue("a")
+    line.add("new", "new")
+
+    assert [line.take(), line.take()] == ["new", "a"]
