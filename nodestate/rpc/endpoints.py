@@ -507,12 +507,13 @@ async def _hold_off_foreign_agent(
 ) -> None:
     """Refuse an agent that knows an index of another cluster; see `fsm.foreign_agents`.
 
-    On an error its tasks run on. Simulated nodes follow an index that goes back.
+    A refused agent keeps its tasks running. Simulated nodes are not refused, because they accept
+    a list with a lower index.
     """
     view = call.services.view
 
     def indexes() -> tuple[int, int]:
-        """Return the node's mark as it is, and as it should be."""
+        """Return the node's stored foreign index, and the index to store; 0 means none."""
         node = view.state().node(key)
         if node is None:
             return 0, 0

@@ -556,7 +556,10 @@ class HostAgent:
             await self._take_sticky_disk(work)
 
     async def _until_room(self, work: HostAllocation) -> None:
-        """Wait for what stops and has the allocation's place, port or device; make room."""
+        """Wait for stopping allocations that are in this allocation's way, then free disk space.
+
+        In the way are its predecessors, allocations with the same port or device, and strays.
+        """
         own = work.record.assignment
         replaced = Lineage(self.allocations, self._agent.machines).predecessors(own.id)
         if recorded := [id_ for id_ in replaced if id_ in self.allocations]:
