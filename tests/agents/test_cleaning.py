@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodestate.agents.host import cleaning
+from nodestate.agents.host import calls, cleaning
 from tests.agents.assigned import ALLOCATION_ID
 from tests.agents.virtual import OTHER_ID, task, virtual
 
@@ -184,3 +184,55 @@ async def test_a_removed_node_keeps_every_record_until_it_joins_again(
     await node.at(120)
     assert ({*map(node.status, IDS)}, len(node.machine.runs)) == ({"complete"}, 4)
     assert len(node.machine.store.names("records")) == 1
+
+
+async def force_gc(node):
+    """Do what `/v1/client/gc` asks for; return the directories and records that are left."""
+    await node.agent._calls._reply("Allocations.GarbageCollectAll", calls._Asked())
+    return node.machine.folders.ids(), node.machine.store.names("records")
+
+
+@pytest.mark.parametrize("disk", [{}, STICKY])
+@virtual
+async def test_forced_gc_removes_a_purged_jobs_records_before_it_answers(node, disk):
+    await replace_allocation(node, **disk)
+    node.forget()
+    await node.at(8)
+
+    assert await force_gc(node) == ([], [])
+
+
+async def replace_allocation(node, **disk):
+    node.add("service", task(), **disk)
+    await node.at(2)
+    node.update(desired_status="stop")
+    fields = {"PreviousAllocation": ALLOCATION_ID}
+    node.add("service", task(), id_=OTHER_ID, fields=fields, **disk)
+    await node.at(6)
+
+
+@virtual
+async def test_forced_gc_keeps_a_forgotten_record_that_leads_to_a_kept_disk(node):
+    await replace_allocation(node, **STICKY)
+    del node.cluster.allocations[node.id][ALLOCATION_ID]
+    node.cluster.change()
+    await node.at(8)
+
+    assert await force_gc(node) == ([OTHER_ID], [ALLOCATION_ID, OTHER_ID])
+
+
+@virtual
+async def test_finished_batch_work_does_not_run_again_after_forced_gc_and_a_restore(
+    node,
+):
+    node.add("batch", task("run_s=1"))
+    snapshot = dict(node.cluster.allocations[node.id])
+    await node.at(6)
+    assert await force_gc(node) == ([], [ALLOCATION_ID])
+
+    node.cluster.allocations[node.id] = snapshot
+    node.cluster.change()
+    node.start()
+    await node.at(30)
+
+    assert (node.status(), node.times("start")) == ("complete", [0])

@@ -165,7 +165,7 @@ class Calls:
             case "Allocations.Signal":
                 self._work(asked).signal(asked.task, asked.signal or "SIGKILL")
             case "Allocations.GarbageCollectAll":
-                await self._collector.make_room(is_forced=True)
+                await self._collector.collect_all()
             case "Allocations.GarbageCollect":
                 await self._collector.remove(self._work(asked).assignment.id)
             case "NodeMeta.Read":

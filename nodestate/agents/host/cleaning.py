@@ -9,6 +9,7 @@ import structlog
 from nodestate.agents.agent import NodeAgent
 from nodestate.agents.host.allocation import HostAllocation
 from nodestate.agents.host.drivers.interface import Driver
+from nodestate.agents.host.known_servers import KnownServers
 from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.machine import Machine
 from nodestate.agents.host.record_file import FOLDER
@@ -110,16 +111,18 @@ class Collector:
         agent: NodeAgent,
         allocations: dict[str, HostAllocation],
         running: Mapping[str, object],
+        known_servers: KnownServers,
     ) -> None:
         self._machine = machine
         self._agent = agent
         self._allocations = allocations
         self._running = running
+        self._known_servers = known_servers
         self._faults: dict[str, str] = {}
         self._one_removal = asyncio.Lock()
         self._removed_id = ""
 
-    async def collect(self, left_behind_ids: Collection[str]) -> None:
+    async def collect(self) -> None:
         """Remove what the servers have forgotten, and all but the latest of the rest.
 
         Sticky disks, and allocations of a cluster that the node has left, are kept although
@@ -134,6 +137,7 @@ class Collector:
         }
         # A removed node is sent no list, and reports these ends if it joins again.
         is_ready = self._agent.is_ready
+        left_behind_ids = self._known_servers.left_behind_ids
         forgotten = found.difference(works, left_behind_ids) if is_ready else set()
         lineage = Lineage(self._allocations, works)
         disks = set(filter(lineage.is_sticky, directories))
@@ -150,16 +154,26 @@ class Collector:
             if id_ in removed and (id_ in directories or id_ not in links):
                 await self._remove(id_, has_record=is_ready and id_ not in links)
 
-    async def make_room(self, needed_mb: int = 0, *, is_forced: bool = False) -> None:
+    async def collect_all(self) -> None:
+        """Remove all finished allocations' directories, then the records that nothing needs.
+
+        A record has its job's secrets, but stays while the servers know the allocation.
+        Without the record, finished batch work would run again after a restore.
+        """
+        for id_ in self._finished(set(await READERS.run(self._machine.folders.ids))):
+            await self._remove(id_)
+        await self.collect()
+
+    async def make_room(self, needed_mb: int = 0) -> None:
         folders = self._machine.folders
 
         async def is_due() -> bool:
-            return is_forced or await READERS.run(folders.is_short_of_room, needed_mb)
+            return await READERS.run(folders.is_short_of_room, needed_mb)
 
         if not await is_due():
             return
         for id_ in self._finished(set(await READERS.run(folders.ids))):
-            if is_forced or (await is_due() and await folders.is_worth_removing(id_)):
+            if await is_due() and await folders.is_worth_removing(id_):
                 await self._remove(id_, is_due)
 
     async def remove(self, id_: str) -> None:

@@ -139,7 +139,7 @@ class HostAgent:
         self._agent.is_left_to_twin = self._is_left_to_twin
         self._strays = Strays(machine, self._running.__contains__)
         self._collector = Collector(
-            machine, self._agent, self.allocations, self._running
+            machine, self._agent, self.allocations, self._running, self._known
         )
         root, namespaces = machine.folders.root, machine.spec.service_namespaces
         self._calls = Calls(self._agent, root, self._metadata, self._collector, clock)
@@ -648,7 +648,7 @@ class HostAgent:
         while True:
             try:
                 await self._collector.make_room()
-                await self._collector.collect(self._known.left_behind_ids)
+                await self._collector.collect()
             except OSError as error:
                 log.warning("data directory not read", error=str(error))
             await self._clock.sleep(CLEAN_EVERY_S)
