@@ -13,6 +13,16 @@ def system_reason(error: OSError) -> str:
     return os.strerror(code) if code > 0 else error.strerror or str(error)
 
 
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Drop the tracebacks of a handled error, and of the errors that led to it.
+
+    An object that stores an error is in a reference cycle with the frames of the traceback.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
+
+
 def listening_reason(error: OSError) -> str:
     """Return why a server cannot listen on an address."""
     if error.errno != errno.EADDRNOTAVAIL:

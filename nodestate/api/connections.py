@@ -34,6 +34,7 @@ from nodestate.calls.sockets import (
 )
 from nodestate.clock import Clock
 from nodestate.config.settings import ServerConfig
+from nodestate.errors import drop_tracebacks
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
 """Returns the reply to a request that the parser refused, and the time in Unix seconds."""
@@ -208,6 +209,16 @@ class Connection(RequestHandler):
         super().connection_made(transport)
 
     @override
+    async def start(self) -> None:
+        """Serve the requests; then drop all that would leave the connection in a cycle."""
+        try:
+            await super().start()
+        finally:
+            self.body = None
+            self.task = None
+            self._messages.clear()
+
+    @override
     def _handle_request(
         self, request: web.BaseRequest, start_time: float | None, request_handler: Any
     ) -> Coroutine[Any, Any, Any]:
@@ -316,7 +327,6 @@ class Connection(RequestHandler):
         """Wake the client's blocking read, if it has one."""
         self._stop_write_timer()
         self._end_head()
-        self.body = None  # which refers back to this connection
         super().connection_lost(exc)
         if self.on_lost is not None:
             self.on_lost()
@@ -330,6 +340,7 @@ class Connection(RequestHandler):
         message: str | None = None,
     ) -> Any:
         """Answer a parser error; the middleware answers all other errors."""
+        drop_tracebacks(exc)
         return Malformed(*self._server.judge(exc))
 
 

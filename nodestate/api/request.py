@@ -10,7 +10,7 @@ from typing import Any, Final, NoReturn
 from urllib.parse import unquote_plus, unquote_to_bytes
 
 import msgspec
-from aiohttp import StreamReader, web
+from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 from multidict import CIMultiDictProxy, istr
 
@@ -223,7 +223,7 @@ async def read_body(request: web.BaseRequest, *, setting: str, limit: int) -> by
         else:
             _check_length(request, setting, limit)
             _say_continue(request)
-            body = await _read_slowly(content, limit)
+            body = await _read_slowly(request, limit)
     except _FAULTS as error:
         raise _fault(error) from None
     if len(body) > limit:
@@ -272,7 +272,7 @@ async def read_pieces(
     while not request.content.at_eof():
         try:
             async with asyncio.timeout(BODY_S_MAX):
-                piece = await request.content.readany()
+                piece = await _read_piece(request)
         except _FAULTS as error:
             raise _fault(error) from None
         byte_count += len(piece)
@@ -312,13 +312,20 @@ def _say_continue(request: web.BaseRequest) -> None:
         request.transport.write(_CONTINUE)
 
 
-async def _read_slowly(content: StreamReader, limit: int) -> bytes:
+async def _read_slowly(request: web.BaseRequest, limit: int) -> bytes:
     """Read until the body ends or is over the limit."""
     pieces = bytearray()
     async with asyncio.timeout(BODY_S_MAX):
-        while not content.at_eof() and len(pieces) <= limit:
-            pieces += await content.readany()
+        while not request.content.at_eof() and len(pieces) <= limit:
+            pieces += await _read_piece(request)
     return bytes(pieces)
+
+
+async def _read_piece(request: web.BaseRequest) -> bytes:
+    # If the client left before its request's turn, aiohttp would raise a `RuntimeError`.
+    if request.transport is None and not request.content.is_eof():
+        raise ConnectionResetError("the client left before the end of the body")
+    return await request.content.readany()
 
 
 # Parsing
