@@ -414,7 +414,12 @@ class DirectCall(HttpCall):
         key: str = "",
     ) -> None:
         self._connection = SimpleNamespace(
-            address="client", on_lost=None, permitted=None
+            address="client",
+            on_lost=None,
+            permitted=None,
+            is_long_wait=False,
+            is_gone=lambda: False,
+            begin_long_wait=lambda: None,
         )
         request: Any = _Request(
             protocol=self._connection,

@@ -13,7 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
+from nodestate.api.absence import YOUNG_S
 from nodestate.api.lines import Line
+from nodestate.clock import Clock
 
 SET_UP_PER_TURN_MAX: Final = 32
 SET_UP_PER_BUSY_TURN_MAX: Final = 2
@@ -30,6 +32,7 @@ PEEKED_BYTES: Final = 4096
 POLLRDHUP: Final[int] = getattr(select, "POLLRDHUP", 0)
 
 _PEEK: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
+_RESET: Final = select.POLLHUP | select.POLLERR
 _OVER_LIMIT: Final = "over the limit"
 """Stands for the address of a connection that counts towards no limit, and will be refused."""
 
@@ -55,18 +58,20 @@ class _Arrival:
     address: str
     tls: dict[str, Any]
     new_protocol: Callable[[], asyncio.Protocol]
-    since_s: float
+    connected_s: float
+    accepted_s: float
     is_sorted: bool = False
 
 
 class Arrivals:
     """Sets connections up by the rule of `lines`. `busy_answer` is for one that waits too long."""
 
-    def __init__(self, demand: Demand, busy_answer: bytes) -> None:
+    def __init__(self, clock: Clock, demand: Demand, busy_answer: bytes) -> None:
+        self._now_s = clock.monotonic_s
         self._loop = asyncio.get_running_loop()
         self._demand = demand
         self._busy_answer = busy_answer
-        self._line: Line[_Arrival] = Line(self._loop.time)
+        self._line: Line[_Arrival] = Line(self._now_s)
         self.counts: Counter[str] = Counter()
         """The waiting connections of each address."""
         self._setting_up: set[asyncio.Task[None]] = set()
@@ -89,6 +94,7 @@ class Arrivals:
         address: str | None,
         tls: dict[str, Any],
         new_protocol: Callable[[], asyncio.Protocol],
+        connected_s: float,
     ) -> None:
         """Take a connection over; without `address`, it is over a limit."""
         if address is None:
@@ -97,10 +103,12 @@ class Arrivals:
                 accepted.close()
                 return
         self.counts[address] += 1
-        arrival = _Arrival(accepted, address, tls, new_protocol, self._loop.time())
+        arrival = _Arrival(
+            accepted, address, tls, new_protocol, connected_s, self._now_s()
+        )
         self._line.add(arrival, address)
         if self._next_turn is None:
-            self._swept_s = self._loop.time()
+            self._swept_s = self._now_s()
             self._next_turn = self._loop.call_soon(self._set_up_some)
 
     async def close(self) -> None:
@@ -117,7 +125,7 @@ class Arrivals:
     def _set_up_some(self) -> None:
         self._next_turn = None
         line = self._line
-        if self._loop.time() - self._swept_s >= SWEEPS_APART_S:
+        if self._now_s() - self._swept_s >= SWEEPS_APART_S:
             self._sweep()
         count = SET_UP_PER_TURN_MAX
         if not self.is_stopping and (line.is_too_long or self._demand.is_overloaded()):
@@ -142,17 +150,19 @@ class Arrivals:
 
     def _sweep(self) -> None:
         """Drop the connections whose callers have left, and sort the others."""
-        now_s = self._swept_s = self._loop.time()
+        now_s = self._swept_s = self._now_s()
         oldest_s = now_s - (WAIT_S_MAX if POLLRDHUP else BLIND_WAIT_S_MAX)
         poll = select.poll()
         for arrival in self._line.waiting:
             poll.register(arrival.socket, POLLRDHUP)
-        hung_up = dict(poll.poll(0))
+        events_of = dict(poll.poll(0))
         urgent = []
         for arrival in [*self._line.waiting]:
-            if arrival.socket.fileno() in hung_up:
+            events = events_of.get(arrival.socket.fileno(), 0)
+            is_old = now_s - arrival.connected_s >= YOUNG_S
+            if events & _RESET or (events & POLLRDHUP and is_old):
                 self._drop(arrival)
-            elif arrival.since_s < oldest_s:
+            elif arrival.accepted_s < oldest_s:
                 self._turn_away(arrival)
             elif not arrival.is_sorted and not arrival.tls:
                 kind = self._sort(arrival)

@@ -364,7 +364,11 @@ class HttpCall(Caller):
 
     @override
     def is_gone(self) -> bool:
-        return self.request.transport is None
+        return self.connection().is_gone()
+
+    @override
+    def begin_long_wait(self) -> None:
+        self.connection().begin_long_wait()
 
     @override
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:

@@ -21,6 +21,7 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
+from nodestate.api.absence import Absence, RequestAge
 from nodestate.api.arrivals import Arrivals, Demand
 from nodestate.api.gates import WAITED_TOO_LONG
 from nodestate.api.problems import HEADERS_MAX
@@ -32,7 +33,7 @@ from nodestate.calls.sockets import (
     is_for_client,
     most_with_clients,
 )
-from nodestate.clock import Clock
+from nodestate.clock import Clock, Timer
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import drop_tracebacks
 
@@ -163,16 +164,23 @@ class Connection(RequestHandler):
     `address` is the key of per-address limits. `next_request_s` belongs to `RequestRates`,
     `permitted` to `HttpCall.repeats_permitted`, and `unsent` to `replies.send`. `task` runs the
     connection's requests, and `body` is that of the latest one; the first request sets both.
+
+    After a FIN, the connection lasts until its requests are answered, or are no longer young.
+    `is_long_wait` is true from `begin_long_wait` until the next request.
     """
 
     __slots__ = (
+        "_age",
+        "_fin_timer",
         "_head_byte_count",
         "_head_tail",
         "_head_timer",
+        "_is_loss_put_off",
         "_server",
         "_write_timer",
         "address",
         "body",
+        "is_long_wait",
         "next_request_s",
         "on_lost",
         "permitted",
@@ -180,9 +188,15 @@ class Connection(RequestHandler):
         "unsent",
     )
 
-    def __init__(self, server: "ConnectionServer", **settings: Any) -> None:
+    def __init__(
+        self, server: "ConnectionServer", connected_s: float, **settings: Any
+    ) -> None:
         super().__init__(server, **settings)
         self._server = server
+        self._age = RequestAge(server.absence, connected_s)
+        self._fin_timer: Timer | None = None
+        self._is_loss_put_off = False
+        self.is_long_wait = False
         self._head_byte_count = 0
         self._head_tail = b""
         self._head_timer: asyncio.TimerHandle | None = None
@@ -223,6 +237,9 @@ class Connection(RequestHandler):
         self, request: web.BaseRequest, start_time: float | None, request_handler: Any
     ) -> Coroutine[Any, Any, Any]:
         """Handle one request; yield to the event loop first if more are pipelined."""
+        self.is_long_wait = False
+        if self._fin_timer is not None:
+            self._close_after_last_request()
         handling = RequestHandler._handle_request(  # noqa: SLF001  `super()` is slow
             self, request, start_time, request_handler
         )
@@ -233,6 +250,9 @@ class Connection(RequestHandler):
         """Parse, and limit the size and time of headers that arrive in pieces."""
         is_idle = self._waiter is not None and not self._messages
         was_in_body = not is_idle and self._is_in_body()
+        if data:
+            is_next = is_idle and self.body is not None and not self._head_byte_count
+            self._age.note_bytes(of_next_request=is_next)
         RequestHandler.data_received(self, data)
         # The common case: the data ends with the empty line of a complete request head.
         # That line may have begun in the piece before.
@@ -323,8 +343,64 @@ class Connection(RequestHandler):
             self.unsent.forget(self)
 
     @override
+    def eof_received(self) -> bool:  # type: ignore[override]  # asyncio takes a bool
+        """Return whether the transport stays open for the answers, which TLS cannot."""
+        self._note_fin()
+        return self._fin_timer is not None and self.ssl_context is None
+
+    def _note_fin(self) -> None:
+        """Go on with young requests that have arrived whole, or else close the connection."""
+        if self._fin_timer is not None or self.transport is None:
+            return
+        is_handling = self._waiter is None and self.task and not self.task.done()
+        has_work = not self.is_long_wait if is_handling else bool(self._messages)
+        young_for_s = self._age.young_for_s()
+        if not has_work or self._is_in_body() or young_for_s <= 0:
+            self.force_close()
+            return
+        clock = self._server.absence.clock
+        self._fin_timer = clock.call_later(young_for_s, self._end_after_fin)
+        self._close_after_last_request()
+
+    def _close_after_last_request(self) -> None:
+        if not self._messages:
+            self.close()
+        if self.task is not None:
+            self.task.add_done_callback(lambda _: self._end_after_fin())
+
+    def _end_after_fin(self) -> None:
+        self.force_close()
+        if self._is_loss_put_off:
+            self.connection_lost(None)
+
+    def begin_long_wait(self) -> None:
+        """Note that the request is a blocking query or a stream, which a FIN ends at once."""
+        self.is_long_wait = True
+        if self._fin_timer is not None:
+            self._end_after_fin()
+
+    def is_gone(self) -> bool:
+        # After a standstill, the request may go on before the timer runs.
+        if self._fin_timer is not None and self._age.young_for_s() <= 0:
+            self._end_after_fin()
+        return self.transport is None
+
+    @override
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Wake the client's blocking read, if it has one."""
+        """Wake the client's blocking read, if it has one.
+
+        TLS closes the transport at a FIN. aiohttp would drop the requests then, so it is told of
+        the loss only after them.
+        """
+        is_tls = self.transport is not None and self.ssl_context is not None
+        if is_tls and exc is None:
+            self._note_fin()  # without a close_notify, `eof_received` is not called
+        self._is_loss_put_off = is_tls and self._fin_timer is not None
+        if self._is_loss_put_off:
+            return
+        if self._fin_timer is not None:
+            self._fin_timer.cancel()
+            self._fin_timer = None
         self._stop_write_timer()
         self._end_head()
         super().connection_lost(exc)
@@ -392,6 +468,7 @@ class ConnectionServer(web.Server):
         handler: Callable[[web.BaseRequest], Awaitable[Any]],
         config: ServerConfig,
         *,
+        absence: Absence,
         demand: Demand,
         judge: JudgeMalformed,
         on_stop: Callable[[], None],
@@ -413,29 +490,42 @@ class ConnectionServer(web.Server):
         self._counts: Counter[str] = Counter()
         self.unsent = Unsent(config.unsent_bytes_max)
         self.config = config
+        self.absence = absence
         self.judge = judge
         self.refusals = Refusals(header_lines(config.http_response_headers))
         self.connection_count = 0
-        self.arrivals = Arrivals(demand, self.refusals.busy)
+        self.arrivals = Arrivals(absence.clock, demand, self.refusals.busy)
         self._has_changed = asyncio.Event()
         """Set when a connection has begun or ended."""
 
     @override
     def __call__(self) -> Any:
-        loop = asyncio.get_running_loop()
-        return Connection(self, loop=loop, **self._settings)
+        return self._new_connection(self.absence.clock.monotonic_s())
 
-    def take(self, accepted: socket.socket, host: str, tls: dict[str, Any]) -> None:
-        """Put a socket that was just accepted into the line of connections."""
+    def _new_connection(self, connected_s: float) -> Connection:
+        loop = asyncio.get_running_loop()
+        return Connection(self, connected_s, loop=loop, **self._settings)
+
+    def take(
+        self,
+        accepted: socket.socket,
+        host: str,
+        tls: dict[str, Any],
+        connected_s: float,
+    ) -> None:
+        """Put an accepted socket, whose client connected at `connected_s`, into the line."""
+        serve = partial(self._new_connection, connected_s)
         address = counted_address(host)
         judge = partial(self.refusal_of, address, accepted.fileno(), is_newcomer=True)
         refusal = judge()
         if refusal is None:
-            self.arrivals.add(accepted, address, tls, self)
+            self.arrivals.add(accepted, address, tls, serve, connected_s)
         elif isinstance(refusal, _Abort):
             accepted.close()
         else:  # there may be room by its turn
-            self.arrivals.add(accepted, None, tls, lambda: judge() or self())
+            self.arrivals.add(
+                accepted, None, tls, lambda: judge() or serve(), connected_s
+            )
 
     def refusal_of(
         self, address: str, descriptor: int, *, is_newcomer: bool = False

@@ -426,6 +426,8 @@ class Middleware:
         if self._guards.audit is not None:
             begun = call if problem is None and route is not None else None
             await self._guards.record(request, reply, route=route, call=begun)
+        if type(reply) in _ENDLESS:
+            call.begin_long_wait()
         sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
         self._count(request, reply, route, target, arrived_at_s)
         return sent

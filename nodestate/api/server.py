@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import select
 import socket
 import ssl
 from contextlib import closing
@@ -11,6 +12,7 @@ from typing import Any, Final
 import uvloop
 from typing_extensions import override
 
+from nodestate.api.absence import Absence
 from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
@@ -30,10 +32,16 @@ def build_server(services: Services) -> ConnectionServer:
 
     Not a `web.Application`: its router, signals and middlewares cost more than a read.
     """
+
+    def is_cut_off() -> bool:
+        contact_s = services.leadership.status().last_contact_s
+        return contact_s is None or contact_s > services.config.election_timeout_s_min
+
     middleware = Middleware(services)
     server = ConnectionServer(
         middleware.handle,
         services.config,
+        absence=Absence(services.clock, is_cut_off),
         demand=middleware,
         judge=middleware.judge_malformed,
         on_stop=middleware.stop,
@@ -84,6 +92,8 @@ class HttpListener:
         self._expires_at_s = certificate_expires_at_s(config, "http_tls_cert")
         self._authority = http_authority(config)
         self._sockets: list[socket.socket] = []
+        self._backlog_since_s: dict[socket.socket, float] = {}
+        """For each backlog that is not empty, when its first client may have connected."""
         self._of_loop: asyncio.Server | None = None
 
     def expires_at_s(self) -> float:
@@ -130,6 +140,7 @@ class HttpListener:
             self._accept(listening, 2 * BACKLOG_MAX)
             asyncio.get_running_loop().remove_reader(listening.fileno())
             listening.close()
+        self._server.absence.stop()
 
     def _take_over(self, bound: asyncio.Server) -> None:
         """Listen at the sockets that the loop has bound; the loop would set each client up at once."""
@@ -137,6 +148,7 @@ class HttpListener:
             self._sockets = [
                 socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets
             ]
+        self._server.absence.start()
         for listening in self._sockets:
             listening.setblocking(False)
             listening.listen(BACKLOG_MAX)
@@ -154,11 +166,16 @@ class HttpListener:
         self._accept(listening, min(room, ACCEPTS_PER_TURN_MAX))
 
     def _accept(self, listening: socket.socket, count_max: int) -> None:
+        absence = self._server.absence
+        now_s = absence.clock.monotonic_s()
+        connected_s = self._backlog_since_s.setdefault(
+            listening, now_s - absence.recent_standstill_s(now_s)
+        )
         for _ in range(count_max):
             try:
-                accepted, (host, *_) = listening.accept()
+                accepted, peer = listening.accept()
             except BlockingIOError:
-                return
+                break
             except ConnectionAbortedError:
                 continue
             except OSError:
@@ -167,7 +184,14 @@ class HttpListener:
                 loop.remove_reader(listening.fileno())
                 loop.call_later(ACCEPT_RETRY_S, self._watch, listening)
                 return
-            self._server.take(accepted, host, self._tls)
+            if peer:
+                self._server.take(accepted, peer[0], self._tls, connected_s)
+            else:  # macOS gives no address for a connection that was reset in the backlog
+                accepted.close()
+        backlog = select.poll()
+        backlog.register(listening, select.POLLIN)
+        if not backlog.poll(0):
+            del self._backlog_since_s[listening]
 
 
 def _tls_arguments(config: ServerConfig) -> dict[str, Any]:

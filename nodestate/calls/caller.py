@@ -313,6 +313,9 @@ class Caller(ABC):
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
         """Set the callback for a disconnect; `None` removes it."""
 
+    def begin_long_wait(self) -> None:  # noqa: B027  only HTTP has half-closed connections
+        """Note that the request blocks or streams: a client who stops sending has then left."""
+
     def requires_leader(self) -> bool:
         """Say whether the request asks that a blocking read fail once the replica is not fresh."""
         return False

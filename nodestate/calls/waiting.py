@@ -216,6 +216,7 @@ async def _wait_for_change(
         # Only this one timer ends the wait; wake-ups do not restart it.
         timer = services.clock.call_later(wait_s + TIMER_GRAIN_S, end_wait)
         try:
+            call.begin_long_wait()
             call.call_when_gone(waiter.wake)
             while True:
                 waiter.rearm()

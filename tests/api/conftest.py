@@ -3,6 +3,8 @@
 import asyncio
 import inspect
 import json
+import socket
+import struct
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -130,6 +132,11 @@ async def read_answer(reader, *, is_head=False):
     )
 
 
+def reset_at_close(client):
+    """Let the socket end with a reset; a FIN would only say that all was sent."""
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
 class CountingClock(FakeClock):
     """Says how often somebody asked to be woken."""
 
@@ -187,6 +194,10 @@ class Api:
         )
         try:
             yield reader, writer
+        except asyncio.CancelledError:
+            if not writer.is_closing():
+                reset_at_close(writer.get_extra_info("socket"))
+            raise
         finally:
             writer.close()
 

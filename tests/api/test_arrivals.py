@@ -9,7 +9,7 @@ import pytest
 from nodestate.api import arrivals, server
 from nodestate.api.server import HttpListener
 from nodestate.config.settings import ServerConfig, split_address
-from tests.api.conftest import NODE_PATH, request_bytes
+from tests.api.conftest import NODE_PATH, request_bytes, reset_at_close
 from tests.fakes import settle
 from tests.waiting import DEADLINE_S
 
@@ -61,6 +61,7 @@ async def test_a_connection_whose_caller_has_left_is_never_set_up(api, set_pace)
     left, stayed = api.connect(), api.connect()
     await until_waiting(api, 2)
 
+    reset_at_close(left)
     left.close()
     await until_waiting(api, 1)
     set_pace(1)
@@ -81,6 +82,15 @@ async def test_without_pollrdhup_a_long_wait_ends_with_a_safe_refusal(
     answer = await answer_of(client)
     assert (answer[9:12], b"X-Nodestate-Outcome: none" in answer) == (b"503", True)
     assert api.server.arrivals.is_empty
+
+
+async def test_a_connection_without_an_address_is_closed(api, monkeypatch):
+    accept = socket.socket.accept
+    with monkeypatch.context() as patch:
+        patch.setattr(socket.socket, "accept", lambda one: (accept(one)[0], None))
+        assert await answer_of(api.connect(b"")) == b""
+
+    assert b" 404 " in await answer_of(api.connect())
 
 
 async def test_a_health_check_passes_the_other_connections_of_its_proxy(api, set_pace):
@@ -150,7 +160,7 @@ async def test_a_newcomer_does_not_cost_a_waiting_connection_its_room(api, set_p
     near, far = socket.socketpair()
 
     with far:
-        api.server.take(near, "127.0.0.1", {})
+        api.server.take(near, "127.0.0.1", {}, 0)
         answer = await answer_of(waited)
         set_pace(1)
 

@@ -8,7 +8,7 @@ import pytest
 from nodestate.api import connections, request as api_request
 from nodestate.api.connections import Connection
 from nodestate.calls.sockets import address_of
-from tests.api.conftest import NODE_PATH, read_answer, request_bytes
+from tests.api.conftest import NODE_PATH, read_answer, request_bytes, reset_at_close
 from tests.build import node_body
 from tests.conformance.rows import rows
 from tests.fakes import settle
@@ -335,6 +335,7 @@ async def test_a_write_whose_client_goes_away_is_still_done(api):
     async with api.connected() as (_, writer):
         writer.write(request_bytes("PUT", f"{NODE_PATH}/eligibility", CLOSED))
         await api.until(lambda: len(api.proposer.gate._waiters) == 1)
+        reset_at_close(writer.get_extra_info("socket"))
     await api.until(lambda: api.gauge("nodestate_api_connections") == 0)
 
     api.proposer.gate.set()

@@ -16,12 +16,14 @@ import aiohttp
 import pytest
 import uvloop
 
+from nodestate.api.absence import Absence
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
 from nodestate.calls import sockets
 from nodestate.calls.sockets import has_room_for_client, most_with_clients
 from nodestate.client_tls import client_context
+from nodestate.clock import SystemClock
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
@@ -46,6 +48,7 @@ def make_server(*, connections_max=10, **settings):
     return ConnectionServer(
         answer,
         ServerConfig(connections_max=connections_max, **settings),
+        absence=Absence(SystemClock(), lambda: False),
         demand=SimpleNamespace(is_overloaded=lambda: False, kind_of_start=bytes),
         judge=lambda error: (Reply(400, b"", Body(b"")), 0),
         on_stop=lambda: None,

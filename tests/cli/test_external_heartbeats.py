@@ -146,6 +146,7 @@ async def test_a_report_whose_sender_has_hung_up_changes_no_status(api, body):
     with closing(writer):
         writer.write(f"{head}\r\n\r\n{content}".encode())
         await api.until(lambda: api.replica.linearizable_deadlines_s)
+        api.clock.pause(1)
         writer.write_eof()
         await reader.read()
 

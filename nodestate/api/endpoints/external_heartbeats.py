@@ -37,6 +37,8 @@ NODES_PER_QUESTION_MAX: Final = 2048
 NODES_PER_COMMAND_MAX: Final = 256
 QUESTION_S_MAX: Final = 2.0
 """After this long without an answer the question is sent again, perhaps to a new leader."""
+ITERATIONS_TO_READ_FIN: Final = 4
+"""The event loop reads a FIN later than the request before it, and with TLS tells of it later still."""
 NOT_A_TEXT: Final = "an entry must be a name or an id, as a string"
 IN_BOTH: Final = "the node is in both Ready and Down"
 
@@ -167,6 +169,8 @@ async def _write_changes(
         for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
             # A server that was frozen finds old reports in its sockets. Their sender has given
             # up, and has sent newer ones to another server: an old one would undo those.
+            for _ in range(ITERATIONS_TO_READ_FIN):
+                await call.services.clock.sleep(0)
             if call.is_gone():
                 return index, changed
             at_ns = call.services.clock.now_ns()

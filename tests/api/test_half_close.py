@@ -1,0 +1,321 @@
+"""A caller who has only finished sending is not gone. All of this runs on uvloop, as servers do."""
+
+import asyncio
+import functools
+import socket
+import ssl
+from contextlib import ExitStack
+
+import pytest
+import uvloop
+
+from nodestate.api import arrivals
+from nodestate.api.server import HttpListener
+from nodestate.client_tls import client_context
+from nodestate.config.settings import ServerConfig, split_address
+from tests.api.conftest import (
+    NODE_PATH,
+    request_bytes,
+    reset_at_close,
+    running_api,
+)
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.fakes import settle
+
+HEALTH = request_bytes("GET", "/v1/agent/health")
+REPORT = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]})
+OK = b"HTTP/1.1 200"
+
+
+def run(test, **settings):
+    """Give the test an API with a real listener, and with the external node `a`."""
+
+    async def serve():
+        async with running_api() as api:
+            await api.put("/v1/nodes", {"Node": {"Name": "a", "External": True}})
+            await api.until(lambda: not api.server.connection_count)
+            config = ServerConfig(http="127.0.0.1:0", **settings)
+            listener = HttpListener(api.server, config)
+            address = split_address(await listener.start())
+            with ExitStack() as stack:
+                stack.callback(listener.close)
+                connect = functools.partial(socket.create_connection, address)
+                api.connect = lambda: stack.enter_context(connect())
+                await test(api)
+
+    uvloop.run(serve())
+
+
+def finish(client, content):
+    client.sendall(content)
+    client.shutdown(socket.SHUT_WR)
+    return client
+
+
+async def read_some(client):
+    client.setblocking(False)
+    return await asyncio.get_running_loop().sock_recv(client, 1 << 16)
+
+
+async def read_all(client):
+    content = b""
+    while piece := await read_some(client):
+        content += piece
+    return content
+
+
+async def used_connection(api):
+    client = api.connect()
+    client.sendall(HEALTH)
+    await read_some(client)
+    return client
+
+
+def status_of_node(api):
+    (node,) = api.replica.state().nodes.values()
+    return node.status
+
+
+async def hold_report(api, send):
+    """Let the report that `send` sends wait for the leader."""
+    api.replica.read_gate.clear()
+    api.replica.linearizable_deadlines_s.clear()
+    client = send()
+    await api.until(lambda: api.replica.linearizable_deadlines_s)
+    await settle()
+    return client
+
+
+async def status_after_release(api):
+    api.replica.read_gate.set()
+    await api.until(lambda: not api.server.connection_count)
+    await settle()
+    return status_of_node(api)
+
+
+@pytest.mark.parametrize(
+    ("content", "count"),
+    [
+        (b"", 0),
+        (HEALTH[:-1], 0),
+        (REPORT[:-1], 0),
+        (HEALTH, 1),
+        (REPORT, 1),
+        (HEALTH + REPORT + HEALTH, 3),
+        (request_bytes("GET", "/v1/nodes?index=1"), 1),
+        (request_bytes("GET", "/v1/nodes?filter=Name==a"), 1),
+    ],
+)
+@pytest.mark.parametrize("is_used", [False, True])
+def test_whole_requests_are_answered_and_the_connection_ends(content, count, is_used):
+    async def test(api):
+        client = await used_connection(api) if is_used else api.connect()
+        await settle()
+        await api.clock.step(2)
+
+        assert (await read_all(finish(client, content))).count(OK) == count
+        await api.until(lambda: not api.server.connection_count)
+
+    run(test)
+
+
+def test_a_report_counts_although_its_sender_does_not_read_the_answer():
+    async def test(api):
+        await hold_report(api, lambda: finish(api.connect(), REPORT).close())
+
+        assert await status_after_release(api) == "down"
+
+    run(test)
+
+
+@pytest.mark.parametrize("path", ["/v1/nodes?index=99", "/v1/event/stream"])
+@pytest.mark.parametrize("waits_first", [False, True])
+def test_a_fin_ends_a_blocking_query_or_a_stream_at_once(path, waits_first):
+    async def test(api):
+        client = api.connect()
+        client.sendall(request_bytes("GET", path))
+        services = api.services
+        if waits_first:
+            await api.until(lambda: services.waiting_count or services.stream_count)
+
+        await read_all(finish(client, b""))
+
+        await api.until(lambda: not (services.waiting_count or services.stream_count))
+
+    run(test)
+
+
+def test_an_earlier_blocking_query_does_not_end_the_next_request():
+    async def test(api):
+        client = api.connect()
+        client.sendall(request_bytes("GET", f"{NODE_PATH}?index=99&wait=1s"))
+        await api.until_waiting()
+        await api.clock.step(2)
+        await read_some(client)
+
+        assert OK in await read_all(finish(client, REPORT))
+
+    run(test)
+
+
+@pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_fin_ends_other_work_once_that_is_a_second_old(age_s, status, is_frozen):
+    async def test(api):
+        client = await hold_report(api, lambda: finish(api.connect(), REPORT))
+
+        if is_frozen:
+            api.clock.pause(age_s)
+        else:
+            await api.clock.step(age_s)
+            assert api.server.connection_count == (status == "down")
+
+        assert await status_after_release(api) == status
+        assert bool(await read_all(client)) == (status == "down")
+
+    run(test)
+
+
+def test_a_reset_counts_at_once():
+    async def test(api):
+        client = api.connect()
+        await hold_report(api, lambda: client.sendall(REPORT))
+
+        reset_at_close(client)
+        client.close()
+        await api.until(lambda: not api.server.connection_count)
+
+        assert await status_after_release(api) == "ready"
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+@pytest.mark.parametrize("ticks_first", [False, True])
+@pytest.mark.parametrize(("frozen_s", "status"), [(0.8, "down"), (1.2, "ready")])
+def test_a_standstill_counts_towards_the_second(is_used, ticks_first, frozen_s, status):
+    async def test(api):
+        client = await used_connection(api) if is_used else None
+        api.clock.pause(frozen_s)
+        if ticks_first:
+            await api.clock.step(0)
+
+        await read_all(finish(client or api.connect(), REPORT))
+
+        assert await status_after_release(api) == status
+
+    run(test)
+
+
+def test_a_standstill_counts_for_a_large_report_whose_end_arrives_later():
+    async def test(api):
+        client = await used_connection(api)
+        api.clock.pause(5)
+        client.sendall(REPORT[:-5])
+        await api.clock.step(0.3)
+
+        await read_all(finish(client, REPORT[-5:]))
+
+        assert await status_after_release(api) == "ready"
+
+    run(test)
+
+
+def test_a_standstill_counts_for_the_whole_backlog(monkeypatch):
+    monkeypatch.setattr("nodestate.api.server.ACCEPTS_PER_TURN_MAX", 0)
+
+    async def test(api):
+        client = finish(api.connect(), REPORT)
+        api.clock.pause(5)
+        await api.clock.step(0.3)
+        monkeypatch.undo()
+
+        await read_all(client)
+
+        assert await status_after_release(api) == "ready"
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_standstill_does_not_count_for_later_requests(is_used):
+    async def test(api):
+        api.clock.pause(5)
+        client = await used_connection(api)
+        await api.clock.step(0.3)
+
+        assert OK in await read_all(
+            finish(client if is_used else api.connect(), REPORT)
+        )
+
+    run(test)
+
+
+@pytest.mark.parametrize("contact_s", [None, 2])
+def test_a_server_that_was_cut_off_drops_a_report_that_tcp_delivers_late(contact_s):
+    async def test(api):
+        client = await used_connection(api)
+        api.leadership.last_contact_s = contact_s
+        await api.clock.step(2)
+        stale_read = request_bytes("GET", "/v1/nodes?stale")
+        assert OK in await read_all(finish(api.connect(), stale_read))
+        api.leadership.last_contact_s = 0
+        await api.clock.step(1)
+
+        await read_all(finish(client, REPORT))
+
+        assert await status_after_release(api) == "ready"
+
+    run(test)
+
+
+@pytest.mark.skipif(not arrivals.POLLRDHUP, reason="needs POLLRDHUP")
+def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch):
+    monkeypatch.setattr(arrivals, "SET_UP_PER_TURN_MAX", 0)
+    monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_TURN_MAX", 0)
+    monkeypatch.setattr(arrivals, "SWEEPS_APART_S", 0)
+
+    async def test(api):
+        finish(api.connect(), HEALTH)
+        await api.clock.step(0.6)
+        young = finish(api.connect(), HEALTH)
+        await api.clock.step(0.6)
+
+        assert api.server.arrivals.count == 1
+        monkeypatch.undo()
+        assert OK in await read_all(young)
+
+    run(test)
+
+
+@pytest.mark.parametrize("notifies", [False, True])
+@pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_with_tls_young_work_is_done_too(tmp_path, notifies, is_frozen, age_s, status):
+    authority = make_authority()
+    certificate, key = write_pair(tmp_path, "http", server_pair(authority))
+    context = client_context(ca_cert=write_authority(tmp_path, authority))
+
+    def send(client):
+        client.sendall(REPORT)
+        if notifies:
+            client.setblocking(False)
+            with pytest.raises(ssl.SSLWantReadError):
+                client.unwrap()
+        client.shutdown(socket.SHUT_WR)
+
+    async def test(api):
+        with await asyncio.to_thread(
+            context.wrap_socket, api.connect(), server_hostname="127.0.0.1"
+        ) as client:
+            await api.until(lambda: api.server.connection_count)
+            if is_frozen:
+                api.clock.pause(age_s + 0.1)
+                send(client)
+            else:
+                await hold_report(api, lambda: send(client))
+                await api.clock.step(age_s)
+
+            assert await status_after_release(api) == status
+
+    run(test, http_tls_cert=certificate, http_tls_key=key)
