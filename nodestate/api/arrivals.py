@@ -111,10 +111,12 @@ class Arrivals:
             self._swept_s = self._now_s()
             self._next_turn = self._loop.call_soon(self._set_up_some)
 
-    async def close(self) -> None:
-        """Turn away whoever still waits, or has not finished a TLS handshake."""
+    def turn_all_away(self) -> None:
         for arrival in [*self._line.waiting]:
             self._turn_away(arrival)
+
+    async def close(self) -> None:
+        """Close the connections that have not finished their TLS handshakes."""
         if self._setting_up:
             # A task that never began would leave its socket open.
             await asyncio.sleep(0)

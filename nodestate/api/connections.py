@@ -48,6 +48,9 @@ WRITE_S_MAX: Final = 30.0
 FAREWELL_S_MAX: Final = 0.1
 """A stopping server still answers, with `Connection: close`, until no connection has begun or ended
 for so long. A client that sends just after a close cannot know whether its request was done."""
+ITERATIONS_TO_FIRST_REQUEST: Final = 8
+"""The event loop's iterations from the set-up of a connection to its first request, with a margin.
+On a slow server they outlast any fixed time, and the connection would seem idle."""
 NEAR_LIMIT_PART: Final = 7 / 8
 """From this part of a limit on connections, overdue writes wait no longer."""
 
@@ -582,9 +585,11 @@ class ConnectionServer(web.Server):
         """Wake blocking reads, let running requests finish, and close every connection."""
         self._on_stop()
         self.arrivals.is_stopping = True
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                await self._say_farewell()
+        farewell_s = math.inf if timeout is None else timeout
+        if not await self._say_farewell(farewell_s / 2):
+            # Those connections that are being set up can no longer be turned away with an answer.
+            self.arrivals.turn_all_away()
+            await self._say_farewell(farewell_s)
         await self.arrivals.close()
         # Close idle connections now; otherwise `shutdown` waits its timeout for them.
         self.pre_shutdown()
@@ -596,15 +601,22 @@ class ConnectionServer(web.Server):
             await asyncio.wait(running, timeout=timeout)
         await self._on_stopped()
 
-    async def _say_farewell(self) -> None:
-        """Return once all who have connected are answered, or idle."""
+    async def _say_farewell(self, limit_s: float) -> bool:
+        """Wait until all who have connected are answered, or idle; `False` if time runs out."""
+        loop = asyncio.get_running_loop()
+        ends_s = loop.time() + limit_s
         while self.connection_count or not self.arrivals.is_empty:
             self._has_changed.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAREWELL_S_MAX):
                     await self._has_changed.wait()
+            for _ in range(ITERATIONS_TO_FIRST_REQUEST):
+                await asyncio.sleep(0)
             if not self._has_changed.is_set() and self.arrivals.is_empty:
-                return
+                break
+            if loop.time() >= ends_s:
+                return False
+        return True
 
 
 def header_lines(headers: Mapping[str, str]) -> str:

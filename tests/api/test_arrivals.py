@@ -181,3 +181,30 @@ async def test_a_stop_answers_those_in_the_backlog(
 
     for client in clients:
         assert status in await answer_of(client)
+
+
+@pytest.mark.parametrize("iterations", range(1, 8))
+async def test_a_stop_that_runs_out_of_time_answers_those_being_set_up(
+    api, set_pace, monkeypatch, iterations
+):
+    """The server is so slow that the stop's time lasts for only a few iterations."""
+    loop = asyncio.get_running_loop()
+    now_s = loop.time()
+
+    async def pass_time():
+        nonlocal now_s
+        while True:
+            now_s += 1
+            await asyncio.sleep(0)
+
+    clients = [api.connect() for _ in range(20)]
+    set_pace(2)
+    api.listener.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "time", lambda: now_s)
+        passing = asyncio.create_task(pass_time())
+        await api.server.shutdown(iterations)
+        passing.cancel()
+
+    for client in clients:
+        assert (await answer_of(client))[9:12] in {b"404", b"503"}
