@@ -190,7 +190,9 @@ class HttpCall(Caller):
         "_key",
         "content",
         "gate",
+        "has_waited",
         "request",
+        "scan_gate",
         "socket_token",
         "warnings",
     )
@@ -214,6 +216,9 @@ class HttpCall(Caller):
         """The body, once a handler has read it."""
         self.gate: Gate | nullcontext[None] = _NO_GATE
         """Where the request was admitted; `with call.gate:` takes a place there."""
+        self.has_waited = False
+        self.scan_gate: Gate | None = None
+        """A closed gate that the request has bypassed, and must wait at before it scans."""
         self._key = ""
         self.socket_token = ""
         """The token in a WebSocket's first message: a browser can set no header there."""
@@ -374,7 +379,24 @@ class HttpCall(Caller):
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
         self.connection().on_lost = callback
 
-    def is_patient(self) -> bool:
+    async def wait_at(self, gate: Gate) -> None:
+        self.gate = gate
+        await gate.wait(self, self._is_patient)
+        self.has_waited = True
+
+    async def wait_to_scan(self) -> None:
+        """Wait behind the other scans, unless this is a blocking query that has news."""
+        gate = self.scan_gate
+        if gate is None:
+            return
+        self.scan_gate = None
+        if self.connection().is_long_wait:
+            self.gate = gate
+        else:
+            await self.wait_at(gate)
+            self.permit_again()
+
+    def _is_patient(self) -> bool:
         """Say whether a write may wait at its gate beyond its deadline.
 
         Our client retries after a refusal, but leaves after 10 s with an unknown outcome. And
@@ -711,14 +733,21 @@ async def read_list(
             await changes.wait(options, keys)
         else:
             await wait_until_past(call, options, keys[0], view.index, *keys[1:])
-    # Taken after the wait: a restore or an install replaces the caches, and a reader that
-    # held the old ones would keep them in memory, and fill them a second time.
-    lists = services.lists[view]
     if selection.filter and sees(call, ALL_NAMESPACES) is not None:
         # A kept filter would also run on the rows that this caller may not see.
         selection = replace(selection, filter="")
     if (is_seen := sees(call, selection.namespace)) is not None:
         selection = replace(selection, sees=is_seen)
+    if call.scan_gate and not services.filters.is_nearly_current(view, selection):
+        with call.gate:
+            needs_scan = await services.lists[view].needs_scan(state(), selection)
+        if needs_scan:
+            await call.wait_to_scan()
+        else:
+            selection = replace(selection, filter="")  # keeping it would take a scan
+    # Taken after the waits: a restore or an install replaces the caches, and a reader that
+    # held the old ones would keep them in memory, and fill them a second time.
+    lists = services.lists[view]
     if encode is None and selection.is_whole() and not call.is_pretty():
         listed = await lists.whole(state(), selection.namespace)
         headers = read_headers(call, options, listed.index) + more_headers(listed.index)

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Any, Final
 
-from nodestate.api.lists import Selection
+from nodestate.api.lists import Selection, short_rows_max
 from nodestate.api.view import View
 from nodestate.calls.changes import ChangeLogs
 from nodestate.clock import Clock, Pace
@@ -130,6 +130,15 @@ class KeptFilters:
             while self._byte_count > FILTER_BYTES_MAX:
                 _, oldest = self._kept.popitem(last=False)
                 self._byte_count -= oldest.byte_count
+
+    def is_nearly_current(self, view: View[Any], selection: Selection) -> bool:
+        """Say whether `update` has only a few changed records to test."""
+        table = view.table.name
+        found = self._kept.get((table, selection.filter))
+        if found is None or not found.is_complete:
+            return False
+        count_max = short_rows_max(selection.step_rows)
+        return self._logs.since(table, found.index, count_max) is not None
 
     def passed(self, view: View[Any], selection: Selection) -> list[str] | None:
         """Return the keys that pass a selection's filter now, `None` if they are not known."""

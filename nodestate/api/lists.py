@@ -25,7 +25,7 @@ from nodestate.api.shapes import (
 from nodestate.api.sharing import SharedLists
 from nodestate.api.view import IsSeen, Rows, View
 from nodestate.calls.options import ALL_NAMESPACES
-from nodestate.clock import Clock, Pace, in_slices
+from nodestate.clock import Clock, Pace, in_slices, take_turn
 from nodestate.fsm.indexes import ByCreation
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.allocation import Allocation
@@ -36,6 +36,8 @@ from nodestate.watch import WatchKey, prefix_key, table_key
 
 SLICE_NODES: Final = 128
 """Records that are handled between two checks whether to yield to the event loop."""
+SHORT_STEPS_MAX: Final = 8
+"""A filter's work of more steps is a scan, which waits behind the other scans."""
 THREAD_PARTS_MIN: Final = 8192
 """A list of so many records has several megabytes."""
 ENTRY_BYTES_MAX: Final = 128 << 20
@@ -58,6 +60,11 @@ def slices(length: int, size: int = SLICE_NODES) -> Iterator[slice]:
     """Yield the parts of a long piece of work, between which others may have a turn."""
     for start in range(0, length, size):
         yield slice(start, start + size)
+
+
+def short_rows_max(step_rows: int) -> int:
+    """Return on how many rows a filter may be tried before that is a scan."""
+    return SHORT_STEPS_MAX * step_rows
 
 
 T = TypeVar("T")
@@ -318,6 +325,22 @@ class TableLists(Generic[R]):
         if len(self._kept) > LISTS_MAX:
             del self._kept[next(iter(self._kept))]
         return made
+
+    async def needs_scan(self, state: State, selection: Selection) -> bool:
+        """Say whether the list has many rows to look at, and no page that its first rows fill."""
+        table = self._rows(state)
+        within = _within(table, selection)
+        row_count = len(table.keys if within is None else within)
+        if row_count <= short_rows_max(selection.step_rows):
+            return False
+        if not selection.per_page:
+            return True
+        await take_turn(self._clock)
+        try:
+            next(_steps(self._rows(state), selection))
+        except StopIteration:
+            return False
+        return True
 
     async def page(
         self, state: State, selection: Selection, passed: list[str] | None = None

@@ -396,8 +396,7 @@ class Middleware:
             query or NO_QUERY,
         )
         call.gate = gate
-        must_wait = not gate.is_open(arrived_at_s)
-        problem = await self._wait(gate, call) if must_wait else None
+        problem = None if gate.is_open(arrived_at_s) else await self._wait(kind, call)
         problem = problem or self._problem_with(request, query, cluster_id)
         if problem is not None:
             is_write = route is not None and route.is_write
@@ -416,8 +415,8 @@ class Middleware:
             try:
                 reply = await self._answer(call, route)
             finally:
-                if must_wait and call.is_gone() and not target.may_wait:
-                    gate.note_abandoned(call)
+                if call.has_waited and call.is_gone() and not target.may_wait:
+                    call.gate.note_abandoned(call)
             if call.is_replayed:
                 reply.headers += REPLAYED
             if cluster_id := cluster_id or (index_of and services.admin.cluster_id):
@@ -480,9 +479,12 @@ class Middleware:
         )
         return self._gates[kind]
 
-    async def _wait(self, gate: Gate, call: HttpCall) -> Problem | None:
+    async def _wait(self, kind: Kind, call: HttpCall) -> Problem | None:
+        if kind.may_scan:
+            call.scan_gate = self._gates[kind]
+            kind = kind._replace(may_scan=False)
         try:
-            await gate.wait(call, call.is_patient)
+            await call.wait_at(self._gates.get(kind) or self._new_gate(kind))
         except NoLeaderError as error:
             return problem_of(error)
         return None

@@ -81,6 +81,7 @@ async def travelling(call: HttpCall, *moments: When | None) -> AsyncIterator[Tim
     services = call.services
     if (await begin_read(call)).index:
         raise RequestError("the past does not change: `index` cannot wait for it")
+    await call.wait_to_scan()
     with services.limit("reads of the past", "PAST_READS_MAX", PAST_READS_MAX):
         wanted = max((one.index or 0 for one in moments if one), default=0)
         if wanted > services.view.applied_index():

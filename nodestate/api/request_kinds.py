@@ -21,6 +21,9 @@ class Kind(NamedTuple):
     places: int | None = None
     has_deadline: bool = False
     is_urgent: bool = False
+    may_scan: bool = False
+    """Only the handler knows whether such a request scans. If the gate is closed, the request
+    begins as the same kind without `may_scan`, and waits here only if it has to scan."""
 
 
 OTHERS: Final = Kind("others")
@@ -59,5 +62,5 @@ def kind_of(route: Route | None, query: Query | None) -> Kind:
     if query and route.operation.takes_filter and (text := query.get("filter")):
         # Only lists of about the same cost share their places.
         cost = records_per_step(text).bit_length(), "matches" in text
-        return Kind((route.name, cost), LISTS_AT_ONCE_MAX)
+        return Kind((route.name, cost), LISTS_AT_ONCE_MAX, may_scan=True)
     return OTHERS

@@ -171,6 +171,11 @@ def as_served(
             yield one
 
 
+def instance_count(state: State, namespace: str, name: str) -> int:
+    rows = state.services_by_name
+    return _end_of(rows, (namespace, name)) - bisect_left(rows, (namespace, name, ""))
+
+
 def _stored(
     state: State, namespace: str, name: str, first_id: str = ""
 ) -> Iterator[ServiceInstance]:

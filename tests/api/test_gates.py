@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api import request_kinds
+from nodestate.api import lists, request_kinds
 from nodestate.api.gates import ADMITTED_PER_TURN_MAX, TURN_S_MAX, Gate
 from nodestate.api.kept_filters import KeptFilters
 from nodestate.api.lists import TableLists
@@ -365,6 +365,7 @@ async def test_a_costly_filter_holds_up_no_cheap_one_and_ends_with_its_caller(
             await asyncio.Event().wait()
 
     monkeypatch.setattr(KeptFilters, "update", update)
+    monkeypatch.setattr(lists, "SHORT_STEPS_MAX", -1)  # even an empty table is scanned
     path = f"/v1/nodes?filter={quote(costly)}"
     slow = asyncio.create_task(api.get(path))
     await api.until(lambda: running)
@@ -394,6 +395,7 @@ def slow_list(request, monkeypatch):
         return await make(*arguments)
 
     monkeypatch.setattr(owner, name, make_slowly)
+    monkeypatch.setattr(lists, "SHORT_STEPS_MAX", -1)  # even an empty table is scanned
     monkeypatch.setattr(request_kinds, "LISTS_AT_ONCE_MAX", 2)
     yield slow
     slow.may_end.set()

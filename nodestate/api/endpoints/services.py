@@ -24,7 +24,7 @@ from nodestate.api.call import (
     shared_list,
     written,
 )
-from nodestate.api.lists import encode_parts
+from nodestate.api.lists import encode_parts, short_rows_max
 from nodestate.api.problems import wrong_method
 from nodestate.api.records import visible
 from nodestate.api.replies import JSON_TYPE, Body, Reply
@@ -77,6 +77,7 @@ from nodestate.model.job import JobKey
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import parse_bool
 from nodestate.model.versions import SERVICES_VERSION
+from nodestate.query.filters import records_per_step
 from nodestate.query.paging import parse_per_page
 from nodestate.wire.services import (
     NAMES_MAX,
@@ -162,6 +163,10 @@ async def read_service(call: HttpCall) -> Reply:
             namespace, name, choice if is_whole else None, shown
         )
         await wait_for_news(call, options, interest, shown.index_in)
+    if call.scan_gate is not None:
+        count = registry.instance_count(backend.view.state(), namespace, name)
+        if count > short_rows_max(records_per_step(query["filter"])):
+            await call.wait_to_scan()
     # Only if it matters: all other tasks share one answer.
     if claims and registry.has_withheld(backend.view.state(), claims.allocation_id):
         shown = shown._replace(own_id=claims.allocation_id)
