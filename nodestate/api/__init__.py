@@ -31,5 +31,6 @@ What must stay true:
   digest leaves `calls.agents`. A token's is in those in which Nomad's clients read it.
 - A write that was sent and not heard of is answered `unknown`, never as done or failed.
 
-It starts no tasks of its own: everything runs in the task of its request.
+In a busy server, connections and requests wait in `overload`, which starts tasks to set connections
+up. A handler runs in the task of its connection.
 """

@@ -23,7 +23,6 @@ from nodestate.acl.permissions import Identity
 from nodestate.api import request as api_request
 from nodestate.api.connections import Connection
 from nodestate.api.event_lines import EventLines
-from nodestate.api.gates import Gate
 from nodestate.api.kept_filters import KeptFilters
 from nodestate.api.list_changes import ListChanges, ReaderQueues
 from nodestate.api.lists import (
@@ -34,6 +33,7 @@ from nodestate.api.lists import (
     encode_parts,
     joined,
 )
+from nodestate.api.overload.gates import Gate
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, Reply
 from nodestate.api.request import STALE_QUERIES
 from nodestate.api.shapes import (

@@ -21,9 +21,9 @@ from aiohttp.http import RawRequestMessage
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
-from nodestate.api.absence import Absence, RequestAge
-from nodestate.api.arrivals import Arrivals, Demand
-from nodestate.api.gates import WAITED_TOO_LONG
+from nodestate.api.overload.absence import Absence, RequestAge
+from nodestate.api.overload.arrivals import Arrivals, Demand
+from nodestate.api.overload.gates import WAITED_TOO_LONG
 from nodestate.api.problems import HEADERS_MAX
 from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
 from nodestate.calls.problems import Problem

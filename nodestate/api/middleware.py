@@ -22,7 +22,6 @@ from nodestate.api.call import (
     wait_for_turn_to_parse,
 )
 from nodestate.api.connections import Connection, RequestRates, header_lines
-from nodestate.api.gates import Gate
 from nodestate.api.ignored import (
     EMPTY_BODY_BYTES_MAX,
     SCHEDULED_ROUTES,
@@ -31,10 +30,11 @@ from nodestate.api.ignored import (
     warn_of_pause,
     warning_lines,
 )
+from nodestate.api.overload.gates import Gate
+from nodestate.api.overload.request_kinds import OTHERS, Kind, kind_of
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
-from nodestate.api.request_kinds import OTHERS, Kind, kind_of
 from nodestate.api.route import READS, Route
 from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header

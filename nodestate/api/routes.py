@@ -48,6 +48,7 @@ from nodestate.api.endpoints.doctor import handlers as doctor
 from nodestate.api.endpoints.metrics import handlers as metrics
 from nodestate.api.endpoints.node_rules import handlers as node_rules
 from nodestate.api.openapi import describe
+from nodestate.api.overload.strangers import with_stranger_limits
 from nodestate.api.past import with_past
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
@@ -61,7 +62,6 @@ from nodestate.api.route import (
     Route,
 )
 from nodestate.api.shapes import encode
-from nodestate.api.strangers import with_stranger_limits
 from nodestate.calls.permissions import OPEN
 
 

@@ -12,10 +12,10 @@ from typing import Any, Final
 import uvloop
 from typing_extensions import override
 
-from nodestate.api.absence import Absence
 from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
+from nodestate.api.overload.absence import Absence
 from nodestate.calls.sockets import has_room_for_client, most_with_clients
 from nodestate.config.listening import listen_address
 from nodestate.config.settings import ServerConfig

@@ -6,7 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodestate.api import arrivals, server
+from nodestate.api import server
+from nodestate.api.overload import arrivals
 from nodestate.api.server import HttpListener
 from nodestate.config.settings import ServerConfig, split_address
 from tests.api.conftest import NODE_PATH, request_bytes, reset_at_close

@@ -8,11 +8,12 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api import lists, request_kinds
-from nodestate.api.gates import ADMITTED_PER_TURN_MAX, TURN_S_MAX, Gate
+from nodestate.api import lists
 from nodestate.api.kept_filters import KeptFilters
 from nodestate.api.lists import TableLists
 from nodestate.api.middleware import Middleware
+from nodestate.api.overload import request_kinds
+from nodestate.api.overload.gates import ADMITTED_PER_TURN_MAX, TURN_S_MAX, Gate
 from nodestate.calls import services as registry
 from nodestate.client import ONCE, Client
 from nodestate.errors import OutcomeUnknownError, ResponseError

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
-from nodestate.api import arrivals
+from nodestate.api.overload import arrivals
 from nodestate.api.server import HttpListener
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address

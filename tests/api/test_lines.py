@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from nodestate.api.lines import NEWEST_FIRST_S, Line
+from nodestate.api.overload.lines import NEWEST_FIRST_S, Line
 
 TICK_S = 0.04
 PATIENCE_TICKS = 50

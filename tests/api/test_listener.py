@@ -16,8 +16,8 @@ import aiohttp
 import pytest
 import uvloop
 
-from nodestate.api.absence import Absence
 from nodestate.api.connections import ConnectionServer
+from nodestate.api.overload.absence import Absence
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
 from nodestate.calls import sockets

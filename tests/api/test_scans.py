@@ -5,8 +5,8 @@ from urllib.parse import quote
 
 import pytest
 
-from nodestate.api import request_kinds
 from nodestate.api.kept_filters import KeptFilters
+from nodestate.api.overload import request_kinds
 from nodestate.query import filters
 
 QUEUED = "nodestate_api_queued_requests"

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from nodestate.api import strangers
+from nodestate.api.overload import strangers
 from nodestate.model.acl import secret_digest
 from tests.api.conftest import (
     NODE_ID,

@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from nodestate.api.absence import YOUNG_S
-from nodestate.api.lines import Line
+from nodestate.api.overload.absence import YOUNG_S
+from nodestate.api.overload.lines import Line
 from nodestate.clock import Clock
 
 SET_UP_PER_TURN_MAX: Final = 32

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from nodestate.api.lines import NEWEST_FIRST_S, Line
+from nodestate.api.overload.lines import NEWEST_FIRST_S, Line
 from nodestate.calls.caller import Backend, Caller, caller_of
 from nodestate.calls.problems import NO_LEADER
 from nodestate.clock import TIMER_GRAIN_S
