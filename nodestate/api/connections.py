@@ -22,7 +22,7 @@ from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
 from nodestate.api.overload.absence import Absence, RequestAge
-from nodestate.api.overload.arrivals import Arrivals, Demand
+from nodestate.api.overload.arrivals import Arrivals, RequestGates
 from nodestate.api.overload.gates import WAITED_TOO_LONG
 from nodestate.api.problems import HEADERS_MAX
 from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
@@ -156,7 +156,7 @@ class _Request(web.BaseRequest):
 
 
 async def _in_turn(handling: Coroutine[Any, Any, Any]) -> Any:
-    """Handle a request after one turn of the event loop, so other connections can run."""
+    """Handle a request after one iteration of the event loop, so other connections can run."""
     await asyncio.sleep(0)
     return await handling
 
@@ -472,7 +472,7 @@ class ConnectionServer(web.Server):
         config: ServerConfig,
         *,
         absence: Absence,
-        demand: Demand,
+        gates: RequestGates,
         judge: JudgeMalformed,
         on_stop: Callable[[], None],
         on_stopped: Callable[[], Awaitable[None]],
@@ -497,7 +497,7 @@ class ConnectionServer(web.Server):
         self.judge = judge
         self.refusals = Refusals(header_lines(config.http_response_headers))
         self.connection_count = 0
-        self.arrivals = Arrivals(absence.clock, demand, self.refusals.busy)
+        self.arrivals = Arrivals(absence.clock, gates, self.refusals.busy)
         self._has_changed = asyncio.Event()
         """Set when a connection has begun or ended."""
 
@@ -516,7 +516,7 @@ class ConnectionServer(web.Server):
         tls: dict[str, Any],
         connected_s: float,
     ) -> None:
-        """Put an accepted socket, whose client connected at `connected_s`, into the line."""
+        """Put an accepted socket, whose client connected at `connected_s`, into the queue."""
         serve = partial(self._new_connection, connected_s)
         address = counted_address(host)
         judge = partial(self.refusal_of, address, accepted.fileno(), is_newcomer=True)
@@ -535,7 +535,7 @@ class ConnectionServer(web.Server):
     ) -> asyncio.Protocol | None:
         """Return the protocol that refuses a new connection, `None` if there is room.
 
-        Waiting connections count only against a newcomer. In a flood, newcomers fill the line
+        Waiting connections count only against a newcomer. In a flood, newcomers fill the queue
         while a connection is being set up, and each would be refused after its wait.
         """
         if not is_for_client(descriptor):

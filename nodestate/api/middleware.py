@@ -31,7 +31,7 @@ from nodestate.api.ignored import (
     warning_lines,
 )
 from nodestate.api.overload.gates import Gate
-from nodestate.api.overload.request_kinds import OTHERS, Kind, kind_of
+from nodestate.api.overload.request_kinds import OTHERS, RequestKind, kind_of
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
@@ -353,7 +353,7 @@ class Middleware:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._routes, self._parameter_checks = _routing(services.config.region)
-        self._gates: dict[Kind, Gate] = {}
+        self._gates: dict[RequestKind, Gate] = {}
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -373,7 +373,7 @@ class Middleware:
         services.metrics.gauge(
             "nodestate_api_queued_requests",
             "Requests that have not begun yet, because the server is overloaded.",
-            lambda: sum(len(one.line.waiting) for one in self._gates.values()),
+            lambda: sum(len(one.queue.waiting) for one in self._gates.values()),
         )
 
     async def handle(self, request: web.BaseRequest) -> Sent:
@@ -454,15 +454,15 @@ class Middleware:
         await self._guards.close()
 
     def stop(self) -> None:
-        """End blocking reads, and refuse the requests that wait: their line may outlast the stop."""
+        """End blocking reads, and refuse the requests that wait: their queue may outlast the stop."""
         self._services.stop()
         for gate in self._gates.values():
             gate.admit_soon()
 
     def is_overloaded(self) -> bool:
-        return any(one.line.is_too_long for one in self._gates.values())
+        return any(one.queue.is_too_long for one in self._gates.values())
 
-    def kind_of_start(self, start: bytes) -> Kind:
+    def kind_of_start(self, start: bytes) -> RequestKind:
         """Return the kind of the request that begins with these bytes."""
         found = _REQUEST_LINE.match(start.decode("latin-1"))
         if found is None:
@@ -473,13 +473,13 @@ class Middleware:
             return OTHERS
         return kind_of(resource.by_method.get(method), parse_query(query_text))
 
-    def _new_gate(self, kind: Kind) -> Gate:
+    def _new_gate(self, kind: RequestKind) -> Gate:
         self._gates[kind] = Gate(
             self._services, kind.places, has_deadline=kind.has_deadline
         )
         return self._gates[kind]
 
-    async def _wait(self, kind: Kind, call: HttpCall) -> Problem | None:
+    async def _wait(self, kind: RequestKind, call: HttpCall) -> Problem | None:
         if kind.may_scan:
             call.scan_gate = self._gates[kind]
             kind = kind._replace(may_scan=False)

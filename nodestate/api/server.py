@@ -42,7 +42,7 @@ def build_server(services: Services) -> ConnectionServer:
         middleware.handle,
         services.config,
         absence=Absence(services.clock, is_cut_off),
-        demand=middleware,
+        gates=middleware,
         judge=middleware.judge_malformed,
         on_stop=middleware.stop,
         on_stopped=middleware.close,
@@ -63,7 +63,7 @@ def build_server(services: Services) -> ConnectionServer:
 # Where clients are listened for: plain HTTP, or HTTPS if there is a certificate.
 
 BACKLOG_MAX: Final = 4096
-ACCEPTS_PER_TURN_MAX: Final = 512
+ACCEPTS_PER_ITERATION_MAX: Final = 512
 ACCEPT_RETRY_S: Final = 0.1
 TLS_HANDSHAKE_S_MAX: Final = 10.0
 TLS_FAREWELL_S_MAX: Final = 2.0
@@ -160,10 +160,10 @@ class HttpListener:
             loop.add_reader(listening.fileno(), self._accept_some, listening)
 
     def _accept_some(self, listening: socket.socket) -> None:
-        # The line gets half of the descriptors. With a low limit, a burst would take them all,
+        # The queue gets half of the descriptors. With a low limit, a burst would take them all,
         # and clients would be cut off who can wait in the backlog.
         room = most_with_clients() // 2 - self._server.arrivals.count
-        self._accept(listening, min(room, ACCEPTS_PER_TURN_MAX))
+        self._accept(listening, min(room, ACCEPTS_PER_ITERATION_MAX))
 
     def _accept(self, listening: socket.socket, count_max: int) -> None:
         absence = self._server.absence

@@ -38,11 +38,11 @@ async def api(make_api, request):
 
 @pytest.fixture
 def set_pace(monkeypatch):
-    """Set up no connection, until the test says how many in a turn."""
+    """Set up no connection, until the test says how many in an iteration."""
 
     def set_to(count):
-        monkeypatch.setattr(arrivals, "SET_UP_PER_TURN_MAX", count)
-        monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_TURN_MAX", count)
+        monkeypatch.setattr(arrivals, "SET_UP_PER_ITERATION_MAX", count)
+        monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_ITERATION_MAX", count)
 
     monkeypatch.setattr(arrivals, "SWEEPS_APART_S", 0)
     set_to(0)

@@ -13,7 +13,11 @@ from nodestate.api.kept_filters import KeptFilters
 from nodestate.api.lists import TableLists
 from nodestate.api.middleware import Middleware
 from nodestate.api.overload import request_kinds
-from nodestate.api.overload.gates import ADMITTED_PER_TURN_MAX, TURN_S_MAX, Gate
+from nodestate.api.overload.gates import (
+    ADMITTED_PER_ITERATION_MAX,
+    ITERATION_S_MAX,
+    Gate,
+)
 from nodestate.calls import services as registry
 from nodestate.client import ONCE, Client
 from nodestate.errors import OutcomeUnknownError, ResponseError
@@ -21,7 +25,7 @@ from tests.api.conftest import NODE_PATH, SECRET, read_answer, request_bytes
 from tests.api.guarding import KINDS
 from tests.waiting import DEADLINE_S
 
-CLIENTS = 3 * ADMITTED_PER_TURN_MAX + 1
+CLIENTS = 3 * ADMITTED_PER_ITERATION_MAX + 1
 QUEUED = "nodestate_api_queued_requests"
 
 
@@ -52,28 +56,30 @@ async def send_burst(api, monkeypatch, cost_s):
     return list(begun.values())
 
 
-async def test_a_burst_of_slow_requests_is_answered_in_several_turns(api, monkeypatch):
-    counts = await send_burst(api, monkeypatch, 2 * TURN_S_MAX)
+async def test_a_burst_of_slow_requests_is_answered_in_several_iterations(
+    api, monkeypatch
+):
+    counts = await send_burst(api, monkeypatch, 2 * ITERATION_S_MAX)
 
-    assert max(counts) <= ADMITTED_PER_TURN_MAX + 1
+    assert max(counts) <= ADMITTED_PER_ITERATION_MAX + 1
 
 
 async def test_no_request_of_a_quick_burst_waits(api, monkeypatch):
     monkeypatch.delattr(Gate, "wait")
 
-    counts = await send_burst(api, monkeypatch, TURN_S_MAX / CLIENTS / 2)
+    counts = await send_burst(api, monkeypatch, ITERATION_S_MAX / CLIENTS / 2)
 
     assert sum(counts) == CLIENTS
 
 
-async def test_each_turn_has_its_own_time(api):
+async def test_each_iteration_has_its_own_time(api):
     gate = Gate(api.services, None, has_deadline=False)
     assert gate.is_open(0)
-    assert not gate.is_open(2 * TURN_S_MAX)
+    assert not gate.is_open(2 * ITERATION_S_MAX)
 
     await asyncio.sleep(0)
 
-    assert gate.is_open(2 * TURN_S_MAX)
+    assert gate.is_open(2 * ITERATION_S_MAX)
 
 
 @pytest.fixture(autouse=True)
@@ -135,7 +141,7 @@ async def test_a_write_whose_caller_has_left_is_not_begun_and_the_newest_goes_fi
     assert await reasons_after(api, first, *others) == ["first", "c", "b"]
 
 
-async def test_a_caller_who_leaves_just_after_its_turn_also_turns_the_line(api):
+async def test_a_caller_who_leaves_just_after_its_turn_also_turns_the_queue(api):
     first = await stall(api)
     left, *others = [await queued(api, write(api, reason)) for reason in "abc"]
     api.proposer.gate.set()
@@ -464,4 +470,4 @@ async def test_no_list_is_begun_for_a_caller_who_left_during_an_earlier_wait(
     ],
 )
 async def test_the_first_bytes_of_a_connection_tell_its_kind(api, start, name):
-    assert api.server.arrivals._demand.kind_of_start(start).name == name
+    assert api.server.arrivals._gates.kind_of_start(start).name == name

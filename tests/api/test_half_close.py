@@ -222,7 +222,7 @@ def test_a_standstill_counts_for_a_large_report_whose_end_arrives_later():
 
 
 def test_a_standstill_counts_for_the_whole_backlog(monkeypatch):
-    monkeypatch.setattr("nodestate.api.server.ACCEPTS_PER_TURN_MAX", 0)
+    monkeypatch.setattr("nodestate.api.server.ACCEPTS_PER_ITERATION_MAX", 0)
 
     async def test(api):
         client = finish(api.connect(), REPORT)
@@ -271,8 +271,8 @@ def test_a_server_that_was_cut_off_drops_a_report_that_tcp_delivers_late(contact
 
 @pytest.mark.skipif(not arrivals.POLLRDHUP, reason="needs POLLRDHUP")
 def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch):
-    monkeypatch.setattr(arrivals, "SET_UP_PER_TURN_MAX", 0)
-    monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_TURN_MAX", 0)
+    monkeypatch.setattr(arrivals, "SET_UP_PER_ITERATION_MAX", 0)
+    monkeypatch.setattr(arrivals, "SET_UP_PER_BUSY_ITERATION_MAX", 0)
     monkeypatch.setattr(arrivals, "SWEEPS_APART_S", 0)
 
     async def test(api):

@@ -49,7 +49,7 @@ def make_server(*, connections_max=10, **settings):
         answer,
         ServerConfig(connections_max=connections_max, **settings),
         absence=Absence(SystemClock(), lambda: False),
-        demand=SimpleNamespace(is_overloaded=lambda: False, kind_of_start=bytes),
+        gates=SimpleNamespace(is_overloaded=lambda: False, kind_of_start=bytes),
         judge=lambda error: (Reply(400, b"", Body(b"")), 0),
         on_stop=lambda: None,
         on_stopped=nothing_left,

@@ -1,4 +1,4 @@
-"""New connections wait in a line as bare sockets, before TLS and aiohttp spend anything on them.
+"""New connections wait in a queue as bare sockets, before TLS and aiohttp spend anything on them.
 
 Each time-out of a client brings a new connection, which costs more than most requests. In the
 kernel's backlog, those connections would be set up in order, and after their callers have left.
@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from nodestate.api.overload.absence import YOUNG_S
-from nodestate.api.overload.lines import Line
+from nodestate.api.overload.queues import FairQueue
 from nodestate.clock import Clock
 
-SET_UP_PER_TURN_MAX: Final = 32
-SET_UP_PER_BUSY_TURN_MAX: Final = 2
-"""While a line is too long, more connections would only make it longer."""
+SET_UP_PER_ITERATION_MAX: Final = 32
+SET_UP_PER_BUSY_ITERATION_MAX: Final = 2
+"""While a queue is too long, more connections would only make it longer."""
 URGENT_PER_SWEEP_MAX: Final = 128
-"""Heartbeats that skip the line: a proxy brings more of them than a busy server has turns."""
+"""Heartbeats that skip the queue: a proxy brings more of them than a busy server has iterations."""
 SWEEPS_APART_S: Final = 0.4
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
@@ -37,19 +37,19 @@ _OVER_LIMIT: Final = "over the limit"
 """Stands for the address of a connection that counts towards no limit, and will be refused."""
 
 
-class RequestKind(Hashable, Protocol):
-    """A `request_kinds.Kind`, which cannot be imported below the routes."""
+class PeekedKind(Hashable, Protocol):
+    """A `request_kinds.RequestKind`, which cannot be imported below the routes."""
 
     @property
     def is_urgent(self) -> bool: ...
 
 
-class Demand(Protocol):
-    """What the requests' gates tell the line of connections."""
+class RequestGates(Protocol):
+    """What the requests' gates tell the queue of connections."""
 
     def is_overloaded(self) -> bool: ...
 
-    def kind_of_start(self, start: bytes) -> RequestKind: ...
+    def kind_of_start(self, start: bytes) -> PeekedKind: ...
 
 
 @dataclass(slots=True, eq=False)
@@ -64,29 +64,29 @@ class _Arrival:
 
 
 class Arrivals:
-    """Sets connections up by the rule of `lines`. `busy_answer` is for one that waits too long."""
+    """Sets connections up by the rule of `queues`. `busy_answer` is for one that waits too long."""
 
-    def __init__(self, clock: Clock, demand: Demand, busy_answer: bytes) -> None:
+    def __init__(self, clock: Clock, gates: RequestGates, busy_answer: bytes) -> None:
         self._now_s = clock.monotonic_s
         self._loop = asyncio.get_running_loop()
-        self._demand = demand
+        self._gates = gates
         self._busy_answer = busy_answer
-        self._line: Line[_Arrival] = Line(self._now_s)
+        self._queue: FairQueue[_Arrival] = FairQueue(self._now_s)
         self.counts: Counter[str] = Counter()
         """The waiting connections of each address."""
         self._setting_up: set[asyncio.Task[None]] = set()
-        self._next_turn: asyncio.Handle | None = None
+        self._next_iteration: asyncio.Handle | None = None
         self._swept_s = 0.0
         self.is_stopping = False
 
     @property
     def count(self) -> int:
         """Return how many waiting connections count towards the limit."""
-        return len(self._line.waiting) - self.counts[_OVER_LIMIT]
+        return len(self._queue.waiting) - self.counts[_OVER_LIMIT]
 
     @property
     def is_empty(self) -> bool:
-        return not self._line.waiting and not self._setting_up
+        return not self._queue.waiting and not self._setting_up
 
     def add(
         self,
@@ -106,13 +106,13 @@ class Arrivals:
         arrival = _Arrival(
             accepted, address, tls, new_protocol, connected_s, self._now_s()
         )
-        self._line.add(arrival, address)
-        if self._next_turn is None:
+        self._queue.add(arrival, address)
+        if self._next_iteration is None:
             self._swept_s = self._now_s()
-            self._next_turn = self._loop.call_soon(self._set_up_some)
+            self._next_iteration = self._loop.call_soon(self._set_up_some)
 
     def turn_all_away(self) -> None:
-        for arrival in [*self._line.waiting]:
+        for arrival in [*self._queue.waiting]:
             self._turn_away(arrival)
 
     async def close(self) -> None:
@@ -125,17 +125,17 @@ class Arrivals:
         await asyncio.gather(*self._setting_up, return_exceptions=True)
 
     def _set_up_some(self) -> None:
-        self._next_turn = None
-        line = self._line
+        self._next_iteration = None
+        queue = self._queue
         if self._now_s() - self._swept_s >= SWEEPS_APART_S:
             self._sweep()
-        count = SET_UP_PER_TURN_MAX
-        if not self.is_stopping and (line.is_too_long or self._demand.is_overloaded()):
-            count = SET_UP_PER_BUSY_TURN_MAX
-        for _ in range(min(count, len(line.waiting))):
-            self._begin(line.take())
-        if line.waiting:
-            self._next_turn = self._loop.call_soon(self._set_up_some)
+        count = SET_UP_PER_ITERATION_MAX
+        if not self.is_stopping and (queue.is_too_long or self._gates.is_overloaded()):
+            count = SET_UP_PER_BUSY_ITERATION_MAX
+        for _ in range(min(count, len(queue.waiting))):
+            self._begin(queue.take())
+        if queue.waiting:
+            self._next_iteration = self._loop.call_soon(self._set_up_some)
 
     def _begin(self, arrival: _Arrival) -> None:
         self._uncount(arrival)
@@ -155,11 +155,11 @@ class Arrivals:
         now_s = self._swept_s = self._now_s()
         oldest_s = now_s - (WAIT_S_MAX if POLLRDHUP else BLIND_WAIT_S_MAX)
         poll = select.poll()
-        for arrival in self._line.waiting:
+        for arrival in self._queue.waiting:
             poll.register(arrival.socket, POLLRDHUP)
         events_of = dict(poll.poll(0))
         urgent = []
-        for arrival in [*self._line.waiting]:
+        for arrival in [*self._queue.waiting]:
             events = events_of.get(arrival.socket.fileno(), 0)
             is_old = now_s - arrival.connected_s >= YOUNG_S
             if events & _RESET or (events & POLLRDHUP and is_old):
@@ -171,19 +171,19 @@ class Arrivals:
                 if kind is not None and kind.is_urgent:
                     urgent.append(arrival)
         for arrival in urgent[:URGENT_PER_SWEEP_MAX]:
-            self._line.remove(arrival)
+            self._queue.remove(arrival)
             self._begin(arrival)
 
-    def _sort(self, arrival: _Arrival) -> RequestKind | None:
+    def _sort(self, arrival: _Arrival) -> PeekedKind | None:
         """Let each kind of request have its own turns: behind a proxy, all have one address."""
         try:
             start = arrival.socket.recv(PEEKED_BYTES, _PEEK)
         except OSError:  # mostly: the request has not arrived yet
             return None
-        kind = self._demand.kind_of_start(start)
+        kind = self._gates.kind_of_start(start)
         arrival.is_sorted = True
-        self._line.remove(arrival)
-        self._line.add(arrival, (arrival.address, kind))
+        self._queue.remove(arrival)
+        self._queue.add(arrival, (arrival.address, kind))
         return kind
 
     def _turn_away(self, arrival: _Arrival) -> None:
@@ -196,7 +196,7 @@ class Arrivals:
         self._drop(arrival)
 
     def _drop(self, arrival: _Arrival) -> None:
-        self._line.give_up(arrival)
+        self._queue.give_up(arrival)
         self._uncount(arrival)
         arrival.socket.close()
 

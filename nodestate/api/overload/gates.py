@@ -1,7 +1,7 @@
-"""Where requests wait before they begin: a line, and a number of places behind it.
+"""Where requests wait before they begin: a queue, and a number of places behind it.
 
-Raft's messages and the pings of agents are read once in each turn of the event loop. If a turn
-began every request that has arrived, a burst would cost the leader its majority.
+Raft's messages and the pings of agents are read once in each iteration of the event loop. If an
+iteration began every request that has arrived, a burst would cost the leader its majority.
 
 Passing a gate reserves nothing. A request takes a place only while its work runs, by `with gate:`.
 So a slow body, a blocking query, a stream, or a wait for a leader holds no place.
@@ -12,15 +12,15 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from nodestate.api.overload.lines import NEWEST_FIRST_S, Line
+from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
 from nodestate.calls.caller import Backend, Caller, caller_of
 from nodestate.calls.problems import NO_LEADER
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import NoLeaderError, TooBusyError
 
-TURN_S_MAX: Final = 0.02
-"""For how long one turn begins the requests that arrive in it."""
-ADMITTED_PER_TURN_MAX: Final = 32
+ITERATION_S_MAX: Final = 0.02
+"""For how long one iteration begins the requests that arrive in it."""
+ADMITTED_PER_ITERATION_MAX: Final = 32
 WAIT_S_MAX: Final = 60.0
 """How long a request waits that has no deadline of its own."""
 WRITE_WAIT_S_MAX: Final = 25.0
@@ -32,11 +32,15 @@ WAITED_TOO_LONG: Final = (
 )
 
 IsPatient = Callable[[], bool]
-"""Says whether a write may stay in its line once it is overdue: older than its deadline."""
+"""Says whether a write may stay in its queue once it is overdue: older than its deadline."""
 
 
 class Gate:
-    """Lets one kind of request begin, while the turn has time left and a place is free."""
+    """The queue of one kind of request.
+
+    A request begins at once if no other waits, fewer than `places` are running, and the event
+    loop's iteration has not yet used `ITERATION_S_MAX`.
+    """
 
     def __init__(
         self, services: Backend, places: int | None, *, has_deadline: bool
@@ -45,9 +49,11 @@ class Gate:
         self._loop = asyncio.get_running_loop()
         self._free_places = places or sys.maxsize
         self._has_deadline = has_deadline
-        self.line: Line[asyncio.Future[bool]] = Line(services.clock.monotonic_s)
-        self._turn_ends_s: float | None = None
-        """`None` until this turn's first request."""
+        self.queue: FairQueue[asyncio.Future[bool]] = FairQueue(
+            services.clock.monotonic_s
+        )
+        self._iteration_ends_s: float | None = None
+        """`None` until this iteration's first request."""
         self._is_admitting = False
 
     def __enter__(self) -> None:
@@ -55,25 +61,25 @@ class Gate:
 
     def __exit__(self, *_: object) -> None:
         self._free_places += 1
-        if self.line.waiting:
+        if self.queue.waiting:
             self.admit_soon()
 
     def is_open(self, now_s: float) -> bool:
         """Say whether a request that arrives now may begin without a `wait`."""
-        if self.line.waiting or self._free_places <= 0:
+        if self.queue.waiting or self._free_places <= 0:
             return False
-        if self._turn_ends_s is None:
-            self._turn_ends_s = now_s + TURN_S_MAX
-            self._loop.call_soon(self._end_turn)
-        return now_s <= self._turn_ends_s
+        if self._iteration_ends_s is None:
+            self._iteration_ends_s = now_s + ITERATION_S_MAX
+            self._loop.call_soon(self._end_iteration)
+        return now_s <= self._iteration_ends_s
 
-    def _end_turn(self) -> None:
-        self._turn_ends_s = None
+    def _end_iteration(self) -> None:
+        self._iteration_ends_s = None
 
     async def wait(self, call: Caller, is_patient: IsPatient) -> None:
         """Return at the request's turn. After any error, nothing of the request was done."""
         services = self._services
-        is_admitted = not call.is_gone() and await self._stand_in_line(call, is_patient)
+        is_admitted = not call.is_gone() and await self._wait_in_queue(call, is_patient)
         if call.is_gone():
             raise ConnectionResetError("the client has gone")
         if services.is_stopping:
@@ -91,15 +97,15 @@ class Gate:
 
     def note_abandoned(self, call: Caller) -> None:
         """Note that a caller waited for its turn, and then left before the answer."""
-        self.line.note_too_long(_client_of(call))
+        self.queue.note_too_long(_client_of(call))
 
-    async def _stand_in_line(self, call: Caller, is_patient: IsPatient) -> bool:
+    async def _wait_in_queue(self, call: Caller, is_patient: IsPatient) -> bool:
         clock = self._services.clock
         admitted: asyncio.Future[bool] = self._loop.create_future()
 
         def give_up() -> None:
             if not admitted.done():
-                self.line.give_up(admitted)
+                self.queue.give_up(admitted)
                 admitted.set_result(False)
 
         def check_overdue() -> None:
@@ -108,10 +114,10 @@ class Gate:
             if admitted.done() or extra_s < TIMER_GRAIN_S or not is_patient():
                 give_up()
                 return
-            self.line.note_overdue(admitted)
+            self.queue.note_overdue(admitted)
             timer = clock.call_later(min(extra_s, OVERDUE_CHECK_S), check_overdue)
 
-        self.line.add(admitted, _client_of(call))
+        self.queue.add(admitted, _client_of(call))
         if self._has_deadline:
             timer = clock.call_later(call.remaining_s(), check_overdue)
         else:
@@ -138,15 +144,15 @@ class Gate:
 
     def _admit(self) -> None:
         self._is_admitting = False
-        count = len(self.line.waiting)
+        count = len(self.queue.waiting)
         if not self._services.is_stopping:
-            count = min(count, self._free_places, ADMITTED_PER_TURN_MAX)
+            count = min(count, self._free_places, ADMITTED_PER_ITERATION_MAX)
         for _ in range(count):
-            admitted = self.line.take()
+            admitted = self.queue.take()
             if not admitted.cancelled():
                 admitted.set_result(True)
         # Those requests run before the next call, and have taken their places by then.
-        if count > 0 and self.line.waiting:
+        if count > 0 and self.queue.waiting:
             self.admit_soon()
 
 

@@ -14,8 +14,8 @@ WRITES_AT_ONCE_MAX: Final = 128
 LISTS_AT_ONCE_MAX: Final = 8
 
 
-class Kind(NamedTuple):
-    """A kind of request. Without `places`, only the length of a turn limits it."""
+class RequestKind(NamedTuple):
+    """A kind of request. Without `places`, only the length of an iteration limits it."""
 
     name: Hashable
     places: int | None = None
@@ -26,11 +26,11 @@ class Kind(NamedTuple):
     begins as the same kind without `may_scan`, and waits here only if it has to scan."""
 
 
-OTHERS: Final = Kind("others")
-HEARTBEATS: Final = Kind("heartbeats", is_urgent=True)
+OTHERS: Final = RequestKind("others")
+HEARTBEATS: Final = RequestKind("heartbeats", is_urgent=True)
 """The leader's timers run on in a burst: behind it, a node would go down, or a lock be lost."""
-HEALTH_CHECKS: Final = Kind("health checks")
-WRITES: Final = Kind("writes", WRITES_AT_ONCE_MAX, has_deadline=True)
+HEALTH_CHECKS: Final = RequestKind("health checks")
+WRITES: Final = RequestKind("writes", WRITES_AT_ONCE_MAX, has_deadline=True)
 REPORTS: Final = WRITES._replace(name="agents' reports")
 REGISTRATIONS: Final = WRITES._replace(name="registrations")
 """Both tools and agents send these, so they belong with neither."""
@@ -50,7 +50,7 @@ _BY_ROUTE: Final = {
 }
 
 
-def kind_of(route: Route | None, query: Query | None) -> Kind:
+def kind_of(route: Route | None, query: Query | None) -> RequestKind:
     if route is None or query is None:
         return OTHERS
     if route.name in _BY_ROUTE:
@@ -62,5 +62,5 @@ def kind_of(route: Route | None, query: Query | None) -> Kind:
     if query and route.operation.takes_filter and (text := query.get("filter")):
         # Only lists of about the same cost share their places.
         cost = records_per_step(text).bit_length(), "matches" in text
-        return Kind((route.name, cost), LISTS_AT_ONCE_MAX, may_scan=True)
+        return RequestKind((route.name, cost), LISTS_AT_ONCE_MAX, may_scan=True)
     return OTHERS

@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from nodestate.api.overload.lines import NEWEST_FIRST_S, Line
+from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
 
 TICK_S = 0.04
 PATIENCE_TICKS = 50
@@ -17,7 +17,7 @@ TICKS = 600
 def play(arrivals):
     """Return each client's answers that came in time in the second half; callers try thrice."""
     tick = 0
-    line = Line(lambda: tick * TICK_S)
+    queue = FairQueue(lambda: tick * TICK_S)
     numbers = count()
     tries = deque()
     answered = set()
@@ -25,23 +25,23 @@ def play(arrivals):
 
     def send(client, tries_left):
         tries.append((tick, client, tries_left, next(numbers)))
-        line.add(tries[-1], client)
+        queue.add(tries[-1], client)
 
     for tick in range(TICKS):
         for client in arrivals(tick):
             send(client, 2)
         while tries and tries[0][0] + PATIENCE_TICKS <= tick:
             _, client, tries_left, _ = work = tries.popleft()
-            if work in line.waiting:
-                line.give_up(work)
+            if work in queue.waiting:
+                queue.give_up(work)
             if tries_left and work not in answered:
                 send(client, tries_left - 1)
-        if line.waiting:
-            sent_tick, client, *_ = work = line.take()
+        if queue.waiting:
+            sent_tick, client, *_ = work = queue.take()
             if tick + WORK_TICKS < sent_tick + PATIENCE_TICKS:
                 answered.add(work)
                 useful[client] += tick >= TICKS / 2
-    return useful, line
+    return useful, queue
 
 
 @pytest.mark.parametrize("times", [2, 5])
@@ -60,50 +60,50 @@ def test_a_fleet_of_single_callers_is_served_at_the_capacity_too():
 
 
 def test_in_the_order_of_arrival_nothing_would_be_useful(monkeypatch):
-    monkeypatch.setattr(Line, "give_up", Line.remove)
+    monkeypatch.setattr(FairQueue, "give_up", FairQueue.remove)
 
     assert play(lambda _: ["tool"] * 2)[0].total() == 0
 
 
 def test_a_burst_ends_by_itself():
-    useful, line = play(lambda tick: ["tool"] * (3 if tick < 100 else tick % 5 < 3))
+    useful, queue = play(lambda tick: ["tool"] * (3 if tick < 100 else tick % 5 < 3))
 
     assert useful.total() >= 0.6 * TICKS / 2
-    assert not line.waiting
+    assert not queue.waiting
 
 
 def test_only_the_hasty_clients_order_is_turned_and_only_for_a_while():
     now_s = 0
-    line = Line(lambda: now_s)
+    queue = FairQueue(lambda: now_s)
     for work in ("h1", "h2", "h3", "h4", "h5", "h6", "p1", "p2", "p3"):
-        line.add(work, work[0])
-    assert [line.take(), line.take()] == ["h1", "p1"]
+        queue.add(work, work[0])
+    assert [queue.take(), queue.take()] == ["h1", "p1"]
 
-    line.give_up("h2")
-    line.add("n1", "n")
+    queue.give_up("h2")
+    queue.add("n1", "n")
 
-    assert [line.take(), line.take(), line.take()] == ["h6", "p2", "n1"]
+    assert [queue.take(), queue.take(), queue.take()] == ["h6", "p2", "n1"]
     now_s = NEWEST_FIRST_S
-    assert (line.take(), line.is_too_long) == ("h3", False)
+    assert (queue.take(), queue.is_too_long) == ("h3", False)
 
 
-def test_a_caller_who_leaves_a_short_line_changes_no_order():
-    line = Line(lambda: 0)
+def test_a_caller_who_leaves_a_short_queue_changes_no_order():
+    queue = FairQueue(lambda: 0)
     for work in "abcde":
-        line.add(work, "tool")
-    assert [line.take(), line.take()] == ["a", "b"]
+        queue.add(work, "tool")
+    assert [queue.take(), queue.take()] == ["a", "b"]
 
-    line.give_up("e")
+    queue.give_up("e")
 
-    assert (line.take(), line.is_too_long) == ("c", False)
+    assert (queue.take(), queue.is_too_long) == ("c", False)
 
 
 def test_new_clients_pass_a_fleet_whose_work_is_overdue():
-    line = Line(lambda: 0)
+    queue = FairQueue(lambda: 0)
     for work in "abc":
-        line.add(work, work)
+        queue.add(work, work)
 
-    line.note_overdue("a")
-    line.add("new", "new")
+    queue.note_overdue("a")
+    queue.add("new", "new")
 
-    assert [line.take(), line.take()] == ["new", "a"]
+    assert [queue.take(), queue.take()] == ["new", "a"]

@@ -1,8 +1,8 @@
 """The one rule of a busy server, for connections and for requests.
 
-Work waits before it begins, and clients take turns. If the line takes longer than its callers
+Work waits before it begins, and clients take turns. If the queue takes longer than its callers
 wait, the newest work goes first. In the order of arrival, each piece of work would begin just as
-its caller gives up, and the retries would keep the line that long for ever.
+its caller gives up, and the retries would keep the queue that long for ever.
 
 A caller who leaves shows how long callers wait. A proxy may hide that, so work that is overdue
 counts in the same way.
@@ -14,19 +14,19 @@ from math import inf
 from typing import Final, Generic, TypeVar
 
 NEWEST_FIRST_S: Final = 2.0
-"""For how long the newest work goes first, after a caller has left a line that is too long."""
+"""For how long the newest work goes first, after a caller has left a queue that is too long."""
 
 T = TypeVar("T", bound=Hashable)
 
 
 class _OfClient(OrderedDict[T, int]):
-    """One client's waiting work, the oldest first, with `Line._taken_count` at its arrival."""
+    """One client's waiting work, the oldest first, with `FairQueue._taken_count` at its arrival."""
 
     newest_first_until_s = -inf
     """Each client has its own, so that a patient client keeps its order beside a hasty one."""
 
 
-class Line(Generic[T]):
+class FairQueue(Generic[T]):
     """Waiting work, by client."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -71,7 +71,7 @@ class Line(Generic[T]):
         self._note_round(taken_meanwhile)
 
     def note_overdue(self, work: T) -> None:
-        """Let newer work pass work that stays in the line, although its caller may have left."""
+        """Let newer work pass work that stays in the queue, although its caller may have left."""
         client = self.waiting[work]
         self.note_too_long(client)
         self._note_round(self._taken_count - self._clients[client][work])
