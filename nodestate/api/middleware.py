@@ -1,16 +1,14 @@
 """What every HTTP request goes through: origin check, routing, limits, audit, metrics."""
 
-import ipaddress
 import re
 from collections.abc import Mapping
 from functools import lru_cache
-from hashlib import sha256
 from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from aiohttp import web
-from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
+from aiohttp.hdrs import ORIGIN
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
@@ -21,7 +19,8 @@ from nodestate.api.call import (
     problem_reply,
     wait_for_turn_to_parse,
 )
-from nodestate.api.connections import Connection, RequestRates, header_lines
+from nodestate.api.connections import header_lines
+from nodestate.api.guards import NO_ROUTE, X_REQUEST_ID, Guards
 from nodestate.api.ignored import (
     EMPTY_BODY_BYTES_MAX,
     SCHEDULED_ROUTES,
@@ -30,282 +29,30 @@ from nodestate.api.ignored import (
     warn_of_pause,
     warning_lines,
 )
+from nodestate.api.origins import OriginCheck
 from nodestate.api.overload.gates import Gate
 from nodestate.api.overload.request_kinds import OTHERS, RequestKind, kind_of
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
-from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
+from nodestate.api.request import REPLAYED, parse_query
 from nodestate.api.route import READS, Route
 from nodestate.api.routes import Match, RouteTable
-from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
-from nodestate.calls.audit import Audit, Entry, key_digest
+from nodestate.api.web import WebPage
 from nodestate.calls.authorization import authorize
-from nodestate.calls.caller import caller_of, client_of
 from nodestate.calls.options import NO_QUERY, Query
-from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import (
     INTERNAL,
     Problem,
-    ProblemError,
     problem_of,
 )
-from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError, NoLeaderError
-from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
-from nodestate.model.text import SHOWN_MAX
 from nodestate.wire.nodes import CLUSTER_HEADER, INDEX_CLUSTER_HEADER
-
-# Protection against foreign web pages in a browser that can reach this server.
-#
-# Cross-site request forgery: a browser sends the requests of any page. The page cannot read
-# the answer, but a write has happened by then. So writes from another origin are refused;
-# browsers set `Origin` and `Sec-Fetch-Site`, and pages cannot forge them.
-#
-# DNS rebinding: once loaded, a page can make its own name resolve to this machine. The
-# browser then takes this server for the page's origin, and lets the page read. `Host` still
-# has the page's name, so a loopback listener accepts only IP addresses and its own names.
-#
-# Programs pass both checks: they send neither header, and an address or known name as `Host`.
-
-SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-"""Methods that are not checked for their origin, because they only read."""
-SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
-OTHER_SITES: Final = frozenset({"cross-site", "same-site"})
-"""Values of `Sec-Fetch-Site` for a page of another origin."""
-HOSTS_KEPT_MAX: Final = 1024
-LOCAL_NAME: Final = "localhost"
-"""Browsers resolve this name and its subdomains without DNS."""
-
-_HOST: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([^:@\[\]]+))(?::[0-9]*)?")
-_DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
-
-
-class OriginCheck:
-    """Refuses cross-origin writes and DNS rebinding."""
-
-    def __init__(self, config: ServerConfig, page: WebPage | None = None) -> None:
-        self._page = page
-        host, _ = split_address(config.http)
-        # On other interfaces any `Host` is accepted, unless `http_hosts_allowed` is set.
-        self._looks_at_host = is_loopback(host) or bool(config.http_hosts_allowed)
-        self._names = _own_names(config, host)
-        self._origins = {origin.lower() for origin in config.http_origins_allowed}
-        self._hosts_known: set[str] = set()
-
-    def problem_with(self, request: web.BaseRequest) -> Problem | None:
-        """Return why a request is refused; `None` if it may go on."""
-        headers = request.headers
-        if self._looks_at_host:
-            host = headers.get(HOST)
-            if (
-                host is not None
-                and host not in self._hosts_known
-                and not self._knows(host)
-            ):
-                return _refused_host(host)
-        # A WebSocket begins as a GET, and browsers let any page open one.
-        if request.method in SAFE_METHODS and UPGRADE not in headers:
-            return None
-        origin = headers.get(ORIGIN)
-        if origin is None:
-            if headers.get(SEC_FETCH_SITE) not in OTHER_SITES:
-                return None
-        elif origin.lower() in self._origins or _is_same(origin, headers.get(HOST)):
-            return WITHOUT_PAGE_HEADER if lacks_page_header(request) else None
-        elif self._page is not None and self._page.has_failed_over(request):
-            return None
-        return _refused_origin(origin)
-
-    def _knows(self, host: str) -> bool:
-        name = _name_in(host)
-        if not (name in self._names or _is_local(name) or _is_address(name)):
-            return False
-        # Clients choose `Host` freely, so the cache needs a limit.
-        if len(self._hosts_known) >= HOSTS_KEPT_MAX:
-            self._hosts_known.clear()
-        self._hosts_known.add(host)
-        return True
-
-
-def _own_names(config: ServerConfig, host: str) -> frozenset[str]:
-    """Return the names that this cluster's servers are configured with."""
-    names = {host, config.name, *config.http_hosts_allowed}
-    for entry in config.servers:
-        names |= {entry.name, split_address(entry.http)[0]}
-    return frozenset(name.lower() for name in names)
-
-
-def _name_in(host: str) -> str:
-    """Return the name in a `Host` header without its port; "" if it is malformed."""
-    found = _HOST.fullmatch(host)
-    if found is None:
-        return ""
-    address, name = found.groups("")
-    return address or name.lower().removesuffix(".")
-
-
-def _is_local(name: str) -> bool:
-    return name == LOCAL_NAME or name.endswith("." + LOCAL_NAME)
-
-
-def _is_address(name: str) -> bool:
-    """Say whether it is an IP address, which DNS rebinding cannot produce."""
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True
-
-
-def _is_same(origin: str, host: str | None) -> bool:
-    """Say whether `Origin` has the same host and port as `Host`.
-
-    The scheme is not compared: a proxy may end TLS.
-    """
-    scheme, separator, authority = origin.lower().partition("://")
-    if not separator or scheme not in _DEFAULT_PORTS or host is None:
-        return False
-    port = _DEFAULT_PORTS[scheme]
-    return authority.removesuffix(port) == host.lower().removesuffix(port)
-
-
-def _refused_host(host: str) -> Problem:
-    return Problem(
-        403,
-        f"Host {_shown(host)} is not a name of this server: use its address or "
-        "localhost, or allow the name (http_hosts_allowed)",
-        closes=True,
-    )
-
-
-def _refused_origin(origin: str | None) -> Problem:
-    whose = (
-        "a page of another site" if origin is None else f"a page of {_shown(origin)}"
-    )
-    return Problem(
-        403,
-        f"{whose} may not write here; allow its origin if it should "
-        "(http_origins_allowed)",
-    )
-
-
-def _shown(text: str) -> str:
-    return ascii(text[:SHOWN_MAX])
-
-
-# Rate limits and the audit log
 
 PARAMETERS_MAX: Final = 64
 """Query parameters in one request."""
 TOO_MANY_PARAMETERS: Final = Problem(
     400, f"more than {PARAMETERS_MAX} query parameters"
 )
-NO_ROUTE: Final = "none"
-HIDDEN: Final = "hidden"
-"""Stands in the audit log for an id that is, or may be, a secret."""
-X_REQUEST_ID: Final = istr("X-Request-Id")
-
-_INDEX: Final = re.compile(rb"X-Nomad-Index: ([0-9]+)\r\n")
-
-
-class Guards:
-    """The rate limits before a handler, and the audit line after it."""
-
-    def __init__(self, services: Services) -> None:
-        config = services.config
-        self._rates = RequestRates(config, services.clock)
-        self.audit = services.audit
-        is_enforced = self.audit is not None and self.audit.is_enforced
-        self.has_limits = self._rates.are_limited or is_enforced
-        """Whether `admit` has anything to check."""
-
-    def admit(self, call: HttpCall, route: Route) -> None:
-        """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
-        problem = self._rates.judge_connection(call.connection())
-        if problem is None and route.name != "agent.health":  # each watcher probes it
-            problem = self._rates.judge_client(client_of(call))
-        if problem is None and route.takes_audit_line and self.audit is not None:
-            problem = self.audit.problem()
-        if problem is not None:
-            raise ProblemError(problem)
-
-    async def record(
-        self,
-        request: web.BaseRequest,
-        reply: Reply,
-        *,
-        route: Route | None,
-        call: HttpCall | None,
-    ) -> None:
-        """Add an audit line; if the audit log is enforced, a write waits until it is on disk."""
-        audit = self.audit
-        if audit is None:
-            return
-        name = NO_ROUTE if route is None else route.name
-        kind = Audit.ROUTINE if route is None else route.audit
-        if not audit.takes(kind, reply.status, is_write=bool(route and route.is_write)):
-            return
-        headers = request.headers
-        index = _INDEX.search(reply.headers)
-        audit.take(
-            Entry(
-                who=ANONYMOUS if call is None else _who(call, route, reply),
-                source=source_of(request),
-                method=request.method,
-                route=name,
-                id="" if call is None else _shown_id(call, name, reply),
-                namespace="" if call is None else call.query.get("namespace", ""),
-                status=reply.status,
-                index=0 if index is None else int(index[1]),
-                idempotency_key=key_digest(headers.get(IDEMPOTENCY_KEY, "")),
-                request_id=headers.get(X_REQUEST_ID, ""),
-            )
-        )
-        if audit.is_enforced and route is not None and route.awaits_audit_line:
-            await audit.wait_until_written()
-
-    async def close(self) -> None:
-        """Flush and close the audit log."""
-        if self.audit is not None:
-            await self.audit.close()
-
-
-def _who(call: HttpCall, route: Route | None, reply: Reply) -> str:
-    """Return the caller as identified before the write, which may have deleted the token."""
-    asked_by = call.asked_by()
-    if asked_by != ANONYMOUS:
-        return asked_by
-    is_agents = route is not None and route.need is NODE_SECRET
-    if is_agents and call.id_text and reply.status == HTTPStatus.OK:
-        # The SecretID was in the body, and was found to be the node's.
-        return f"{AGENT_PREFIX}{call.id_text}"
-    return caller_of(call)
-
-
-def _shown_id(call: HttpCall, route: str, reply: Reply) -> str:
-    """Return the id in the path, unless somebody put a secret there by mistake."""
-    text = call.id_text
-    key = text.lower()
-    state = call.services.view.state()
-    digest = sha256(key.encode("utf-8", "replace")).digest()
-    if state.acl_token_of(key) is not None or state.nodes_with_secret(digest):
-        return HIDDEN
-    # An unknown accessor may be the secret of a deleted token, or of another cluster's.
-    is_wrong = reply.status >= HTTPStatus.BAD_REQUEST
-    if route.startswith("acl.token_") and is_wrong and key not in state.acl_tokens:
-        return HIDDEN
-    return text
-
-
-def source_of(request: web.BaseRequest) -> str:
-    """Return the client's IP address."""
-    protocol = request.protocol
-    name = protocol.peername if isinstance(protocol, Connection) else None
-    return str(name[0]) if isinstance(name, tuple) else ""
-
-
-# Routing, errors and metrics
-
 REQUEST_ID_CHARACTERS_MAX: Final = 128
 NANOSECONDS: Final = 1_000_000_000
 WAITING: Final = ".waiting"

@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, strategies as st
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from nodestate.api import connections, middleware
-from nodestate.api.connections import BURST_S, RequestRates
-from nodestate.api.middleware import PARAMETERS_MAX, OriginCheck
+from nodestate.api import origins, rates as api_rates
+from nodestate.api.middleware import PARAMETERS_MAX
+from nodestate.api.origins import OriginCheck
+from nodestate.api.rates import BURST_S, RequestRates
 from nodestate.calls.caller import WaiterCounts
 from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig, ServerEntry
@@ -355,7 +356,7 @@ def test_clients_do_not_count_for_each_other():
 
 
 def test_clients_that_are_remembered_have_a_limit(monkeypatch):
-    monkeypatch.setattr(connections, "CLIENTS_MAX", 10)
+    monkeypatch.setattr(api_rates, "CLIENTS_MAX", 10)
     clock = FakeClock()
     limit = limited(clock, 1)
 
@@ -532,7 +533,7 @@ def test_a_request_without_a_host_is_no_browsers():
 
 
 def test_names_that_are_remembered_have_a_limit(monkeypatch):
-    monkeypatch.setattr(middleware, "HOSTS_KEPT_MAX", 3)
+    monkeypatch.setattr(origins, "HOSTS_KEPT_MAX", 3)
     one = check()
 
     for number in range(10):
