@@ -369,7 +369,12 @@ class HttpCall(Caller):
 
     @override
     def is_gone(self) -> bool:
-        return self.connection().is_gone()
+        connection = self.connection()
+        # Our client sends a FIN only when it gives up. If the network has held its request up,
+        # nothing else shows how old the request is.
+        if connection.has_fin and api_request.is_from_our_client(self.request.headers):
+            return True
+        return connection.is_gone()
 
     @override
     def begin_long_wait(self) -> None:

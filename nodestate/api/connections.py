@@ -380,6 +380,10 @@ class Connection(RequestHandler):
         if self._fin_timer is not None:
             self._end_after_fin()
 
+    @property
+    def has_fin(self) -> bool:
+        return self._fin_timer is not None
+
     def is_gone(self) -> bool:
         # After a standstill, the request may go on before the timer runs.
         if self._fin_timer is not None and self._age.young_for_s() <= 0:

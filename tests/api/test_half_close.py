@@ -13,6 +13,7 @@ from nodestate.api.overload import arrivals
 from nodestate.api.server import HttpListener
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address
+from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from tests.api.conftest import (
     NODE_PATH,
     request_bytes,
@@ -124,6 +125,18 @@ def test_a_report_counts_although_its_sender_does_not_read_the_answer():
         await hold_report(api, lambda: finish(api.connect(), REPORT).close())
 
         assert await status_after_release(api) == "down"
+
+    run(test)
+
+
+def test_a_fin_from_our_own_client_drops_even_a_report_that_seems_young():
+    ours = {INDEX_CLUSTER_HEADER: "*"}
+    report = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]}, ours)
+
+    async def test(api):
+        await hold_report(api, lambda: finish(api.connect(), report).close())
+
+        assert await status_after_release(api) == "ready"
 
     run(test)
 

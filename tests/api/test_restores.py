@@ -17,7 +17,13 @@ from nodestate.model.command import (
     FinishRestore,
     Restoring,
 )
-from tests.api.conftest import NODE_PATH, OTHER_ID, read_answer, request_bytes
+from tests.api.conftest import (
+    NODE_PATH,
+    OTHER_ID,
+    read_answer,
+    request_bytes,
+    reset_at_close,
+)
 from tests.api.guarding import told
 from tests.api.restoring import SNAPSHOT, digest_of, file_of, restore, snapshot_of
 from tests.fsm.pooling import dispatch
@@ -327,6 +333,7 @@ async def test_a_restore_whose_client_has_left_ends_with_the_server(api, saved):
     async with api.connected() as (_, writer):
         writer.write(request_bytes("PUT", SNAPSHOT, saved))
         await api.until(lambda: tasks)
+        reset_at_close(writer.get_extra_info("socket"))
     await api.until(lambda: api.server.connection_count == 0)
 
     await api.server.shutdown(timeout=0.01)

@@ -15,6 +15,7 @@ from tests.api.conftest import (
     UNKNOWN_ID,
     read_answer,
     request_bytes,
+    reset_at_close,
 )
 from tests.api.guarding import KINDS, NEW_NODE, WRITER
 from tests.build import node_body
@@ -160,6 +161,7 @@ async def test_the_body_of_a_caller_who_has_left_is_not_handled(guarded):
         async with guarded.api.connected() as (_, writer):
             writer.write(request_bytes("PUT", NODES, changed))
             await begun(writer.drain())
+            reset_at_close(writer.get_extra_info("socket"))
         last = await begun(guarded.put(NODES, "", large("no object")))
 
     assert (await last).status == 400

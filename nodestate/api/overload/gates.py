@@ -15,7 +15,7 @@ from typing import Final
 from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
 from nodestate.calls.caller import Backend, Caller, caller_of
 from nodestate.calls.problems import NO_LEADER
-from nodestate.clock import TIMER_GRAIN_S
+from nodestate.clock import TIMER_GRAIN_S, Timer
 from nodestate.errors import NoLeaderError, TooBusyError
 
 ITERATION_S_MAX: Final = 0.02
@@ -102,6 +102,7 @@ class Gate:
     async def _wait_in_queue(self, call: Caller, is_patient: IsPatient) -> bool:
         clock = self._services.clock
         admitted: asyncio.Future[bool] = self._loop.create_future()
+        timer: Timer
 
         def give_up() -> None:
             if not admitted.done():
