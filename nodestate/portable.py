@@ -22,8 +22,10 @@ MACOS_OPEN_FILES_MAX: Final = 10_240
 # the event loop for 20 to 60 ms.
 #
 # The middle generation must stay small too. An agent's connections are over 200 objects,
-# which outlive the young generation and end as cycles. After a fleet has reconnected, one
-# collection of a million objects would hold the event loop for long enough to cost an election.
+# which outlive the young generation. After a fleet has reconnected, one collection of a
+# million objects would hold the event loop for long enough to cost an election.
+#
+# Full collections are rare, so a closed connection must not be left in a reference cycle.
 GC_THRESHOLDS: Final = (10_000, 8, 100)
 
 

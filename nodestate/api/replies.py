@@ -16,6 +16,8 @@ from typing import Final
 from aiohttp import HttpVersion10, web
 from aiohttp.hdrs import ACCEPT_ENCODING, EXPECT
 
+from nodestate.errors import drop_tracebacks
+
 WRITE_SLICE_BYTES: Final = 256 << 10
 """Large bodies are written in slices of this size, so a slow reader holds no whole copy."""
 COPIED_BYTES_MAX: Final = 16 << 10
@@ -140,12 +142,15 @@ class EndlessReply(Reply):
 
 
 class UpgradeReply(Reply):
-    """Hands the connection to another protocol; `run` also writes the 101 response."""
+    """Hands the connection to a WebSocket; `run` also writes the 101 response."""
 
-    __slots__ = ("run",)
+    __slots__ = ("run", "socket")
 
-    def __init__(self, run: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, socket: web.WebSocketResponse, run: Callable[[], Awaitable[None]]
+    ) -> None:
         super().__init__(101, b"", MADE_WHILE_SENT)
+        self.socket = socket
         self.run = run
 
 
@@ -251,6 +256,7 @@ async def send(request: web.BaseRequest, reply: Reply, *, now_s: int) -> Sent:
             return await _send_endless(request, reply, now_s=now_s)
         if isinstance(reply, UpgradeReply):
             await reply.run()
+            drop_tracebacks(reply.socket.exception())
             return CLOSED
         assert isinstance(reply, StreamReply)
         return await _send_stream(request, reply, now_s=now_s)

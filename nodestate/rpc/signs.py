@@ -110,6 +110,8 @@ class Signs:
             if is_cut_off:
                 connection.abort()
             if connection.closed.is_set():
+                # The callback refers to the connection, which would be left in a cycle.
+                connection.session.on_pong = lambda _: None
                 continue
             self._turns.append((now_s + interval_s, socket))
             # A purged node's id may be another machine's by now, with another secret.

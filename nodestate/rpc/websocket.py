@@ -1,6 +1,7 @@
 """Runs a `Connection` in a WebSocket, for our own agent: it knows only HTTP addresses."""
 
 import asyncio
+import weakref
 from contextlib import suppress
 from typing import Any, Final
 
@@ -20,7 +21,8 @@ class _Transport(asyncio.Transport):
     def __init__(self, socket: AgentSocket, connection: Connection) -> None:
         super().__init__()
         self._socket = socket
-        self._connection = connection
+        # The connection keeps its transport, so a strong reference would make a cycle.
+        self._connection: Connection = weakref.proxy(connection)
         self._unsent = bytearray()
         self._has_unsent = asyncio.Event()
         self._may_read = asyncio.Event()

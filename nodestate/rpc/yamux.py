@@ -165,6 +165,8 @@ class Session:
         self._unread_bytes -= len(stream.unread)
         stream.unread.clear()
         stream.reset()
+        # The callback's owner refers to the stream, which would be left in a cycle.
+        stream.on_change = lambda: None
 
     def ping(self, value: int = 0) -> None:
         self._send(PING, SYN, 0, value)

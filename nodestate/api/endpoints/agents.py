@@ -116,7 +116,7 @@ async def connect_agent(call: HttpCall) -> Reply:
             async with asyncio.timeout(CLOSE_S_MAX):
                 await socket.close()
 
-    return UpgradeReply(stay_connected)
+    return UpgradeReply(socket, stay_connected)
 
 
 ROUTES: Final = (

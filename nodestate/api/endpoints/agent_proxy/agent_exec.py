@@ -89,7 +89,7 @@ def refusal(socket: web.WebSocketResponse, error: NodestateError) -> UpgradeRepl
     problem = problem_of(error)
     is_ours = problem.status >= 500
     code = WSCloseCode.INTERNAL_ERROR if is_ours else WSCloseCode.POLICY_VIOLATION
-    reply = UpgradeReply(lambda: _close(socket, code, problem.text))
+    reply = UpgradeReply(socket, lambda: _close(socket, code, problem.text))
     reply.status = problem.status
     return reply
 

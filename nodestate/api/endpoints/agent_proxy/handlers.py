@@ -420,7 +420,7 @@ async def _execute(
             {**common, "Task": name, "Cmd": command, "Tty": has_tty},
         )
     return UpgradeReply(
-        lambda: agent_exec.relay(call, socket, stream, first, has_tty=has_tty)
+        socket, lambda: agent_exec.relay(call, socket, stream, first, has_tty=has_tty)
     )
 
 
