@@ -314,8 +314,40 @@ class Administration:
         Raises RequestError if the leader refuses the address or the change, and the other errors
         of `_ask`.
         """
-        done = await self._do(AddServer(server), deadline_s)
+        give_up_at_s = self._clock.monotonic_s() + deadline_s
+        try:
+            done = await self._do(AddServer(server), deadline_s)
+        except OutcomeUnknownError:
+            # A move of this server, or of the leader, ends the connection that the answer needs.
+            index = await self._wait_for_member(server, give_up_at_s)
+            if index is None:
+                raise
+            return index
         return done.index
+
+    async def _wait_for_member(
+        self, server: ServerAddress, give_up_at_s: float
+    ) -> int | None:
+        """Return the index of committed members that have `server` at its addresses, if in time."""
+        engine = self._replica.engine
+        assert engine is not None, "a leader was asked"
+        while (left_s := give_up_at_s - self._clock.monotonic_s()) > 0:
+            try:
+                # A log that lags could show addresses which the server has left since.
+                await self._replica.wait_until_linearizable(deadline_s=left_s)
+            except NoLeaderError:
+                break
+            members = [
+                ServerAddress(one.server_id, one.peer_address, one.http_address)
+                for one in engine.configuration().members
+            ]
+            if (
+                server in members
+                and engine.configuration_index() <= engine.commit_index()
+            ):
+                return engine.configuration_index()
+            await self._replica.wait_for_change(POLL_S)
+        return None
 
     async def remove_server(self, server_id: str, *, deadline_s: float) -> int:
         """Remove a member, which may be the leader; return the entry's index.

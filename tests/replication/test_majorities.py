@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from nodestate.errors import RequestError
+from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.ports import ServerAddress
 from tests.replication.clusters import register, with_cluster
 
@@ -91,3 +91,55 @@ async def test_the_only_server_may_be_given_any_address(leader):
     await move(leader, leader.server_id)
 
     await register(leader)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("moved", "is_there"), [("asked", True), ("leader", True), ("leader", False)]
+)
+@with_cluster()
+async def test_a_follower_confirms_a_move_that_breaks_its_connection_to_the_leader(
+    moved, is_there, cluster, leader, follower
+):
+    config = cluster.configs[(follower if moved == "asked" else leader).server_id]
+    peer = config.peer.replace("127.0.0.1", "localhost") if is_there else NOWHERE
+    address = ServerAddress(config.name, peer, config.http)
+
+    index = await follower.administration.add_server(address, deadline_s=3.0)
+
+    engine = cluster.leader().replica.engine
+    assert engine.configuration().member(config.name).peer_address == peer
+    assert engine.configuration_index() == index <= engine.commit_index()
+
+
+@with_cluster()
+async def test_a_follower_confirms_its_own_removal(leader, follower):
+    index = await remove(follower, follower.server_id)
+
+    assert leader.administration.membership().index == index
+
+
+@with_cluster()
+async def test_a_move_that_never_reached_the_leader_stays_unknown(
+    cluster, leader, follower
+):
+    cluster.network.cut(follower.server_id, leader.server_id)
+    moving = asyncio.create_task(move(follower, follower.server_id))
+    await asyncio.sleep(0.01)
+
+    cluster.network.break_connections(follower.server_id, leader.server_id)
+    cluster.network.heal()
+
+    with pytest.raises(OutcomeUnknownError):
+        await moving
+
+
+@with_cluster()
+async def test_a_follower_that_is_cut_off_by_its_own_move_reports_no_failure(
+    leader, follower
+):
+    with pytest.raises(OutcomeUnknownError):
+        await move(follower, follower.server_id)
+
+    members = leader.replica.engine.configuration()
+    assert members.member(follower.server_id).peer_address == NOWHERE
