@@ -63,8 +63,8 @@ def read_ordinary_node(value: Any, where: str = "Node") -> NodeSent:
     return fit(value, NodeSent, where)
 
 
-def unused_node_keys(values: Iterable[Any]) -> Iterator[tuple[str, str]]:
-    """Yield each key that has a value but no effect, once for all nodes, with a hint or ""."""
+def unused_node_keys(values: Iterable[Any]) -> Iterator[str]:
+    """Yield each key that has a value but no effect, once for all nodes."""
     seen: set[str] = set()
     for value in values:
         if not isinstance(value, dict):
@@ -79,13 +79,15 @@ def unused_node_keys(values: Iterable[Any]) -> Iterator[tuple[str, str]]:
             lower = key.lower()
             is_unused = lower in of_other_kind or lower not in _KNOWN
             if part and is_unused and lower not in seen:
-                yield key, _hint(lower)
+                yield key
                 seen.add(lower)
                 if len(seen) == UNKNOWN_KEYS_MAX:
                     return
 
 
-def _hint(lower: str) -> str:
+def hint_for(key: str) -> str:
+    """Return advice on an unused key, or "". The search for a similar key is costly."""
+    lower = key.lower()
     if lower in _ONLY_EXTERNAL:
         return 'it needs "External": true, and no SecretID'
     if lower in _KNOWN:

@@ -1,11 +1,14 @@
 """Registering external nodes, who may write to them, and a registration's warnings."""
 
 import asyncio
+import difflib
+from unittest.mock import Mock
 
 import pytest
 
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.api.call import HttpCall
+from nodestate.api.ignored import WARNINGS_MAX
 from nodestate.fsm.machine import check
 from nodestate.model.outcome import NOT_YET
 from nodestate.tls.contexts import Holder
@@ -334,3 +337,28 @@ async def test_a_batch_warns_of_two_machines_with_one_name(api):
     node_id = answer.json["Results"][0]["ID"]
     assert f"2 entries have the Name of node {node_id}" in warning(answer)
     assert (await api.read(node_id))["Address"] == "b"
+
+
+@pytest.mark.parametrize("is_external", [False, True])
+async def test_a_refused_registration_costs_no_spelling_hints(
+    guarded, monkeypatch, is_external
+):
+    unknown = {f"unknown{number}": 1 for number in range(64)}
+    node = external_body() if is_external else registration(UNKNOWN_ID, SECRET)["Node"]
+    node |= {"Mtea": 1, **unknown, "DrainStrategy": {"Deadline": 1, **unknown}}
+    monkeypatch.delattr("difflib.SequenceMatcher")
+
+    answer = await guarded.put(NODES, "", {"Node": node})
+
+    assert answer.status == 403
+
+
+async def test_only_the_warnings_that_are_shown_cost_a_spelling_hint(api, monkeypatch):
+    matcher = Mock(wraps=difflib.SequenceMatcher)
+    monkeypatch.setattr(difflib, "SequenceMatcher", matcher)
+    misspelt = {f"Datacenter{number}": 1 for number in range(64)}
+
+    answer = await api.put(NODES, {"Nodes": [misspelt]})
+
+    assert answer.json["Results"][0]["Error"]
+    assert matcher.call_count == WARNINGS_MAX

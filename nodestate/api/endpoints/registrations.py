@@ -13,7 +13,7 @@ from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import ProblemError, too_large
-from nodestate.calls.sent_nodes import read_node, unused_node_keys
+from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
 from nodestate.model.decoding import fit, list_at, unused_keys, value_at
@@ -46,12 +46,8 @@ async def register_nodes(call: HttpCall) -> Reply:
         raise too_large(
             "the length of the body in bytes", "body_bytes_max", config.body_bytes_max
         )
-    sent = None
-    hints = []
-    if outline.node is not None:
-        single = value_at(value, "Node")
-        hints = _warn_of_keys(call, "Node", [single])
-        sent = read_node(single)
+    single = None if outline.node is None else value_at(value, "Node")
+    sent = None if outline.node is None else read_node(single)
     await call.prepare_write()
     if config.acl_enabled and call.certificate_holder() is Holder.UNNAMED:
         call.services.logger.warning(
@@ -68,7 +64,9 @@ async def register_nodes(call: HttpCall) -> Reply:
     if sent is not None and sent.external:
         if outline.join_secret:
             call.warn(no_effect("field", "JoinSecret"))
-        return await _register_external(call, sent)
+        reply = await _register_external(call, sent)
+        _warn_of_keys(call, "Node", [single])
+        return reply
     _warn_of_cas(call)
     try:
         written = await agent_calls.register(
@@ -78,7 +76,9 @@ async def register_nodes(call: HttpCall) -> Reply:
         if sent is None or sent.id:
             raise
         # An error has no warnings, but a misspelt `External` may be why an ID is missing.
-        raise RequestError("; ".join([str(error), *hints[:WARNINGS_MAX]])) from None
+        hints = _warn_of_keys(call, "Node", [single])
+        raise RequestError("; ".join([str(error), *hints])) from None
+    _warn_of_keys(call, "Node", [single])
     return call.json(written, headers=index_line(written.index))
 
 
@@ -111,13 +111,13 @@ async def _register_external(call: HttpCall, sent: NodeSent) -> Reply:
 
 async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
     _warn_of_cas(call)
-    _warn_of_keys(call, "Nodes", batch)
     entries = []
     pace = Pace(call.services.clock)
     for number, value in enumerate(batch):
         entries.append(_read_entry(call, value, number))
         await pace.pause_if_due()
     answer = await agent_calls.register_many(call, entries)
+    _warn_of_keys(call, "Nodes", batch)
     accepted = [
         entry
         for entry, result in zip(entries, answer.results, strict=True)
@@ -148,11 +148,15 @@ def _warn_of_cas(call: HttpCall) -> None:
 
 
 def _warn_of_keys(call: HttpCall, where: str, values: list[Any]) -> list[str]:
-    """Warn of the nodes' unused keys, and return the warnings that have a hint."""
+    """Warn of the nodes' unused keys, and return the warnings that have a hint.
+
+    Hints are costly, and anybody may send a registration. So call this only for an answer that
+    shows the warnings.
+    """
     hinted = []
-    for key, hint in unused_node_keys(values):
+    for number, key in enumerate(unused_node_keys(values)):
         warning = no_effect("field", f"{where}.{key}")
-        if hint:
+        if number < WARNINGS_MAX and (hint := hint_for(key)):
             warning += f": {hint}"
             hinted.append(warning)
         call.warn(warning)
