@@ -21,7 +21,14 @@ from nodestate.cli.session import (
     Session,
     failing,
 )
-from nodestate.cli.terminal import SHORT_ID, columns, point_in_time, short_id, yes_no
+from nodestate.cli.terminal import (
+    SHORT_ID,
+    columns,
+    on_one_line,
+    point_in_time,
+    short_id,
+    yes_no,
+)
 from nodestate.client import Client, Read
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.deployment import Deployment
@@ -29,6 +36,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, typed_digits
+from nodestate.model.text import quoted
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import Allocation, JobStub
 
@@ -129,7 +137,9 @@ async def find_node(
         stubs = []
         hint += f"; an external node takes its name, or {SHORT_ID} characters of its id"
     if not stubs:
-        raise NoNodeError(f'No node(s) with {described_as} "{text}" found', hint=hint)
+        raise NoNodeError(
+            f"No node(s) with {described_as} {quoted(text)} found", hint=hint
+        )
     if len(stubs) > 1:
         table = stub_table(newest_first(stubs), verbose=verbose)
         raise CommandError(
@@ -138,7 +148,8 @@ async def find_node(
     (stub,) = stubs
     if is_guess:
         session.console.error(
-            f'No node is named "{text}"; it begins the id of node "{stub.id}" ({stub.name})'
+            f'No node is named {quoted(text)}; it begins the id of node "{stub.id}"'
+            f" ({on_one_line(stub.name)})"
         )
     return await client.nodes.read(stub.id).answer()
 
@@ -241,7 +252,7 @@ async def find_job_id(client: Client, text: str, *, kind: str = "job") -> str:
     stubs = exact or [*filter(_JOB_KINDS[kind], listed)]
     if not stubs:
         raise CommandError(
-            f'No {kind}(s) with prefix or id "{text}" found',
+            f"No {kind}(s) with prefix or id {quoted(text)} found",
             hint="'nodestate job status' lists those of the namespace",
         )
     if len(stubs) > 1:
@@ -350,7 +361,7 @@ async def find_by_id(
         if client.namespace != "*":
             hint += "; -namespace '*' looks in all namespaces"
         raise CommandError(
-            f'No {noun}(s) with prefix or id "{text}" found',
+            f"No {noun}(s) with prefix or id {quoted(text)} found",
             hint=hint if len(digits or "") >= SHORT_ID else f"{if_job}; {hint}",
         )
     if len(matching) > 1:

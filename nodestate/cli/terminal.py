@@ -328,7 +328,7 @@ def columns(
     if without:
         kept = [n for n, heading in enumerate(rows[0]) if heading not in without]
         rows = [[row[n] for n in kept] for row in rows]
-    cleaned = [[_clean(cell) or empty for cell in row] for row in rows]
+    cleaned = [[on_one_line(cell) or empty for cell in row] for row in rows]
     widths = [max(map(_width, cells)) for cells in zip_longest(*cleaned, fillvalue="")]
     return "\n".join(
         glue.join(
@@ -359,11 +359,11 @@ def pairs(rows: Iterable[tuple[str, str]]) -> str:
     return columns(list(rows), glue=" = ")
 
 
-def _clean(cell: str) -> str:
-    """Replace control characters, so that a name cannot send terminal escapes."""
+def on_one_line(name: str) -> str:
+    """Replace control characters, so that a name cannot begin a line or send terminal escapes."""
     text = "".join(
         letter if letter.isprintable() else "\N{REPLACEMENT CHARACTER}"
-        for letter in cell
+        for letter in name
     )
     return text.strip()
 

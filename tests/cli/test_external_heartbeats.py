@@ -13,6 +13,7 @@ from nodestate.errors import NoLeaderError
 from nodestate.model.command import DeleteTokens
 from tests.api.aclworld import bootstrapped
 from tests.api.conftest import NODE_ID, OTHER_ID, running_api
+from tests.api.guarding import registration
 from tests.api.leading import leading_api
 from tests.build import new_state
 from tests.cli.conftest import run_at
@@ -230,3 +231,17 @@ async def test_the_command_refuses_wrong_flags(run, words):
 
     assert result.code == 1
     assert "-help" in result.err
+
+
+async def test_a_line_break_in_a_name_begins_no_line_of_the_output(api, run):
+    body = registration()
+    body["Node"]["Name"] = "a\nDone"
+    await api.put("/v1/nodes", body)
+
+    for ran in (
+        await run("node purge", "a\nDone", typed="n\n"),
+        await run("node purge", "b\nDone"),
+        await run("node heartbeat -external", "b\nDone"),
+    ):
+        assert "Done" in ran.out + ran.err
+        assert "\nDone" not in ran.out + ran.err

@@ -1078,3 +1078,12 @@ async def test_a_roll_that_starts_first_stops_at_a_broken_copy(empty, fate, word
     assert 'No gap: job "web"' in ran.out
     assert words in ran.out + ran.err
     assert fate != "unhealthy" or "1 kept running; the copy web.grp[0]" in ran.out
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_line_break_in_a_name_begins_no_line_of_a_refusal(empty, count):
+    await empty.add(*["a\nDone"] * count)
+
+    ran = await empty.roll(*ALL, program=["echo", "{}"])
+
+    assert r'{} is "a\nDone"' in ran.err

@@ -5,6 +5,7 @@ from typing import Final
 
 from nodestate.cli.session import STANDARD_INPUT, CommandError, Session
 from nodestate.client import Client
+from nodestate.model.text import quoted
 from nodestate.texts import decode_text
 from nodestate.wire.nodes import ExternalHeard
 
@@ -46,7 +47,9 @@ async def heartbeat_external(
     if not session.wrote_json(heard):
         status = "down" if is_down else "ready"
         for name in heard.changed:
-            session.console.output(f'Node "{name}" is now {status}')
+            session.console.output(f"Node {quoted(name)} is now {status}")
     if heard.unknown:
-        lines = (f'No external node has the name or id "{x}"' for x in heard.unknown)
+        lines = (
+            f"No external node has the name or id {quoted(x)}" for x in heard.unknown
+        )
         raise CommandError("\n".join(lines))

@@ -8,7 +8,7 @@ import msgspec
 from nodestate.cli.flags import Flag
 from nodestate.cli.lookup import confirm, find_node, own_node_id, searchable
 from nodestate.cli.session import CommandError, Session, as_json, failing
-from nodestate.cli.terminal import columns, counted, short_id
+from nodestate.cli.terminal import columns, counted, on_one_line, short_id
 from nodestate.client import Client, Read
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import Node
@@ -59,7 +59,9 @@ class NodeChoice(msgspec.Struct, frozen=True):
             return
         if self.is_single:
             confirm(
-                session, f'{doing} node "{nodes[0].id}" ({nodes[0].name})', cancelled
+                session,
+                f'{doing} node "{nodes[0].id}" ({on_one_line(nodes[0].name)})',
+                cancelled,
             )
             return
         rows = [["ID", "DC", "Name", "Eligibility", "Status"]]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from nodestate.cli.node.node_choice import NodeChoice
-from nodestate.cli.terminal import columns, counted, short_id
+from nodestate.cli.terminal import columns, counted, on_one_line, short_id
 from nodestate.client import Client
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.wire.nodes import (
@@ -70,7 +70,7 @@ def data_left(
     for one in list(leaving.values())[:ROWS_MAX]:
         node = names.get(one.node_id) or short_id(one.node_id, verbose=False)
         whose = f"{_qualified(one.name, one)} ({short_id(one.id, verbose=False)})"
-        yield f"Data left behind: {whose} has {one.left_behind} on {node}."
+        yield on_one_line(f"Data left behind: {whose} has {one.left_behind} on {node}.")
     if len(leaving) > ROWS_MAX:
         yield f"and the data of {counted(len(leaving) - ROWS_MAX, 'more allocation')}"
 
@@ -137,7 +137,7 @@ def missing_text(missing: Sequence[MissingShown], noun: str = "") -> str:
         text = f"{noun} {_qualified(one.name, one)}".strip()
         text = text or f"an allocation of {HIDDEN_JOB}"
         text += f" ({short_id(one.id, verbose=False)})" if one.id else ""
-        text += f" on {one.node_name}" if one.node_name else ""
+        text += f" on {on_one_line(one.node_name)}" if one.node_name else ""
         text += f" {_LACKS.get(one.lacks, one.lacks)}"
         texts.append(f"{text}: {one.cause}" if one.cause else text)
     if len(missing) > len(texts):

@@ -66,7 +66,7 @@ from nodestate.client.nodes import require_order
 from nodestate.errors import NodestateError
 from nodestate.model.holds import OWNER_RULE, is_owner_name
 from nodestate.model.node import ELIGIBLE, NodeStatus
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.wire.nodes import DrainSpec, NodeStub, ProspectShown
 
 PARALLEL_MAX: Final = 64
@@ -141,7 +141,7 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
         await require_order(client.nodes, survey.left[0].id, options.drain)
     console.output(_headline(survey, options))
     for name in survey.gone:
-        console.error(f'Warning: "{name}" is gone, and left out')
+        console.error(f"Warning: {quoted(name)} is gone, and left out")
     for target in survey.left:
         for warning in warnings_for(session.args.program, survey.fleet[target.id]):
             console.error(f"Warning: {warning}")
@@ -352,7 +352,7 @@ def _arguments(
         has_twin = living[placeholder, value] > (node.status != NodeStatus.DOWN)
         if value and has_twin and any(placeholder in word for word in words):
             # The command might reach the other machine, whose work has not left.
-            text = f'{start}: {placeholder} is "{value}" for another node too'
+            text = f"{start}: {placeholder} is {quoted(value)} for another node too"
             raise CommandError(text, hint=hint)
     try:
         return arguments_for(words, node)
@@ -364,7 +364,7 @@ def _check_last_run(session: Session, survey: _Survey, options: Options) -> None
     """Refuse to go on unless the run that has the holds is known to have ended."""
     for noted in () if session.args.take_over else survey.held.values():
         if noted.host != platform.node():
-            state = f'was last run on "{noted.host}", and may still be at work'
+            state = f"was last run on {quoted(noted.host)}, and may still be at work"
         elif (pid := living_pid(noted.process)) not in {0, os.getpid()}:
             state = f"is at work already (pid {pid})"
         else:

@@ -11,6 +11,7 @@ from typing import Final
 
 import psutil
 
+from nodestate.model.text import quoted
 from nodestate.wire.nodes import NodeStub
 
 PLACEHOLDER: Final = re.compile(r"\{(?:id|address)?\}")
@@ -34,7 +35,7 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
                 raise ValueError("it was registered without an address")
             if not value or "\0" in value:
                 raise ValueError(f"{placeholder} is nothing that an argument can hold")
-            start = f'{placeholder} is "{value}", which'
+            start = f"{placeholder} is {quoted(value)}, which"
             if node.external or not _is_one_word(value):
                 # Even as a whole argument: `ssh` joins its arguments for the remote shell.
                 raise ValueError(f"{start} could pass for a flag or a second command")
@@ -47,7 +48,7 @@ def arguments_for(words: Sequence[str], node: NodeStub) -> list[str]:
 def warnings_for(words: Sequence[str], node: NodeStub) -> list[str]:
     """Warn of values that mean nothing to a shell, but may to a program, as `root@mail` to ssh."""
     return [
-        f'{placeholder} is "{value}" for node "{node.id}", and the command could take it for more'
+        f'{placeholder} is {quoted(value)} for node "{node.id}", and the command could take it for more'
         " than a name; -skip leaves a node out"
         for placeholder, value in values_of(node).items()
         if placeholder in words and not PLAIN.fullmatch(value)
