@@ -16,6 +16,7 @@ import msgspec
 from nodestate.cli.flags import Flags, HelpWantedError, UsageError
 from nodestate.cli.session import Command, CommandError, Session, command
 from nodestate.errors import NodestateError
+from nodestate.resolving import run_resolving
 
 HIDDEN_COMMAND: Final = "__complete"
 ANSWER_S_MAX: Final = 1.0
@@ -126,7 +127,9 @@ def within(command: Command, words: Sequence[str], session: Session) -> list[str
     kind = _KINDS.get(place)
     if kind is None:
         return _values(place)
-    return asyncio.run(_ids(msgspec.structs.replace(session, args=args), kind, current))
+    return run_resolving(
+        _ids(msgspec.structs.replace(session, args=args), kind, current)
+    )
 
 
 def _values(wanted: str) -> list[str]:

@@ -50,6 +50,7 @@ from nodestate.client.work import (
     ScalingPolicies,
 )
 from nodestate.model.node import Node
+from nodestate.resolving import ResolvingLoop
 
 # An event loop in a background thread
 
@@ -179,7 +180,7 @@ class LoopThread:
 
     def _started(self) -> asyncio.AbstractEventLoop:
         """Start a new loop in a new thread, run `opening` on it, and return the loop."""
-        loop = asyncio.new_event_loop()
+        loop = ResolvingLoop()
         thread = threading.Thread(
             target=_run, args=(loop,), name="nodestate-client", daemon=True
         )

@@ -7,7 +7,7 @@ handed to its handler only after the peer is authenticated.
 import asyncio
 import socket
 import ssl
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, cast
 
@@ -24,6 +24,7 @@ from nodestate.errors import (
 )
 from nodestate.portable import end_when_silent
 from nodestate.ports import Connection, ConnectionHandler
+from nodestate.resolving import NameResolver
 from nodestate.tls.contexts import PeerTls
 
 # Refused connections
@@ -146,6 +147,9 @@ UNACKED_MS_MAX: Final = 5000
 """A connection is closed as dead when sent bytes stay unacknowledged for this long."""
 LOOK_UP_S_MAX: Final = 120.0
 """Above the resolver's own limits. With one name server down, each look-up takes 5 s or more."""
+SLOW_LOOK_UP_S: Final = 2.0
+SLOW_HOSTS_MAX: Final = 64
+"""The names that are remembered as slow, so that each is logged once until it is quick again."""
 NEXT_ADDRESS_S: Final = 0.25
 """How long one address of a name may be silent before the next is tried too."""
 BACKLOG_MAX: Final = 128
@@ -168,6 +172,8 @@ class SystemNetwork:
     ) -> None:
         self._tls = tls
         self._complaints = Complaints(count_refused)
+        self._resolver = NameResolver()
+        self._slow_hosts: deque[str] = deque(maxlen=SLOW_HOSTS_MAX)
 
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
@@ -209,14 +215,14 @@ class SystemNetwork:
         try:
             return await self._connect(host, port, handler, deadline_s)
         except UnicodeError as error:
-            # The loop raises this, not `OSError`, for a malformed host name.
+            # A look-up raises this, not `OSError`, for a malformed host name.
             raise OSError(f"{host!r} is no host name: {error}") from error
 
     async def _connect(
         self, host: str, port: int, handler: ConnectionHandler, deadline_s: float
     ) -> Connection:
         loop = asyncio.get_running_loop()
-        found = await _look_up(host, port)
+        found = await self._look_up(host, port)
         async with asyncio.timeout(deadline_s):
             connected = await start_connection(
                 found, happy_eyeballs_delay=NEXT_ADDRESS_S
@@ -231,15 +237,29 @@ class SystemNetwork:
             await loop.create_connection(lambda: dialled, sock=connected)
             return await dialled.made()
 
+    async def _look_up(self, host: str, port: int) -> Sequence[Any]:
+        """Resolve a name anew, since a server may have moved; raises `OSError`."""
+        loop = asyncio.get_running_loop()
+        slow_at_s = loop.time() + SLOW_LOOK_UP_S
+        timer = loop.call_at(slow_at_s, self._warn_of_slow_look_up, host)
+        try:
+            async with asyncio.timeout(LOOK_UP_S_MAX):
+                return await self._resolver.look_up(host, port, type=socket.SOCK_STREAM)
+        except TimeoutError:
+            raise TimeoutError(f"no name server answers for {host}") from None
+        except socket.gaierror as error:
+            raise OSError(
+                f"cannot look up the name {host}: {error.strerror}"
+            ) from error
+        finally:
+            timer.cancel()
+            if loop.time() < slow_at_s and host in self._slow_hosts:
+                self._slow_hosts.remove(host)
 
-async def _look_up(host: str, port: int) -> Sequence[Any]:
-    """Resolve a name anew, since a server may have moved; raises `OSError`."""
-    loop = asyncio.get_running_loop()
-    try:
-        async with asyncio.timeout(LOOK_UP_S_MAX):
-            return await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except TimeoutError:
-        raise TimeoutError(f"no name server answers for {host}") from None
+    def _warn_of_slow_look_up(self, host: str) -> None:
+        if host not in self._slow_hosts:
+            self._slow_hosts.append(host)
+            log.warning("name server is slow", host=host, waited_s=SLOW_LOOK_UP_S)
 
 
 class SystemListener:

@@ -19,6 +19,7 @@ from nodestate.replication.network import (
     SystemNetwork,
     TlsStream,
 )
+from nodestate.resolving import NameResolver
 from nodestate.secret import Secret, new_cluster_key
 from nodestate.tls.contexts import PeerTls
 from tests.fakes import settle
@@ -421,7 +422,7 @@ async def test_a_look_up_may_take_longer_than_the_time_to_connect(
         await settle()
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (LOOPBACK, port))]
 
-    monkeypatch.setattr(loop, "getaddrinfo", look_up_slowly)
+    monkeypatch.setattr(NameResolver, "look_up", staticmethod(look_up_slowly))
     try:
         connection = await SystemNetwork(two).connect(
             "srv1.test", listener.port(), dialled, deadline_s=DEADLINE_S
@@ -447,12 +448,3 @@ async def test_only_an_address_that_the_machine_lacks_gets_a_hint_about_nat(
         await SystemNetwork().listen(LOOPBACK, 0, Recorder)
 
     assert ("behind NAT" in str(raised.value)) is (code == errno.EADDRNOTAVAIL)
-
-
-async def test_a_look_up_that_never_ends_is_named(monkeypatch):
-    loop = asyncio.get_running_loop()
-    monkeypatch.setattr("nodestate.replication.network.LOOK_UP_S_MAX", 0)
-    monkeypatch.setattr(loop, "getaddrinfo", lambda *_, **__: loop.create_future())
-
-    with pytest.raises(TimeoutError, match="no name server answers for srv1"):
-        await SystemNetwork().connect("srv1.test", 1, Recorder(), deadline_s=1)

@@ -1,7 +1,7 @@
 """The threads on which the agent uses files, so that its event loop waits for no disk.
 
 A disk that hangs takes every thread that touches it. So each kind of work has threads of its
-own, and none uses `asyncio.to_thread`, whose threads resolve the servers' names and kill tasks.
+own, and none uses `asyncio.to_thread`, whose threads kill tasks.
 """
 
 import asyncio

@@ -34,6 +34,7 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.portable import GC_THRESHOLDS, allow_open_files
+from nodestate.resolving import ResolverMixin
 
 LINE_EVERY_NS: Final = 1 * NANOSECONDS
 LINE_EVERY_NS_ELSEWHERE: Final = 10 * NANOSECONDS
@@ -152,7 +153,11 @@ def _simulate(session: Session) -> int:
     )
     allow_open_files(connections_needed(fleet.spec) * max(len(rpc), 1) + FILES_SPARE)
     gc.set_threshold(*GC_THRESHOLDS)
-    return uvloop.run(_run(session, fleet))
+    return uvloop.run(_run(session, fleet), loop_factory=FleetLoop)
+
+
+class FleetLoop(ResolverMixin, uvloop.Loop):  # type: ignore[misc]  # uvloop's own bases differ
+    """A uvloop on which no connection waits behind the look-up of another server's name."""
 
 
 async def _run(session: Session, fleet: AgentFleet) -> int:

@@ -13,9 +13,7 @@ import socket
 import ssl
 import zlib
 from base64 import b64encode
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from http import HTTPStatus
 from string import punctuation
 from typing import Any, Final, NamedTuple
@@ -27,6 +25,7 @@ from multidict import CIMultiDict
 from nodestate.agents.host.threads import Threads
 from nodestate.client_tls import shared_context
 from nodestate.model.text import host_and_port
+from nodestate.resolving import NameResolver
 
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
@@ -41,16 +40,14 @@ DROPPED_BYTES_MAX: Final = 4 << 20
 IDLE_S_MIN: Final = 0.25
 """The time without a connection before the next run: a task may serve one at a time."""
 REDIRECTS_MAX: Final = 10
-LOOKUPS_AT_ONCE_MAX: Final = 2
 NEXT_ADDRESS_S: Final = 0.3
 
 _TOO_LONG: Final = f"headers of over {HEADER_BYTES_MAX} bytes or {LINES_MAX} lines"
 _STATUS: Final = re.compile(rb"HTTP/\d\.\d +(\d{3})\s")
 _TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
-# A lookup cannot be cancelled. On the loop's own threads, a name server that hangs would
-# hold up the heartbeats.
-_LOOKUPS: Final = ThreadPoolExecutor(LOOKUPS_AT_ONCE_MAX, "check-lookup")
+_RESOLVER: Final = NameResolver()
+"""Not the event loop's resolver: the names of checks must leave room for those of the servers."""
 _CA_READER: Final = Threads("check-ca", 1)
 """Loads the machine's CAs, once. Other threads may all wait for a slow disk."""
 _DROPPING: Final[set[asyncio.Task[None]]] = set()
@@ -122,14 +119,15 @@ async def run_probe(probe: Probe) -> Finding:
 
 
 async def _connect(host: str, port: int) -> socket.socket:
-    lookup = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
     dial = f"dial tcp {host_and_port(host, port)}"
     try:
         try:
-            *kind, _ = lookup(flags=socket.AI_NUMERICHOST)[0]
+            *kind, _ = socket.getaddrinfo(
+                host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
+            )[0]
             found: list[Any] = [(*kind, (host, port))]  # uvloop drops a parsed zone
         except socket.gaierror:
-            found = await asyncio.get_running_loop().run_in_executor(_LOOKUPS, lookup)
+            found = await _RESOLVER.look_up(host, port, type=socket.SOCK_STREAM)
         return await start_connection(found, happy_eyeballs_delay=NEXT_ADDRESS_S)
     except socket.gaierror as error:
         raise ConnectionError(f"{dial}: lookup: {error.strerror}") from error
