@@ -822,19 +822,36 @@ def _stop_reconnect_losers(
         found.changes_of(group.name).stopped += len(losers)
 
 
+def is_leaving(view: WorkView, one: Allocation) -> bool:
+    """Say whether the allocation is marked to migrate, or its node's drain is going to mark it."""
+    if one.is_migrating:
+        return True
+    node = view.node(one.node_key)
+    return node is not None and node.is_draining and not stays(view, one)
+
+
+def _scale_down_order(
+    view: WorkView, group: TaskGroup, instances: list[Allocation]
+) -> Steps[list[Allocation]]:
+    """Move the instances that a service can best spare to the front, and keep the order otherwise.
+
+    First come those that are leaving anyway: if the scale-down stopped another instance, the drain
+    would still stop these. Next come unknown instances, which may be dead. With `replace = false`
+    nothing moves: a later scale-up would start a second copy of a stopped unknown instance.
+    """
+
+    def rank(one: Allocation) -> tuple[bool, bool]:
+        if one.job_type is not JobType.SERVICE or not group.on_disconnect.replace:
+            return True, True
+        return not is_leaving(view, one), not one.is_unknown
+
+    return (yield from ordered(instances, rank))
+
+
 def _stop_surplus(
     inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
 ) -> Steps[None]:
-    """Scale down: skip reschedules, then stop migrating ones, then the highest numbers.
-
-    A service first stops its unknown instances, which may be dead, and keeps those that serve.
-    Not so with `replace = false`: a later scale-up would start a second copy of such an instance.
-    """
-
-    def goes_first(one: Allocation) -> bool:
-        is_service = one.job_type is JobType.SERVICE
-        return is_service and one.is_unknown and group.on_disconnect.replace
-
+    """Scale down: skip reschedules, then stop instances in `_scale_down_order`."""
     kept, migrating, now = sets.kept, sets.migrating, sets.now
     if sets.outgoing:
         # While its copy has ended, an outgoing allocation is the instance.
@@ -854,7 +871,7 @@ def _stop_surplus(
     running = yield from filtered(lambda one: not one.is_terminal, kept)
     stopped = yield from _highest_first(migrating)
     stopped += yield from _highest_first(running)
-    stopped = yield from ordered(stopped, lambda one: not goes_first(one))
+    stopped = yield from _scale_down_order(inputs.view, group, stopped)
     del stopped[surplus - len(dropped) :]
     stopped += (yield from _highest_first(now))[: len(now) - max(0, room)]
     if copy_ids := {one.next_allocation for one in stopped if one.is_outgoing}:
@@ -870,7 +887,8 @@ def _stop_absent_surplus(
     """Stop a service's unknown instances whose replacement a lower count has cancelled.
 
     On its return such an instance would displace a healthy one with a higher number, although its
-    own machine may just have booted.
+    own machine may just have booted. A serving instance that goes before it in `_scale_down_order`
+    is left to its drain, and the unknown instance stays.
     """
     if not sets.away:
         return
@@ -886,9 +904,11 @@ def _stop_absent_surplus(
     serving = yield from filtered(
         lambda one: not (one.is_terminal or one.is_unknown), sets.counted()
     )
-    lack = max(0, group.count - inputs.steady_in(group).total - len(serving))
-    numbers = sorted({one.index for one in unreplaced})
-    surplus_numbers = set(numbers[lack:])
+    by_number = {one.index: one for one in unreplaced}
+    absent = yield from _highest_first(list(by_number.values()))
+    instances = yield from _scale_down_order(inputs.view, group, absent + serving)
+    excess = max(0, inputs.steady_in(group).total + len(instances) - group.count)
+    surplus_numbers = {one.index for one in instances[:excess]}
     surplus = yield from filtered(lambda one: one.index in surplus_numbers, unreplaced)
     yield from stop_all(inputs, surplus, found)
 

@@ -22,6 +22,7 @@ from nodestate.fsm.availability import (
     is_serving,
 )
 from nodestate.fsm.disconnects import has_ended_early
+from nodestate.fsm.shutdowns import is_awaited
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, State
 from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, RUNNING, Allocation
@@ -33,6 +34,7 @@ from nodestate.planning.reconcile import (
     Steadiness,
     Steady,
     VersionComparer,
+    is_leaving,
 )
 from nodestate.planning.rollouts import paced_groups
 from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
@@ -71,6 +73,8 @@ class Roster:
         self._open: set[_Slot] = set()
         groups = () if job is None or self._is_by_node else job.task_groups
         self._steadiness = {group.name: bytearray(group.count) for group in groups}
+        self._leaving: dict[str, set[int]] = defaultdict(set)
+        """By group, the numbers of the steady instances that a drain has yet to mark."""
         self._steady_keys: set[_Slot] = set()
 
     @property
@@ -172,6 +176,10 @@ class Roster:
             ):
                 found = Steadiness.OUTDATED
         numbers[number] = found
+        if found is not Steadiness.OPEN and is_leaving(state, standing[0]):
+            self._leaving[group_name].add(number)
+        else:
+            self._leaving[group_name].discard(number)
         return found is not Steadiness.OPEN
 
     def _is_served(
@@ -202,7 +210,8 @@ class Roster:
         """Return the allocations to look at, and each group's other instances.
 
         Beside the open slots those are the steady ones that the reconciler may pick: the next
-        in a rolling update, and the highest numbers in case the group has too many.
+        in a rolling update, and in case the group has too many, the highest numbers among the
+        leaving instances and among the others.
         """
         if self._job is None:
             return list(self._known.values()), {}
@@ -214,6 +223,9 @@ class Roster:
         for name, kept in self._steadiness.items():
             numbers = kept.copy()
             excess = max(0, open_counts[name] - numbers.count(Steadiness.OPEN))
+            leaving = sorted(self._leaving[name], reverse=True)[:excess]
+            for number in leaving:
+                numbers[number] = Steadiness.OPEN
             picks = [
                 islice(_take(numbers, one, is_highest_first=True), excess)
                 for one in Steadiness
@@ -222,7 +234,7 @@ class Roster:
             if (update := self._paced.get(name)) is not None:
                 count = min(max(update.max_parallel, update.canary), len(numbers))
                 picks.append(islice(_take(numbers, Steadiness.OUTDATED), count))
-            slots = ((name, number) for number in chain(*picks))
+            slots = ((name, number) for number in chain(leaving, *picks))
             while part := list(islice(slots, STEP_RECORDS)):
                 allocations += yield from self._allocations_in(part)
                 yield
@@ -318,6 +330,8 @@ def _facts_of(node: Node | None) -> object:
     return node and (
         node.status,
         is_ready(node),
+        node.is_draining,
+        is_awaited(node),
         node.is_unreachable,
         node.datacenter,
         node.node_pool,

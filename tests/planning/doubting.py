@@ -4,6 +4,7 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import SERVER, EndDoubt, MissHeartbeats, SuspectNodes
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky
+from tests.planning.rolling import with_group
 from tests.planning.works import SECOND_NS
 
 STATELESS = {}
@@ -67,3 +68,21 @@ def running(wanted, node_count=3):
     """The job runs on node 1; the others came later."""
     cluster = Doubting().add(roomy(1, 9000)).register(wanted).rest()
     return cluster.add(*map(roomy, range(2, node_count + 1))).rest()
+
+
+def scale(cluster, count):
+    return cluster.register(with_group(cluster.job, count=count)).rest()
+
+
+def spread_over(*counts, **fields):
+    """Each node runs so many instances, in the order of their numbers, and is then closed."""
+    cluster = running(job(Count=counts[0], **fields), 1)
+    cluster.set_eligibility(1, "ineligible")
+    for number in range(2, len(counts) + 1):
+        scale(cluster.add(roomy(number)), sum(counts[:number]))
+        cluster.set_eligibility(number, "ineligible")
+    return cluster
+
+
+def numbers(cluster):
+    return sorted(one.index for one in cluster.live())

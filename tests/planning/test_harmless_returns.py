@@ -21,31 +21,16 @@ from tests.planning.doubting import (
     SYSTEM,
     Doubting,
     job,
+    numbers,
     running,
+    scale,
+    spread_over,
 )
 from tests.planning.rolling import with_group
 
 PORT = {"Networks": [{"DynamicPorts": [{"Label": "http"}]}]}
 OLD = "10.0.0.1"
 NEW = "10.0.0.2"
-
-
-def scale(cluster, count):
-    return cluster.register(with_group(cluster.job, count=count)).rest()
-
-
-def spread_over(*counts, **fields):
-    """Each node runs so many instances, in the order of their numbers, and is then closed."""
-    cluster = running(job(Count=counts[0], **fields), 1)
-    cluster.set_eligibility(1, "ineligible")
-    for number in range(2, len(counts) + 1):
-        scale(cluster.add(roomy(number)), sum(counts[:number]))
-        cluster.set_eligibility(number, "ineligible")
-    return cluster
-
-
-def numbers(cluster):
-    return sorted(one.index for one in cluster.live())
 
 
 @around(HARMLESS_RETURNS_VERSION)

@@ -1,0 +1,109 @@
+"""A service that is scaled down first stops the instances that are leaving their nodes anyway."""
+
+import pytest
+
+from nodestate.model.command import MarkAllocations, SetHold
+from nodestate.model.holds import SHUTDOWN
+from nodestate.model.node import DrainStrategy
+from nodestate.planning import roster
+from tests.planning.clusters import roomy
+from tests.planning.doubting import (
+    BATCH,
+    IN_PLACE,
+    NEVER_TWO,
+    PATIENT,
+    STATELESS,
+    STICKY,
+    job,
+    numbers,
+    scale,
+    spread_over,
+)
+from tests.planning.flaky import HOUR_NS
+
+
+@pytest.fixture(autouse=True, params=[0, 64], ids=["roster", "from scratch"])
+def _with_and_without_a_roster(request, monkeypatch):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", request.param)
+
+
+def live_ids(cluster):
+    return [one.id for one in cluster.live()]
+
+
+@pytest.mark.parametrize(("silent", "drained"), [(1, 2), (2, 1)])
+@pytest.mark.parametrize(
+    ("fields", "has_spare"),
+    [(STICKY, False), (STICKY, True), (NEVER_TWO, True), (STATELESS, False)],
+)
+def test_an_unknown_instance_outlasts_an_instance_on_a_draining_node(
+    fields, has_spare, silent, drained
+):
+    cluster = spread_over(1, 1, **fields)
+    (staying,) = cluster.on(silent)
+    if has_spare:
+        cluster.add(roomy(3))
+
+    scale(cluster.cut(silent).rest().drain(drained).rest(), 1)
+    cluster.set_eligibility(silent, "eligible").back(silent).after(60)
+
+    assert live_ids(cluster) == [staying.id]
+
+
+@pytest.mark.parametrize("silent_s", [0, 60])
+def test_a_disconnected_instance_outlasts_an_instance_on_a_draining_node(silent_s):
+    cluster = spread_over(1, 1, **STICKY, **PATIENT)
+    (staying,) = cluster.on(1)
+
+    scale(cluster.lose(1).rest().after(silent_s).drain(2).rest(), 1)
+    cluster.set_eligibility(1, "eligible").back(1).after(60)
+
+    assert live_ids(cluster) == [staying.id]
+
+
+def test_a_sticky_instance_that_waits_for_a_reboot_is_not_leaving():
+    cluster = spread_over(1, 1, **STICKY)
+    drain = DrainStrategy(deadline=HOUR_NS)
+    cluster.do(
+        SetHold, key=cluster.key(1), owner=SHUTDOWN, drain=drain, wait_ns=HOUR_NS
+    )
+
+    cluster.register(job(Count=1, **STICKY)).settle()
+
+    assert numbers(cluster) == [0]
+
+
+def test_an_unknown_instance_outlasts_an_instance_that_a_user_has_stopped():
+    cluster = spread_over(1, 1, **STICKY).cut(1).rest()
+    (stopped,) = cluster.on(2)
+
+    cluster.ask(MarkAllocations, ids=(stopped.id,))
+
+    assert numbers(scale(cluster, 1)) == [0]
+
+
+@pytest.mark.parametrize("user", ["", "new"])
+def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_numbers(user):
+    cluster = spread_over(4, 6, **STICKY).drain(1)
+
+    cluster.register(job(user=user, Count=9, **STICKY)).settle()
+
+    assert {3, 9} & set(numbers(cluster)) == {9}
+
+
+@pytest.mark.parametrize("fields", [STICKY, STATELESS])
+def test_of_two_unknown_instances_the_one_on_a_draining_node_goes(fields):
+    cluster = spread_over(1, 1, **fields).cut(1, 2).rest().drain(1)
+
+    cluster.register(job(Count=1, **fields)).settle()
+
+    assert numbers(cluster) == [1]
+
+
+@pytest.mark.parametrize("fields", [IN_PLACE, BATCH])
+def test_replace_false_and_batch_work_are_scaled_down_by_number(fields):
+    cluster = spread_over(1, 1, **fields).cut(1).rest().drain(1)
+
+    cluster.register(job(Count=1, **fields)).settle()
+
+    assert numbers(cluster) == [0]
