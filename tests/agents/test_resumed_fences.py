@@ -14,6 +14,7 @@ from tests.agents.virtual import task
     ("is_stopped", "stop_s", "taken_up_s", "signal_s"),
     [
         pytest.param(False, 30.0, 34.0, 35.0, id="the fence began the stop"),
+        pytest.param(False, 1.0, 34.0, 37.0, id="no agent ran at the fence"),
         pytest.param(True, 1.0, 34.0, 35.0, id="the fence came during the stop"),
         pytest.param(True, 1.0, 10.0, 15.0, id="the fence is far off"),
     ],

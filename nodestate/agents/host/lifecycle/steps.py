@@ -353,12 +353,11 @@ class _Turn:
             self._now.monotonic_s,
             self.record.assignment.desired_transition,
         )
-        taken_up_s = self._around.taken_up_s
+        asked_s = max(stop.since_s, self._around.taken_up_s)
         if self.record.ttl_end_s is not None:
             # A single writer's replacement starts on time, whether an agent restarted or not.
             fence_s = self.record.ttl_end_s + stop_on_client_after_s(self.record)
-            taken_up_s = min(taken_up_s, fence_s)
-        asked_s = max(stop.since_s, taken_up_s)
+            asked_s = min(asked_s, fence_s)
         if stop.stage is StopStage.UNLISTING and (
             not is_listed or self._has_come(asked_s + REGISTRY_S_MAX)
         ):
