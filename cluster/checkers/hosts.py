@@ -359,7 +359,7 @@ class HostJudge:
             )
             for_s = min(self._now_s() - since_s, self._reached_for_s - BACK_OFF_S_MAX)
             for_s = min(for_s, self.unhung_for_s())
-            is_late = for_s > 0 and for_s > NOTICE_S_MAX + self._stop_s(id_)
+            is_late = for_s > 0 and for_s > NOTICE_S_MAX + self.stop_s(id_)
             if is_late and _hook(self._versions(run)[-1]) != POSTSTOP:
                 self.blame(
                     ONE_PROCESS, f"{_named(run.key)} runs {for_s:.1f} s after its stop"
@@ -381,7 +381,7 @@ class HostJudge:
             began_s = max(began_s, self._up_since_s)
         due_s = max(began_s + max(limits_s), self._up_since_s, run.started_s, known_s)
         is_served = any(one[0] == id_ for one in self._listed | self._unlisted_s.keys())
-        wait_s = LIMIT_S_MAX + REGISTRY_S_MAX * is_served + self._stop_s(id_)
+        wait_s = LIMIT_S_MAX + REGISTRY_S_MAX * is_served + self.stop_s(id_)
         if min(now_s - due_s, self.unhung_for_s()) > wait_s:
             self.blame(
                 LIMITED, f"{_named(run.key)} runs {now_s - due_s:.1f} s too long"
@@ -485,7 +485,7 @@ class HostJudge:
     def _check_unlisted(self, run: SimulatedRun) -> None:
         """Check a signal, unless no server answered. A group stays listed over a restart."""
         id_, name = run.allocation_id, _named(run.key)
-        if self._reached_for_s < REGISTRY_S_MAX + self._stop_s(id_):
+        if self._reached_for_s < REGISTRY_S_MAX + self.stop_s(id_):
             self._judge.count("signals without servers")
             return
         delays_ns = {run.task: min(one.shutdown_delay for one in self._versions(run))}
@@ -645,7 +645,7 @@ class HostJudge:
             and not run.exit.code
         )
 
-    def _stop_s(self, id_: str) -> float:
+    def stop_s(self, id_: str) -> float:
         """Return the longest time that the delays and timeouts of a stop can take."""
         return (
             max(

@@ -5,6 +5,9 @@ import json
 import signal
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from cluster.checkers.fences import FENCED
 from cluster.checkers.hosts import (
     ASSIGNED,
     CAUSED,
@@ -171,6 +174,15 @@ def starts_beside_its_predecessor(*_: Any) -> None:
 def trusts_a_silent_node_to_have_stopped(patch: Patches) -> None:
     """A node that goes down frees a waiting replacement before stop_on_client_after."""
     patch.put(waits, "stopped_by_agent_at_ns", lambda *_: 0)
+
+
+@flaw(FENCED, AGENTS, 0)
+@instead_of(steps._Turn, "_waited")
+def puts_off_a_fence_at_a_restart(real: Any, turn: Any, *args: Any, **more: Any) -> Any:
+    """A new agent waits for the registry again, although stop_on_client_after is over."""
+    with Patches() as patch:
+        patch.put(turn, "record", replace(turn.record, ttl_end_s=None))
+        return real(turn, *args, **more)
 
 
 @flaw(DONE, AGENTS, 0)

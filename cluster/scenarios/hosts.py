@@ -7,8 +7,9 @@ The agents run with and without `-keep-tasks`, ACLs and join tokens. Their jobs 
 hooks, sidecars, services, restart policies and time limits. Agents crash around their writes,
 machines reboot and lose power, disks fail, files are damaged, and servers vanish or forget.
 Half of the seeds are about moves instead: work that is slow to stop, or has state, meets drains,
-reboots and hangs, often without spare room. `cluster.checkers.hosts`, `instances` and `names`
-judge that. The scheduler is judged in the other families.
+reboots and hangs, often without spare room. Every twentieth seed restarts an agent while it stops
+tasks for `stop_on_client_after`. `cluster.checkers.hosts`, `instances`, `fences` and `names` judge
+that. The scheduler is judged in the other families.
 """
 
 import random
@@ -176,12 +177,19 @@ NAME_FAULTS: Final = (
     *("servers", "restore", "damage"),
     *("partition end|reboot|crash", "disk partition end", "partition damage"),
 )
+FENCE_SEEDS_EVERY: Final = 20
+FENCE_GRACE_S: Final = 10.0
+"""The default grace. A fenced stop's wait for the registry has to fit into the grace."""
 
 
 def draw_hosts(seed: int, server_count: int | None) -> Scenario:
     rng = random.Random(f"hosts {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
     kind = _DrawMoves if seed % 2 else _Draw
+    settings = SETTINGS
+    if seed % FENCE_SEEDS_EVERY == 0:
+        kind = _DrawFence
+        settings = {**SETTINGS, "heartbeat_grace_s": FENCE_GRACE_S}
     draw = kind(rng, names_of(server_count or drawn_count))
     drawn, has_acls = list(draw.everything()), rng.choice(_EITHER)
     environment = Environment(delay_ms_max=rng.choice((1.0, 4.0, 30.0)))
@@ -195,10 +203,10 @@ def draw_hosts(seed: int, server_count: int | None) -> Scenario:
         name=f"agents {seed}",
         seed=seed,
         servers=len(draw.servers),
-        duration_ms=max([DURATION_MS, *(x.at_ms + x.for_ms for x in hangs)]),
+        duration_ms=max([draw.duration_ms, *(x.at_ms + x.for_ms for x in hangs)]),
         has_jobs=True,
         settings={
-            **SETTINGS,
+            **settings,
             "acl_enabled": has_acls,
             "network_doubt_s": rng.choice(DOUBTS_S),
         },
@@ -216,6 +224,8 @@ def _with_limit(one: Step | ops.Operation, rng: random.Random) -> Step | ops.Ope
 
 
 class _Draw:
+    duration_ms = DURATION_MS
+
     def __init__(self, rng: random.Random, servers: Sequence[str]) -> None:
         self.servers = servers
         self._rng = rng
@@ -471,3 +481,44 @@ class _DrawMoves(_Draw):
             has_canary=kind == "service" and job.has_update and rng.choice(_SELDOM),
             may_reschedule=not rng.choice(_SELDOM),
         )
+
+
+class _DrawFence(_Draw):
+    """A single writer that is slow to stop is cut off, and its agent restarts during the stop."""
+
+    duration_ms = 38_000
+
+    @override
+    def everything(self) -> Iterator[Step | ops.Operation]:
+        rng = self._rng
+        after_ms = rng.choice((1000, 3000))
+        main = ops.TaskPlan(
+            name="main",
+            command=f"task stop_s={rng.choice(('5', 'inf', 'inf'))}",
+            kill_timeout_ms=SLOW_KILL_TIMEOUT_MS,
+        )
+        self._jobs["writer"] = ops.RunTasks(
+            **self._request(BEGINNING_MS),
+            **self._fields({**GROUP, "has_service": (True,)}),
+            job="writer",
+            stop_after_disconnect_ms=after_ms,
+            tasks=(main,),
+        )
+        yield self._jobs["writer"]
+        keeping = {**MACHINE, "keeps_tasks": (True,)}
+        yield ops.AddMachine(at_ms=0, node="m1", **self._fields(keeping))
+        cut_ms = 2 * BEGINNING_MS + rng.choice(GAPS_MS)
+        yield ops.AddMachine(at_ms=cut_ms, node="m2", **self._fields(MACHINE))
+        yield ops.Partition(
+            at_ms=cut_ms,
+            node="m1",
+            for_ms=self.duration_ms - cut_ms,
+            **self._fields({"how": ("silent", "refused")}),
+        )
+        # The TTL ends within 4 s of the cut, and the stop then waits 5 s for the registry.
+        at_ms = cut_ms + after_ms + rng.randrange(4000, 8000)
+        for _ in range(rng.choice((1, 1, 2))):
+            ending = {"how": ("stop", "kill"), "for_ms": (100, 3000, 4000, 5000)}
+            end = ops.EndAgent(at_ms=at_ms, node="m1", **self._fields(ending))
+            yield end
+            at_ms += end.for_ms + rng.choice(GAPS_MS[3:])

@@ -13,6 +13,7 @@ import msgspec
 import structlog
 from typing_extensions import override
 
+from cluster.checkers.fences import FenceJudge
 from cluster.checkers.hosts import ASSIGNED, NO_DEFECT, SAVE_S_MAX, HostJudge
 from cluster.checkers.instances import InstanceJudge
 from cluster.checkers.liveness import LivenessJudge
@@ -70,6 +71,7 @@ class SimulatedHosts(SimulatedJobs):
         self._liveness = LivenessJudge(judge, self._fleet)
         self._silent_work = SilentWorkJudge(judge, self._fleet)
         self._returns = ReturnJudge(judge, self._fleet)
+        self._fences = FenceJudge(judge, self._fleet)
         self._suspects = SuspectJudge(judge, self._fleet, self._silent_work)
         self._new_host = partial(Host, stage, HttpPorts(stage.cluster), self._fleet)
         self._instances = InstanceJudge(judge)
@@ -84,9 +86,12 @@ class SimulatedHosts(SimulatedJobs):
         self._silent_work.on_step(step)
         if isinstance(step, ops.AddMachine):
             self._hosts[step.node] = host = self._new_host(step, self._scenario.seed)
+            if self._state_index:
+                host.names.see(self._state_index, self._fleet.state)
             self._instances.add(host.judge)
             self._silent_work.add(host.presence)
             self._returns.add(host.presence)
+            self._fences.add(host.presence)
             self._suspects.add(host.presence)
         elif not isinstance(step, ops.MachineStep):
             self._instances.on_order(step)
@@ -131,6 +136,7 @@ class SimulatedHosts(SimulatedJobs):
                 self._sound_servers(), name, fault_count, is_outage=is_outage
             )
             self._silent_work.look()
+            self._fences.look()
             self._suspects.look()
 
     def _sound_servers(self) -> list[str]:

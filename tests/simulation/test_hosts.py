@@ -32,6 +32,7 @@ EFFECTS = {
     "ends hidden by a hang",
     "exit codes lost",
     "failed writes",
+    "fences judged after a restart",
     "files damaged",
     "healthy verdicts judged",
     "instances withheld as critical",
