@@ -496,7 +496,7 @@ class StagedFile(Protocol):
         """Return that part of what was appended, shorter where it ends."""
 
     async def finish(self) -> None:
-        """Sync, take the place of a file of its name, and sync that too."""
+        """Sync the file, rename it over any file with its final name, and sync the directory."""
 
     def abandon(self) -> None:
         """Remove what there is, soon; harmless after `finish`, and if done before."""

@@ -108,7 +108,11 @@ class _Exchange(NamedTuple):
 
 
 class _SharedExchange:
-    """An exchange that one caller runs for many; `result` stays `None` if it is cancelled."""
+    """An exchange of root keys with the peers, whose result concurrent callers share.
+
+    The first caller runs the exchange, and the others wait for `ended`. If the first caller is
+    cancelled or fails, `result` stays `None`, and another caller runs a new exchange.
+    """
 
     def __init__(self) -> None:
         self.ended = asyncio.Event()

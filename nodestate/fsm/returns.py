@@ -136,10 +136,11 @@ def _is_interchangeable(state: State, one: Allocation) -> bool:
 
 
 def _is_surplus(state: State, kept: Allocation, taken_count: int) -> bool:
-    """Say whether its group was scaled down, and has enough with `taken_count` more instances.
+    """Say whether a scale-down has left no place for the lost allocation `kept`.
 
-    Any other group has a place for the allocation, even if a second copy of another instance
-    fills the count for a moment.
+    `taken_count` is how many allocations of the same group the node already takes back. A group
+    that was not scaled down always has a place, even if a second copy of another instance fills
+    the count for a moment.
     """
     job = state.jobs[kept.job_key]
     count = _count_in(job, kept)
@@ -178,10 +179,11 @@ def _has_port_elsewhere(one: Allocation, node: Node) -> bool:
 def _decide_leave_old_addresses(
     state: State, key: NodeKey, node: Node, index: int
 ) -> list[Event]:
-    """Have work replaced that a doubt kept from being lost, if the address of a port is gone.
+    """Mark a returning node's live allocations to migrate, if the address of a port is gone.
 
-    The work is marked as by `alloc stop`. So its replacement uses no attempt, waits for its end,
-    and does not repeat finished batch work. The change of the networks evaluates the jobs.
+    These allocations were not lost, because the network was in doubt. As after `alloc stop`, a
+    replacement uses no reschedule attempt, waits until the old allocation has ended, and does not
+    repeat finished batch work. The change of the node's networks creates the evaluations.
     """
     is_unchanged = node.node_networks == state.nodes[key].node_networks
     if is_unchanged or state.version < HARMLESS_RETURNS_VERSION:

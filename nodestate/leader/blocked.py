@@ -136,10 +136,11 @@ class BlockedEvaluations:
     def skip_queues(
         self, state: State, vacancies: Vacancies, after_index: int, index: int
     ) -> Steps[bool]:
-        """Skip each waiting queue whose demand fits no vacancy: it has no room up to `index`.
+        """Mark the queues whose demand fits none of the vacancies, so that they stay blocked.
 
-        `vacancies` has to have all vacancies from `after_index` to `index`. A queue without a
-        `Demand` is never skipped. Returns whether any queue was skipped.
+        Such a queue gets `index` as its `skipped_index`, and `unblock` ignores vacancies up to
+        that index. `vacancies` must include every vacancy from `after_index` to `index`. A queue
+        without a `Demand` is never marked. Returns whether any queue was marked.
         """
         has_skipped = False
         for queue in list(self._queues.values()):

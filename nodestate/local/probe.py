@@ -133,7 +133,11 @@ async def wait_for_leader(
 
 
 async def until_all_vote(client: Client) -> None:
-    """Wait until a seeded server has taken the others in: until then it must not fail."""
+    """Wait until every server in the Raft configuration is a voter.
+
+    A cluster that is seeded from a snapshot begins with one voter, and cannot survive the loss of
+    that server until the other servers vote too.
+    """
     async with asyncio.timeout(VOTING_S_MAX):
         while True:
             servers = (await client.operator.raft_configuration()).servers

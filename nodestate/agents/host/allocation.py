@@ -82,7 +82,7 @@ class HostAllocation(Work):
         self._is_assigned = False
         """Whether a server has listed the allocation to this agent."""
         self._taken_up_s = math.inf
-        """When no run was sought any more."""
+        """When this agent finished looking for tasks that an earlier agent left running."""
         self._has_its_turn = False
         self._freed_s = math.inf
         """When the wait that the servers have asked for ended."""

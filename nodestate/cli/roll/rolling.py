@@ -283,7 +283,10 @@ class Roll:
             self._say(target, f"skipped, {await self._release(target)}")
 
     async def _await_earlier_work(self) -> None:
-        """Wait for the work of the nodes that are done: the last run may have stopped at it."""
+        """Wait for the allocations of the nodes that an earlier run of this roll has finished.
+
+        That run may have stopped because those allocations did not become healthy.
+        """
         # Work that found no room may need a node that this roll still holds.
         is_excused = any(one.step is not Step.NEXT for one in self.held.values())
         for target in self._done_before:

@@ -61,7 +61,7 @@ class Surroundings(NamedTuple):
     unrelieved: Collection[tuple[str, ...]] = ()
     """Those of `NextSteps.delayed` whose requests no other instance can take."""
     taken_up_s: float = -math.inf
-    """When this agent had found the runs of the agent before, and could tell the registry."""
+    """When this agent finished looking for an earlier agent's tasks, and could deregister them."""
 
 
 class Act(Enum):
