@@ -99,7 +99,7 @@ class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Change(msgspec.Struct, frozen=True, kw_only=True):
+class MachineChange(msgspec.Struct, frozen=True, kw_only=True):
     """The registration of one machine. With an `error`, the servers would refuse it."""
 
     machine: Machine
@@ -123,10 +123,12 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
                 yield field, before.get(field), self.wanted.get(field)
 
 
-def change_for(machine: Machine, known: KnownNode | None, flags: Fields) -> Change:
+def change_for(
+    machine: Machine, known: KnownNode | None, flags: Fields
+) -> MachineChange:
     """Return a machine's registration. `flags` fill in the fields that a row lacks."""
     if machine.error:
-        return Change(machine=machine, known=known, error=machine.error)
+        return MachineChange(machine=machine, known=known, error=machine.error)
     body = machine.whole
     given: dict[str, str | None] = {}
     if body is None:
@@ -150,14 +152,14 @@ def change_for(machine: Machine, known: KnownNode | None, flags: Fields) -> Chan
             check_external(sent)
     except RequestError as error:
         why = str(error).removeprefix("request body at Node.")
-        return Change(machine=machine, known=known, body=body, error=why)
+        return MachineChange(machine=machine, known=known, body=body, error=why)
     wanted = _fields_of(sent)
     asked = given if machine.whole is None else wanted
     applied = known.applied if known else {}
     overridden = tuple(
         field for field, one in applied.items() if asked.get(field, one) != one
     )
-    return Change(
+    return MachineChange(
         machine=machine, known=known, body=body, wanted=wanted, overridden=overridden
     )
 

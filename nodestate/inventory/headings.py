@@ -122,14 +122,14 @@ def positions(field: str, headings: Sequence[str], chosen: Chosen) -> list[int]:
     return []
 
 
-class Header(NamedTuple):
+class HeadingRow(NamedTuple):
     """A row that may have the headings. Of several, the one with the highest `rank` has."""
 
     rank: tuple[bool, int, int]
     row: Row
 
 
-def find_header(top: Sequence[Row], chosen: Chosen) -> Header | None:
+def find_header(top: Sequence[Row], chosen: Chosen) -> HeadingRow | None:
     """Return the headings among a sheet's first rows.
 
     A title may have the word `Name` too, and a machine's row the word `VM`. So the first row with
@@ -144,10 +144,10 @@ def find_header(top: Sequence[Row], chosen: Chosen) -> Header | None:
         has_name = positions(NAME, row.cells, chosen if has_address else by_heading)
         if has_name and not any(map(is_ip, row.filled)):
             if has_address:
-                return Header((True, -row.line, width), row)
+                return HeadingRow((True, -row.line, width), row)
             is_only_column = widest <= 1 and len(below.filled) <= 1
             if width > max(widest, 1) or (is_only_column and found is None):
-                found = Header((False, width, -row.line), row)
+                found = HeadingRow((False, width, -row.line), row)
         widest = max(widest, width)
     return found
 

@@ -36,7 +36,7 @@ _WITHOUT_IPV6: Final = frozenset(
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
 
-class Verdict(NamedTuple):
+class ProbeResult(NamedTuple):
     """What a probe found. Without a `status`, `cause` is the prober's own trouble."""
 
     status: NodeStatus | None
@@ -71,21 +71,21 @@ class Dialer:
     def close(self) -> None:
         self._lookups.shutdown(wait=False, cancel_futures=True)
 
-    async def probe(self, host: str, ports: Sequence[int]) -> Verdict:
+    async def probe(self, host: str, ports: Sequence[int]) -> ProbeResult:
         verdict = await self._try(host, ports)
         if verdict.status is not NodeStatus.DOWN:
             return verdict
         await asyncio.sleep(SECOND_TRY_S)
         return await self._try(host, ports)
 
-    async def _try(self, host: str, ports: Sequence[int]) -> Verdict:
+    async def _try(self, host: str, ports: Sequence[int]) -> ProbeResult:
         """Connect to all ports of all of the host's addresses, until one accepts."""
         try:
             ips = [host] if family_of(host) else await self._look_up(host)
         except (OSError, UnicodeError) as error:
             if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
-                return Verdict(NodeStatus.DOWN, "its host name has no address")
-            return Verdict(None, f"the look-up failed: {str(error) or 'no answer'}")
+                return ProbeResult(NodeStatus.DOWN, "its host name has no address")
+            return ProbeResult(None, f"the look-up failed: {str(error) or 'no answer'}")
         async with asyncio.TaskGroup() as group:
             tasks = [
                 group.create_task(self._connect(ip, port))
@@ -114,25 +114,27 @@ class Dialer:
             :ADDRESSES_MAX
         ]
 
-    async def _connect(self, ip: str, port: int) -> Verdict:
+    async def _connect(self, ip: str, port: int) -> ProbeResult:
         async with self._sockets:
             code = await connect_error(ip, port)
         if not code or code in _AFTER_ACCEPT:
-            return Verdict(NodeStatus.READY, f"port {port} accepts")
+            return ProbeResult(NodeStatus.READY, f"port {port} accepts")
         if code in _OF_MACHINE:
-            return Verdict(NodeStatus.DOWN, f"port {port}: {os.strerror(code).lower()}")
+            return ProbeResult(
+                NodeStatus.DOWN, f"port {port}: {os.strerror(code).lower()}"
+            )
         cause = f"{os.strerror(code).lower()} ({errno.errorcode.get(code, code)})"
-        return Verdict(None, cause, lacks_ipv6=":" in ip and code in _WITHOUT_IPV6)
+        return ProbeResult(None, cause, lacks_ipv6=":" in ip and code in _WITHOUT_IPV6)
 
 
-def _of_failures(failures: Sequence[Verdict]) -> Verdict:
+def _of_failures(failures: Sequence[ProbeResult]) -> ProbeResult:
     # Many probers have no IPv6. A host with both kinds of address would then never be down.
     counting = [one for one in failures if not one.lacks_ipv6] or failures
     for failure in counting:
         if failure.status is None:
             return failure  # that port might have accepted
     causes = dict.fromkeys(one.cause for one in counting)
-    return Verdict(NodeStatus.DOWN, "; ".join(causes))
+    return ProbeResult(NodeStatus.DOWN, "; ".join(causes))
 
 
 async def connect_error(ip: str, port: int) -> int:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, NoReturn
 import msgspec
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
-from nodestate.cli.node.dialing import Dialer, Verdict, family_of
+from nodestate.cli.node.dialing import Dialer, ProbeResult, family_of
 from nodestate.cli.node.node_lists import node_entries
 from nodestate.cli.node.notices import log_line
 from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, duration_flag
@@ -101,7 +101,7 @@ def _target_of(node: Node | None) -> tuple[str, str] | None:
 
 class _Finding(NamedTuple):
     node: Node
-    verdict: Verdict
+    verdict: ProbeResult
 
 
 class _Prober:
@@ -188,7 +188,7 @@ class _Prober:
             if ports := parse_ports(own_ports) if own_ports else self._ports:
                 verdict = await self._dialer.probe(address, ports)
             else:
-                verdict = Verdict(
+                verdict = ProbeResult(
                     None, f"Meta.{_PORT_KEY} must be none, or {_PORTS_RULE}"
                 )
             # Without its own network, a prober finds every machine silent. It would report the
@@ -196,13 +196,13 @@ class _Prober:
             if verdict.status is NodeStatus.DOWN and (
                 was_cut_off or self._is_cut_off()
             ):
-                verdict = Verdict(
+                verdict = ProbeResult(
                     None, "no server answers, so the prober may be cut off"
                 )
                 self._doubted[node.id] = node
             self._note(node, verdict)
 
-    def _note(self, node: Node, verdict: Verdict) -> None:
+    def _note(self, node: Node, verdict: ProbeResult) -> None:
         took_s = self._clock.monotonic_s() - self._queued_s.pop(node.id)
         if verdict.status is None:
             self._unreported.pop(node.id, None)

@@ -16,8 +16,8 @@ from nodestate.client import Client, Query
 from nodestate.errors import ResponseError
 from nodestate.inventory.changes import (
     KNOWN_FIELDS,
-    Change,
     KnownNode,
+    MachineChange,
     change_for,
     names_in_other_case,
     shown_value,
@@ -34,13 +34,13 @@ CONSISTENT: Final = Query(consistent=True)
 class RegisterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """A change for each of the given machines, in their order."""
 
-    changes: list[Change]
+    changes: list[MachineChange]
     replaced_by: dict[int, int]
     """For the position of a machine whose name comes again, the position that counts."""
     warnings: list[str]
 
     @property
-    def counting(self) -> list[Change]:
+    def counting(self) -> list[MachineChange]:
         """Return the changes that are valid, and that no later one replaces."""
         numbered = enumerate(self.changes)
         return [
@@ -141,7 +141,7 @@ async def _known_nodes(
 
 def _compare(
     session: Session, given: MachineList, known: Sequence[KnownNode]
-) -> list[Change]:
+) -> list[MachineChange]:
     by_id = {one.id.lower(): one for one in known}
     by_name = {one.name: one for one in known if one.is_external}
     flags = flag_fields(session)
@@ -154,7 +154,7 @@ def _compare(
 
 
 async def _read_applied_meta(
-    session: Session, client: Client, changes: list[Change]
+    session: Session, client: Client, changes: list[MachineChange]
 ) -> None:
     """Correct the changes by what `node meta apply` has set, which no list of nodes tells."""
     flags = flag_fields(session)
@@ -180,7 +180,7 @@ async def _read_applied_meta(
         await asyncio.gather(*(correct(*one) for one in some))
 
 
-def _overridden_cells(changes: Sequence[Change]) -> Iterator[str]:
+def _overridden_cells(changes: Sequence[MachineChange]) -> Iterator[str]:
     for change in changes:
         applied = change.known.applied if change.known else {}
         for field in change.overridden:

@@ -15,7 +15,7 @@ from nodestate.cli.session import Session, as_json
 from nodestate.cli.terminal import bar
 from nodestate.client import Client
 from nodestate.errors import NodestateError, OutcomeUnknownError, ResponseError
-from nodestate.inventory.changes import Change, shown_value
+from nodestate.inventory.changes import MachineChange, shown_value
 from nodestate.inventory.machines import NAME, TTL, Machine
 from nodestate.model.decoding import value_at
 from nodestate.model.encoding import encode_json
@@ -178,7 +178,7 @@ class Registrations:
                 )
 
 
-def _result_without_request(change: Change) -> NodeRegistered | None:
+def _result_without_request(change: MachineChange) -> NodeRegistered | None:
     """Return the result of a row that is bad, or changes nothing.
 
     A node in JSON is always sent: only the servers know which of its keys have no effect.
@@ -201,7 +201,7 @@ def refusal_of(machine: Machine, why: str) -> str:
     return f"{node} refused: {machine.place}: {why}"
 
 
-def _warn_of_losses(session: Session, change: Change) -> None:
+def _warn_of_losses(session: Session, change: MachineChange) -> None:
     removed = [
         f"{field} {shown_value(field, old)}"
         for field, old, new in change.differences()
