@@ -695,8 +695,14 @@ def _classify_unknown(
         (sets.away if is_away else sets.kept).append(allocation)
     elif absence is Absence.WAIT or is_awaited_in_place:
         sets.kept.append(allocation)
-    elif absence is Absence.LOST or _is_scaled_away(inputs.view, allocation, group):
+    elif absence is Absence.LOST:
         sets.lost.append(allocation)
+    elif _is_scaled_away(inputs.view, allocation, group):
+        # `_stop_absent_surplus` may keep it in place of an instance that is leaving.
+        may_stay = allocation.job_type is JobType.SERVICE and not (
+            allocation.next_allocation or is_canary(allocation)
+        )
+        (sets.away if may_stay else sets.lost).append(allocation)
     elif allocation.next_allocation:
         sets.away.append(allocation)
     elif policy is None or not may_reschedule(allocation, policy):

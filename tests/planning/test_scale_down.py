@@ -50,15 +50,34 @@ def test_an_unknown_instance_outlasts_an_instance_on_a_draining_node(
     assert live_ids(cluster) == [staying.id]
 
 
+@pytest.mark.parametrize(("silent", "drained"), [(1, 2), (2, 1)])
 @pytest.mark.parametrize("silent_s", [0, 60])
-def test_a_disconnected_instance_outlasts_an_instance_on_a_draining_node(silent_s):
+def test_a_disconnected_instance_outlasts_an_instance_on_a_draining_node(
+    silent_s, silent, drained
+):
     cluster = spread_over(1, 1, **STICKY, **PATIENT)
-    (staying,) = cluster.on(1)
+    (staying,) = cluster.on(silent)
 
-    scale(cluster.lose(1).rest().after(silent_s).drain(2).rest(), 1)
-    cluster.set_eligibility(1, "eligible").back(1).after(60)
+    scale(cluster.lose(silent).rest().after(silent_s).drain(drained).rest(), 1)
+    cluster.set_eligibility(silent, "eligible").back(silent).after(60)
 
     assert live_ids(cluster) == [staying.id]
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_without_a_drain_a_disconnected_instance_is_scaled_away(count):
+    cluster = spread_over(1, 1, **STICKY, **PATIENT).lose(2).rest()
+
+    assert numbers(scale(cluster, count)) == list(range(count))
+
+
+def test_the_drain_goes_on_if_the_disconnected_instance_never_returns():
+    cluster = spread_over(1, 1, **STICKY, **PATIENT)
+    scale(cluster.lose(2).rest().drain(1).rest(), 1)
+
+    cluster.add(roomy(3)).after(3600).after(60)
+
+    assert live_ids(cluster) == [one.id for one in cluster.on(3)] != []
 
 
 def test_a_sticky_instance_that_waits_for_a_reboot_is_not_leaving():
