@@ -135,6 +135,7 @@ def tls_on_all_ports(directory):
 async def server_without_collector(directory, settings):
     http, rpc, peer = take_free_ports(3)
     settings |= {"rpc": f"127.0.0.1:{rpc}", "peer": f"127.0.0.1:{peer}"}
+    settings["formation_wait_s"] = 0.0
     config = dev_config(
         http, str(directory / "data"), environment={}, overrides=settings
     )
