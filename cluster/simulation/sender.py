@@ -417,6 +417,7 @@ class DirectCall(HttpCall):
             address="client",
             on_lost=None,
             permitted=None,
+            has_fin=False,
             is_long_wait=False,
             is_gone=lambda: False,
             begin_long_wait=lambda: None,
