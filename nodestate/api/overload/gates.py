@@ -10,6 +10,7 @@ So a slow body, a blocking query, a stream, or a wait for a leader holds no plac
 import asyncio
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from nodestate.api.overload.queues import NEWEST_FIRST_S, FairQueue
@@ -52,6 +53,7 @@ class Gate:
         self.queue: FairQueue[asyncio.Future[bool]] = FairQueue(
             services.clock.monotonic_s
         )
+        self._timers: dict[asyncio.Future[bool], Timer] = {}
         self._iteration_ends_s: float | None = None
         """`None` until this iteration's first request."""
         self._is_admitting = False
@@ -100,36 +102,37 @@ class Gate:
         self.queue.note_too_long(_client_of(call))
 
     async def _wait_in_queue(self, call: Caller, is_patient: IsPatient) -> bool:
-        clock = self._services.clock
         admitted: asyncio.Future[bool] = self._loop.create_future()
-        timer: Timer
-
-        def give_up() -> None:
-            if not admitted.done():
-                self.queue.give_up(admitted)
-                admitted.set_result(False)
-
-        def check_overdue() -> None:
-            nonlocal timer
-            extra_s = self._extra_wait_s(call)
-            if admitted.done() or extra_s < TIMER_GRAIN_S or not is_patient():
-                give_up()
-                return
-            self.queue.note_overdue(admitted)
-            timer = clock.call_later(min(extra_s, OVERDUE_CHECK_S), check_overdue)
-
         self.queue.add(admitted, _client_of(call))
-        if self._has_deadline:
-            timer = clock.call_later(call.remaining_s(), check_overdue)
-        else:
-            timer = clock.call_later(WAIT_S_MAX, give_up)
-        call.call_when_gone(give_up)
+        self._timers[admitted] = self._services.clock.call_later(
+            call.remaining_s() if self._has_deadline else WAIT_S_MAX,
+            partial(self._check_overdue, admitted, call, is_patient),
+        )
+        call.call_when_gone(partial(self._give_up, admitted))
         self.admit_soon()
         try:
             return await admitted
         finally:
-            timer.cancel()
+            self._timers.pop(admitted).cancel()
             call.call_when_gone(None)
+
+    def _give_up(self, admitted: asyncio.Future[bool]) -> None:
+        if not admitted.done():
+            self.queue.give_up(admitted)
+            admitted.set_result(False)
+
+    def _check_overdue(
+        self, admitted: asyncio.Future[bool], call: Caller, is_patient: IsPatient
+    ) -> None:
+        extra_s = self._extra_wait_s(call) if self._has_deadline else 0.0
+        if admitted.done() or extra_s < TIMER_GRAIN_S or not is_patient():
+            self._give_up(admitted)
+            return
+        self.queue.note_overdue(admitted)
+        self._timers[admitted] = self._services.clock.call_later(
+            min(extra_s, OVERDUE_CHECK_S),
+            partial(self._check_overdue, admitted, call, is_patient),
+        )
 
     def _extra_wait_s(self, call: Caller) -> float:
         """Return how much longer an overdue write may wait, if no other write succeeds."""
