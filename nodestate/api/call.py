@@ -373,7 +373,7 @@ class HttpCall(Caller):
         # Our client sends a FIN only when it gives up. If the network has held its request up,
         # nothing else shows how old the request is.
         if connection.has_fin and api_request.is_from_our_client(self.request.headers):
-            return True
+            connection.drop_work()
         return connection.is_gone()
 
     @override

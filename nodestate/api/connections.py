@@ -167,7 +167,8 @@ class Connection(RequestHandler):
     connection's requests, and `body` is that of the latest one; the first request sets both.
 
     After a FIN, the connection lasts until its requests are answered, or are no longer young.
-    `is_long_wait` is true from `begin_long_wait` until the next request.
+    `is_long_wait` is true from `begin_long_wait` until the next request, and `is_answering` from
+    the start of a finite answer.
     """
 
     __slots__ = (
@@ -181,6 +182,7 @@ class Connection(RequestHandler):
         "_write_timer",
         "address",
         "body",
+        "is_answering",
         "is_long_wait",
         "next_request_s",
         "on_lost",
@@ -197,6 +199,7 @@ class Connection(RequestHandler):
         self._age = RequestAge(server.absence, connected_s)
         self._fin_timer: Timer | None = None
         self._is_loss_put_off = False
+        self.is_answering = False
         self.is_long_wait = False
         self._head_byte_count = 0
         self._head_tail = b""
@@ -238,6 +241,7 @@ class Connection(RequestHandler):
         self, request: web.BaseRequest, start_time: float | None, request_handler: Any
     ) -> Coroutine[Any, Any, Any]:
         """Handle one request; yield to the event loop first if more are pipelined."""
+        self.is_answering = False
         self.is_long_wait = False
         if self._fin_timer is not None:
             self._close_after_last_request()
@@ -347,27 +351,40 @@ class Connection(RequestHandler):
     def eof_received(self) -> bool:  # type: ignore[override]  # asyncio takes a bool
         """Return whether the transport stays open for the answers, which TLS cannot."""
         self._note_fin()
-        return self._fin_timer is not None and self.ssl_context is None
+        return self.transport is not None and self.ssl_context is None
 
     def _note_fin(self) -> None:
         """Go on with young requests that have arrived whole, or else close the connection."""
         if self._fin_timer is not None or self.transport is None:
             return
         is_handling = self._waiter is None and self.task and not self.task.done()
-        has_work = not self.is_long_wait if is_handling else bool(self._messages)
-        young_for_s = self._age.young_for_s()
-        if not has_work or self._is_in_body() or young_for_s <= 0:
+        request_count = len(self._messages) + (1 if is_handling else 0)
+        cut_short_count = 1 if self._is_in_body() else 0
+        if request_count <= cut_short_count:
             self.force_close()
             return
+        young_for_s = self._age.young_for_s()
         clock = self._server.absence.clock
-        self._fin_timer = clock.call_later(young_for_s, self._end_after_fin)
+        self._fin_timer = clock.call_later(max(young_for_s, 0), self.drop_work)
         self._close_after_last_request()
+        if young_for_s <= 0 or (is_handling and self.is_long_wait):
+            self.drop_work()
 
     def _close_after_last_request(self) -> None:
         if not self._messages:
             self.close()
         if self.task is not None:
             self.task.add_done_callback(lambda _: self._end_after_fin())
+
+    def drop_work(self) -> None:
+        """Take the FIN for a hang-up, but finish an answer that has begun.
+
+        A slow reader needs over a second for a large answer. A caller who has left resets it.
+        """
+        if self.is_answering and self._waiter is None and self.ssl_context is None:
+            self.close()
+        else:
+            self._end_after_fin()
 
     def _end_after_fin(self) -> None:
         self.force_close()
@@ -387,7 +404,7 @@ class Connection(RequestHandler):
     def is_gone(self) -> bool:
         # After a standstill, the request may go on before the timer runs.
         if self._fin_timer is not None and self._age.young_for_s() <= 0:
-            self._end_after_fin()
+            self.drop_work()
         return self.transport is None
 
     @override
@@ -400,7 +417,7 @@ class Connection(RequestHandler):
         is_tls = self.transport is not None and self.ssl_context is not None
         if is_tls and exc is None:
             self._note_fin()  # without a close_notify, `eof_received` is not called
-        self._is_loss_put_off = is_tls and self._fin_timer is not None
+        self._is_loss_put_off = is_tls and self.has_fin and self.transport is not None
         if self._is_loss_put_off:
             return
         if self._fin_timer is not None:

@@ -174,6 +174,8 @@ class Middleware:
             await self._guards.record(request, reply, route=route, call=begun)
         if type(reply) in _ENDLESS:
             call.begin_long_wait()
+        else:
+            call.connection().is_answering = True
         sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
         self._count(request, reply, route, target, arrived_at_s)
         return sent

@@ -430,11 +430,12 @@ def read_reason(headers: CIMultiDictProxy[str]) -> str:
 
 def is_from_our_client(headers: Mapping[str, str]) -> bool:
     """Recognise `nodestate.client` of any release; it sends no `User-Agent` that names it."""
+    if "Accept" not in headers:
+        return False
     if headers.get(INDEX_CLUSTER_HEADER) == "*":
         return True
     # Releases before 0.5.0 lack that header.
-    is_nameless = "Accept" in headers and "User-Agent" not in headers
-    return is_nameless and IDEMPOTENCY_KEY in headers
+    return "User-Agent" not in headers and IDEMPOTENCY_KEY in headers
 
 
 def read_key(headers: CIMultiDictProxy[str]) -> str:

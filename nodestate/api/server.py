@@ -199,6 +199,9 @@ def _tls_arguments(config: ServerConfig) -> dict[str, Any]:
     if context is None:
         return {}
     context.sslobject_class = _Session
+    # TLS 1.3 sends session tickets after the handshake. A client that only writes would close with
+    # the tickets unread, which resets the connection and ends its request.
+    context.num_tickets = 0
     return {
         "ssl": context,
         "ssl_handshake_timeout": TLS_HANDSHAKE_S_MAX,

@@ -1,6 +1,8 @@
 """Requests wait before they begin, and that harms no request which would not have had to."""
 
 import asyncio
+import gc
+import weakref
 from collections import Counter
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
@@ -212,6 +214,7 @@ async def statuses_on_a_slow_disk(api, count, headers=None):
         {},
         {"Idempotency-Key": "k"},
         {"Accept": "*/*"},
+        {"X-Nodestate-Index-Cluster": "*"},
         {"Idempotency-Key": "k", "Accept": "*/*", "User-Agent": "curl/8"},
     ],
 )
@@ -278,6 +281,20 @@ async def test_the_newest_write_goes_first_for_as_long_as_any_is_overdue(api):
     tasks += [await queued(api, write(api, "new"))]
 
     assert await reasons_after(api, *tasks) == ["first", "a", "d", "c", "new", "b"]
+
+
+async def test_a_request_that_has_waited_is_freed_without_the_cycle_collector(api):
+    tasks = [await stall(api), await queued(api, write(api))]
+    requests = [weakref.ref(one._current_request) for one in api.server.connections]
+    gc.disable()
+    try:
+        await reasons_after(api, *tasks)
+        await api.until(lambda: not api.server.connection_count)
+        await api.clock.step(5)
+
+        assert [one() for one in requests] == [None, None]
+    finally:
+        gc.enable()
 
 
 async def test_without_a_leader_no_write_waits_behind_another(api):

@@ -9,7 +9,9 @@ from contextlib import ExitStack
 import pytest
 import uvloop
 
+from nodestate.api.middleware import Middleware
 from nodestate.api.overload import arrivals
+from nodestate.api.replies import Body, Reply
 from nodestate.api.server import HttpListener
 from nodestate.client_tls import client_context
 from nodestate.config.settings import ServerConfig, split_address
@@ -59,7 +61,7 @@ async def read_some(client):
 
 
 async def read_all(client):
-    content = b""
+    content = bytearray()
     while piece := await read_some(client):
         content += piece
     return content
@@ -130,12 +132,56 @@ def test_a_report_counts_although_its_sender_does_not_read_the_answer():
 
 
 def test_a_fin_from_our_own_client_drops_even_a_report_that_seems_young():
-    ours = {INDEX_CLUSTER_HEADER: "*"}
+    ours = {INDEX_CLUSTER_HEADER: "*", "Accept": "*/*"}
     report = request_bytes("PUT", "/v1/nodes/heartbeat", {"Down": ["a"]}, ours)
 
     async def test(api):
-        await hold_report(api, lambda: finish(api.connect(), report).close())
+        client = await hold_report(api, lambda: finish(api.connect(), report))
 
+        assert await status_after_release(api) == "ready"
+        assert await read_all(client) == b""
+
+    run(test)
+
+
+def test_a_report_counts_although_the_next_request_is_cut_short():
+    async def test(api):
+        content = REPORT + REPORT[:-1]
+        client = await hold_report(api, lambda: finish(api.connect(), content))
+        api.replica.read_gate.set()
+
+        assert OK in await read_some(client)
+        await api.clock.step(1)
+        assert await status_after_release(api) == "down"
+
+    run(test)
+
+
+@pytest.mark.parametrize("fin_after_s", [0, 2])
+@pytest.mark.parametrize("reads", [False, True])
+def test_an_answer_that_has_begun_is_sent_whole_but_old_work_behind_it_is_dropped(
+    monkeypatch, fin_after_s, reads
+):
+    large = bytes(8 << 20)
+
+    async def answer_once(*_):
+        monkeypatch.undo()
+        return Reply(200, b"", Body(large))
+
+    async def test(api):
+        monkeypatch.setattr(Middleware, "_answer", answer_once)
+        client = api.connect()
+        client.sendall(HEALTH + REPORT)
+        await api.until(lambda: api.server.unsent.byte_count)
+        await api.clock.step(fin_after_s)
+        finish(client, b"")
+        await settle()
+        await api.clock.step(2)
+
+        if reads:
+            content = await read_all(client)
+            assert len(content.partition(b"\r\n\r\n")[2]) == len(large)
+        client.close()
         assert await status_after_release(api) == "ready"
 
     run(test)
@@ -301,17 +347,20 @@ def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch)
     run(test)
 
 
-@pytest.mark.parametrize("notifies", [False, True])
+@pytest.mark.parametrize("ending", ["close", "shutdown", "close_notify"])
 @pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_with_tls_young_work_is_done_too(tmp_path, notifies, is_frozen, age_s, status):
+def test_with_tls_young_work_is_done_too(tmp_path, ending, is_frozen, age_s, status):
     authority = make_authority()
     certificate, key = write_pair(tmp_path, "http", server_pair(authority))
     context = client_context(ca_cert=write_authority(tmp_path, authority))
 
     def send(client):
         client.sendall(REPORT)
-        if notifies:
+        if ending == "close":  # with unread session tickets, that would be a reset
+            client.close()
+            return
+        if ending == "close_notify":
             client.setblocking(False)
             with pytest.raises(ssl.SSLWantReadError):
                 client.unwrap()
