@@ -151,6 +151,10 @@ class BenchCluster:
     def get(self, path: str, role: str = "leader") -> bytes:
         return self.send(Request("GET", path), role)
 
+    def term(self) -> int:
+        stats = json.loads(self.get("/v1/agent/self", "follower"))["stats"]
+        return int(stats["raft"]["term"])
+
     def index(self, path: str = "/v1/nodes", role: str = "leader") -> int:
         """Return the index of a path, once that server has every acknowledged write."""
         read = Request("GET", f"{path}?consistent&per_page=1")

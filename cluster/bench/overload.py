@@ -8,10 +8,11 @@ its four requests a second, and gives up after 2 s too; half of its requests are
 The capacity is what 64 patient clients get. A burst is 3 times the capacity for 4 s, and then 0.6
 times. Figures are from the second half of a run. The tool shares the servers' cores, so it is
 written for little cost. Nomad's limit of connections for one address is off, as in all parts.
+
+The steps `proxied-…` send the same loads, and measure the capacity, through `hiding_proxy`.
 """
 
 import itertools
-import json
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,8 +24,10 @@ import uvloop
 
 from cluster.bench.cluster import BenchCluster, node_path, put
 from cluster.bench.hasty_tool import HastyTool
+from cluster.bench.hiding_proxy import hiding_proxy
 from cluster.bench.load import LoadPlan, Request
 from cluster.bench.lost_majority import measure_lost_majority
+from cluster.bench.patient_writers import BURSTS, measure_burst
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from nodestate.config.settings import split_address
@@ -35,6 +38,8 @@ WRITERS_AT_STOP: Final = 2000
 SECOND_ADDRESS: Final = "127.0.0.2"
 SECOND_RATE: Final = 4
 CAPACITY_S: Final = 3.0
+PROXIED_S: Final = 30.0
+"""The last phase behind the proxy: longer than a write may wait after its caller has left."""
 QUICK_SCALE: Final = 0.1
 
 
@@ -60,13 +65,22 @@ class _Load(NamedTuple):
     title: str
     requests: Callable[[], Iterator[Request]]
     phases: Sequence[tuple[float, float]]
+    is_proxied: bool = False
 
 
-LOADS: Final = {
+_DIRECT_LOADS: Final = {
     "double": _Load("writes at 2 times the capacity", _writes, [(2, 12)]),
     "fivefold": _Load("writes at 5 times the capacity", _writes, [(5, 12)]),
     "write-burst": _Load("a burst of writes, then 0.6", _writes, [(3, 4), (0.6, 20)]),
     "list-burst": _Load("a burst of lists, then 0.6", _lists, [(3, 4), (0.6, 20)]),
+}
+LOADS: Final = _DIRECT_LOADS | {
+    f"proxied-{name}": load._replace(
+        title=f"proxied, {load.title}",
+        phases=[*load.phases[:-1], (load.phases[-1][0], PROXIED_S)],
+        is_proxied=True,
+    )
+    for name, load in _DIRECT_LOADS.items()
 }
 
 
@@ -75,13 +89,21 @@ def _play_load(name: str, scale: float, cluster: BenchCluster) -> Round:
     cluster.start()
     cluster.register(range(round(NODES * scale) if load.requests is _lists else 1))
     cluster.send(next(_writes()))  # which makes the cluster's key
+    if not load.is_proxied:
+        return _send_load(name, scale, cluster, cluster.address())
+    with hiding_proxy(cluster.leader.files) as address:
+        return _send_load(name, scale, cluster, address)
+
+
+def _send_load(name: str, scale: float, cluster: BenchCluster, address: str) -> Round:
+    load = LOADS[name]
     requests = load.requests()
     plan = LoadPlan([*itertools.islice(requests, 20_000)], 64, CAPACITY_S * scale)
-    capacity = uvloop.run(plan.run_sockets(cluster.address())).per_second
-    term = _term(cluster)
+    capacity = uvloop.run(plan.run_sockets(address)).per_second
+    term = cluster.term()
     phases = [(capacity * times, seconds * scale) for times, seconds in load.phases]
     total_s = sum(seconds for _, seconds in phases)
-    new_tool = partial(HastyTool, cluster.address(), calls_max=CALLS_MAX)
+    new_tool = partial(HastyTool, address, calls_max=CALLS_MAX)
     tool = new_tool(requests, tries=3)
     second = new_tool(_of_second_client(), source=SECOND_ADDRESS)
     with ThreadPoolExecutor() as threads:
@@ -96,18 +118,12 @@ def _play_load(name: str, scale: float, cluster: BenchCluster) -> Round:
         "capacity": ("capacity", capacity, "/s"),
         "useful": ("useful part of the capacity", useful / capacity, ""),
         "second": ("served part of the second client", served / asked, ""),
-        "elections": ("elections", _term(cluster) - term, ""),
+        "elections": ("elections", cluster.term() - term, ""),
     }
     return {
         f"overload_{name}_{key}": Measured(f"{load.title}: {what}", value, unit)
         for key, (what, value, unit) in figures.items()
     }
-
-
-def _term(cluster: BenchCluster) -> int:
-    return int(
-        json.loads(cluster.get("/v1/agent/self", "follower"))["stats"]["raft"]["term"]
-    )
 
 
 def _play_stop(scale: float, cluster: BenchCluster) -> Round:
@@ -144,6 +160,7 @@ def _measure(
 
 STEPS: Final[dict[str, Callable[[Report, Rounds], None]]] = {
     **{name: partial(_measure, partial(_play_load, name)) for name in LOADS},
+    **{name: partial(measure_burst, name) for name in BURSTS},
     "sigterm": partial(_measure, _play_stop),
     "lost-majority": measure_lost_majority,
 }

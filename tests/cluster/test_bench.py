@@ -23,16 +23,19 @@ from cluster.bench import (
     dispatches,
     finished_children,
     handovers,
+    hiding_proxy,
     history,
     idle_tasks,
     moves,
     nomad,
     operations,
     overload,
+    patient_writers,
     requests,
     rules,
     scheduling,
     slices,
+    slow_disk,
     steps,
     watchers,
     work,
@@ -666,3 +669,22 @@ def test_overload_and_a_stop_are_measured(measure):
     assert found["overload_double_capacity_this"] > 0
     assert 0 <= found["overload_double_second_this"] <= 1
     assert found["overload_stop_this"] == 0
+
+
+@pytest.mark.release
+@pytest.mark.skipif(not hiding_proxy.NGINX.exists(), reason="needs nginx")
+def test_overload_is_measured_behind_a_proxy(measure):
+    found = measure("overload", overload, "--steps", "proxied-double")
+
+    assert found["overload_proxied-double_capacity_this"] > 0
+
+
+@pytest.mark.release
+@pytest.mark.skipif(sys.platform != "linux", reason="slows down Linux's syncs")
+@pytest.mark.parametrize("step", ["patient-raw", "patient-clients"])
+def test_patient_writers_are_counted_on_slow_disks(measure, step):
+    found = measure("overload", patient_writers, "--steps", step, WRITERS=100)
+
+    assert found[f"overload_{step}_served_this"] == 5
+    assert found[f"overload_{step}_took_this"] >= slow_disk.SYNC_S
+    assert found[f"overload_{step}_living_down_this"] == 0
