@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import uvloop
 
+from nodestate.api.overload import gates
 from nodestate.config.settings import peer_dns_name
 from nodestate.config.sources import dev_config
 from nodestate.local.processes import take_free_ports
@@ -170,7 +171,8 @@ def collect_garbage():
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_a_closed_connection_leaves_no_cycles(tmp_path, has_tls):
+def test_a_closed_connection_leaves_no_cycles(tmp_path, monkeypatch, has_tls):
+    monkeypatch.setattr(gates, "ITERATION_S_MAX", -1)  # each request waits in a queue
     settings, tls = tls_on_all_ports(tmp_path) if has_tls else ({}, None)
 
     async def visit_in_all_ways():
