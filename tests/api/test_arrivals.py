@@ -209,3 +209,19 @@ async def test_a_stop_that_runs_out_of_time_answers_those_being_set_up(
 
     for client in clients:
         assert (await answer_of(client))[9:12] in {b"404", b"503"}
+
+
+@pytest.mark.parametrize("limit", ["connections_max", "connections_per_address_max"])
+async def test_waiting_connections_bring_a_server_near_its_limit(api, set_pace, limit):
+    api.server.config = ServerConfig(**{limit: 16})
+    set_pace(0)
+    for _ in range(14):
+        api.connect()
+    await api.until(lambda: api.server.arrivals.count == 14)
+    assert not api.server.is_near_limit("127.0.0.1")
+
+    api.connect()
+    await api.until(lambda: api.server.arrivals.count == 15)
+
+    assert api.server.is_near_limit("127.0.0.1")
+    api.server.arrivals.turn_all_away()

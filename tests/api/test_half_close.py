@@ -49,6 +49,21 @@ def run(test, **settings):
     uvloop.run(serve())
 
 
+def run_with_tls(tmp_path, test):
+    authority = make_authority()
+    certificate, key = write_pair(tmp_path, "http", server_pair(authority))
+    context = client_context(ca_cert=write_authority(tmp_path, authority))
+
+    async def connect(api):
+        with await asyncio.to_thread(
+            context.wrap_socket, api.connect(), server_hostname="127.0.0.1"
+        ) as client:
+            await api.until(lambda: api.server.connection_count)
+            await test(api, client)
+
+    run(connect, http_tls_cert=certificate, http_tls_key=key)
+
+
 def finish(client, content):
     client.sendall(content)
     client.shutdown(socket.SHUT_WR)
@@ -266,16 +281,43 @@ def test_a_standstill_counts_towards_the_second(is_used, ticks_first, frozen_s, 
     run(test)
 
 
-def test_a_standstill_counts_for_a_large_report_whose_end_arrives_later():
+@pytest.mark.parametrize("cut", [5, -5], ids=["in the head", "in the body"])
+def test_a_standstill_counts_for_a_report_whose_end_arrives_later(cut):
     async def test(api):
         client = await used_connection(api)
         api.clock.pause(5)
-        client.sendall(REPORT[:-5])
+        client.sendall(REPORT[:cut])
         await api.clock.step(0.3)
 
-        await read_all(finish(client, REPORT[-5:]))
+        await read_all(finish(client, REPORT[cut:]))
 
         assert await status_after_release(api) == "ready"
+
+    run(test)
+
+
+def test_a_standstill_counts_for_a_first_request_that_is_read_after_the_set_up():
+    async def test(api):
+        client = api.connect()
+        api.clock.pause(5)
+        await api.until(lambda: api.server.connection_count)
+        await settle()
+
+        await read_all(finish(client, REPORT))
+
+        assert await status_after_release(api) == "ready"
+
+    run(test)
+
+
+def test_no_absence_is_counted_after_a_stop():
+    async def test(api):
+        api.server.absence.stop()
+        api.leadership.last_contact_s = None
+
+        await api.clock.step(1)
+
+        assert api.server.absence.total_s(api.clock.monotonic_s()) == 0
 
     run(test)
 
@@ -351,14 +393,10 @@ def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch)
 @pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
 @pytest.mark.parametrize("is_frozen", [False, True])
 def test_with_tls_young_work_is_done_too(tmp_path, ending, is_frozen, age_s, status):
-    authority = make_authority()
-    certificate, key = write_pair(tmp_path, "http", server_pair(authority))
-    context = client_context(ca_cert=write_authority(tmp_path, authority))
-
     def send(client):
         client.sendall(REPORT)
-        if ending == "close":  # with unread session tickets, that would be a reset
-            client.close()
+        if ending == "close":
+            client.close()  # with unread session tickets, this would be a reset
             return
         if ending == "close_notify":
             client.setblocking(False)
@@ -366,18 +404,27 @@ def test_with_tls_young_work_is_done_too(tmp_path, ending, is_frozen, age_s, sta
                 client.unwrap()
         client.shutdown(socket.SHUT_WR)
 
-    async def test(api):
-        with await asyncio.to_thread(
-            context.wrap_socket, api.connect(), server_hostname="127.0.0.1"
-        ) as client:
-            await api.until(lambda: api.server.connection_count)
-            if is_frozen:
-                api.clock.pause(age_s + 0.1)
-                send(client)
-            else:
-                await hold_report(api, lambda: send(client))
-                await api.clock.step(age_s)
+    async def test(api, client):
+        if is_frozen:
+            api.clock.pause(age_s + 0.1)
+            send(client)
+        else:
+            await hold_report(api, lambda: send(client))
+            await api.clock.step(age_s)
 
-            assert await status_after_release(api) == status
+        assert await status_after_release(api) == status
 
-    run(test, http_tls_cert=certificate, http_tls_key=key)
+    run_with_tls(tmp_path, test)
+
+
+def test_with_tls_a_reset_counts_at_once_too(tmp_path):
+    async def test(api, client):
+        await hold_report(api, lambda: client.sendall(REPORT))
+
+        reset_at_close(client)
+        client.close()
+        await settle()
+
+        assert await status_after_release(api) == "ready"
+
+    run_with_tls(tmp_path, test)
