@@ -1,0 +1,181 @@
+"""The report of `test`: as text, as JSON and as JUnit XML, each with the lines for replays."""
+
+import re
+import shlex
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from xml.etree.ElementTree import Element, SubElement, tostring
+
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    CommandError,
+    Session,
+    as_json,
+)
+from nodestate.cli.terminal import counted
+from nodestate.errors import system_reason
+from nodestate.model.encoding import encode_json
+
+if TYPE_CHECKING:
+    from nodestate.testing.search import Result, Search
+
+OUTPUT_LINES_MAX: Final = 5
+NO_WRITE: Final = (
+    "Warning: the command sent no write to NOMAD_ADDR or NODESTATE_ADDR. If it is meant to "
+    "write, it may be talking to another cluster than the test's: look for an address in its "
+    "code or configuration."
+)
+_NOT_IN_XML: Final = re.compile("[^\t\n -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+
+
+def stub_names(session: Session) -> list[str]:
+    names = [x.strip() for one in session.args.stub or () for x in one.split(",")]
+    for name in names:
+        if not re.fullmatch(r"\w[\w.+-]{0,99}", name):
+            raise session.refuse(f'-stub takes names that the PATH finds, not "{name}"')
+    return names
+
+
+def write_report(
+    session: Session, search: "Search", results: Sequence["Result"], untried: int
+) -> int:
+    verdicts = Counter(one.verdict for one in results)
+    notes = [] if search.write_count else [NO_WRITE]
+    notes += [f"Warning: {one}" for one in search.doubts()]
+    write_junit(session, results, notes)
+    if session.args.json:
+        report = {
+            "Findings": verdicts["finding"],
+            "Warnings": verdicts["warning"],
+            "Writes": search.write_count,
+            "Untried": untried,
+            "Ignored": search.expected.ignored,
+            "NotCompared": [*search.gaps()],
+            "Runs": [_as_json(session, one) for one in results],
+        }
+        if notes:
+            report["Notes"] = notes
+        session.console.output(as_json(encode_json(report)))
+    else:
+        warnings = verdicts["warning"]
+        summary = (
+            f"\n{counted(verdicts['finding'], 'finding')} in {counted(len(results), 'run')} of "
+            f"{counted(search.write_count, 'write')}; the command exited with an error in "
+            f"{counted(verdicts['failed'], 'run')}"
+            f"{'; ' + counted(warnings, 'warning') if warnings else ''}"
+            f"{f'; -runs left {untried} untried' if untried else ''}"
+        )
+        lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
+        session.console.output("\n".join([*lines, summary]))
+    if verdicts["unreached"] == len(results):
+        raise CommandError("No fault hit a write, so nothing was tested")
+    return EXIT_FAILED if verdicts["finding"] else EXIT_OK
+
+
+def _lines(
+    session: Session, search: "Search", results: Sequence["Result"]
+) -> Iterator[str]:
+    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
+
+    for one in results:
+        if one.verdict == "warning":
+            name = one.trial.fault if FAULTS[one.trial.fault].must_be_named else "all"
+            yield f"\nWarning, which -faults {name} counts: {one.text}\n{_details(session, one)}"
+        elif one.verdict == "finding" or session.args.replay:
+            yield f"\n{one.text}\n{_details(session, one)}"
+        elif one.verdict == "unrepeated":
+            yield f"\nOnce in two tries, so no finding: {one.text}\n{_details(session, one)}"
+    left: dict[str, list[str]] = {}
+    for one in results:
+        for text in one.left_behind:
+            left.setdefault(text, []).append(one.trial.name)
+    if left:
+        yield "\nLeft behind by runs in which the command exited with an error:"
+        yield from (f"  {text} ({', '.join(names)})" for text, names in left.items())
+    # The faults that need `-again` kill the command themselves.
+    restarted = [
+        one.trial.name
+        for one in results
+        if one.is_restarted
+        and one.verdict == "passed"
+        and one.trial.fault not in ("crash", "down")
+    ]
+    if restarted:
+        yield f"\nPassed only at a second start: {', '.join(restarted)}"
+    if search.expected.ignored:
+        yield "\nIgnored, since runs without faults differ in it:"
+        yield from (f"  {text}" for text in search.expected.ignored)
+    if gaps := [*search.gaps()]:
+        yield "\nNot compared:"
+        yield from (f"  {text}" for text in gaps)
+
+
+def _details(session: Session, result: "Result") -> str:
+    output = result.ran.output.splitlines()
+    lines = [f"request {n}: {one}" for n, one in enumerate(result.requests, 1)]
+    if not session.args.replay:
+        lines, output = [], output[-OUTPUT_LINES_MAX:]
+    lines += [f"output: {one}" for one in output]
+    lines.append(f"replay: {_replay_line(session, result)}")
+    # Only the first line of a command of several lines may be indented.
+    return "\n".join(f"  {one}" for one in lines)
+
+
+def _replay_line(session: Session, result: "Result") -> str:
+    words = ["nodestate", "test", "-replay", result.trial.name]
+    for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile"):
+        if (value := getattr(session.args, flag)) is not None:
+            words += f"-{flag}", str(value)
+    words += [f"-{one}" for one in ("again", "daemon") if getattr(session.args, one)]
+    if stubs := stub_names(session):
+        words += "-stub", ",".join(stubs)
+    if result.needs_opt_in:
+        words += "-faults", "all"
+    return shlex.join([*words, "--", *session.args.program])
+
+
+def _as_json(session: Session, result: "Result") -> dict[str, object]:
+    return {
+        "Fault": result.trial.fault,
+        "Write": result.trial.write,
+        "Verdict": result.verdict,
+        "Text": result.text,
+        "ExitCode": result.ran.exit_code,
+        "Output": result.ran.output,
+        "LeftBehind": result.left_behind,
+        "Replay": _replay_line(session, result),
+    }
+
+
+def write_junit(
+    session: Session, results: Sequence["Result"], notes: Sequence[str] = ()
+) -> None:
+    """Without results, write an error: the file stays so if the search cannot judge."""
+    if session.args.junit is None:
+        return
+    name = shlex.join(session.args.program)
+    suite = Element("testsuite", name=name, tests=str(len(results) or 1))
+    for one in results:
+        case = SubElement(suite, "testcase", classname=name, name=one.trial.name)
+        case.set("time", f"{one.ran.seconds:.3f}")
+        if one.verdict == "finding":
+            SubElement(case, "failure", message=one.text).text = _details(session, one)
+        elif one.verdict in ("unreached", "unrepeated", "warning"):
+            SubElement(case, "skipped", message=f"{one.verdict}: {one.text}")
+    if not results:
+        case = SubElement(suite, "testcase", classname=name, name="search")
+        SubElement(case, "error", message="the search did not come to its end")
+    if notes:
+        SubElement(suite, "system-err").text = "\n".join(notes)
+    for count in "failures", "errors", "skipped":
+        cases = suite.findall(f"testcase/{count.removesuffix('s')}")
+        suite.set(count, str(len(cases)))
+    text = _NOT_IN_XML.sub("?", tostring(suite, encoding="unicode"))
+    try:
+        Path(session.args.junit).write_text(f"{text}\n", encoding="utf-8")
+    except OSError as error:
+        reason = system_reason(error)
+        raise CommandError(f"-junit {session.args.junit}: {reason}") from None
