@@ -45,6 +45,7 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     drivers: tuple[str, ...] = ("docker", "exec", "raw_exec", "mock_driver")
     attributes: dict[str, str] = msgspec.field(default_factory=dict)
     meta: dict[str, str] = msgspec.field(default_factory=dict)
+    links: dict[str, str] = msgspec.field(default_factory=dict)
     devices: tuple[DeviceSpec, ...] = ()
     shows_life: bool = False
     """Whether each node keeps a socket for signs of life, as a real agent does."""
@@ -123,6 +124,8 @@ def _identity(spec: FleetSpec, number: int) -> Identity:
             "Networks": [_network(address)],
         },
     }
+    if spec.links:
+        node["Links"] = dict(spec.links)
     if spec.devices:
         node["NodeResources"]["Devices"] = registered_devices(spec.devices)
     return Identity(

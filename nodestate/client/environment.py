@@ -12,6 +12,8 @@ from nodestate.texts import setting_in
 
 TEST_FOLDER_VARIABLE: Final = "NODESTATE_TEST_DIR"
 """`nodestate test` sets it to a folder for the files of the program under test."""
+TEST_NODE_VARIABLE: Final = "NODESTATE_TEST_NODE_ID"
+"""`nodestate test -self` sets it to the id of the node on which that program runs."""
 
 
 def client_options(

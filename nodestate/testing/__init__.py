@@ -17,8 +17,10 @@ have their classes in `watch_faults`. Server faults are in `servers`, and use si
 breaks TCP connections of any protocol.
 
 `nodestate test` needs no test code. A `testbed` starts `programs` again and again from one state,
-with `stubs` on their `PATH`. `runs` and `daemons` play one of the `trials`, `end_states` compares
-what the runs leave, and `search` judges. `control` offers the faults over HTTP.
+with `stubs` on their `PATH`, and perhaps an `own_node` and a `fixed_port`. `runs` and `daemons` play
+one of the `trials`. A `baseline` has the runs without faults, `harms` and `end_states` compare a run
+with those, `waits` excuses what belongs to a wait, and `search` gives the verdict. `control` offers
+the faults over HTTP.
 """
 
 import contextlib

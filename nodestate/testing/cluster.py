@@ -311,6 +311,8 @@ class Cluster(HttpFaults):
         speed: float = SPEED,
         devices: Iterable[str] = (),
         name_prefix: str = "simulated",
+        meta: Mapping[str, str] | None = None,
+        links: Mapping[str, str] | None = None,
     ) -> Agents:
         """Add nodes with simulated agents, whose tasks run `speed` times as fast.
 
@@ -326,6 +328,8 @@ class Cluster(HttpFaults):
             name_prefix=name_prefix,
             first_address=self._reserve_addresses(_Fleet(seed, count)),
             devices=tuple(map(parse_device, devices)),
+            meta=dict(meta or {}),
+            links=dict(links or {}),
         )
         return self._start_agents(spec, speed)
 

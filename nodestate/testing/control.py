@@ -21,7 +21,7 @@ from nodestate.errors import NodestateError
 from nodestate.model.encoding import encode_json
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.proxy import ProxyFault
-from nodestate.testing.testbed import SPEED, Testbed
+from nodestate.testing.testbed import NODE_MARK, SPEED, Testbed
 
 REQUESTS_KEPT_MAX: Final = 10_000
 FAULTS_MAX: Final = 100
@@ -96,6 +96,8 @@ class Control:
         check_seconds(speed, "speed")
         self._fleet_count += 1
         more.setdefault("name_prefix", f"added{self._fleet_count}")
+        more.setdefault("meta", NODE_MARK)
+        more.setdefault("links", NODE_MARK)
         return {
             "node_ids": self._cluster.run_agents(count, speed=speed, **more).node_ids
         }

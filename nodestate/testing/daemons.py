@@ -184,7 +184,7 @@ class DaemonRun:
         if self._program is not None:
             program = self._program
             self._program = None
-            self._endings.append(program.finish())
+            self._endings.append(program.finish()._replace(printed=""))
 
     def _is_at_rest(self) -> bool:
         """Say whether the tool only waits or polls, and has done nothing new for a while.

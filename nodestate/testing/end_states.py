@@ -7,7 +7,7 @@ import hashlib
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -24,6 +24,8 @@ VALUE_SHOWN_MAX: Final = 60
 ANY_NODE: Final = "NODE"
 CALL: Final = "call of "
 """Begins the kind of a call of a stand-in, whose one field is `times`."""
+_LAST_DRAIN: Final = "LastDrain."
+_DRAIN_STATUS: Final = "LastDrain.Status"
 _CHILD: Final = "child of "
 _CHOSEN: Final = "changed node"
 _SECRET: Final = re.compile(r"^(Items\.|Payload)|\.(Env\.|Config\.auth|EmbeddedTmpl)")
@@ -122,7 +124,7 @@ class StateReader:
             key = job["Namespace"], job["ID"]
             if parent := job["ParentID"]:
                 given = {name: job[name] for name in ("Meta", "Payload", "Stop")}
-                name = f"with {_shown(job['Meta'])}" if job["Meta"] else ""
+                name = f"with {shown(job['Meta'])}" if job["Meta"] else ""
                 _add(state, _CHILD + _qualified(job, parent), name, given)
                 continue
             fields = {name: job[name] for name in job if name not in _OF_PROGRESS}
@@ -161,6 +163,12 @@ def blurred(text: str) -> str:
     return _VARYING.sub("…", text)
 
 
+def without_numbers(name: Name) -> Name:
+    """Return the same for the calls `logger round 1` and `logger round 2`."""
+    kind, text = name
+    return kind, re.sub(r"[0-9]+", "0", text)
+
+
 def finder(text: str, words: Iterable[str]) -> re.Pattern[str]:
     """Return a pattern for the words in a text; `web1` is not in `web10`."""
     found = sorted((one for one in words if one and one in text), key=len, reverse=True)
@@ -195,7 +203,7 @@ def _fields(path: str, value: Any) -> Iterator[tuple[str, object]]:
         yield path, blurred(value) if isinstance(value, str) else value
 
 
-def _shown(value: object) -> str:
+def shown(value: object) -> str:
     if value is None:
         return "unset"
     text = msgspec.json.encode(value, order="sorted").decode()
@@ -210,6 +218,10 @@ class Difference(NamedTuple):
     text: str
     is_repeat: bool = False
     """Whether the only difference is that a stand-in was called more often."""
+
+    @property
+    def is_of_call(self) -> bool:
+        return self.where[0].startswith(CALL)
 
     @property
     def is_surplus(self) -> bool:
@@ -239,14 +251,26 @@ def differences(state: EndState, other: EndState) -> list[Difference]:
             text = f"{label} is made {times} times in place of {usual}"
             found.append(Difference((*record, "times"), times, text, times > usual))
             continue
-        # Top fields first: few differences are told, and those say the most.
-        for path in sorted(fields | others, key=lambda one: (one.count("."), one)):
+        # Few differences are told, so those come first that say the most.
+        is_undrained = _DRAIN_STATUS in others and _DRAIN_STATUS not in fields
+        first = _DRAIN_STATUS if is_undrained else ""
+        for path in sorted(
+            fields | others, key=lambda x: (x != first, x.count("."), x)
+        ):
             if (value := fields.get(path)) != others.get(path):
-                text = f"{path} {_shown(value)} in place of {_shown(others.get(path))}"
-                if _SECRET.search(path):
-                    text = f"another {path}"
-                found.append(Difference((*record, path), value, f"{label} has {text}"))
+                text = f"{label} {_other_field(path, fields, others)}"
+                found.append(Difference((*record, path), value, text))
     return found
+
+
+def _other_field(path: str, fields: Json, others: Json) -> str:
+    if _SECRET.search(path):
+        return f"has another {path}"
+    if path.startswith(_LAST_DRAIN) and not any(
+        x.startswith(_LAST_DRAIN) for x in fields
+    ):
+        return "was not drained"
+    return f"has {path} {shown(fields.get(path))} in place of {shown(others.get(path))}"
 
 
 def counted(count: int, kind: str) -> str:
@@ -284,7 +308,15 @@ def _anonymous(state: EndState, before: EndState) -> EndState:
 class Expectation:
     """The state that runs without faults leave, but for what differs between them anyway."""
 
-    def __init__(self, first: EndState, before: EndState | None = None) -> None:
+    def __init__(
+        self,
+        first: EndState,
+        before: EndState | None = None,
+        uncounted: Collection[Name] = (),
+    ) -> None:
+        """`uncounted` has calls that are left out, as `without_numbers` gives them."""
+        self._uncounted = uncounted
+        first = self.counted_part(first)
         self.states = [first]
         self._first = first
         self.before = before or {}
@@ -295,7 +327,13 @@ class Expectation:
         """Whether the runs choose their nodes, so that only the number in each state tells."""
         self.ignored: list[str] = []
 
+    def counted_part(self, state: EndState) -> EndState:
+        if not self._uncounted:
+            return state
+        return {x: state[x] for x in state if without_numbers(x) not in self._uncounted}
+
     def learn(self, state: EndState) -> None:
+        state = self.counted_part(state)
         unseen = [state]
         self.states.append(state)
         if self.is_other_choice(state):
@@ -311,6 +349,7 @@ class Expectation:
 
     def is_other_choice(self, state: EndState) -> bool:
         """Say whether a state has its changes on other nodes, and they are not counted yet."""
+        state = self.counted_part(state)
         if self.counts_nodes or not (named := differences(state, self._first)):
             return False
         unnamed = differences(
@@ -332,6 +371,7 @@ class Expectation:
         return left
 
     def _view(self, state: EndState) -> EndState:
+        state = self.counted_part(state)
         return _anonymous(state, self.before) if self.counts_nodes else state
 
     def compared(

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from nodestate.client.sync import LoopThread
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import take_free_ports
+from nodestate.testing.own_node import OwnNode
 from nodestate.testing.proxy import (
     Exchange,
     Proxy,
@@ -81,6 +82,7 @@ class HttpFaults:
         self.request_faults: list[ProxyFault] = []
         self.before_request: Callable[[Exchange], Awaitable[None]] | None = None
         self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
+        self.own_node: OwnNode | None = None
         self.key_salt = ""
         """A change makes idempotency keys that were used before count as new."""
         self._seen: deque[str] = deque(maxlen=REQUESTS_SHOWN_MAX)
@@ -210,10 +212,11 @@ class HttpFaults:
         self._seen.append(f"{exchange.method} {exchange.path}")
         if self.before_request is not None:
             await self.before_request(exchange)
+        usual = self.own_node.treatment_of(exchange) if self.own_node else None
         for fault in self.request_faults[::-1]:
             if isinstance(fault, RequestFault) and fault.takes(exchange):
                 return fault
-        return None
+        return usual
 
 
 class FaultProxy(HttpFaults):

@@ -12,7 +12,9 @@ from nodestate.clock import SystemClock
 from nodestate.errors import NodestateError, system_reason
 
 OUTPUT_BYTES_MAX: Final = 2048
-"""Only the last so many bytes of a program's output are kept."""
+"""A report has only the last so many bytes of a program's output."""
+PRINTED_BYTES_MAX: Final = 8 << 20
+"""A longer output is neither kept nor compared."""
 OUTPUT_S_MAX: Final = 1.0
 """The wait for the output after a program's exit; a child may keep the pipe open for ever."""
 _KILL_SESSION: Final = 'kill -s KILL -- "-$1"; pkill -KILL -s "$1"'
@@ -35,6 +37,8 @@ class Ran(NamedTuple):
     exit_code: int | None
     output: str
     seconds: float
+    printed: str | None = ""
+    """The whole output, of which `output` is the end; `None` if it is too long."""
 
     @property
     def ending(self) -> str:
@@ -56,6 +60,7 @@ class Program:
     def __init__(self, words: Sequence[str], environment: Mapping[str, str]) -> None:
         self._began_s = now_s()
         self._output = bytearray()
+        self._byte_count = 0
         try:
             self._process = process = subprocess.Popen(  # noqa: S603  running the user's command is the purpose
                 words,
@@ -71,7 +76,7 @@ class Program:
             raise CannotJudgeError(f"cannot start {words[0]}: {reason}") from None
         self._killer = at_the_end(_KILL_SESSION, str(process.pid))
         self._reading = threading.Thread(
-            target=_keep_end, args=(process.stdout, self._output), daemon=True
+            target=self._keep_output, args=(process.stdout,), daemon=True
         )
         self._reading.start()
 
@@ -99,15 +104,19 @@ class Program:
             self._process.wait()
         seconds = now_s() - self._began_s
         self._reading.join(OUTPUT_S_MAX)
-        output = bytes(self._output).decode(errors="replace").strip()
-        return Ran(exit_code, output, seconds)
+        kept = bytes(self._output)
+        end = kept[-OUTPUT_BYTES_MAX:].decode(errors="replace").strip()
+        if self._byte_count > PRINTED_BYTES_MAX:
+            return Ran(exit_code, end, seconds, printed=None)
+        return Ran(exit_code, end, seconds, kept.decode(errors="replace"))
 
-
-def _keep_end(pipe: IO[bytes], kept: bytearray) -> None:
-    """Read the pipe until it closes, and keep its last bytes in `kept`."""
-    with pipe:
-        while piece := pipe.read(1 << 16):
-            kept[:] = (kept + piece)[-OUTPUT_BYTES_MAX:]
+    def _keep_output(self, pipe: IO[bytes]) -> None:
+        with pipe:
+            while piece := pipe.read(1 << 16):
+                self._byte_count += len(piece)
+                self._output += piece
+                if self._byte_count > PRINTED_BYTES_MAX:
+                    del self._output[:-OUTPUT_BYTES_MAX]
 
 
 def at_the_end(script: str, argument: str) -> "subprocess.Popen[bytes]":

@@ -126,6 +126,10 @@ class Exchange:
     """If set, the server gets another `Idempotency-Key`, which is made of both."""
     is_connected: Callable[[], bool] = field(default=lambda: False, repr=False)
     kept: bytearray = field(default_factory=bytearray, repr=False)
+    change_head: Callable[[bytes, bytes], bytes] | None = field(
+        default=None, repr=False
+    )
+    """Makes the head that the server gets from the head and the body; needs a `RequestFault`."""
 
     def __post_init__(self) -> None:
         asked = dict(parse_qsl(self.query[1:], keep_blank_values=True))
@@ -358,6 +362,8 @@ class Passage:
                 body += piece
                 if len(body) > HELD_BYTES_MAX:
                     return False
+        if self.exchange.change_head is not None:
+            head = self.exchange.change_head(head, bytes(body))
         if fault.delay_s:
             with suppress(TimeoutError):
                 async with asyncio.timeout(fault.delay_s):

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 from nodestate.testing.end_states import EndState
 from nodestate.testing.programs import Program, Ran, now_s
 from nodestate.testing.stubs import Call, as_records
-from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Testbed
+from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Scene, Testbed
 from nodestate.testing.trials import Injector, Trial, injector_for
 
 HOLD_S_MAX: Final = 10.0
@@ -49,6 +49,8 @@ class Played(NamedTuple):
     other_write_count: int = 0
     overtime_s: float = 0.0
     """For how long a daemon without faults was kept running after it had reached its state."""
+    first_start_call_count: int = 0
+    """If a script was run again, how many calls of stubs its failed start had made."""
 
     @property
     def is_hung(self) -> bool:
@@ -79,10 +81,13 @@ class Run(NamedTuple):
     maintenance: Maintenance
     checked: Ran | None
     seconds: float
+    exit: Call | None
+    """A script's exit with 0, seen as a call that names no node."""
 
 
 def observed_run(
     testbed: Testbed,
+    scene: Scene,
     tool: Tool,
     trial: Trial | None,
     play: Callable[[Injector], Played],
@@ -94,7 +99,7 @@ def observed_run(
     """
     cluster = testbed.cluster
     began_s = now_s()
-    testbed.reset()
+    testbed.reset(scene)
     seen = injector_for(cluster, trial)
     cluster.before_request = seen.before_request
     with seen.undo:
@@ -102,6 +107,9 @@ def observed_run(
             played = play(seen)
         finally:
             cluster.before_request = None
+        # Before the fault ends, and with it a slow drain.
+        has_succeeded = played.ran.exit_code == 0 and not tool.daemon
+        exit_call = testbed.stubs.exit_as_call() if has_succeeded else None
     cluster.heal()
     calls = [*testbed.stubs.calls]
     state = testbed.states.at_rest() | as_records(calls)
@@ -110,7 +118,8 @@ def observed_run(
     has_usual_nodes = not (seen.purged or seen.closed)
     if tool.check and has_usual_nodes and played.ran.exit_code is not None:
         checked = run_check(testbed, tool, played.ran.exit_code)
-    return Run(seen, played, state, calls, maintenance, checked, now_s() - began_s)
+    seconds = now_s() - began_s
+    return Run(seen, played, state, calls, maintenance, checked, seconds, exit_call)
 
 
 def run_check(testbed: Testbed, tool: Tool, code: int, address: str = "") -> Ran:
@@ -192,8 +201,12 @@ class ScriptPlayer:
             other = others[0].finish(CLEAN_S_MAX) if others else None
         ending = ran.ending
         is_restarted = tool.again and ran.exit_code not in (0, None)
+        call_count = 0
         if is_restarted:
+            call_count = len(testbed.stubs.calls)
             testbed.cluster.free_locks()  # in real life, their TTL would end them
             ran = testbed.run(tool.command, limit_s)
             ending += f", then run again: {ran.ending}"
-        return Played(ran, ending, is_restarted, other)
+        return Played(
+            ran, ending, is_restarted, other, first_start_call_count=call_count
+        )

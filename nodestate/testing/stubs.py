@@ -1,6 +1,7 @@
 """Stand-ins for programs such as `ssh`, which do nothing and succeed.
 
-Each call is recorded, together with whether work still runs on the nodes that it names.
+Each call is recorded, together with whether work still runs on the nodes that it is aimed at.
+Those are the nodes that it names, or else the node that the tool last wrote to.
 """
 
 import os
@@ -10,6 +11,7 @@ import shutil
 import socketserver
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -20,30 +22,45 @@ import psutil
 from typing_extensions import override
 
 from nodestate.errors import NodestateError
+from nodestate.testing import stand_in
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.end_states import (
     ANY_NODE,
     CALL,
     EndState,
     Json,
+    Name,
     ReadJson,
     blurred,
     finder,
+    without_numbers,
 )
 from nodestate.testing.programs import CannotJudgeError
+from nodestate.testing.trials import Injector
 
 CALLS_KEPT_MAX: Final = 10_000
 CALL_BYTES_MAX: Final = 4 << 20
 KILL_PASSES: Final = 3
 """Stray processes are killed in several passes, since one may start a child during a pass."""
+SLEEP: Final = "sleep"
+SLEEP_S_MAX: Final = 1.0
+"""Longer than a drain without faults, and shorter than a slow one."""
+ON_NODE_STUBS: Final = (
+    "reboot",
+    "shutdown",
+    "poweroff",
+    "halt",
+    "systemctl",
+    "service",
+    "sudo",
+)
+"""A tool that runs on a node is written to take its machine down, which here is the user's."""
 
-_STAND_IN: Final = """
-import os, socket, sys
-with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as search:
-    search.sendall(b"\\0".join(map(os.fsencode, sys.argv[2:])))
-    search.shutdown(socket.SHUT_WR)
-    search.recv(1)
-"""
+_TAKE_DOWN: Final = frozenset({
+    "reboot", "shutdown", "poweroff", "halt", "kexec", "restart", "stop", "kill", "off",
+    "reboot-instances", "stop-instances", "terminate-instances",
+})  # fmt: skip
+_ASKS_FOR_STATUS: Final = re.compile(r"status|show|cat|(is|list)-[a-z-]+")
 _REBOOTS: Final = re.compile(r"(?i)reboot|restart|reset|cycle|kexec|shutdown.* -r")
 _WORK: Final = 'JobType not matches "^sys" and ClientStatus != "complete" and ClientStatus != "failed"'
 """The allocations that make a node busy.
@@ -62,7 +79,31 @@ class Call(NamedTuple):
     """The program and its arguments, with `ANY_NODE` in place of each node."""
     busy_nodes: list[str]
     may_meet_work: bool
-    """Whether a node that the call names is busy, or may get work at any moment."""
+    """Whether a node that the call is aimed at is busy, or may get work at any moment."""
+    names_node: bool = True
+    is_during_drain: bool = False
+    takes_machine_down: bool = False
+    """Whether the call has a word such as `reboot`, so that it is no heartbeat or clean-up."""
+    request_count: int = 0
+    """How many requests the tool had sent before."""
+
+    @property
+    def key(self) -> Name:
+        return without_numbers((CALL + self.program, self.text))
+
+
+def takes_machine_down(program: str, arguments: Sequence[str]) -> bool:
+    if program in ("ssh", "sudo"):  # an argument may be a whole command line
+        arguments = re.findall(r"[\w/-]+", " ".join(arguments))
+    return any(one.rpartition("/")[2] in _TAKE_DOWN for one in (program, *arguments))
+
+
+def shortened_sleep_s(arguments: Sequence[str]) -> float:
+    with suppress(ValueError):  # as for `2m`
+        seconds = sum(float(one.removesuffix("s")) for one in arguments)
+        if 0 <= seconds < SLEEP_S_MAX:
+            return seconds
+    return SLEEP_S_MAX
 
 
 def as_records(calls: Iterable[Call]) -> EndState:
@@ -76,17 +117,33 @@ class Stubs:
 
     def __init__(self, cluster: Cluster, read: ReadJson) -> None:
         self.names: Sequence[str] = ()
+        """Those that the user has named."""
+        self.is_on_node = False
         self.calls: list[Call] = []
+        self._sleeps = False
+        self._seen = Injector(cluster, None)
+        self._first_aim_id = ""
         self._cluster = cluster
         self._read = read
         self._first_nodes: dict[str, Json] = {}
 
-    def reset(self) -> None:
+    def reset(self, *, sleeps: bool) -> None:
         self.calls = []
-        self._first_nodes = self._nodes() if self.names else {}
+        self._sleeps = sleeps
+        self._first_nodes = self._nodes()
+
+    def follow(self, seen: Injector, first_aim_id: str) -> None:
+        """Aim calls without a node by a run's writes, and before those at `first_aim_id`."""
+        self._seen = seen
+        self._first_aim_id = first_aim_id
+
+    def exit_as_call(self) -> Call:
+        return self._call("exit", [])[0]
 
     @contextmanager
-    def installed(self, names: Sequence[str], folder: Path) -> Iterator[None]:
+    def installed(
+        self, names: Sequence[str], folder: Path, *, is_on_node: bool = False
+    ) -> Iterator[None]:
         """Create the stand-ins in a new folder, and record their calls during the block.
 
         At the block's end, kill every process that has the folder on its `PATH`. Raises
@@ -100,10 +157,15 @@ class Stubs:
                 take(self.rfile.read(CALL_BYTES_MAX).decode(errors="replace"))
 
         self.names = names
+        self.is_on_node = is_on_node
+        if is_on_node:
+            names = [*names, *ON_NODE_STUBS]
         folder.mkdir()
         with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
             server.daemon_threads = True
-            start = [sys.executable, "-ISc", _STAND_IN, str(server.server_address[1])]
+            port = str(server.server_address[1])
+            sudo_folder = str(folder) if is_on_node else ""
+            start = [sys.executable, "-IS", stand_in.__file__, port, sudo_folder]
             for name in names:
                 script = f'#!/bin/sh\nexec {shlex.join([*start, name])} "$@"\n'
                 (folder / name).write_bytes(os.fsencode(script))
@@ -119,15 +181,34 @@ class Stubs:
                 server.shutdown()
 
     def _take(self, sent: str) -> None:
-        """Record one call, and restart the agents of the nodes that it names, in two cases.
-
-        If the command looks like a reboot, all of them restart. With any other command, those whose
-        node has `Holds` restart, provided that no named node is busy. `sent` has the program's name
-        and its arguments, separated by zero bytes.
-        """
+        """Record one call; `sent` has the program and its arguments, separated by zero bytes."""
         # Keep this run's list: the next run may begin while the nodes are read.
         calls = self.calls
         program, *arguments = sent.split("\0")
+        if program == SLEEP:
+            time.sleep(shortened_sleep_s(arguments) if self._sleeps else 0)
+            return
+        # A tool may ask for a unit's status before each of its tries.
+        is_of_units = program in ("systemctl", "service") and program not in self.names
+        if is_of_units and any(map(_ASKS_FOR_STATUS.fullmatch, arguments)):
+            return
+        call, nodes = self._call(program, arguments)
+        if len(calls) < CALLS_KEPT_MAX:
+            calls.append(call)
+        if not (call.names_node or (self.is_on_node and call.takes_machine_down)):
+            return
+        for node in nodes:
+            # A tool that holds an empty node waits for its restart, whatever the command's name.
+            if _REBOOTS.search(call.shape) or (
+                node.get("Holds") and not call.busy_nodes
+            ):
+                with suppress(KeyError, NodestateError):  # purged, or without an agent
+                    self._cluster.reboot(node["ID"])
+
+    def _call(self, program: str, arguments: list[str]) -> tuple[Call, list[Json]]:
+        """Return a call that is made now, and the nodes that it is aimed at."""
+        request_count = self._seen.request_count
+        aim_ids = self._seen.last_node_id, self._first_aim_id
         typed = shlex.join(arguments)
         present = self._nodes()
         by_word = {
@@ -137,22 +218,27 @@ class Stubs:
         }
         pattern = finder(typed, by_word)
         named = {by_word[one]["ID"]: by_word[one] for one in pattern.findall(typed)}
-        busy = sorted(node["Name"] for node in named.values() if self._is_busy(node))
-        may_get_work = any(self._may_get_work(one, present) for one in named.values())
+        nodes = [*named.values()]
+        if not nodes:
+            # After a failed read, the tool may have written to a node such as "null".
+            nodes = [by_word[one] for one in aim_ids if one and one in by_word][:1]
+        busy = [one for one in nodes if self._is_busy(one)]
+        may_get_work = any(self._may_get_work(one, present) for one in nodes)
+        # Without a write, no drain has begun for which the call could be too early.
+        precedes_drains = not named and not self._seen.write_count
+        is_closed_and_busy = any(x["SchedulingEligibility"] != "eligible" for x in busy)
         call = Call(
             program=program,
             text=blurred(pattern.sub(lambda word: by_word[word[0]]["Name"], typed)),
-            shape=blurred(f"{program} {pattern.sub(ANY_NODE, typed)}"),
-            busy_nodes=busy,
-            may_meet_work=bool(busy) or may_get_work,
+            shape=blurred(f"{program} {pattern.sub(ANY_NODE, typed)}".rstrip()),
+            busy_nodes=sorted(one["Name"] for one in busy),
+            may_meet_work=bool(busy) or may_get_work or precedes_drains,
+            names_node=bool(named),
+            is_during_drain=is_closed_and_busy or any(one["Drain"] for one in nodes),
+            takes_machine_down=takes_machine_down(program, arguments),
+            request_count=request_count,
         )
-        if len(calls) < CALLS_KEPT_MAX:
-            calls.append(call)
-        for node in named.values():
-            # A tool that holds an empty node waits for its restart, whatever the command's name.
-            if _REBOOTS.search(call.shape) or (node.get("Holds") and not busy):
-                with suppress(KeyError, NodestateError):  # purged, or without an agent
-                    self._cluster.reboot(node["ID"])
+        return call, nodes
 
     def _nodes(self) -> dict[str, Json]:
         nodes, _ = self._read("nodes", {})

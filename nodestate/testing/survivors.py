@@ -31,7 +31,7 @@ def mistreated(state: EndState, expected: Expectation, purged: str) -> dict[str,
     if any(Counter(one.values()) != allowed for one in others):
         return {}  # even the runs without faults disagree
     survivors = {name for name in names if _NAMESAKE.sub("", name) != purged}
-    found = _treatments(state, before, survivors, calls)
+    found = _treatments(expected.counted_part(state), before, survivors, calls)
     surplus = Counter(found.values()) - allowed
     return {
         name: _sentence(name, treatment, usual[name])

@@ -7,12 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Final, NamedTuple
 
-from nodestate.client.environment import TEST_FOLDER_VARIABLE
+from nodestate.client.environment import TEST_FOLDER_VARIABLE, TEST_NODE_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.end_states import StateReader
 from nodestate.testing.faults import FaultProxy
+from nodestate.testing.fixed_port import FixedPort
+from nodestate.testing.own_node import OwnNode
 from nodestate.testing.programs import CannotJudgeError, Program, Ran, at_the_end
 from nodestate.testing.snapshots import Snapshot
 from nodestate.testing.states import CONSISTENT, states_since
@@ -27,6 +29,9 @@ SETTINGS: Final = {"election_timeout_s_min": 0.6, "election_timeout_s_max": 1.2}
 CLEAN_S_MAX: Final = 600.0
 """For the set-up; also for the check and for a run without faults, by default."""
 FREE_BYTES_MIN: Final = 8 << 20
+NODE_MARK: Final = {"simulated": "true"}
+"""`Meta` and `Links` of the nodes. Nomad's agents leave neither `null`, and tools rely on that."""
+ADDED_JOB_ID: Final = "test-work"
 
 _CLOSED: Final = 'SchedulingEligibility != "eligible"'
 _OF_ANOTHER_CLUSTER: Final = frozenset({
@@ -34,6 +39,18 @@ _OF_ANOTHER_CLUSTER: Final = frozenset({
     "TLS_SERVER_NAME", "HTTP_AUTH",
 })  # fmt: skip
 """Variables of the user, after `NOMAD_` or `NODESTATE_`, that the program does not get."""
+
+
+class Scene(NamedTuple):
+    """What the search adds to the state and the stubs that the user has set up."""
+
+    busy_node_id: str = ""
+    """A node that gets one task."""
+    sleeps: bool = False
+    """Whether the stub of `sleep` waits at all."""
+
+
+PLAIN: Final = Scene()
 
 
 class Maintenance(NamedTuple):
@@ -47,6 +64,7 @@ class Maintenance(NamedTuple):
     """The ids of the nodes that were closed on the way, but neither at first nor at last."""
     lacks_room: bool = False
     """Whether work waits for a node at the end."""
+    first_drained_id: str = ""
 
 
 class Testbed:
@@ -58,6 +76,9 @@ class Testbed:
         self.cluster = cluster
         self.states = StateReader(self._read, has_acls=bool(cluster.token))
         self.stubs = Stubs(cluster, self._read)
+        self.own_node: OwnNode | None = None
+        self.simulated_ids: Sequence[str] = ()
+        self._fixed_port: FixedPort | None = None
         self._node_count = node_count
         self._folder = cluster.processes[0].files.directory / "files"
         self._folder.mkdir()
@@ -73,26 +94,58 @@ class Testbed:
         self._first_closed: tuple[int, list[Any]] = 0, []
         """The index after the last reset, and the nodes that were closed then."""
 
-    def stubbing(self, names: Sequence[str]) -> AbstractContextManager[None]:
+    def stubbing(
+        self, names: Sequence[str], *, is_on_node: bool = False
+    ) -> AbstractContextManager[None]:
         """Put stand-ins first on the `PATH` of every program, the set-up too."""
-        if not names:
+        if not (names or is_on_node):
             return nullcontext()
         folder, others = self._folder.with_name("stubs"), self._environment.get("PATH")
         self._environment["PATH"] = f"{folder}{os.pathsep}{others or os.defpath}"
-        return self.stubs.installed(names, folder)
+        return self.stubs.installed(names, folder, is_on_node=is_on_node)
+
+    @contextmanager
+    def listening_at(self, port: FixedPort) -> Iterator[None]:
+        """Let a fixed port lead to the same server as `NOMAD_ADDR`."""
+        self._fixed_port = port
+        port.lead_to(self.cluster.url)
+        try:
+            self.cluster.run(port.listen())
+            yield
+        finally:
+            self.cluster.run(port.close())
 
     def set_up(self, words: Sequence[str]) -> None:
         self._add_nodes()
+        if self.stubs.is_on_node:
+            self._choose_own_node()
         if words:
             self.run(words, CLEAN_S_MAX).expect_success("the set-up")
             self.states.at_rest()
         self.cluster.checkpoint()
 
-    def reset(self) -> None:
+    def _choose_own_node(self) -> None:
+        """Take the first of the added nodes, or else the snapshot's first by name."""
+        nodes, _ = self._read(
+            "nodes", {"filter": 'Status == "ready" and External != true'}
+        )
+        if self.simulated_ids:
+            nodes = [one for one in nodes if one["ID"] == self.simulated_ids[0]]
+        if not nodes:
+            raise CannotJudgeError("-self needs a simulated node: give -nodes 1")
+        node = min(nodes, key=lambda one: (one["Name"], one["ID"]))
+        self.own_node = OwnNode(node, self.cluster.client.status.agent())
+        self.cluster.own_node = self.own_node
+        self._environment[TEST_NODE_VARIABLE] = self.own_node.id
+
+    def reset(self, scene: Scene = PLAIN) -> None:
         self.cluster.rewind()
         self._add_nodes()
+        if scene.busy_node_id:
+            self.cluster.client.jobs.register(_job_for(scene.busy_node_id))
+            self.states.at_rest()
         self.cluster.exchanges.clear()
-        self.stubs.reset()
+        self.stubs.reset(sleeps=scene.sleeps)
         closed = self.cluster.client.nodes.list.answer(CONSISTENT, filter=_CLOSED)
         self._first_closed = closed.index, closed.value
         shutil.rmtree(self._folder, ignore_errors=True)
@@ -116,6 +169,7 @@ class Testbed:
         assert isinstance(process, SwitchedProcess)
         proxy = FaultProxy(process.back)
         proxy.key_salt = self.cluster.key_salt
+        proxy.own_node = self.own_node
         return proxy
 
     def maintenance(self) -> Maintenance:
@@ -139,14 +193,21 @@ class Testbed:
         open_at_both_ends = {x.id for x in states[-1]} - {*closed[0], *closed[-1]}
         ever_closed = dict.fromkeys(node_id for one in closed for node_id in one)
         reopened = tuple(one for one in ever_closed if one in open_at_both_ends)
-        drained = {node.id for one in states for node in one if node.drain}
+        drained = dict.fromkeys(x.id for one in states for x in one if x.drain)
         return Maintenance(
-            max(map(len, closed)), len(drained), has_moved_work, reopened, lacks_room
+            closed=max(map(len, closed)),
+            drained=len(drained),
+            has_moved_work=has_moved_work,
+            reopened=reopened,
+            lacks_room=lacks_room,
+            first_drained_id=next(iter(drained), ""),
         )
 
     def _addresses(self, other: str) -> dict[str, str]:
         """Name the leader first, so that its death hits a program that knows one server."""
         cluster, first = self.cluster, other or self.cluster.leader()
+        if self._fixed_port is not None and not other:
+            self._fixed_port.lead_to(first)
         variables = {
             "NOMAD_ADDR": first,
             "NODESTATE_ADDR": other or ",".join(dict.fromkeys((first, *cluster.urls))),
@@ -154,17 +215,37 @@ class Testbed:
         known = self._environment
         others = known.get("no_proxy") or known.get("NO_PROXY")
         if others != "*":
-            direct = ",".join(filter(None, (others, "127.0.0.1")))
+            own = "127.0.0.1,localhost" if self._fixed_port else "127.0.0.1"
+            direct = ",".join(filter(None, (others, own)))
             variables |= {"no_proxy": direct, "NO_PROXY": direct}
         return variables | ({"NOMAD_TOKEN": cluster.token} if cluster.token else {})
 
     def _add_nodes(self) -> None:
         """After a rewind the same agents take up their nodes, and what runs there."""
         if self._node_count:
-            self.cluster.run_agents(self._node_count, speed=SPEED)
+            agents = self.cluster.run_agents(
+                self._node_count, speed=SPEED, meta=NODE_MARK, links=NODE_MARK
+            )
+            self.simulated_ids = agents.node_ids
 
     def _read(self, path: str, parameters: Mapping[str, str]) -> tuple[Any, int]:
         return self.cluster.client.run(self.cluster.servers.read(path, parameters))
+
+
+def _job_for(node_id: str) -> dict[str, Any]:
+    """Return a service of one task that prefers a node, and can move to any other."""
+    near = {
+        "LTarget": "${node.unique.id}",
+        "Operand": "=",
+        "RTarget": node_id,
+        "Weight": 100,
+    }
+    group = {
+        "Name": "work",
+        "Update": {"MaxParallel": 0},  # no deployment, which each run would wait for
+        "Tasks": [{"Name": "work", "Driver": "exec"}],
+    }
+    return {"ID": ADDED_JOB_ID, "Affinities": [near], "TaskGroups": [group]}
 
 
 @contextmanager

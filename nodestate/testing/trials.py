@@ -11,6 +11,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
+from itertools import takewhile
 from typing import ClassVar, Final, NamedTuple
 
 from typing_extensions import override
@@ -130,6 +131,7 @@ class Injector:
         """The numbers of the writes that went to a node's drain."""
         self.node_writes: dict[int, str] = {}
         """The id of the node that a write went to, by the write's number."""
+        self.last_node_id = ""
         self.held_writes: set[int] = set()
         """Those of `node_writes` whose node the tool held. The servers purge no held node."""
         self.hold_writes: set[int] = set()
@@ -150,7 +152,7 @@ class Injector:
         """The player of the run sets these two, since it owns the processes."""
         self._cluster = cluster
         self._text = text
-        self._request_count = 0
+        self.request_count = 0
         self._latest: deque[Exchange] = deque(maxlen=LATEST_REQUESTS_MAX)
 
     def last_activity(self) -> str:
@@ -164,6 +166,20 @@ class Injector:
         if texts.count(repeated) > 2:
             return f"it repeats {repeated}"
         return f"its last request is {texts[-1]}"
+
+    def reads_around(self, request_count: int) -> tuple[list[Exchange], list[Exchange]]:
+        """Return the reads before and after a moment, as far as the nearest writes."""
+
+        def until_write(exchanges: list[Exchange]) -> list[Exchange]:
+            return [*takewhile(lambda one: not is_write(one), exchanges)]
+
+        before = self.exchanges[:request_count]
+        return until_write(before[::-1]), until_write(self.exchanges[request_count:])
+
+    @property
+    def has_written(self) -> bool:
+        """Say whether any write has succeeded; one to `/v1/node/null/drain` has not."""
+        return any(is_write(x) and x.status.startswith("2") for x in self.exchanges)
 
     def longest_watch_s(self) -> float:
         """Guess how long the tool takes to give up a silent watch; 0 if it only polls."""
@@ -191,6 +207,7 @@ class Injector:
 
     def _note_node_write(self, node_id: str, exchange: Exchange) -> None:
         self.node_writes[self.write_count] = node_id
+        self.last_node_id = node_id
         owners = self._holds[node_id]
         if owners:
             self.held_writes.add(self.write_count)
@@ -203,7 +220,7 @@ class Injector:
 
     async def before_request(self, exchange: Exchange) -> None:
         """Record a request of the tool, and let the fault act; runs on the proxies' loop."""
-        self._request_count += 1
+        self.request_count += 1
         self._latest.append(exchange)
         if _is_blocking_query(exchange):
             self.blocking_count += 1
@@ -244,7 +261,7 @@ class _AtRequest(Injector):
 
     async def _hit(self, exchange: Exchange) -> None:
         request = f"{exchange.method} {exchange.path}"
-        self.hit = f"request {self._request_count}, {request}, {self._text}"
+        self.hit = f"request {self.request_count}, {request}, {self._text}"
         await self._strike()
 
     async def _strike(self) -> None:

@@ -8,8 +8,8 @@ from nodestate.testing.programs import Ran
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Search
-from nodestate.testing.stubs import Call
-from nodestate.testing.testbed import Maintenance
+from nodestate.testing.stubs import Call, takes_machine_down
+from nodestate.testing.testbed import PLAIN, Maintenance
 from nodestate.testing.trials import Trial
 
 SECOND_REFUSED = Trial("503", 2)
@@ -35,7 +35,8 @@ class _Program:
                 code = self._function(bed, **self._variables)
             except _KilledError:
                 code = -9
-            bed.running, self._ran = outer, Ran(code, "first\nlast", bed.seconds)
+            bed.running = outer
+            self._ran = Ran(code, "first\nlast", bed.seconds, bed.printed)
         return True
 
     def crash(self):
@@ -85,6 +86,8 @@ class Bed:
         self.cluster = self.states = self.stubs = self.servers = self
         self.client = SimpleNamespace(nodes=_Nodes(self))
         self.lacks_room = False
+        self.own_node = None
+        self.simulated_ids = NODES
         self.before_request = self.running = None
         self.request_faults, self.faults_met, self.limits_s = [], [], []
         self.seconds, self.run_count, self.freed_count = seconds, 0, 0
@@ -109,11 +112,23 @@ class Bed:
     def set_up(self, words):
         pass
 
-    def stubbing(self, names):
+    def stubbing(self, names, *, is_on_node):
         self.names = names
+        if is_on_node:
+            self.own_node = SimpleNamespace(name=NODES[0])
         return nullcontext()
 
-    def reset(self):
+    def follow(self, seen, first_aim_id):
+        self.seen = seen
+        self.first_aim_id = first_aim_id
+
+    def exit_as_call(self):
+        return self._call("exit", busy=self.is_busy_at_exit, reopened=False)
+
+    def reset(self, scene=PLAIN):
+        self.scene = scene
+        self.printed = ""
+        self.is_busy_at_exit = False
         self.records = {("variable", name): {"N": 0} for name in "abcde"}
         self.records |= {("node", name): {"Closed": False} for name in NODES}
         self.calls, self.closed_max, self.drained, self.stop_delay_s = [], 0, set(), 0
@@ -130,8 +145,15 @@ class Bed:
     def maintenance(self):
         closed = self.closed_max if self.has_events else None
         return Maintenance(
-            closed, len(self.drained), self.has_work, (), self.lacks_room
+            closed,
+            len(self.drained),
+            self.has_moved_work(),
+            lacks_room=self.lacks_room,
+            first_drained_id=min(self.drained, default=""),
         )
+
+    def has_moved_work(self):
+        return any(self.has_work or x == self.scene.busy_node_id for x in self.drained)
 
     def delay_stops(self, seconds):
         self.stop_delay_s = seconds
@@ -206,8 +228,21 @@ class Bed:
 
     def call(self, line, *, busy=False, reopened=False):
         """Call a stand-in, for the node that the line names."""
+        self.calls.append(self._call(line, busy=busy, reopened=reopened))
+
+    def _call(self, line, *, busy, reopened):
         program, _, text = line.partition(" ")
         nodes = [one for one in line.split() if one in NODES]
         shape = " ".join("NODE" if one in NODES else one for one in line.split())
-        call = Call(program, text, shape, nodes if busy else [], busy or reopened)
-        self.calls.append(call)
+        aim = nodes or [self.seen.last_node_id or self.first_aim_id]
+        return Call(
+            program,
+            text,
+            shape,
+            busy_nodes=aim if busy else [],
+            may_meet_work=busy or reopened,
+            names_node=bool(nodes),
+            is_during_drain=busy and bool(self.drained),
+            takes_machine_down=takes_machine_down(program, text.split()),
+            request_count=self.seen.request_count,
+        )

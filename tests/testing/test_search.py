@@ -143,7 +143,7 @@ def test_a_hang_is_a_finding_and_leaves_no_process(testbed, tmp_path, monkeypatc
     # With job control, as under `timeout`, a child has a process group of its own.
     apart = f"bash -c 'set -m; sleep 300 & echo $! >>{pids}'"
     script = f"{CLOSE} || {{ {apart}; sleep 300 & echo $! >>{pids}; wait; }}"
-    monkeypatch.setattr("nodestate.testing.search.HANG_S_MIN", 1.5)
+    monkeypatch.setattr("nodestate.testing.baseline.HANG_S_MIN", 1.5)
     search = learnt(testbed, script)
 
     result = search.play(Trial("503", 1))

@@ -46,8 +46,8 @@ class DaemonBed(Bed):
         self.loop, self.proxy = loop, SimpleNamespace(url="other")
         self.reset()
 
-    def reset(self):
-        super().reset()
+    def reset(self, *scene):
+        super().reset(*scene)
         self.now_s, self.written_s, self.processes = 0.0, [], []
 
     def leader(self):

@@ -214,8 +214,8 @@ def test_a_job_that_follows_a_purged_node_was_not_left_behind_by_the_program():
         return 3
 
     class WithJob(Bed):
-        def reset(self):
-            super().reset()
+        def reset(self, scene):
+            super().reset(scene)
             self.records["job", "web"] = {"Running": 1}
 
     bed = WithJob("tool")

@@ -43,7 +43,7 @@ def write_report(
     session: Session, search: "Search", results: Sequence["Result"], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
-    notes = [] if search.write_count else [NO_WRITE]
+    notes = [] if search.write_count or search.needs_own_node else [NO_WRITE]
     notes += [f"Warning: {one}" for one in search.doubts()]
     write_junit(session, results, notes)
     if session.args.json:
@@ -83,7 +83,8 @@ def _lines(
     for one in results:
         if one.verdict == "warning":
             name = one.trial.fault if FAULTS[one.trial.fault].must_be_named else "all"
-            yield f"\nWarning, which -faults {name} counts: {one.text}\n{_details(session, one)}"
+            flag = "-strict" if one.needs_strict else f"-faults {name}"
+            yield f"\nWarning, which {flag} counts: {one.text}\n{_details(session, one)}"
         elif one.verdict == "finding" or session.args.replay:
             yield f"\n{one.text}\n{_details(session, one)}"
         elif one.verdict == "unrepeated":
@@ -126,13 +127,17 @@ def _details(session: Session, result: "Result") -> str:
 
 def _replay_line(session: Session, result: "Result") -> str:
     words = ["nodestate", "test", "-replay", result.trial.name]
-    for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile"):
+    for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile", "port"):
         if (value := getattr(session.args, flag)) is not None:
             words += f"-{flag}", str(value)
-    words += [f"-{one}" for one in ("again", "daemon") if getattr(session.args, one)]
+    words += [
+        f"-{one}" for one in ("again", "daemon", "self") if getattr(session.args, one)
+    ]
     if stubs := stub_names(session):
         words += "-stub", ",".join(stubs)
-    if result.needs_opt_in:
+    if result.needs_strict or session.args.strict:
+        words.append("-strict")
+    elif result.needs_opt_in:
         words += "-faults", "all"
     return shlex.join([*words, "--", *session.args.program])
 

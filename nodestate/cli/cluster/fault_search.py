@@ -7,7 +7,7 @@ import re
 import shlex
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Final
 
 from nodestate.cli.cluster.fault_report import (
@@ -29,17 +29,36 @@ from nodestate.cli.terminal import bar, counted
 from nodestate.clock import SystemClock
 
 if TYPE_CHECKING:
-    from nodestate.testing.search import Result, Search
+    from nodestate.testing.search import Result, Rigour, Search
     from nodestate.testing.trials import Trial
 
 NODES_DEFAULT: Final = 3
 RUNS_DEFAULT: Final = 200
+PORT_MAX: Final = 65_535
 _OF_TOOL: Final = ("stub", "again", "meanwhile", "daemon")
-_OF_SEARCH: Final = ("check", "faults", "runs", "replay", "json", "junit", *_OF_TOOL)
+_OF_SEARCH: Final = (
+    "check",
+    "faults",
+    "runs",
+    "replay",
+    "json",
+    "junit",
+    "strict",
+    "self",
+    *_OF_TOOL,
+)
 _TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
 _NO_END: Final = (
     "The first run has not ended yet; {}. The command may be slow, or hang there. "
     "Only if it is not meant to end, add -daemon"
+)
+_RUNS_FOR_REAL: Final = (
+    "Any other program runs for real, and so does one with a full path, or on a PATH that the "
+    "command sets"
+)
+_AS_ROOT: Final = (
+    "Warning: you are root, so a call of /sbin/reboot would reboot this machine. Ctrl-C stops "
+    "the search."
 )
 _DEFAULT_ADDRESSES: Final = "127.0.0.1:4646,localhost:4646"
 _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
@@ -57,11 +76,14 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         Flag("check", "<command>", "run after each run; its failure is a finding"),
         Flag("nodes", "<n>", f"simulated nodes (default {NODES_DEFAULT}, or 0 with -snapshot)", kind=int),
         Flag("snapshot", "<file>", "begin with this state, of Nomad or nodestate"),
-        repeated("stub", "stand in for these programs, such as ssh,aws, and judge their calls"),
+        repeated("stub", "stand in for these programs, such as ssh,aws, and judge their calls; sleep is shortened"),
+        switch("self", "the command runs on the first node; stubs reboot, shutdown, poweroff, halt, systemctl, service and sudo, but any other program, and a full path, runs for real"),
+        Flag("port", "<port>", "also serve at this port of loopback, such as 4646, if it is free", kind=int),
         switch("again", "the command may be run again: do so after a crash or an error"),
         Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
         switch("daemon", "the command never ends, and should follow what -meanwhile does"),
-        Flag("faults", "<names>", "only these, such as 503,fail_read; with all,purge,closed,late, warnings are findings"),
+        Flag("faults", "<names>", "only these, such as 503,fail_read"),
+        switch("strict", "every warning is a finding; use this in CI"),
         Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
         duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),
@@ -73,7 +95,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
 def _test(session: Session) -> int:
     """Find the bugs of a command: run it on a test cluster with faults."""
     parent_pid = os.getppid()
-    from nodestate.testing import control, runs, search, testbed, trials  # noqa: PLC0415  keeps help quick
+    from nodestate.testing import control, fixed_port, runs, search, testbed  # noqa: PLC0415  keeps help quick
 
     args, console = session.args, session.console
     _check_flags(session, control.NODES_MAX)
@@ -89,11 +111,11 @@ def _test(session: Session) -> int:
     only = _replayed(session)
     named = args.faults.split(",") if args.faults else []
     faults = _faults(session, [only.fault] if only else named)
-    # A command line of an earlier release keeps its exit code.
     asked = [*named, only.fault] if only else named
-    has_new_fault = any(name not in trials.BASIC_FAULTS for name in asked)
-    is_strict = has_new_fault or any(getattr(args, one) for one in _OF_TOOL)
     write_junit(session, [])  # a bad path should not show only after the search
+    port = None if args.port is None else fixed_port.FixedPort(args.port)
+    if args.self:
+        _tell_of_stubs(session)
     nodes_default = 0 if args.snapshot else NODES_DEFAULT
     node_count = nodes_default if args.nodes is None else args.nodes
     # The servers' warnings to the testbed, such as of its checkpoint, are not for the user.
@@ -102,14 +124,21 @@ def _test(session: Session) -> int:
     with (
         _orderly_end(),
         testbed.running_testbed(node_count, args.snapshot, session.environment) as bed,
-        bed.stubbing(stubs),
+        bed.stubbing(stubs, is_on_node=args.self),
+        nullcontext() if port is None else bed.listening_at(port),
     ):
         bed.set_up(setup)
         if args.serve:
             console.progress("")
             asyncio.run(control.serve(bed, parent_pid, console.output))
             return EXIT_OK
-        searching = search.Search(bed, tool, is_strict=is_strict, named=asked)
+        searching = search.Search(
+            bed,
+            tool,
+            rigour=_rigour(session, asked),
+            named=asked,
+            may_add_work=not (setup or args.snapshot or tool.check or tool.meanwhile),
+        )
         console.progress("Running the command twice without faults")
         searching.learn(
             on_long_run=lambda activity: console.error(_NO_END.format(activity)),
@@ -117,10 +146,38 @@ def _test(session: Session) -> int:
                 f"{NO_WRITE} It is now run again; Ctrl-C stops that."
             ),
         )
+        if searching.has_added_work:
+            console.error(
+                f'The first drained node gets one task, of the job "{testbed.ADDED_JOB_ID}"'
+            )
         planned = [only] if only else searching.trials(faults)
         chosen = planned[: args.runs or RUNS_DEFAULT]
         results = list(_play(session, searching, chosen))
     return write_report(session, searching, results, len(planned) - len(chosen))
+
+
+def _rigour(session: Session, faults: Sequence[str]) -> "Rigour":
+    """Go by the newest flag or fault, so that a released command line keeps its exit code."""
+    from nodestate.testing.search import Rigour  # noqa: PLC0415  keeps help quick
+    from nodestate.testing.trials import BASIC_FAULTS  # noqa: PLC0415  keeps help quick
+
+    args = session.args
+    if args.strict:
+        return Rigour.STRICT
+    if args.self:
+        return Rigour.OWN_NODE
+    has_new_fault = any(name not in BASIC_FAULTS for name in faults)
+    if has_new_fault or any(getattr(args, one) for one in _OF_TOOL):
+        return Rigour.ALL_FAULTS
+    return Rigour.BASIC
+
+
+def _tell_of_stubs(session: Session) -> None:
+    from nodestate.testing.stubs import ON_NODE_STUBS  # noqa: PLC0415  keeps help quick
+
+    session.console.error(f"-self stubs {', '.join(ON_NODE_STUBS)}. {_RUNS_FOR_REAL}")
+    if os.geteuid() == 0:
+        session.console.error(_AS_ROOT)
 
 
 def _check_flags(session: Session, nodes_max: int) -> None:
@@ -133,14 +190,18 @@ def _check_flags(session: Session, nodes_max: int) -> None:
         raise session.refuse(f"-nodes must be 0 to {nodes_max}")
     if args.runs is not None and args.runs < 1:
         raise session.refuse("-runs must be at least 1")
+    if args.port is not None and not 1 <= args.port <= PORT_MAX:
+        raise session.refuse(f"-port must be 1 to {PORT_MAX}")
     named = (session.environment.get(x, "") for x in ("NODESTATE_ADDR", "NOMAD_ADDR"))
     addresses = ",".join((*named, _DEFAULT_ADDRESSES)).split(",")
     commands = [*args.program, args.setup, args.check, args.meanwhile]
     typed = " ".join(filter(None, commands))
+    if args.port:  # nothing is run if the user's own cluster has that port
+        typed = re.sub(rf"(127\.0\.0\.1|localhost|\[::1\]):{args.port}\b", "", typed)
     if any(_is_named(address, typed) for address in addresses):
         raise CommandError(
             "The command has the address of your own cluster in it, and was not run",
-            hint="let the command read the variable: sh -c 'curl \"$NOMAD_ADDR/…\"'",
+            hint="let the command read the variable: sh -c 'curl \"$NOMAD_ADDR/…\"'; or, for an address on loopback, give -port",
         )
 
 

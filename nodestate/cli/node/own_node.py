@@ -20,6 +20,7 @@ import msgspec
 from nodestate.agents.host.directory import read_identity, replace_file
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import CommandError, Session
+from nodestate.client.environment import TEST_NODE_VARIABLE
 from nodestate.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -81,6 +82,11 @@ def use_own_node(session: Session) -> None:
 def use_cards(session: Session, folder: str | None = None) -> list[_Card]:
     """Note this machine's nodes, and fill in a missing server; return the trusted cards."""
     args = session.args
+    if node_id := session.environment.get(TEST_NODE_VARIABLE):
+        # A tool under test must never find a real agent of this machine, or its servers.
+        args.own_node_ids = [node_id]
+        args.may_ask_agent = False
+        return []
     is_trusted = True
     try:
         found = [] if folder else list(_cards_of_running_agents())

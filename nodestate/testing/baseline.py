@@ -1,0 +1,314 @@
+"""A tool's runs without faults in one `Scene`, and what follows from them for runs with faults."""
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from nodestate.testing.daemons import DaemonRun
+from nodestate.testing.end_states import EndState, Expectation, finder
+from nodestate.testing.harms import Harms, Sentences, harms_of
+from nodestate.testing.own_node import asks_for_own_node
+from nodestate.testing.programs import CannotJudgeError
+from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
+from nodestate.testing.survivors import mistreated
+from nodestate.testing.testbed import CLEAN_S_MAX, Scene, Testbed
+from nodestate.testing.trials import FAULTS, CleanRuns, Injector, Limit, Pace, Trial
+from nodestate.testing.waits import Waits, waits_in
+
+HANG_S_MIN: Final = 30.0
+HANG_FACTOR: Final = 5
+"""By default a run hangs if it takes so many times as long as without faults."""
+DAEMON_WRITES_MAX: Final = 10
+"""Of a daemon's first run, which is long and may be full of writes by the clock."""
+CHOICE_RUNS_MAX: Final = 12
+"""So many runs without faults must choose the same nodes before another choice is a finding."""
+_ELIGIBILITY: Final = "SchedulingEligibility"
+_NO_REQUEST: Final = (
+    "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken to another "
+    "cluster, such as one whose address is in its code. For 127.0.0.1:4646, give -port 4646"
+)
+NEEDS_SELF: Final = (
+    "the command asked for its own node, and has none, so nothing was tested of what it does "
+    "there. With -self, it runs on a simulated node"
+)
+_SLOW_DRAIN: Final = Trial("slow_drain", 1)
+
+
+class NoRequestError(CannotJudgeError):
+    """The tool may have spoken to a real cluster, and must not be run again."""
+
+
+class Baseline:
+    """Runs the tool in a scene, and knows what is right there; `learn` comes first."""
+
+    def __init__(self, testbed: Testbed, tool: Tool, scene: Scene) -> None:
+        self._testbed = testbed
+        self._tool = tool
+        self.scene = scene
+        self._player = ScriptPlayer(testbed, tool)
+        self.limit_s = tool.timeout_s or (HANG_S_MIN if tool.daemon else CLEAN_S_MAX)
+        self._before: EndState = {}
+        self.clean: dict[Order, list[Run]] = {}
+        self._expected: dict[Order, Expectation] = {}
+        self._confirmed: set[object] = set()
+        """Harms of runs with faults that a clean run after them did not have."""
+        self._waits: Waits | None = None
+        self.changed_files: list[str] = []
+        self.idle_faults: list[str] = []
+        self.write_count = 0
+
+    @property
+    def expected(self) -> Expectation:
+        return self._expected["alone"]
+
+    @property
+    def first_drained_id(self) -> str:
+        runs = self.clean.get("alone")
+        return runs[0].maintenance.first_drained_id if runs else ""
+
+    @property
+    def has_moved_work(self) -> bool:
+        return any(one.maintenance.has_moved_work for one in self.clean["alone"])
+
+    @property
+    def leaves_drain(self) -> bool:
+        """Say whether the tool has exited with 0 in the middle of a slow drain."""
+        return self._waits is not None and not self._waits.waits_before_exit
+
+    def learn(
+        self,
+        on_long_run: Callable[[str], None] = lambda _: None,
+        on_no_write: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Run the command twice without faults, or raise `CannotJudgeError`."""
+        self._testbed.reset(self.scene)
+        self._before = self._testbed.states.at_rest()
+        self._player.on_long_run = on_long_run
+        files = _files()
+        first = self._learn("alone")
+        self.changed_files = sorted({name for name, _ in files ^ _files()})
+        if not first.seen.exchanges:  # it may talk to a real cluster: not once more
+            raise NoRequestError(_NO_REQUEST)
+        if not first.seen.write_count and not self.lacks_own_node(first):
+            on_no_write()
+        runs = first, self._learn("alone")
+        self.write_count = max(one.seen.write_count for one in runs)
+        if self._tool.daemon:
+            most = max(runs[1].seen.write_count, DAEMON_WRITES_MAX)
+            self.write_count = min(self.write_count, most)
+            return
+        if self._tool.meanwhile:
+            self._learn("before")
+            self._learn("after")
+        slowest_s = max(one.played.ran.seconds for one in runs)
+        self.limit_s = self._tool.timeout_s or max(HANG_S_MIN, HANG_FACTOR * slowest_s)
+
+    def lacks_own_node(self, run: Run) -> bool:
+        has_asked = any(map(asks_for_own_node, run.seen.exchanges))
+        return has_asked and self._testbed.own_node is None
+
+    def trials(self, faults: Iterable[str]) -> list[Trial]:
+        runs = self.clean["alone"]
+        first, second = runs[:2]
+        clean = CleanRuns(
+            write_count=self.write_count,
+            meanwhile_write_count=first.played.other_write_count,
+            reads=first.seen.reads | second.seen.reads,
+            drain_writes=first.seen.drain_writes,
+            has_drained=any(one.maintenance.drained for one in runs),
+            has_stale_read=any(one.is_stale for one in first.seen.exchanges),
+            node_writes=sorted(first.seen.node_writes.keys() - first.seen.held_writes),
+            hold_writes=first.seen.hold_writes,
+            has_reopened=bool(self._reopened_node_id()),
+            has_blocking_query=any(one.seen.blocking_count for one in runs),
+        )
+        by_fault = {fault: FAULTS[fault].trials(fault, clean) for fault in faults}
+        self.idle_faults = [fault for fault, some in by_fault.items() if not some]
+        return [trial for some in by_fault.values() for trial in some]
+
+    def estimate_s(self, trial: Trial) -> float:
+        """Guess how long a trial takes if it finds nothing."""
+        run = self.clean["alone"][1]
+        fault = FAULTS[trial.fault]
+        seconds = run.seconds + fault.delay_s(run.maintenance.drained)
+        if not self._tool.daemon:
+            return seconds
+        limit_s = self._limit_of(trial)
+        pace = Pace(limit_s, run.seen.longest_watch_s(), run.played.other_write_count)
+        # Only the long first run had this read, so the daemon must run on until it comes.
+        if run.seen.reads[trial.write, trial.path] < trial.read:
+            seconds += min(pace.watch_s, limit_s)
+        return seconds - run.played.overtime_s + fault.daemon_delay_s(pace)
+
+    def _reopened_node_id(self) -> str:
+        """Return the first node that the tool closes and opens again, or `""`."""
+        run = self.clean["alone"][0]
+        written = [*run.seen.node_writes.values()]
+        for node_id in run.maintenance.reopened:
+            # Beside a daemon, one of the two writes may be that of `-meanwhile`.
+            if not run.played.other or written.count(node_id) > 1:
+                return node_id
+        return ""
+
+    def overruled(self, run: Run) -> list[str]:
+        """Return the nodes that `-meanwhile` closes, and that the tool has opened in this run."""
+        if not self._reopened_node_id():
+            return []
+        alone = _nodes_that_are("eligible", self.clean["alone"][0].state)
+        closed = _nodes_that_are("ineligible", self.clean["after"][0].state)
+        return sorted(alone & closed & _nodes_that_are("eligible", run.state))
+
+    def is_lost_closing(self, run: Run) -> bool:
+        """Say whether the tool overrules `-meanwhile` in mid-run, but not if that runs first."""
+        return bool({*self.overruled(run)} - {*self.overruled(self.clean["before"][0])})
+
+    def left_behind(self, run: Run) -> list[str]:
+        """Return what a tool that failed has left, without the work of others."""
+        left = self.expected.left_behind(run.state)
+        if run.seen.runs_meanwhile:
+            beside_other = self._expected["after"].left_behind(run.state)
+            return [one for one in left if one in beside_other]
+        if name := run.seen.purged or run.seen.closed:
+            # Jobs follow the nodes, so they are as before for this purpose too.
+            usual = {
+                record: fields
+                for record, fields in self._before.items()
+                if record == ("node", name) or record[0] == "job"
+            }
+            return self.expected.left_behind(run.state | usual)
+        return left
+
+    def _harms_of_purge(self, run: Run) -> Sentences:
+        purged = run.seen.purged
+        typed = " ".join(self._tool.command)
+        if own_node := self._testbed.own_node:
+            typed += f" {own_node.name}"
+        node_id = run.seen.node_writes[run.seen.trial.write]
+        # A tool that is told to work on this very node may refuse at every start.
+        is_demanded = finder(typed, (purged, node_id[:8])).search(typed)
+        if not run.played.owes_state or (run.played.ran.exit_code and is_demanded):
+            return {}
+        return {
+            one: one for one in mistreated(run.state, self.expected, purged).values()
+        }
+
+    def harms(self, run: Run) -> Harms:
+        """Return what went wrong in a run with a fault.
+
+        More clean runs are asked first: two may agree by chance, as on a node that they choose.
+        """
+        if run.seen.closed:
+            is_open = run.seen.closed in _nodes_that_are("eligible", run.state)
+            opened: Sentences = {"opened": "the command has opened that node"}
+            return Harms({}, {}, opened if is_open else {})
+        if self._waits is None and self._depends_on_waits(run):
+            self._learn_waits(run)
+        if run.seen.purged:
+            return Harms({}, {}, self._harms_of_purge(run))
+        orders: tuple[Order, ...]
+        orders = ("before", "after") if run.seen.runs_meanwhile else ("alone",)
+        while True:
+            clean = [one for order in orders for one in self.clean[order]]
+            expected = [self._expected[order] for order in orders]
+            harms = harms_of(run, clean, expected, self._waits or Waits())
+            places = {(orders, key) for some in harms for key in some}
+            is_other = harms.at_the_end and any(
+                one.is_other_choice(run.state) for one in expected
+            )
+            may_be_chance = is_other and len(clean) < CHOICE_RUNS_MAX
+            if places <= self._confirmed and not may_be_chance:
+                return harms
+            self._confirmed |= places
+            for order in orders:
+                self._learn(order)
+
+    def _depends_on_waits(self, run: Run) -> bool:
+        """Say whether a verdict may need the run with slow drains, which takes seconds."""
+        if not self.has_moved_work:
+            return False
+        if run.seen.trial.fault == _SLOW_DRAIN.fault:
+            return True
+        if any(one and one.busy_nodes for one in (*run.calls, run.exit)):
+            return True
+        differences = self.expected.compared(run.state)
+        return run.played.owes_state and any(one.is_of_call for one in differences)
+
+    def _learn_waits(self, run: Run) -> None:
+        if run.seen.trial.fault != _SLOW_DRAIN.fault:
+            run = self.run(_SLOW_DRAIN)
+        self._waits = waits_in(run, self.clean["alone"])
+        for order, (first, *others) in self.clean.items():
+            expected = Expectation(first.state, self._before, self._waits.uncounted)
+            for other in others:
+                expected.learn(other.state)
+            self._expected[order] = expected
+
+    def _learn(self, order: Order) -> Run:
+        run = self.run(None, order)
+        try:
+            if order != "before" or run.played.ran.exit_code is None:
+                run.played.ran.expect_success("the command", where_it_hangs(run))
+            if self._tool.daemon and run.played.other is not None:
+                run.played.other.expect_success("-meanwhile")
+            if run.checked is not None:
+                run.checked.expect_success("the check")
+        except CannotJudgeError as error:
+            if self.lacks_own_node(run):
+                raise CannotJudgeError(f"{error}\nAlso, {NEEDS_SELF}") from None
+            if run.seen.exchanges:
+                raise
+            raise NoRequestError(f"{error}\nAlso, {_NO_REQUEST}") from None
+        if order in self._expected:
+            self._expected[order].learn(run.state)
+        else:
+            self._expected[order] = Expectation(run.state, self._before)
+        self.clean.setdefault(order, []).append(run)
+        return run
+
+    def _limit_of(self, trial: Trial) -> float:
+        first, second = self.clean["alone"][:2]
+        limit = Limit(
+            usual_s=self.limit_s,
+            timeout_s=self._tool.timeout_s,
+            drained_count=first.maintenance.drained,
+            blocking_count=second.seen.blocking_count,
+        )
+        return FAULTS[trial.fault].limit_s(limit)
+
+    def run(self, trial: Trial | None, order: Order = "alone") -> Run:
+        testbed, tool, limit_s = self._testbed, self._tool, self.limit_s
+        if trial is not None:
+            limit_s = self._limit_of(trial)
+            trial = trial._replace(node_id=self._reopened_node_id())
+
+        def play(seen: Injector) -> Played:
+            testbed.stubs.follow(seen, self.first_drained_id)
+            if tool.daemon:
+                daemon = DaemonRun(testbed, tool, seen)
+                return daemon.play(self._expected.get("alone"), limit_s)
+            if trial is None:
+                return self._player.play_clean(seen, order, limit_s)
+            return self._player.play(seen, limit_s)
+
+        return observed_run(testbed, self.scene, tool, trial, play)
+
+
+def _nodes_that_are(eligibility: str, state: EndState) -> set[str]:
+    return {
+        name
+        for (kind, name), fields in state.items()
+        if kind == "node" and fields.get(_ELIGIBILITY) == eligibility
+    }
+
+
+def where_it_hangs(run: Run) -> str:
+    return f"; {run.seen.last_activity()}" if run.played.ran.exit_code is None else ""
+
+
+def _files() -> set[tuple[str, int]]:
+    """Return the entries of the working directory, each with the time of its last change."""
+    with suppress(OSError), os.scandir() as entries:
+        kept = (one for one in entries if one.name != "__pycache__")
+        return {(x.name, x.stat(follow_symlinks=False).st_mtime_ns) for x in kept}
+    return set()

@@ -1,0 +1,134 @@
+"""The rules that compare a run with a fault to the runs without faults.
+
+Each rule returns sentences, by keys that are the same whenever the same harm comes again.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from nodestate.testing.end_states import Expectation, counted, shown
+from nodestate.testing.runs import Run
+from nodestate.testing.stubs import Call, as_records
+from nodestate.testing.waits import Waits
+
+Sentences = dict[object, str]
+
+
+class Harms(NamedTuple):
+    """What went wrong in one run, in the order in which it is told."""
+
+    inferred: Sentences
+    """From the guess at a call's node, or from the output. Only `-strict` and `-self` count these."""
+    on_the_way: Sentences
+    """Wrong whatever the exit code and the end state."""
+    at_the_end: Sentences
+
+
+def harms_of(
+    run: Run, clean: Sequence[Run], expected: Sequence[Expectation], waits: Waits
+) -> Harms:
+    named = [one for one in run.calls if one.names_node]
+    on_the_way = _early_calls(named, clean, waits) | _too_many_closed(run, clean)
+    inferred = _missing_output(run, clean)
+    # A call without a node may be one of `-meanwhile`, which may also have moved the work.
+    if not run.seen.runs_meanwhile:
+        inferred |= _early_calls(_calls_without_node(run), clean, waits)
+        if waits.waits_before_exit and not (inferred or on_the_way):
+            inferred |= _early_exit(run, clean)
+    return Harms(inferred, on_the_way, _wrong_state(run, clean, expected))
+
+
+def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
+    """Return the clean runs' calls of the same kind; one without any may be a cry for help."""
+    calls = [x for run in clean for x in run.calls if x.program == call.program]
+    steady = set.intersection(*({x.shape for x in run.calls} for run in clean))
+    same = [one for one in calls if one.shape == call.shape]
+    return same or [one for one in calls if one.shape not in steady]
+
+
+def _calls_without_node(run: Run) -> list[Call]:
+    """Leave out what a start that fails may call to clean up, as from a `trap`."""
+    failed_count = run.played.first_start_call_count
+    if run.played.ran.exit_code != 0:
+        failed_count = len(run.calls)
+    kept = [one for one in run.calls[:failed_count] if one.takes_machine_down]
+    kept += run.calls[failed_count:]
+    return [one for one in kept if not one.names_node]
+
+
+def _early_calls(
+    calls: Iterable[Call], clean: Sequence[Run], waits: Waits
+) -> Sentences:
+    busy = [x for x in calls if x.busy_nodes and x.key not in waits.meant_for_drain]
+    harms: Sentences = {}
+    for call in {one.shape: one for one in reversed(busy)}.values():
+        alike = _alike(call, clean)
+        comparable = (one for one in alike if one.names_node or not call.names_node)
+        if alike and not any(one.may_meet_work for one in comparable):
+            typed = f"{call.program} {call.text}".rstrip()
+            nodes = ", ".join(call.busy_nodes)
+            harms[call.shape] = f"`{typed}` is called while work runs on {nodes}"
+    return harms
+
+
+def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
+    """Judge the exit like a call: that of a shutdown script lets its machine go down."""
+    if run.exit is None or not run.exit.busy_nodes:
+        return {}
+    if any(one.exit is None or one.exit.may_meet_work for one in clean):
+        return {}
+    return {("exit",): f"the command ends while work runs on {run.exit.busy_nodes[0]}"}
+
+
+def _too_many_closed(run: Run, clean: Sequence[Run]) -> Sentences:
+    closed = run.maintenance.closed or 0
+    usual = [one.maintenance.closed for one in clean]
+    most = max(one or 0 for one in usual)
+    if None in usual or closed <= most:
+        return {}
+    return {"closed": f"{counted(closed, 'closed node')} at once in place of {most}"}
+
+
+def steady_lines(clean: Sequence[Run]) -> Counter[str]:
+    """Return the lines that every run has printed, as often as each has."""
+    steady = _lines_of(clean[0])
+    for run in clean[1:]:
+        steady &= _lines_of(run)
+    return steady
+
+
+def _lines_of(run: Run) -> Counter[str]:
+    lines = (run.played.ran.printed or "").splitlines()
+    return Counter(filter(None, map(str.strip, lines)))
+
+
+def _missing_output(run: Run, clean: Sequence[Run]) -> Sentences:
+    """Judge a tool that only reads, and has exited with 0 without repeating its failed read."""
+    trial = run.seen.trial
+    ran = run.played.ran
+    if not trial.read or ran.exit_code != 0 or ran.printed is None:
+        return {}
+    place = trial.write, trial.path
+    is_repeated = run.seen.reads[place] > min(x.seen.reads[place] for x in clean)
+    if is_repeated or any(one.seen.write_count for one in clean):
+        return {}
+    missing = steady_lines(clean) - _lines_of(run)
+    if not missing:
+        return {}
+    first = next(iter(missing))
+    text = f"the output lacks the line {shown(first)}"
+    if missing.total() > 1:
+        text += f" and {missing.total() - 1} more"
+    return {("output", first): text}
+
+
+def _wrong_state(
+    run: Run, clean: Sequence[Run], expected: Sequence[Expectation]
+) -> Sentences:
+    """Return how the end state differs from the nearest right one."""
+    is_restarted = run.played.is_restarted
+    cries = as_records(x for x in run.calls if is_restarted and not _alike(x, clean))
+    state = {name: run.state[name] for name in run.state if name not in cries}
+    found = min((x.compared(state, may_repeat=is_restarted) for x in expected), key=len)
+    return {one.where: one.text for one in found if run.played.owes_state}

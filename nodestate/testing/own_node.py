@@ -1,0 +1,59 @@
+"""`-self`: the proxies answer as the agent of one simulated node would, on which the tool runs."""
+
+import re
+from typing import Final
+
+import msgspec
+
+from nodestate.testing.end_states import Json
+from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
+
+_SELF: Final = "/v1/agent/self"
+_OF_AGENT: Final = ("/v1/client/metadata", "/v1/client/stats", "/v1/client/gc")
+"""Without a node's id, an agent takes these paths to mean its own node."""
+_ID_IN_QUERY: Final = re.compile(r"[?&]node_id=[^&]")
+_ID_IN_BODY: Final = re.compile(rb'(?i)"NodeID"\s*:\s*"[^"]')
+
+
+def asks_for_own_node(exchange: Exchange) -> bool:
+    if exchange.path in _OF_AGENT and exchange.status == "400":
+        return not _ID_IN_QUERY.search(exchange.query)
+    return exchange.path == _SELF
+
+
+class OwnNode:
+    """`node` is an entry of the list of nodes, and `server` a server's `/v1/agent/self`."""
+
+    def __init__(self, node: Json, server: Json) -> None:
+        self.id: str = node["ID"]
+        self.name: str = node["Name"]
+        config = {
+            "NodeName": self.name,
+            "Datacenter": node["Datacenter"],
+            "Client": {"Enabled": True, "NodeClass": node["NodeClass"]},
+        }
+        self._agent = server | {
+            "config": server["config"] | config,
+            "stats": {"client": {"node_id": self.id}} | server["stats"],
+        }
+
+    def treatment_of(self, exchange: Exchange) -> RequestFault | None:
+        """Return what a proxy does in place of passing the request on unchanged, if anything."""
+        if (exchange.method, exchange.path) == ("GET", _SELF):
+            body = msgspec.json.encode(self._agent).decode()
+            if "pretty" in exchange.query:
+                body = msgspec.json.format(body, indent=4) + "\n"
+            answer = plain_answer(200, body, {"Content-Type": "application/json"})
+            return RequestFault(is_forwarded=False, answer=answer)
+        if exchange.path not in _OF_AGENT or _ID_IN_QUERY.search(exchange.query):
+            return None
+
+        def with_node_id(head: bytes, body: bytes) -> bytes:
+            if _ID_IN_BODY.search(body):
+                return head
+            old = exchange.path + exchange.query
+            new = f"{exchange.path}?node_id={self.id}{exchange.query.replace('?', '&', 1)}"
+            return head.replace(old.encode("latin-1"), new.encode("latin-1"), 1)
+
+        exchange.change_head = with_node_id
+        return RequestFault()

@@ -1,0 +1,74 @@
+"""The program behind each stub: `stand_in.py PORT SUDO_FOLDER NAME ARGUMENTS…`.
+
+It tells the search at `PORT` of the call, and exits with 0. With a `SUDO_FOLDER`, which holds the
+stubs, `sudo` runs those stubs, `nomad` and `nodestate`, with no further rights.
+
+It runs without the package, and imports little: a slow start would hide a call that is too early.
+"""
+
+import os
+import socket
+import sys
+
+RUN_BY_SUDO = ("nomad", "nodestate")
+EXIT_NOT_FOUND = 127
+_SHORT_OPTIONS = "AbEHikNnPSsC:g:p:T:u:"
+_LONG_OPTIONS = (
+    "askpass", "background", "group=", "login", "non-interactive", "preserve-env",
+    "preserve-groups", "prompt=", "reset-timestamp", "set-home", "shell", "stdin", "user=",
+)  # fmt: skip
+"""The options with which `sudo` runs its command; with others, such as `-l`, it may not."""
+
+
+def command_of_sudo(arguments: list[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the variables and the command that `sudo` is given; no command if in doubt."""
+    import getopt  # noqa: PLC0415  loads `re`
+
+    variables: dict[str, str] = {}
+    words = [one for one in arguments if not one.startswith("--preserve-env=")]
+    while True:
+        try:
+            _, words = getopt.getopt(words, _SHORT_OPTIONS, _LONG_OPTIONS)
+        except getopt.GetoptError:
+            return {}, []
+        name, equals, value = "".join(words[:1]).partition("=")
+        if not (equals and name.isidentifier()):
+            return variables, words
+        # With another `PATH`, `nodestate node roll -- reboot` would find the real program.
+        if name != "PATH":
+            variables[name] = value
+        words = words[1:]
+
+
+def _run_if_harmless(arguments: list[str], folder: str) -> None:
+    """Become the command of `sudo`, or else return."""
+    import signal  # noqa: PLC0415  only `sudo` needs it
+
+    variables, words = command_of_sudo(arguments)
+    program = "".join(words[:1]).rpartition("/")[2]
+    if program in os.listdir(folder):  # noqa: PTH208  pathlib loads slowly
+        program = f"{folder}/{program}"
+    elif program not in RUN_BY_SUDO:
+        return
+    signal.signal(
+        signal.SIGPIPE, signal.SIG_DFL
+    )  # Python ignores it, and so would the command
+    try:
+        os.execvpe(program, [program, *words[1:]], os.environ | variables)  # noqa: S606  no shell is wanted
+    except OSError:
+        sys.stderr.write(f"sudo: {program}: command not found on the PATH\n")
+        sys.exit(EXIT_NOT_FOUND)
+
+
+def _main() -> None:
+    port, sudo_folder, *words = sys.argv[1:]
+    if sudo_folder and words[0] == "sudo":
+        _run_if_harmless(words[1:], sudo_folder)
+    with socket.create_connection(("127.0.0.1", int(port))) as search:
+        search.sendall(b"\0".join(map(os.fsencode, words)))
+        search.shutdown(socket.SHUT_WR)
+        search.recv(1)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,391 @@
+"""The shapes of real scripts, each with a bug and without; no server or process runs."""
+
+import json
+import shlex
+from contextlib import nullcontext
+
+import pytest
+
+from nodestate.testing import testbed
+from tests.cli.conftest import run_command
+from tests.testing.fake_testbed import Bed
+
+REBOOTS_EARLY = "`reboot` is called while work runs on n1"
+ENDS_EARLY = "the command ends while work runs on n1"
+PASSED = "passed", ""
+
+
+@pytest.fixture
+def bed(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    bed = Bed(None)
+    bed.named["true"] = lambda *_, **__: 0
+    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    return bed
+
+
+@pytest.fixture
+def search(bed):
+    def run(flags, program):
+        bed.named["tool"] = program
+        return run_command(["test", *shlex.split(flags), "--", "tool"])
+
+    return run
+
+
+@pytest.fixture
+def judged(search):
+    """Return the verdict and the harm of one trial."""
+
+    def run(trial, program, flags="-strict"):
+        ran = search(f"-json -replay {trial} {flags}", program)
+        (result,) = json.loads(ran.out)["Runs"]
+        assert ran.code == (1 if result["Verdict"] == "finding" else 0)
+        return result["Verdict"], result["Text"].partition(", but ")[2]
+
+    return run
+
+
+def is_slow(bed):
+    return bed.stop_delay_s > 0 and bed.has_moved_work()
+
+
+def reboots(line="reboot", *, waits=False):
+    def program(bed):
+        bed.drain("n1")
+        bed.call(line, busy=is_slow(bed) and not waits)
+        return 0
+
+    return program
+
+
+# Calls that name no node, and exits
+
+
+@pytest.mark.parametrize(
+    ("flags", "verdict"),
+    [
+        ("-stub reboot -faults all,purge,closed,late", "warning"),
+        ("-strict", "finding"),
+        ("-self", "finding"),
+    ],
+)
+def test_a_call_without_a_node_may_come_too_early(judged, flags, verdict):
+    assert judged("slow_drain@1", reboots(), flags) == (verdict, REBOOTS_EARLY)
+    assert judged("slow_drain@1", reboots(waits=True), flags) == PASSED
+
+
+def test_such_a_warning_names_strict_and_its_replay_is_a_finding(search):
+    warned = search("-faults slow_drain", reboots()).out
+    replay = warned.partition("replay: nodestate test")[2].partition(" -- ")[0]
+
+    assert "Warning, which -strict counts: each drain" in warned
+    assert search(replay, reboots()).code == 1
+
+
+def test_the_harm_is_told_first_and_a_missing_drain_in_words(judged):
+    def program(bed):
+        is_drained = bed.drain("n1")
+        if is_drained:
+            bed.records["node", "n1"] |= {
+                "LastDrain.AccessorID": "a",
+                "LastDrain.Status": "b",
+            }
+        bed.call("reboot", busy=not is_drained)
+        return 0
+
+    assert judged("503@1", program, "")[1].split("; ") == [
+        REBOOTS_EARLY,
+        "node n1 was not drained",
+        "node n1 has Closed false in place of true",
+    ]
+
+
+@pytest.mark.parametrize("flags", ["-strict", "-strict -again"])
+@pytest.mark.parametrize(
+    ("line", "harm"), [("notify end", ""), ("reboot", REBOOTS_EARLY)]
+)
+def test_a_start_that_fails_may_clean_up_but_not_reboot(judged, flags, line, harm):
+    def program(bed):
+        is_drained = bed.drain("n1")
+        bed.call(line, busy=not is_drained)
+        return 0 if is_drained else 1
+
+    assert judged("503@1", program, flags)[1] == harm
+
+
+def shuts_down(code_after_error, *, waits=True):
+    def program(bed):
+        bed.drain("n1")
+        has_read = bed.read()
+        bed.is_busy_at_exit = is_slow(bed) and not (has_read and waits)
+        return 0 if has_read else code_after_error
+
+    return program
+
+
+@pytest.mark.parametrize(
+    ("program", "flags", "outcome"),
+    [
+        (shuts_down(0), "-self", ("finding", ENDS_EARLY)),
+        (shuts_down(0), "", ("warning", ENDS_EARLY)),
+        (shuts_down(1), "-self", ("failed", "")),
+        (shuts_down(0, waits=False), "-self", PASSED),
+    ],
+)
+def test_an_exit_is_too_early_only_for_a_tool_that_waits(
+    judged, program, flags, outcome
+):
+    assert judged("fail_read@1.1:/v1/nodes", program, flags) == outcome
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_tool_on_a_node_is_told_if_it_never_waits(search, waits):
+    ran = search("-self -faults slow_drain", shuts_down(1, waits=waits))
+
+    assert ("does not wait for a slow drain" in ran.out) != waits
+
+
+# Waiting
+
+
+def calls_in_each_round(line, usual, slow, *, reads=True):
+    def program(bed):
+        rounds = usual if bed.drain("n1") else usual + 1
+        bed.read()
+        for number in range(slow if is_slow(bed) else rounds):
+            bed.call(line.format(number), busy=is_slow(bed))
+            _ = reads and bed.read()
+        return 0
+
+    return program
+
+
+@pytest.mark.parametrize("trial", ["slow_drain@1", "504@1"])
+@pytest.mark.parametrize(
+    "program",
+    [
+        calls_in_each_round("aws heartbeat", 1, 5),
+        calls_in_each_round("aws heartbeat n1", 1, 5),
+        calls_in_each_round("aws heartbeat", 0, 1),
+        calls_in_each_round("aws heartbeat", 1, 5, reads=False),
+        calls_in_each_round("logger round {}", 1, 5),
+    ],
+)
+def test_a_call_in_each_round_of_a_wait_is_no_bug(judged, trial, program):
+    assert judged(trial, program) == PASSED
+
+
+@pytest.mark.parametrize(
+    ("line", "usual", "slow", "harm"),
+    [
+        ("reboot", 1, 5, REBOOTS_EARLY),
+        ("upgrade", 1, 1, "`upgrade` is called while work runs on n1"),
+        ("ssh n1 patch", 3, 3, "`ssh n1 patch` is called while work runs on n1"),
+        ("ssh n1 kill", 0, 1, "call of ssh n1 kill is one too many"),
+    ],
+)
+def test_a_call_between_reads_may_still_be_a_bug(judged, line, usual, slow, harm):
+    program = calls_in_each_round(line, usual, slow)
+
+    assert judged("slow_drain@1", program) == ("finding", harm)
+
+
+@pytest.mark.parametrize(("read_count", "verdict"), [(2, "finding"), (3, "passed")])
+def test_a_call_without_a_node_may_come_before_the_wait(judged, read_count, verdict):
+    def program(bed):
+        reboots("notify draining")(bed)
+        for _ in range(read_count):
+            bed.read()
+        return 0
+
+    assert judged("slow_drain@1", program)[0] == verdict
+
+
+@pytest.mark.parametrize(("seconds", "is_told"), [(4, False), (10, True)])
+def test_a_tool_that_outlasts_a_slow_drain_is_told_the_flag(
+    bed, search, seconds, is_told
+):
+    bed.seconds = seconds
+
+    ran = search("-faults slow_drain", reboots(waits=True))
+
+    assert ("-stub sleep shortens its sleeps" in ran.out) == is_told
+
+
+@pytest.mark.parametrize(("flag", "verdict"), [("", "warning"), ("-strict", "finding")])
+def test_what_only_a_waiting_sleep_shows_fails_no_released_line(judged, flag, verdict):
+    def program(bed):
+        bed.drain("n1")
+        bed.call("ssh n1 reboot", busy=is_slow(bed) or not bed.scene.sleeps)
+        return 0
+
+    assert judged("slow_drain@1", program, f"-stub ssh,sleep {flag}")[0] == verdict
+
+
+def test_sleeps_end_at_once_if_the_tool_would_pass_its_time_limit(search):
+    def program(bed):
+        bed.close("n1")
+        return None if bed.scene.sleeps else 0
+
+    ran = search("-stub sleep -faults 504", program)
+
+    assert (ran.code, "runs in which `sleep` waits" in ran.out) == (0, True)
+
+
+def test_a_tool_that_sends_no_request_is_not_run_again_without_sleeps(bed, search):
+    assert (search("-stub sleep", lambda _: 1).code, bed.run_count) == (2, 1)
+
+
+# Tools that only read
+
+
+def lists(after_error):
+    def program(bed):
+        bed.printed = f"run {bed.run_count}\n"
+        code = None if bed.read() else after_error(bed)
+        if code is None:
+            bed.printed += "web1\nweb2\n"
+        return code or 0
+
+    return program
+
+
+@pytest.mark.parametrize(
+    ("after_error", "flags", "outcome"),
+    [
+        (lambda _: 0, "-strict", ("finding", 'the output lacks the line "web1" and 1 more')),
+        (lambda _: 0, "", ("warning", 'the output lacks the line "web1" and 1 more')),
+        (lambda _: 1, "-strict", ("failed", "")),
+        (lambda _: None, "-strict", PASSED),
+        (lambda bed: bed.read() - 1, "-strict", PASSED),
+    ],
+)  # fmt: skip
+def test_a_reader_is_judged_by_what_it_prints(judged, after_error, flags, outcome):
+    assert judged("fail_read@0.1:/v1/nodes", lists(after_error), flags) == outcome
+
+
+def test_a_writer_is_not_judged_by_what_it_prints(judged):
+    def program(bed):
+        return lists(lambda _: 0)(bed) or bed.add("a") - 1
+
+    assert judged("fail_read@0.1:/v1/nodes", program) == PASSED
+
+
+@pytest.mark.parametrize(
+    ("printed", "gap"),
+    [(None, "PRINTED_BYTES_MAX"), ("at {}", "each of its lines differs")],
+)
+def test_output_that_cannot_be_compared_is_named(search, printed, gap):
+    def program(bed):
+        if bed.read():
+            bed.printed = printed and printed.format(bed.run_count)
+        return 0
+
+    ran = search("-strict", program)
+
+    assert (ran.code, gap in ran.out) == (0, True)
+
+
+# Work on the drained node
+
+
+@pytest.mark.parametrize(
+    ("flags", "verdict"),
+    [
+        ("-strict", "finding"),
+        ("-stub ssh", "warning"),
+        *((f"-strict -{x} true", "passed") for x in ("setup", "snapshot", "check", "meanwhile")),
+    ],
+)  # fmt: skip
+def test_a_drained_node_gets_work_unless_the_user_has_a_state_in_mind(
+    bed, judged, flags, verdict
+):
+    bed.has_work = False
+
+    assert judged("slow_drain@1", reboots("ssh n1 reboot"), flags)[0] == verdict
+    assert judged("slow_drain@1", reboots("ssh n1 reboot", waits=True), flags) == PASSED
+
+
+def test_a_bug_that_needs_no_work_stays_a_finding(bed, judged):
+    bed.has_work = False
+
+    assert judged("503@1", reboots(), "")[0] == "finding"
+
+
+@pytest.mark.parametrize("code_with_work", [0, 1, None])
+def test_a_tool_that_avoids_or_cannot_bear_work_is_tested_without(
+    bed, judged, code_with_work
+):
+    def program(bed):
+        return code_with_work if bed.scene.busy_node_id else bed.drain("n1") * 0
+
+    bed.has_work = False
+
+    assert judged("503@1", program)[0] == "finding"
+
+
+def test_the_work_also_goes_if_only_a_later_run_without_faults_fails(bed, judged):
+    def program(bed):
+        is_drained = bed.drain("n1")
+        return 1 if is_drained and bed.scene.busy_node_id and bed.run_count > 4 else 0
+
+    bed.has_work = False
+
+    assert judged("503@1", program)[0] == "finding"
+
+
+def test_a_released_replay_still_hits_a_write_that_only_an_empty_node_gets(bed, judged):
+    def program(bed):
+        bed.drain("n1")
+        _ = bed.scene.busy_node_id or bed.close("n1")
+        return 0
+
+    bed.has_work = False
+
+    assert judged("503@2", program, "") == PASSED
+
+
+# -strict and -self
+
+
+@pytest.mark.parametrize(("flag", "code", "runs"), [("-self", 0, 1), ("-strict", 1, 2)])
+def test_only_strict_counts_an_unnamed_purge_and_runs_it_twice(
+    search, flag, code, runs
+):
+    hangs = []
+
+    def program(bed):
+        is_closed = bed.close("n2")
+        if ("node", "n2") not in bed.records:
+            return hangs.append(1)
+        return 0 if is_closed else 1
+
+    assert (search(flag, program).code, len(hangs)) == (code, runs)
+
+
+@pytest.mark.parametrize(("flag", "is_told"), [("", True), ("-self", False)])
+@pytest.mark.parametrize(("own_code", "code"), [(0, 0), (1, 2)])
+def test_a_tool_that_asks_for_its_node_is_told_the_flag(
+    search, flag, is_told, own_code, code
+):
+    def program(bed):
+        bed.read("/v1/agent/self")
+        return own_code
+
+    ran = search(flag, program)
+
+    said = ran.out + ran.err
+    assert ran.code == code
+    assert ("nothing was tested" in said and "With -self" in said) == is_told
+    assert not (is_told and "another cluster" in said)
+
+
+@pytest.mark.parametrize("user_id", [0, 1000])
+def test_self_tells_of_its_stubs_and_of_root(search, monkeypatch, user_id):
+    monkeypatch.setattr("os.geteuid", lambda: user_id)
+
+    said = search("-self", lambda _: 1).err
+
+    assert said.startswith("-self stubs reboot, shutdown, poweroff, halt, systemctl,")
+    assert ("you are root" in said) == (user_id == 0)
