@@ -9,7 +9,7 @@ from nodestate.calls.options import Query
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.query.filters import records_per_step
 
-WRITES_AT_ONCE_MAX: Final = 128
+WRITES_AT_ONCE_MAX: Final = 256
 """Enough to fill the log's batches, and few enough to be applied within a fraction of a second."""
 LISTS_AT_ONCE_MAX: Final = 8
 
