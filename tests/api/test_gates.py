@@ -192,6 +192,16 @@ async def test_only_a_wait_behind_failing_writes_uses_up_the_deadline(
     assert deadlines_s == [pytest.approx(left_s)]
 
 
+async def test_a_write_with_no_time_left_behind_a_failed_one_is_not_begun(api):
+    first = await stall(api)
+    waiting = await queued(api, write(api))
+    await api.clock.step(3.9)
+    api.proposer.errors.append(OutcomeUnknownError(""))
+    api.proposer.gate.set()
+
+    assert ((await first).outcome, (await waiting).outcome) == ("unknown", "none")
+
+
 async def let_one_succeed(api, after_s):
     await api.clock.step(after_s)
     api.proposer.gate.set()

@@ -27,6 +27,8 @@ WAIT_S_MAX: Final = 60.0
 WRITE_WAIT_S_MAX: Final = 25.0
 """How long a write waits behind writes that succeed. With the write itself, that stays below the
 30 s after which many proxies give up."""
+DEADLINE_PART_MIN: Final = 1 / 8
+"""With less of its time left, a write is refused: begun, it would likely end as "outcome unknown"."""
 OVERDUE_CHECK_S: Final = NEWEST_FIRST_S / 2
 WAITED_TOO_LONG: Final = (
     "the server is overloaded or stalled, and has not begun this request"
@@ -86,16 +88,17 @@ class Gate:
             raise ConnectionResetError("the client has gone")
         if services.is_stopping:
             raise NoLeaderError(NO_LEADER)  # which sends the client to another server
-        if not is_admitted:
-            if services.leadership.status().leader_id is None:
-                raise NoLeaderError(NO_LEADER)
-            raise TooBusyError(WAITED_TOO_LONG)
         if self._has_deadline:
             # A wait behind a stalled disk counts, so that the error comes in time. A wait behind
             # writes that succeed does not, or it would turn this write's outcome into unknown.
             call.started_at_s = max(call.started_at_s, services.last_outcome_s)
         else:
             call.restart_clock()
+        needed_s = services.config.propose_timeout_s * DEADLINE_PART_MIN
+        if not is_admitted or call.remaining_s() < needed_s:
+            if services.leadership.status().leader_id is None:
+                raise NoLeaderError(NO_LEADER)
+            raise TooBusyError(WAITED_TOO_LONG)
 
     def note_abandoned(self, call: Caller) -> None:
         """Note that a caller waited for its turn, and then left before the answer."""
