@@ -16,8 +16,9 @@ from nodestate.cli.session import DECLARED, Command
 
 _DECLARATION: Final = re.compile(rb'\n@command\(\s*(?:"([^"]+)")?')
 _LISTED_FIRST: Final = (
-    "cluster/up", "cluster/agent", "node/nodes", "node/registration",
-    "node/probing", "node/node_watch", "node/outages", "node/node_agent", "node/metadata",
+    "cluster/up", "cluster/agent", "node/nodes", "inventory/registration",
+    "inventory/probing", "inventory/node_watch", "inventory/outages",
+    "node/node_agent", "node/metadata",
     "node/drains", "node/join_tokens", "node/conditions", "roll/roll", "node/node_pools",
     "node/holds", "node/node_rules", "job/jobs", "job/batch", "job/erasures", "job/restarts",
     "job/starts", "job/scaling", "job/deployments", "job/work", "job/tasks", "job/shell",

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from nodestate.api.endpoints import external_heartbeats
-from nodestate.cli.node import external_heartbeats as command_line
+from nodestate.cli.inventory import external_heartbeats as command_line
 from nodestate.errors import NoLeaderError
 from nodestate.model.command import DeleteTokens
 from tests.api.aclworld import bootstrapped

@@ -49,7 +49,7 @@ async def test_a_second_node_of_one_name_gets_a_warning(run):
     ],
 )
 async def test_flags_fill_in_the_nodes_of_a_file(api, run, text, monkeypatch):
-    monkeypatch.setattr("nodestate.cli.node.register_requests._BATCH_NODES", 1)
+    monkeypatch.setattr("nodestate.cli.inventory.register_requests._BATCH_NODES", 1)
 
     ran = await run(f"{REGISTER} -ttl 1s -json -file -", typed=text)
 

@@ -135,7 +135,7 @@ async def test_a_bad_row_stops_no_other_and_nothing_is_purged(api, run):
 async def test_of_two_rows_with_one_name_only_the_last_is_written(
     api, run, text, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.cli.node.register_requests._BATCH_NODES", 1)
+    monkeypatch.setattr("nodestate.cli.inventory.register_requests._BATCH_NODES", 1)
 
     ran = await run(IMPORT, typed=text)
 

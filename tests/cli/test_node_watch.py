@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from nodestate.cli.node import node_watch
-from nodestate.cli.node.notices import changes_between
+from nodestate.cli.inventory import node_watch
+from nodestate.cli.inventory.notices import changes_between
 from nodestate.cli.session import CommandError
 from nodestate.model.command import DeleteTokens
 from nodestate.model.node import Node

@@ -206,7 +206,7 @@ async def test_an_interrupted_registration_shows_its_secret(run, monkeypatch):
 async def test_only_the_batch_whose_answer_was_lost_is_in_doubt(
     scripted, run, monkeypatch
 ):
-    monkeypatch.setattr("nodestate.cli.node.register_requests._BATCH_NODES", 1)
+    monkeypatch.setattr("nodestate.cli.inventory.register_requests._BATCH_NODES", 1)
     lost = Answer("ask again", 504, headers={"X-Nodestate-Outcome": "unknown"})
     scripted.on("GET /v1/nodes", Answer([]))
     scripted.on("/v1/nodes", Answer({"Results": [{"ID": "a"}]}), lost)

@@ -11,7 +11,7 @@ from copy import copy
 
 import pytest
 
-from nodestate.cli.node import dialing
+from nodestate.cli.inventory import dialing
 from nodestate.clock import SystemClock
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import simulated_cluster

@@ -1,1 +1,1 @@
-"""Commands for nodes: `node` (but for `roll` and `history`) and `simulate-agents`."""
+"""Commands for nodes: `simulate-agents`, and `node` but for rolls, history and inventories."""

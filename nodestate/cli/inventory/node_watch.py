@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, NoReturn
 
 from nodestate.cli.flags import Flag, duration, switch
-from nodestate.cli.node.notices import (
+from nodestate.cli.inventory.notices import (
     SERVERS_BACK,
     SERVERS_SILENT,
     WATCH_ENDED,

@@ -15,9 +15,9 @@ from typing import Final, NamedTuple, NoReturn
 import msgspec
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
-from nodestate.cli.node.dialing import Dialer, ProbeResult, family_of
+from nodestate.cli.inventory.dialing import Dialer, ProbeResult, family_of
+from nodestate.cli.inventory.notices import log_line
 from nodestate.cli.node.node_lists import node_entries
-from nodestate.cli.node.notices import log_line
 from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, duration_flag
 from nodestate.cli.terminal import counted
 from nodestate.cli.watching import RETRY_S, until_one_ends

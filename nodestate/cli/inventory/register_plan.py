@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.cli.node.node_files import flag_fields
+from nodestate.cli.inventory.node_files import flag_fields
 from nodestate.cli.node.node_lists import node_entries
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import bar

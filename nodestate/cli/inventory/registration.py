@@ -4,13 +4,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from nodestate.cli.flags import Flag, duration, key_values, switch, under
+from nodestate.cli.inventory.external_heartbeats import heartbeat_external
+from nodestate.cli.inventory.node_files import given_machines
+from nodestate.cli.inventory.pruning import NOT_PRUNED, find_unlisted, purge_unlisted
+from nodestate.cli.inventory.register_plan import RegisterPlan, make_plan
+from nodestate.cli.inventory.register_requests import Registrations, refusal_of
 from nodestate.cli.lookup import confirm
-from nodestate.cli.node.external_heartbeats import heartbeat_external
 from nodestate.cli.node.node_choice import NodeName
-from nodestate.cli.node.node_files import given_machines
-from nodestate.cli.node.pruning import NOT_PRUNED, find_unlisted, purge_unlisted
-from nodestate.cli.node.register_plan import RegisterPlan, make_plan
-from nodestate.cli.node.register_requests import Registrations, refusal_of
 from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, failing
 from nodestate.client import Client
 from nodestate.inventory.exports import Entry

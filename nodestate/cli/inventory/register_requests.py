@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.calls.external_nodes import ttl_ns_of
+from nodestate.cli.inventory.register_plan import RegisterPlan, is_external
 from nodestate.cli.node.node_lists import node_entries
-from nodestate.cli.node.register_plan import RegisterPlan, is_external
 from nodestate.cli.session import Session, as_json
 from nodestate.cli.terminal import bar
 from nodestate.client import Client

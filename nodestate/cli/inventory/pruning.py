@@ -5,8 +5,8 @@ from http import HTTPStatus
 from operator import itemgetter
 from typing import Final
 
+from nodestate.cli.inventory.register_plan import CONSISTENT, RegisterPlan
 from nodestate.cli.node.node_lists import node_entries
-from nodestate.cli.node.register_plan import CONSISTENT, RegisterPlan
 from nodestate.cli.session import Session, failing
 from nodestate.cli.terminal import bar
 from nodestate.client import Client

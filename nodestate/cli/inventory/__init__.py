@@ -1,0 +1,1 @@
+"""Commands that keep an inventory: `node register`, `heartbeat`, `probe`, `watch` and `outages`."""
