@@ -97,8 +97,8 @@ class ResolverMixin:
 class ResolvingLoop(ResolverMixin, asyncio.SelectorEventLoop):
     """The event loop of commands, of the agent and of `SyncClient`."""
 
-
-def run_resolving(main: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, on a `ResolvingLoop`."""
-    with asyncio.Runner(loop_factory=ResolvingLoop) as runner:
-        return runner.run(main)
+    @classmethod
+    def run(cls, main: Coroutine[Any, Any, T]) -> T:
+        """Like `asyncio.run`, on a loop of this kind. Virtual time replaces both."""
+        with asyncio.Runner(loop_factory=cls) as runner:
+            return runner.run(main)

@@ -16,7 +16,7 @@ import msgspec
 from nodestate.cli.flags import Flags, HelpWantedError, UsageError
 from nodestate.cli.session import Command, CommandError, Session, command
 from nodestate.errors import NodestateError
-from nodestate.resolving import run_resolving
+from nodestate.resolving import ResolvingLoop
 
 HIDDEN_COMMAND: Final = "__complete"
 ANSWER_S_MAX: Final = 1.0
@@ -127,7 +127,7 @@ def within(command: Command, words: Sequence[str], session: Session) -> list[str
     kind = _KINDS.get(place)
     if kind is None:
         return _values(place)
-    return run_resolving(
+    return ResolvingLoop.run(
         _ids(msgspec.structs.replace(session, args=args), kind, current)
     )
 

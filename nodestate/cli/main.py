@@ -26,7 +26,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.resolving import run_resolving
+from nodestate.resolving import ResolvingLoop
 
 DESCRIPTION: Final = """\
 nodestate keeps a live record of your machines: which are up, which may take
@@ -134,7 +134,7 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         session = msgspec.structs.replace(session, args=flags.parse(rest))
         outcome = command.run(session)
         if isinstance(outcome, Coroutine):
-            outcome = run_resolving(outcome)
+            outcome = ResolvingLoop.run(outcome)
     except HelpWantedError:
         console.output(flags.help())
         return EXIT_OK

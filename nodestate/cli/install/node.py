@@ -29,7 +29,7 @@ from nodestate.cli.session import (
     duration_flag,
 )
 from nodestate.model.text import NANOSECONDS
-from nodestate.resolving import run_resolving
+from nodestate.resolving import ResolvingLoop
 from nodestate.systemd import LEFT
 from nodestate.wire.join_tokens import JoinText
 
@@ -117,7 +117,7 @@ def _install(session: Session) -> None:
                 hint=f"drain the node, and run 'systemctl stop {UNIT.stem}' first",
             )
         if token or any(settings.get(one) != earlier.get(one) for one in _CONNECTION):
-            run_resolving(_probe(agent, token, data))
+            ResolvingLoop.run(_probe(agent, token, data))
     _make_task_user(settings.get("task_user", ""))
     with service.replacing(session, UNIT, files):
         try:

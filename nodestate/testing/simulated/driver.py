@@ -21,6 +21,7 @@ import aiohttp.connector
 
 from nodestate.client import sync
 from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.resolving import ResolvingLoop
 from nodestate.testing.simulated.loop import START_NS, SimulationError
 from nodestate.testing.simulated.ports import SeededIds
 from nodestate.testing.simulated.sockets import HOST, SocketLoop
@@ -102,6 +103,7 @@ class Driver:
             (time, "time"): lambda: self._now_ns() / 1e9,
             (time, "time_ns"): self._now_ns,
             (asyncio, "run"): lambda main, **_: self.run(_as_main(main)),
+            (ResolvingLoop, "run"): lambda main: self.run(_as_main(main)),
             (aiohttp.connector, "monotonic"): loop.time,
             (SystemIdSource, "new_id"): lambda _: ids.new_id(),
             (SystemIdSource, "new_seed"): lambda _: ids.new_seed(),
