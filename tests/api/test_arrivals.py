@@ -85,6 +85,29 @@ async def test_without_pollrdhup_a_long_wait_ends_with_a_safe_refusal(
     assert api.server.arrivals.is_empty
 
 
+@pytest.mark.parametrize(("wait_s", "first"), [(0, 0), (arrivals.OVERDUE_S + 1, -1)])
+async def test_the_newest_connection_goes_first_once_any_is_overdue(
+    api, set_pace, monkeypatch, wait_s, first
+):
+    clients = [api.connect() for _ in range(3)]
+    await until_waiting(api, 3)
+    await settle()
+    await api.clock.step(wait_s)
+    peers = []
+    begin = api.server.arrivals._begin
+
+    def note_peer(arrival):
+        peers.append(arrival.socket.getpeername())
+        begin(arrival)
+
+    monkeypatch.setattr(api.server.arrivals, "_begin", note_peer)
+    set_pace(1)
+
+    for client in clients:
+        assert b" 404 " in await answer_of(client)
+    assert peers[0] == clients[first].getsockname()
+
+
 async def test_a_connection_without_an_address_is_closed(api, monkeypatch):
     accept = socket.socket.accept
     with monkeypatch.context() as patch:

@@ -23,6 +23,8 @@ SET_UP_PER_BUSY_ITERATION_MAX: Final = 2
 URGENT_PER_SWEEP_MAX: Final = 128
 """Heartbeats that skip the queue: a proxy brings more of them than a busy server has iterations."""
 SWEEPS_APART_S: Final = 0.4
+OVERDUE_S: Final = 2.0
+"""After this wait a connection lets newer ones pass: a proxy may hide that its caller has left."""
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
 """The same without `POLLRDHUP`, where a hang-up cannot be seen behind an unread request."""
@@ -170,6 +172,8 @@ class Arrivals:
                 kind = self._sort(arrival)
                 if kind is not None and kind.is_urgent:
                     urgent.append(arrival)
+            elif now_s - arrival.accepted_s > OVERDUE_S:
+                self._queue.note_overdue(arrival)
         for arrival in urgent[:URGENT_PER_SWEEP_MAX]:
             self._queue.remove(arrival)
             self._begin(arrival)
