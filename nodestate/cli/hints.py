@@ -143,6 +143,9 @@ def _response_hint(error: ResponseError, command: str) -> str:
         return NEW_JOIN_TOKEN
     if error.status == 403 and "token" in error.text:
         return BAD_TOKEN
+    if error.status == 403 and command == "node probe":
+        # The refused read names only `node:read`, with which the first report would fail.
+        return _permission_hint("node:write, or node:read with -plan")
     if error.status == 403:
         return (
             NO_JOIN_TOKEN if command == "node agent" else _permission_hint(error.need)

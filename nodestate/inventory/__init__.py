@@ -8,6 +8,7 @@ Everything here is a pure function: the command line reads the files and asks th
     tables    rows -> machines
     cells     a value <-> a cell that a spreadsheet leaves alone
     changes   a machine and its node -> the registration, and what that changes
+    targets   which machines are probed, and at which ports
     exports   nodes -> a table, or CSV
     ansible   Ansible's inventory, in both directions
 

@@ -29,6 +29,7 @@ from nodestate.inventory.machines import (
     Machine,
     some_of,
 )
+from nodestate.inventory.targets import PORT_KEY, probe_target
 from nodestate.model.node import (
     DEFAULT_POOL,
     DiskResources,
@@ -130,15 +131,16 @@ def change_for(
     if machine.error:
         return MachineChange(machine=machine, known=known, error=machine.error)
     body = machine.whole
+    applied = known.applied if known else {}
     given: dict[str, str | None] = {}
     if body is None:
         before = known.registered if known else {}
         cells = {field: one for field, one in machine.fields.items() if one is not None}
         given = {**machine.fields, **flags, **cells}
-        if TTL in flags and not given.get(ADDRESS, before.get(ADDRESS)):
-            given[TTL] = cells.get(
-                TTL
-            )  # nothing could probe the node, so it would stay down
+        after = {**before, **given, **applied}
+        is_probed = probe_target(after.get(ADDRESS), after.get(f"Meta.{PORT_KEY}"))
+        if TTL in flags and not is_probed:
+            given[TTL] = cells.get(TTL)  # else the node would go down, and stay down
         if known:
             given.pop("Status", None)  # it is only for a new node
         body = _body_of({**before, **given})
@@ -155,7 +157,6 @@ def change_for(
         return MachineChange(machine=machine, known=known, body=body, error=why)
     wanted = _fields_of(sent)
     asked = given if machine.whole is None else wanted
-    applied = known.applied if known else {}
     overridden = tuple(
         field for field, one in applied.items() if asked.get(field, one) != one
     )

@@ -6,9 +6,12 @@ from functools import partial
 
 import pytest
 
+from nodestate.clock import SystemClock
+from nodestate.testing import simulated_cluster
 from tests.api.conftest import running_api
 from tests.build import external_body
-from tests.cli.conftest import cells, run_at
+from tests.cli.conftest import cells, run_at, run_command
+from tests.cli.lasting import RESTFUL
 
 IMPORT = "node register -external -file -"
 PRUNE = "-prune=Meta.rack == r1"
@@ -45,6 +48,37 @@ async def test_a_sheet_is_registered_and_a_second_time_writes_nothing(api, run):
     assert (first.code, again.code, api.replica.applied_index()) == (0, 0, index)
     assert [one.ttl or 0 for one in nodes(api).values()] == [300e9, 300e9, 0]
     assert {one.status for one in nodes(api).values()} == {"down"}
+
+
+async def test_a_row_that_is_never_probed_gets_no_ttl_from_the_flag(api, run):
+    async def ttls_s(sheet):
+        await run(f"{IMPORT} -ttl 5m", typed=sheet)
+        return [(one.ttl or 0) / 1e9 for one in nodes(api).values()]
+
+    sheet = "Name,IP,Probe Port,TTL\na,::1,None,\nb,::1,ping,\nc,::1,none,1m\n"
+    assert await ttls_s(sheet) == [0, 300, 60]
+    assert nodes(api)["b"].meta == {"probe_port": "ping"}
+    assert await ttls_s("Name,Rack\na,r1") == [0, 300, 60]
+    assert await ttls_s("Name,Probe Port\na,\nb,none") == [300, 0, 60]
+    await run(f"node meta apply -node-id {nodes(api)['b'].id} probe_port=none")
+    assert await ttls_s(sheet) == [0, 0, 60]
+
+
+def test_an_import_at_a_follower_that_lags_skips_no_change():
+    with simulated_cluster(settings=RESTFUL) as cluster:
+
+        def register(url, rack):
+            words = [*IMPORT.split(), f"-address={url}"]
+            return run_command(words, typed=f"Name,Rack\na,{rack}", clock=SystemClock())
+
+        for url in cluster.urls:
+            register(url, "r1")
+        with cluster.isolate("follower") as lagging:
+            others = ",".join(url for url in cluster.urls if url != lagging)
+            assert register(others, "r2").code == 0
+        ran = register(lagging, "r1")
+
+    assert (ran.code, outcomes(ran)) == (0, ["registered: a"])
 
 
 async def test_a_node_keeps_what_the_list_has_no_column_or_flag_for(api, run):

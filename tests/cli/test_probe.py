@@ -2,6 +2,7 @@
 
 import asyncio
 import errno
+import itertools
 import socket
 import sys
 import time
@@ -11,8 +12,10 @@ from copy import copy
 
 import pytest
 
-from nodestate.cli.inventory import dialing
+from nodestate.cli.hints import advice
+from nodestate.cli.inventory import dialing, host_names, probing
 from nodestate.clock import SystemClock
+from nodestate.errors import ResponseError
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import simulated_cluster
 from tests.cli.conftest import run_command
@@ -42,6 +45,10 @@ def errors(monkeypatch):
         return error.pop(0) if isinstance(error, list) else error
 
     monkeypatch.setattr(dialing, "connect_error", connect_error)
+    monkeypatch.setattr(dialing, "ping_error", lambda ip: connect_error(ip, "ping"))
+    monkeypatch.setattr(dialing, "NEIGHBOUR_STATISTICS", ())
+    for module in (dialing, probing):
+        monkeypatch.setattr(module, "reason_against_pings", lambda: "")
     return known
 
 
@@ -101,6 +108,9 @@ async def test_only_two_failures_of_the_machine_itself_mean_down(
         (["127.0.0.1", "127.0.0.2"], "ready"),
         (["::1", "127.0.0.1"], "down"),
         (["::1"], None),
+        (["::2", "::3", "fe80::1", "127.0.0.1"], "down"),
+        (["::2"], None),
+        (["127.0.0.3", "127.0.0.1"], None),
     ],
 )
 async def test_a_host_name_is_judged_by_the_addresses_that_can_be_tried(
@@ -112,9 +122,40 @@ async def test_a_host_name_is_judged_by_the_addresses_that_can_be_tried(
         return [(0, 0, 0, "", (ip, 0)) for ip in found]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(host_names, "is_confirmed_missing", lambda _: True)
+    errors.update({"::2": errno.EACCES, "::3": errno.EPERM, "fe80::1": errno.EINVAL})
+    errors["127.0.0.3"] = errno.EACCES
     errors.update({"::1": errno.ENETUNREACH, "127.0.0.1": REFUSED})
 
     assert (await dialer.probe("a.test", [22])).status == status
+
+
+async def test_a_forbidden_ping_is_no_verdict_on_a_host_with_only_ipv6(dialer, errors):
+    errors.update({"ping": errno.EPERM, 22: REFUSED})
+
+    assert (await dialer.probe("::1", ["ping", 22])).status is None
+
+
+@pytest.mark.parametrize("port", [22, "ping"])
+@pytest.mark.parametrize(
+    ("error", "growth", "status"),
+    [(errno.ETIMEDOUT, 1, None), (errno.ETIMEDOUT, 0, "down"), (REFUSED, 1, "down")],
+)
+async def test_silence_is_no_verdict_while_the_neighbour_table_overflows(
+    dialer, monkeypatch, tmp_path, port, error, growth, status
+):
+    path = tmp_path / "arp_cache"
+    counts = itertools.count(10, growth)
+
+    async def fail(*_):
+        path.write_text(f"entries table_fulls\n400 0\n400 {next(counts):08x}\n")
+        return error
+
+    monkeypatch.setattr(dialing, "NEIGHBOUR_STATISTICS", (tmp_path / "none", path))
+    monkeypatch.setattr(dialing, "connect_error", fail)
+    monkeypatch.setattr(dialing, "ping_error", fail)
+
+    assert (await dialer.probe("127.0.0.1", [port])).status == status
 
 
 @pytest.fixture(autouse=True)
@@ -181,10 +222,14 @@ def test_one_pass_reports_and_prints_only_changes(errors):
         ("-plan", "-port is"),
         ("-port=0", "-port is"),
         ("-port=22,65536", "-port is"),
+        ("-ping -port=ssh", "-port is"),
+        ("-port=22 -failures=2", "needs -every"),
+        ("-port=22 -every=1s -failures=0", "from 1 to"),
+        ("-port=22 -every=1s -failures=10001", "from 1 to"),
     ],
 )
-def test_a_pass_without_a_server_or_a_port_exits_with_1(flags, why):
-    ran = run_command(["node", "probe", flags])
+def test_a_pass_without_a_server_or_with_a_wrong_flag_exits_with_1(flags, why):
+    ran = run_command(["node", "probe", *flags.split()])
 
     assert (ran.code, why in ran.err) == (1, True)
 
@@ -238,6 +283,105 @@ def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(errors, cut_s
 
         assert [one.name for one in cluster.client.nodes.outages().outages] == ["dead"]
     assert "may be cut off" in err.getvalue()
+    assert err.take().count("The servers answer again") == 1
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("before_s", [5, 3, 3.5, 4, 4.5, 5.5, 6, 6.5, 7])
+def test_a_network_that_returns_during_a_probe_makes_no_outage(errors, before_s):
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        with lasting(cluster, "node probe -port 22 -every 10s") as (out, _):
+            time.sleep(10 - before_s)
+            with cluster.cut():
+                errors[22] = errno.ETIMEDOUT
+                time.sleep(before_s + 3.1)
+                errors.clear()
+            time.sleep(6)
+
+        assert (out.take(), down(cluster)) == ([], [])
+
+
+def test_a_lasting_prober_keeps_to_its_filter(errors):
+    errors[22] = REFUSED
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        add(cluster, "b")
+        with lasting(cluster, "node probe -port 22 -every 2s", "-filter=Name == a"):
+            time.sleep(4)
+
+        assert down(cluster) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "ping_error", "fallen"),
+    [
+        ("-ping", 0, ""),
+        ("-ping", errno.EHOSTUNREACH, "abc"),
+        ("-ping -port 80", errno.EHOSTUNREACH, "bc"),
+        ("-ping", errno.ENOBUFS, ""),
+        ("-port 22", 0, "ab"),
+    ],
+)
+def test_a_machine_is_up_if_its_ping_or_a_port_answers(
+    errors, flags, ping_error, fallen
+):
+    errors.update({22: REFUSED, "ping": ping_error})
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        for name, port in zip(
+            "abcde", ["", "22", " Ping", "80;ping", "none"], strict=True
+        ):
+            add(cluster, name, port)
+        with lasting(cluster, f"node probe {flags} -every 9s") as (_, err):
+            time.sleep(2)
+
+        assert down(cluster) == [*fallen]
+    assert bool(err.take()) == (ping_error == errno.ENOBUFS)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("passes", "statuses"),
+    [("--+-?--+--m--", "rrrrrrdrrrrrd"), ("----+---", "rrddrrrd"), ("???--", "rrrrr")],
+)
+def test_a_machine_is_down_after_three_failures_in_a_row(errors, passes, statuses):
+    """A pass succeeds (+), fails (-), is in trouble (?), or fails at a new address (m)."""
+    seen = ""
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        with lasting(cluster, "node probe -port 22 -every 2s -failures 3"):
+            time.sleep(1.5)
+            for one in passes:
+                errors[22] = {"+": 0, "?": errno.EMFILE}.get(one, REFUSED)
+                if one == "m":
+                    add(cluster, "a", Address="127.0.0.2")
+                time.sleep(2)
+                seen += "d" if down(cluster) else "r"
+
+    assert seen == statuses
+
+
+def test_a_forgiven_failure_is_no_heartbeat_so_the_ttl_must_outlast_it(errors):
+    errors[22] = REFUSED
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "dead", Status="down")
+        add(cluster, "short", "80", TTL="7.9s")
+        add(cluster, "enough", "80", TTL="8s")
+        with lasting(cluster, "node probe -port 22 -every 2s -failures 3") as (
+            out,
+            err,
+        ):
+            time.sleep(4)
+
+        assert (out.take(), down(cluster)) == ([], ["dead"])
+    (warning,) = err.take()
+    assert warning.startswith('Warning: "short": the TTL is shorter than 4 passes')
+
+
+def test_a_refused_prober_is_told_all_that_its_token_needs():
+    hint = advice(ResponseError(403, "Permission denied"), "node probe")
+
+    assert hint.startswith("this takes node:write")
 
 
 def test_a_full_disk_under_its_output_does_not_end_a_prober(errors):

@@ -1,4 +1,4 @@
-"""Finds out by TCP whether a machine is up, and tells that from the prober's own trouble."""
+"""Finds out by TCP or ping whether a machine is up, and tells that from the prober's own trouble."""
 
 import asyncio
 import errno
@@ -7,9 +7,12 @@ import socket
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
+from nodestate.cli.inventory.host_names import addresses_of
+from nodestate.cli.inventory.pinging import ping_error, reason_against_pings
+from nodestate.inventory.targets import PING, ProbePort
 from nodestate.model.node import NodeStatus
 from nodestate.portable import allow_open_files
 
@@ -24,16 +27,20 @@ ADDRESSES_MAX: Final = 8
 SOCKETS_MAX: Final = 2048
 SPARE_FILES: Final = 128
 """File descriptors that are left for look-ups, and for the connections to the servers."""
+NEIGHBOUR_STATISTICS: Final = ("/proc/net/stat/arp_cache", "/proc/net/stat/ndisc_cache")
 
 _OF_MACHINE: Final = frozenset(
     {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT}
 )
 """Any other error may be the prober's own, and so says nothing of a machine."""
 _AFTER_ACCEPT: Final = frozenset({errno.ECONNRESET, errno.EPIPE})
-_WITHOUT_IPV6: Final = frozenset(
-    {errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT}
-)
-_NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
+_FORBIDDEN: Final = frozenset({errno.EACCES, errno.EPERM})
+_WITHOUT_IPV6: Final = _FORBIDDEN | {
+    errno.ENETUNREACH,
+    errno.EADDRNOTAVAIL,
+    errno.EAFNOSUPPORT,
+    errno.EINVAL,  # a link-local address, as `.local` names have, or a blackhole route
+}
 
 
 class ProbeResult(NamedTuple):
@@ -42,6 +49,7 @@ class ProbeResult(NamedTuple):
     status: NodeStatus | None
     cause: str
     lacks_ipv6: bool = False
+    is_silent: bool = False
 
 
 def family_of(host: str) -> socket.AddressFamily | None:
@@ -71,26 +79,32 @@ class Dialer:
     def close(self) -> None:
         self._lookups.shutdown(wait=False, cancel_futures=True)
 
-    async def probe(self, host: str, ports: Sequence[int]) -> ProbeResult:
+    async def probe(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
         verdict = await self._try(host, ports)
         if verdict.status is not NodeStatus.DOWN:
             return verdict
         await asyncio.sleep(SECOND_TRY_S)
-        return await self._try(host, ports)
+        overflow_count = _neighbour_overflows()
+        verdict = await self._try(host, ports)
+        if verdict.is_silent and _neighbour_overflows() > overflow_count:
+            return ProbeResult(
+                None,
+                "the prober's neighbour table is full: raise the sysctl "
+                "net.ipv4.neigh.default.gc_thresh3, or that of ipv6",
+            )
+        return verdict
 
-    async def _try(self, host: str, ports: Sequence[int]) -> ProbeResult:
-        """Connect to all ports of all of the host's addresses, until one accepts."""
+    async def _try(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
+        """Ask all ports of all of the host's addresses, until one answers."""
         try:
             ips = [host] if family_of(host) else await self._look_up(host)
         except (OSError, UnicodeError) as error:
-            if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME:
-                return ProbeResult(NodeStatus.DOWN, "its host name has no address")
             return ProbeResult(None, f"the look-up failed: {str(error) or 'no answer'}")
+        if not ips:
+            return ProbeResult(NodeStatus.DOWN, "its host name has no address")
         async with asyncio.TaskGroup() as group:
             tasks = [
-                group.create_task(self._connect(ip, port))
-                for ip in ips
-                for port in ports
+                group.create_task(self._ask(ip, port)) for ip in ips for port in ports
             ]
             pending = set(tasks)
             while pending:
@@ -102,39 +116,69 @@ class Dialer:
                         for other in pending:
                             other.cancel()
                         return task.result()
-        return _of_failures([task.result() for task in tasks])
+        failures = [task.result() for task in tasks]
+        # Many probers have no IPv6. A host with both kinds of address would then never be down.
+        if socket.AF_INET in map(family_of, ips):
+            failures = [one for one in failures if not one.lacks_ipv6]
+        return _of_failures(failures)
 
     async def _look_up(self, host: str) -> list[str]:
-        look_up = partial(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
+        loop = asyncio.get_running_loop()
         async with asyncio.timeout(LOOKUP_S_MAX):
-            found = await asyncio.get_running_loop().run_in_executor(
-                self._lookups, look_up
-            )
-        return [*dict.fromkeys(str(address[0]) for *_, address in found)][
-            :ADDRESSES_MAX
-        ]
+            ips = await loop.run_in_executor(self._lookups, addresses_of, host)
+        return ips[:ADDRESSES_MAX]
 
-    async def _connect(self, ip: str, port: int) -> ProbeResult:
+    async def _ask(self, ip: str, port: ProbePort) -> ProbeResult:
         async with self._sockets:
+            if port == PING:
+                return _of_ping(ip, await ping_error(ip))
             code = await connect_error(ip, port)
         if not code or code in _AFTER_ACCEPT:
             return ProbeResult(NodeStatus.READY, f"port {port} accepts")
-        if code in _OF_MACHINE:
-            return ProbeResult(
-                NodeStatus.DOWN, f"port {port}: {os.strerror(code).lower()}"
-            )
-        cause = f"{os.strerror(code).lower()} ({errno.errorcode.get(code, code)})"
-        return ProbeResult(None, cause, lacks_ipv6=":" in ip and code in _WITHOUT_IPV6)
+        return _of_error(ip, f"port {port}", code)
+
+
+def _of_ping(ip: str, code: int) -> ProbeResult:
+    if not code:
+        return ProbeResult(NodeStatus.READY, "ping answers")
+    if code == errno.ETIMEDOUT:
+        return ProbeResult(NodeStatus.DOWN, "ping: no answer", is_silent=True)
+    if code in _FORBIDDEN and (reason := reason_against_pings()):
+        return ProbeResult(None, reason)
+    return _of_error(ip, PING, code)
+
+
+def _of_error(ip: str, asked: str, code: int) -> ProbeResult:
+    text = os.strerror(code).lower()
+    if code in _OF_MACHINE:
+        is_silent = code == errno.ETIMEDOUT
+        return ProbeResult(NodeStatus.DOWN, f"{asked}: {text}", is_silent=is_silent)
+    cause = f"{text} ({errno.errorcode.get(code, code)})"
+    return ProbeResult(None, cause, lacks_ipv6=":" in ip and code in _WITHOUT_IPV6)
 
 
 def _of_failures(failures: Sequence[ProbeResult]) -> ProbeResult:
-    # Many probers have no IPv6. A host with both kinds of address would then never be down.
-    counting = [one for one in failures if not one.lacks_ipv6] or failures
-    for failure in counting:
+    for failure in failures:
         if failure.status is None:
             return failure  # that port might have accepted
-    causes = dict.fromkeys(one.cause for one in counting)
-    return ProbeResult(NodeStatus.DOWN, "; ".join(causes))
+    causes = dict.fromkeys(one.cause for one in failures)
+    is_silent = any(one.is_silent for one in failures)
+    return ProbeResult(NodeStatus.DOWN, "; ".join(causes), is_silent=is_silent)
+
+
+def _neighbour_overflows() -> int:
+    """Count how often Linux had no room for a neighbour; 0 where the system does not tell.
+
+    By default, there is room for 1,024 machines on the prober's own links. A packet to a
+    further machine is dropped, and a connection gets no error for that.
+    """
+    count = 0
+    for path in NEIGHBOUR_STATISTICS:
+        with suppress(OSError, ValueError):
+            headings, *rows = map(str.split, Path(path).read_text("ascii").splitlines())
+            column = headings.index("table_fulls")
+            count += sum(int(row[column], 16) for row in rows)
+    return count
 
 
 async def connect_error(ip: str, port: int) -> int:

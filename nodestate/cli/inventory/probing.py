@@ -1,11 +1,10 @@
-"""`node probe`: connects to the external nodes, and reports which are up and which are down.
+"""`node probe`: checks the external nodes, and reports which are up and which are down.
 
 Machines wait in a queue for a worker, and verdicts wait for the next report. So neither a silent
 machine nor a silent server holds up the probes of other machines.
 """
 
 import asyncio
-import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -17,19 +16,36 @@ import msgspec
 from nodestate.cli.flags import Flag, duration, repeated, switch
 from nodestate.cli.inventory.dialing import Dialer, ProbeResult, family_of
 from nodestate.cli.inventory.notices import log_line
+from nodestate.cli.inventory.pinging import reason_against_pings
 from nodestate.cli.node.node_lists import node_entries
-from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, duration_flag
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    CommandError,
+    Session,
+    command,
+    duration_flag,
+)
 from nodestate.cli.terminal import counted
 from nodestate.cli.watching import RETRY_S, until_one_ends
 from nodestate.client import Client, Query
 from nodestate.client.following import FollowedNodes
 from nodestate.errors import NodestateError, is_temporary
 from nodestate.inventory.machines import some_of
-from nodestate.model.node import PORT_MAX, Node, NodeStatus
+from nodestate.inventory.targets import (
+    PING,
+    PORT_KEY,
+    PORTS_RULE,
+    ProbePort,
+    ProbeTarget,
+    parse_ports,
+    probe_target,
+)
+from nodestate.model.node import Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.wire.nodes import ExternalHeard
 
-PORTS_MAX: Final = 16
+FAILURES_MAX: Final = 10_000
 NAME_WORKERS: Final = 128
 """Few enough that each gets a thread for its look-up in time, also from a slow resolver."""
 REPORT_NODES_MAX: Final = 1000
@@ -40,9 +56,7 @@ PROBES_PER_TTL_MIN: Final = 2
 CUT_OFF_S_MIN: Final = 4.0
 """Above the usual age of the followed list, 2 s, and below the 5 s of a silent machine's probe."""
 
-_PORT_KEY: Final = "probe_port"
-_FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{_PORT_KEY}")
-_PORTS_RULE: Final = f"up to {PORTS_MAX} ports from 1 to {PORT_MAX}, such as 22,443"
+_FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{PORT_KEY}")
 
 
 @command(
@@ -53,7 +67,15 @@ _PORTS_RULE: Final = f"up to {PORTS_MAX} ports from 1 to {PORT_MAX}, such as 22,
         repeated(
             "port", "TCP ports, of which one must accept; a node's Meta.probe_port wins"
         ),
+        switch("ping", "a machine that answers a ping is up, whatever its ports do"),
         duration("every", "keep probing at this pace; else make one pass"),
+        Flag(
+            "failures",
+            "<count>",
+            "with -every, report down after this many failed passes in a row",
+            default=1,
+            kind=int,
+        ),
         Flag("filter", "<expression>", "only the external nodes that match"),
         switch("plan", "only print what would be reported"),
     ],
@@ -62,13 +84,19 @@ _PORTS_RULE: Final = f"up to {PORTS_MAX} ports from 1 to {PORT_MAX}, such as 22,
 async def _probe(session: Session, client: Client) -> int:
     """Check machines without an agent; mark each ready or down.
 
-    Opens a TCP connection to each external node. -port is required.
-    Afterwards, 'node status' shows which machines are down.
+    Opens a TCP connection to each external node, or pings it. -port or -ping
+    is required. Afterwards, 'node status' shows which machines are down.
     """
     ports = parse_ports(",".join(session.args.port))
-    if not ports:
-        raise session.refuse(f"-port is required, with {_PORTS_RULE}")
+    if not ports and (session.args.port or not session.args.ping):
+        raise session.refuse(f"-port is required, with {PORTS_RULE}; or -ping alone")
     every_s = duration_flag(session, "every") / NANOSECONDS
+    if not 1 <= session.args.failures <= FAILURES_MAX:
+        raise session.refuse(f"-failures takes a number from 1 to {FAILURES_MAX}")
+    if session.args.failures > 1 and not every_s:
+        raise session.refuse("-failures counts passes, so it needs -every")
+    if (session.args.ping or PING in ports) and (reason := reason_against_pings()):
+        raise CommandError(f"Error probing: {reason}")
     wanted = session.args.filter or "External == true"
     with closing(Dialer()) as dialer:
         if every_s:
@@ -83,20 +111,10 @@ async def _probe(session: Session, client: Client) -> int:
     return EXIT_FAILED if prober.has_trouble else EXIT_OK
 
 
-def parse_ports(text: str) -> list[int]:
-    """Return the ports of a text such as `22,443`; none if any of it is wrong."""
-    words = re.findall(r"[^\s,;]+", text)
-    ports = [int(one) if re.fullmatch("[0-9]{1,5}", one) else 0 for one in words]
-    is_valid = len(ports) <= PORTS_MAX and all(0 < one <= PORT_MAX for one in ports)
-    return ports if is_valid else []
-
-
-def _target_of(node: Node | None) -> tuple[str, str] | None:
-    """Return a node's address and its own ports, if the node is to be probed."""
-    if node is None or not node.external or not node.address:
+def _target_of(node: Node | None) -> ProbeTarget | None:
+    if node is None or not node.external:
         return None
-    own_ports = (node.meta or {}).get(_PORT_KEY, "").strip()
-    return None if own_ports.lower() == "none" else (node.address, own_ports)
+    return probe_target(node.address or None, (node.meta or {}).get(PORT_KEY))
 
 
 class _Finding(NamedTuple):
@@ -113,7 +131,7 @@ class _Prober:
         client: Client,
         dialer: Dialer,
         nodes: Mapping[str, Node],
-        ports: list[int],
+        ports: list[ProbePort],
         every_s: float,
     ) -> None:
         self._session = session
@@ -123,6 +141,9 @@ class _Prober:
         self._nodes = nodes
         self._ports = ports
         self._every_s = every_s
+        self._failures_min: int = session.args.failures
+        self._failures: dict[str, tuple[ProbeTarget | None, int]] = {}
+        """Where each node has failed since its last success, and in how many passes."""
         # Host names have their own queue, or a dead name server would hold up all machines.
         self._by_ip: asyncio.Queue[Node] = asyncio.Queue()
         self._by_name: asyncio.Queue[Node] = asyncio.Queue()
@@ -165,6 +186,8 @@ class _Prober:
         for gone_id in self._statuses.keys() - nodes.keys():
             del self._statuses[gone_id]
             self._troubles.pop(gone_id, None)
+        for gone_id in self._failures.keys() - nodes.keys():
+            del self._failures[gone_id]
         for node in nodes.values():
             self._statuses.setdefault(node.id, node.status)
             self._enqueue(node)
@@ -184,13 +207,7 @@ class _Prober:
         while True:
             node = await queue.get()
             was_cut_off = self._is_cut_off()
-            address, own_ports = _target_of(node) or ("", "")
-            if ports := parse_ports(own_ports) if own_ports else self._ports:
-                verdict = await self._dialer.probe(address, ports)
-            else:
-                verdict = ProbeResult(
-                    None, f"Meta.{_PORT_KEY} must be none, or {_PORTS_RULE}"
-                )
+            verdict = await self._probe(node)
             # Without its own network, a prober finds every machine silent. It would report the
             # whole fleet as down in the moment that the network returns.
             if verdict.status is NodeStatus.DOWN and (
@@ -202,6 +219,17 @@ class _Prober:
                 self._doubted[node.id] = node
             self._note(node, verdict)
 
+    async def _probe(self, node: Node) -> ProbeResult:
+        address, own_ports = _target_of(node) or ("", "")
+        ports = parse_ports(own_ports) if own_ports else self._ports
+        if own_ports and not ports:
+            return ProbeResult(
+                None, f"Meta.{PORT_KEY} must be none, or {PORTS_RULE}, or {PING}"
+            )
+        if self._session.args.ping and PING not in ports:
+            ports = [PING, *ports]
+        return await self._dialer.probe(address, ports)
+
     def _note(self, node: Node, verdict: ProbeResult) -> None:
         took_s = self._clock.monotonic_s() - self._queued_s.pop(node.id)
         if verdict.status is None:
@@ -210,14 +238,34 @@ class _Prober:
                 node, f"not probed, so nothing is reported: {verdict.cause}"
             )
             return
-        self._unreported[node.id] = _Finding(node, verdict)
+        if verdict.status is NodeStatus.READY:
+            self._failures.pop(node.id, None)
+            self._unreported[node.id] = _Finding(node, verdict)
+        elif self._count_failure(node) >= self._failures_min:
+            self._unreported[node.id] = _Finding(node, verdict)
+        else:
+            self._unreported.pop(node.id, None)
+        self._check_ttl(node, verdict.status, took_s)
+
+    def _count_failure(self, node: Node) -> int:
+        target, count = self._failures.get(node.id, (None, 0))
+        # Failures at a mistyped address say nothing of the machine at the corrected one.
+        count = count + 1 if target == _target_of(node) else 1
+        self._failures[node.id] = (_target_of(node), count)
+        return count
+
+    def _check_ttl(self, node: Node, status: NodeStatus, took_s: float) -> None:
+        pass_s = max(self._every_s, took_s)
         # A machine that is down takes longer, but needs no heartbeat.
-        pace_s = max(self._every_s, took_s if verdict.status is NodeStatus.READY else 0)
-        if node.ttl and node.ttl / NANOSECONDS < PROBES_PER_TTL_MIN * pace_s:
+        pace_s = pass_s if status is NodeStatus.READY else self._every_s
+        forgiven_count = self._failures_min - 1
+        ttl_s_min = PROBES_PER_TTL_MIN * pace_s + forgiven_count * pass_s
+        if node.ttl and node.ttl / NANOSECONDS < ttl_s_min:
+            flags = "-every or -failures" if forgiven_count else "-every"
             self._note_trouble(
                 node,
-                f"the TTL is shorter than {PROBES_PER_TTL_MIN} passes, so a living machine "
-                "may be marked down: raise the TTL, or lower -every",
+                f"the TTL is shorter than {PROBES_PER_TTL_MIN + forgiven_count} passes, so a "
+                f"living machine may be marked down: raise the TTL, or lower {flags}",
             )
         else:
             self._troubles.pop(node.id, None)
@@ -242,6 +290,7 @@ class _Prober:
 
     async def _keep_reporting(self) -> NoReturn:
         is_failing = False
+        was_unheard = False
         while True:
             await self._clock.sleep(RETRY_S if is_failing else REPORTS_APART_S)
             if not self._is_cut_off():
@@ -259,6 +308,11 @@ class _Prober:
                 is_failing = True
             else:
                 is_failing = False
+            if is_failing or self._is_cut_off():
+                was_unheard = True
+            elif was_unheard:
+                was_unheard = False
+                self._print(self._session.console.error, "The servers answer again")
 
     async def _report(self, limit_s: float | None) -> None:
         """Report the verdicts that wait. After an error, the rest of them still wait."""
@@ -292,7 +346,7 @@ class _Prober:
         changed = set(heard.changed)
         purged = set(heard.unknown)
         verb = "would be" if session.args.plan else "is"
-        for node, (status, cause, _) in findings:
+        for node, (status, cause, *_) in findings:
             # If an answer was lost, the repeated report changes nothing.
             is_news = node.id in changed or self._statuses.get(node.id) is not status
             self._statuses[node.id] = status
