@@ -295,7 +295,7 @@ class ServerConfig(
     ] = 1 << 30
     history_age_s_max: Annotated[
         float, _number("age at which history is dropped", ge=1, le=_TEN_YEARS_S)
-    ] = 30 * 86_400.0
+    ] = 100 * 86_400.0
     proposals_max: Annotated[
         int, _number("most writes under way at once", ge=1, le=1_000_000)
     ] = 4096

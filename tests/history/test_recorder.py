@@ -481,6 +481,17 @@ async def test_old_changes_go_also_on_a_quiet_server(start):
     assert kept.history.gaps() == []
 
 
+async def test_by_default_a_whole_quarter_is_kept(start):
+    kept = start()
+    await kept.write(2)
+    written = await kept.indexes()
+
+    kept.clock.pause(99 * DAY_S)
+    await kept.rest()
+
+    assert await kept.indexes() == written
+
+
 async def test_a_start_with_a_clock_that_is_years_ahead_drops_nothing(start):
     before = start()
     await before.write(2)
