@@ -5,7 +5,8 @@
 - `probe` makes two passes over a tenth of the nodes, with 1,024 file descriptors. The machines are
   two ports of this process. Every tenth has the port whose queue is full, so it is silent.
 - `outages` lets a hundredth of the nodes fail and return, ten times and then up to a hundred times,
-  and reads all outages from a follower.
+  and reads all outages from a follower. It then reads the summary of a tenth of the nodes, with ten
+  outages each, and that of a cluster which has a tenth of those nodes.
 """
 
 import asyncio
@@ -29,6 +30,7 @@ from nodestate.local.probe import ask_standing, open_session
 GROWTH: Final = 10
 FILES_MAX: Final = 1024
 READS: Final = 3
+BATCH_NODES: Final = 1000
 LOOPBACK: Final = "127.0.0.1"
 _IMPORT: Final = "node register -external -ttl 1h -file -"
 # The peak that `wait4` gives would include this process's memory at the time of the fork.
@@ -182,6 +184,32 @@ def measure_outages(report: Report, nodes: int) -> None:
     report.add(
         "inventory_outages_turn", f"{title}: longest turn, at most", max(turns_ms), "ms"
     )
+    small_s = _summary_s(len(names))
+    large_s = _summary_s(GROWTH * len(names))
+    title = f"a summary of {GROWTH * len(names):,} nodes and {many:,} outages"
+    report.add("inventory_summary_time", title, large_s, "s")
+    report.add("inventory_summary_growth", f"{title} / a tenth", large_s / small_s, "x")
+
+
+def _summary_s(count: int) -> float:
+    """Time the route alone: the command's start would hide the growth."""
+    names = [f"machine-{number}" for number in range(count)]
+    times_s = []
+    with laid_out_cluster() as cluster:
+        cluster.start()
+        _run(cluster, _IMPORT, "\n".join(names))
+        for status in ["Down", "Ready"] * GROWTH:
+            for start in range(0, count, BATCH_NODES):
+                batch = {status: names[start : start + BATCH_NODES]}
+                cluster.send(put("/v1/nodes/heartbeat", **batch))
+        cluster.index(role="follower")
+        for _ in range(READS):
+            began_s = time.monotonic()
+            body = cluster.get("/v1/nodes/outages/summary", "follower")
+            times_s.append(time.monotonic() - began_s)
+            rows = json.loads(body)["Nodes"]
+            assert [one["Outages"] for one in rows] == [GROWTH] * count
+    return median(times_s)
 
 
 def _read_s(cluster: BenchCluster, count: int) -> float:

@@ -21,7 +21,7 @@ from nodestate.model.node import Condition, Node
 from nodestate.model.node_id import ID_LENGTH, typed_digits
 from nodestate.model.start_first import OLD_SERVERS
 from nodestate.model.text import NANOSECONDS, NO_TIME
-from nodestate.wire.history import OutageList
+from nodestate.wire.history import OutageList, OutageSummary
 from nodestate.wire.nodes import (
     REQUIRE_LEADER_HEADER,
     DrainShown,
@@ -50,6 +50,7 @@ Entries = list[dict[str, Any]]
 PREVIEW_TIMEOUT_S: Final = 60.0
 """A preview is limited by its work, not by time, so a busy server may take long to answer."""
 AMBIGUOUS_IDS_SHOWN_MAX: Final = 5
+_Answer = TypeVar("_Answer")
 _OUTAGES_SLACK_S: Final = 20.0  # for which a server may search its history
 _MILLISECOND_NS: Final = 1_000_000
 
@@ -171,23 +172,43 @@ class Nodes(Part):
 
         A node that was purged is found by its id, or by a `filter` on its last record.
         """
+        path = path_of("nodes", "outages")
+        choice = written_out(
+            since=time_text(since), until=time_text(until), filter=filter
+        )
+        return self._read_outages(path, OutageList, node_ids, choice, query)
+
+    def outage_summary(
+        self,
+        *node_ids: str,
+        since: Time = "",
+        until: Time = "",
+        filter: str = "",  # noqa: A002  the API's word
+        query: Query = NOW,
+    ) -> Reading[OutageSummary]:
+        """Add up what `outages` lists: each node's time down, and the per cent that it was up."""
+        path = path_of("nodes", "outages", "summary")
+        choice = written_out(
+            since=time_text(since), until=time_text(until), filter=filter
+        )
+        return self._read_outages(path, OutageSummary, node_ids, choice, query)
+
+    def _read_outages(
+        self,
+        path: str,
+        kind: type[_Answer],
+        node_ids: tuple[str, ...],
+        choice: dict[str, str],
+        query: Query,
+    ) -> Reading[_Answer]:
         if not all(node_ids):
             raise ValueError("a node's id is empty")
 
-        async def prepare() -> Reading[OutageList]:
+        async def prepare() -> Reading[_Answer]:
             ids = [await find_node_id(self._calls, one, query) for one in node_ids]
-            parameters = written_out(
-                node_id=",".join(ids),
-                since=time_text(since),
-                until=time_text(until),
-                filter=filter,
-            )
+            parameters = written_out(node_id=",".join(ids)) | choice
             return self._calls.read(
-                path_of("nodes", "outages"),
-                OutageList,
-                query,
-                parameters,
-                slack_s=_OUTAGES_SLACK_S,
+                path, kind, query, parameters, slack_s=_OUTAGES_SLACK_S
             )
 
         return self._calls.read_later(prepare, query)

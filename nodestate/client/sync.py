@@ -472,6 +472,7 @@ class SyncNodes(_SyncPart):
     list = SyncRead(Nodes.list)
     list_fields = SyncRead(Nodes.list_fields)
     outages = SyncRead(Nodes.outages)
+    outage_summary = SyncRead(Nodes.outage_summary)
     prometheus_targets = SyncRead(Nodes.prometheus_targets)
     watch = _iterating(Nodes.watch)
     follow = _wrapped(SyncFollowedNodes, Nodes.follow)

@@ -11,6 +11,7 @@ old changes can be dropped without a checkpoint.
 - `copying` fills gaps from peers, and answers them.
 - `erasing` says what the state's erasures cover.
 - `reading` answers pages of entries and old tables; `differences` compares two records.
+- `outages` finds when nodes were down, and `uptime` adds that up for each node.
 
 Nothing here may delay or fail a write, so its tasks never raise: what cannot be kept becomes a
 gap, which is named in answers and filled from peers. The newest changes are only in memory;

@@ -1,27 +1,54 @@
 """Finds the outages of nodes by undoing the history, so an outage's end is met before its start."""
 
-from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import aclosing
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from nodestate.clock import Clock, Pace, in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm import drains
-from nodestate.fsm.nodes import MARKED_INELIGIBLE
+from nodestate.fsm.external_heartbeats import REPORTED_DOWN, REPORTED_READY
+from nodestate.fsm.nodes import (
+    BACK_BY_HEARTBEAT,
+    HEARTBEAT_MISSED,
+    MARKED_INELIGIBLE,
+    REREGISTERED,
+)
 from nodestate.fsm.state import NODES
 from nodestate.history.chunks import Entry
 from nodestate.history.reading import NodeChange, Timeline
+from nodestate.model.command import MissExternalHeartbeats, MissHeartbeats
 from nodestate.model.node import INELIGIBLE, Node, NodeKey
-from nodestate.model.text import Timestamp
+from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.planning.steps import ordered
 from nodestate.wire.history import Outage, OutageList
 
 OUTAGES_MAX: Final = 200_000
 _NO_ENTRY: Final = Entry(0, 0, "", "")
+_LAPSES: Final = {
+    one.__struct_config__.tag for one in (MissHeartbeats, MissExternalHeartbeats)
+}
+REPORTED: Final = "reported"
+TTL: Final = "ttl"
+_CAUSE_OF_EVENT: Final = {
+    HEARTBEAT_MISSED: TTL,
+    REPORTED_DOWN: REPORTED,
+    REPORTED_READY: "",
+    BACK_BY_HEARTBEAT: "",
+    REREGISTERED: "",
+}
+
+
+class SearchedNode(NamedTuple):
+    """A node's last record, and for how much of the window the history knows the node."""
+
+    node: Node
+    is_purged: bool
+    known_ns: int
 
 
 class _Found(msgspec.Struct, gc=False):
@@ -34,6 +61,8 @@ class _Found(msgspec.Struct, gc=False):
     start: Entry = _NO_ENTRY
     is_maintenance: bool = False
     reason: str = ""
+    opened_ns: int = 0
+    cause: str = ""
 
 
 class OutageSearch:
@@ -52,9 +81,11 @@ class OutageSearch:
         self._is_wanted = is_wanted
         self._since_index = self._until_index = 0
         self._last_records: dict[NodeKey, Node] = {}
+        self._purged: set[NodeKey] = set()
+        self._absent_ns: Counter[NodeKey] = Counter()
         self._wanted: dict[NodeKey, bool] = {}
         self._found: list[_Found] = []
-        self._joined: dict[str, Timestamp] = {}
+        self._answer = OutageList()
         self._without_start: dict[NodeKey, _Found] = {}
         self._without_reason: dict[NodeKey, list[_Found]] = {}
         """A node keeps only ten events, so an older record may have to say why it is closed."""
@@ -68,6 +99,15 @@ class OutageSearch:
         """
         timeline = self._timeline
         begins = await timeline.travel_beginning()
+        self._answer = OutageList(
+            since=Timestamp(since_ns),
+            until=Timestamp(until_ns),
+            travel_begins=begins,
+            complete=since_ns >= begins.time.ns,
+        )
+        self._last_records = await timeline.records_at(
+            NODES, timeline.index, self._keys
+        )
         if until_ns >= min(begins.time.ns, now_ns):
             self._since_index = await timeline.known_index_at(since_ns - 1, begins)
             # An entry may have a later time than now, from a server whose clock is ahead.
@@ -80,6 +120,7 @@ class OutageSearch:
             known_ns = (found.end.at_ns or now_ns) - (
                 found.start.at_ns or begins.time.ns
             )
+            closed_to = Timestamp(found.opened_ns or found.end.at_ns)
             return Outage(
                 node_id=found.node.id,
                 name=found.node.name,
@@ -92,6 +133,9 @@ class OutageSearch:
                 purged=found.is_purged,
                 maintenance=found.is_maintenance,
                 reason=found.reason,
+                maintenance_to=closed_to if found.is_maintenance else NO_TIME,
+                cause=found.cause,
+                external=bool(found.node.external),
             )
 
         sorting = ordered(
@@ -99,21 +143,22 @@ class OutageSearch:
         )
         in_order = deque(await in_slices(sorting, self._clock))
         self._found.clear()
-        answer = OutageList(
-            since=Timestamp(since_ns),
-            until=Timestamp(until_ns),
-            travel_begins=begins,
-            complete=since_ns >= begins.time.ns,
-            joined=self._joined,
-        )
-        return answer, (shown(in_order.popleft()) for _ in range(len(in_order)))
+        return self._answer, (shown(in_order.popleft()) for _ in range(len(in_order)))
+
+    async def nodes(self) -> AsyncIterator[SearchedNode]:
+        """After `between`, yield the wanted nodes that have existed since the window's start."""
+        pace = Pace(self._clock)
+        window_ns = self._answer.inside_ns(NO_TIME, NO_TIME)
+        for key, node in self._last_records.items():
+            if self._is_wanted(node):
+                # The servers' clocks may differ, so a purge may seem to precede its registration.
+                known_ns = min(max(window_ns - self._absent_ns[key], 0), window_ns)
+                yield SearchedNode(node, key in self._purged, known_ns)
+            await pace.pause_if_due()
 
     async def _search(self, first_index: int) -> None:
         timeline = self._timeline
         pace = Pace(self._clock)
-        self._last_records = await timeline.records_at(
-            NODES, timeline.index, self._keys
-        )
         for key, node in self._last_records.items():
             if node.is_silent:
                 self._note_end(key, node, _NO_ENTRY, is_purged=False)
@@ -149,17 +194,36 @@ class OutageSearch:
     def _undo(self, change: NodeChange) -> None:
         entry, key, before, after = change
         was_out = before is not None and before.is_silent
-        if after is not None and key in self._without_start and not was_out:
-            self._note_start(key, after, entry)
+        if after is not None and key in self._without_start:
+            if not was_out:
+                self._note_start(key, after, entry)
+            elif after.scheduling_eligibility != INELIGIBLE:
+                # The earliest change that leaves the node open is met last.
+                self._without_start[key].opened_ns = entry.at_ns
         self._explain(key, before)
         if entry.index <= self._since_index:
             return
         if before is not None:
-            self._last_records.setdefault(key, before)  # of a node that was purged
+            if after is None:
+                self._note_purge(key, before, Timestamp(entry.at_ns))
             if was_out and (after is None or not after.is_silent):
                 self._note_end(key, before, entry, is_purged=after is None)
-        elif after is not None and self._keys is not None:
-            self._joined.setdefault(after.id, Timestamp(entry.at_ns))
+        elif after is not None:
+            self._note_joining(key, after, Timestamp(entry.at_ns))
+
+    def _note_joining(self, key: NodeKey, node: Node, at: Timestamp) -> None:
+        """Take the node for absent in all time before, until an earlier purge is met."""
+        self._absent_ns[key] += self._answer.inside_ns(NO_TIME, at)
+        if self._keys is not None:
+            self._answer.joined.setdefault(node.id, at)
+
+    def _note_purge(self, key: NodeKey, node: Node, at: Timestamp) -> None:
+        if key in self._last_records:  # the node has joined again
+            self._absent_ns[key] -= self._answer.inside_ns(NO_TIME, at)
+        else:
+            self._last_records[key] = node
+            self._purged.add(key)
+            self._absent_ns[key] = self._answer.inside_ns(at, NO_TIME)
 
     def _note_end(
         self, key: NodeKey, node: Node, end: Entry, *, is_purged: bool
@@ -181,6 +245,7 @@ class OutageSearch:
             )
         self._found.append(found)
         found.start = start
+        found.cause = _cause(node, start)
         found.is_maintenance = node.scheduling_eligibility == INELIGIBLE
         if found.is_maintenance:
             self._without_reason.setdefault(key, []).append(found)
@@ -194,6 +259,16 @@ class OutageSearch:
         elif reason := _why_closed(node):
             for found in self._without_reason.pop(key):
                 found.reason = reason
+
+
+def _cause(node: Node, start: Entry) -> str:
+    """Say how an outage began; of one from before the history, only the node's events tell."""
+    if start.index:
+        return TTL if start.operation in _LAPSES else REPORTED
+    for event in reversed(node.events):
+        if event.message in _CAUSE_OF_EVENT:
+            return _CAUSE_OF_EVENT[event.message]
+    return ""
 
 
 def _why_closed(node: Node) -> str:

@@ -128,6 +128,8 @@ class Outage(Record, frozen=True, kw_only=True):
     `From` is `null` if the outage began before `TravelBegins`, and `To` if the outage lasts.
     `Duration`, in ns, then has only the known part. `Purged` says that a purge ended the outage.
     `Maintenance` says that the node was closed when the outage began, and `Reason` why.
+    `MaintenanceTo` is when the node was first opened, or else `To`; no later time is maintenance.
+    `Cause` says how the outage began: `reported`, `ttl` for a lapsed TTL, or empty if unknown.
     """
 
     node_id: str = ""
@@ -141,6 +143,9 @@ class Outage(Record, frozen=True, kw_only=True):
     purged: bool = False
     maintenance: bool = False
     reason: str = ""
+    maintenance_to: Timestamp = NO_TIME
+    cause: str = ""
+    external: bool = False
 
 
 class OutageList(Record, frozen=True, kw_only=True):
@@ -156,3 +161,43 @@ class OutageList(Record, frozen=True, kw_only=True):
     travel_begins: Moment = Moment()
     complete: bool = False
     joined: dict[str, Timestamp] = msgspec.field(default_factory=dict)
+
+    def inside_ns(self, start: Timestamp, end: Timestamp) -> int:
+        """Return how much of a period lies in the window's known part; no time is no bound."""
+        start_ns = max(start.ns, self.since.ns, self.travel_begins.time.ns)
+        end_ns = min(end.ns or self.until.ns, self.until.ns)
+        return max(end_ns - start_ns, 0)
+
+
+class NodeUptime(Record, frozen=True, kw_only=True):
+    """One node's outages, added up. `Status` is today's, or `purged`; durations are in ns.
+
+    `Known` is the time inside the window for which the history knows the node, and `Down` is part
+    of that. Of `Down`, `DownInMaintenance` was maintenance, and `DownByTTL` began with a lapsed
+    TTL; these two may overlap. `UpPercent` is rounded down, and `null` if no time is known.
+    """
+
+    node_id: str = ""
+    name: str = ""
+    status: str = ""
+    outages: int = 0
+    known: int = 0
+    down: int = 0
+    down_in_maintenance: int = 0
+    down_by_ttl: int = 0
+    up_percent: float | None = None
+
+
+class OutageSummary(Record, frozen=True, kw_only=True):
+    """Each node that exists, or did between `Since` and `Until`, the lowest `UpPercent` first.
+
+    Nothing is known before `TravelBegins`, and `Complete` is false if `Since` is earlier.
+    `WithoutTTL` counts those of the nodes that are external and have no TTL today.
+    """
+
+    nodes: tuple[NodeUptime, ...] = ()
+    since: Timestamp = NO_TIME
+    until: Timestamp = NO_TIME
+    travel_begins: Moment = Moment()
+    complete: bool = False
+    without_ttl: int = 0

@@ -1,11 +1,17 @@
-"""`GET /v1/nodes/outages`."""
+"""`GET /v1/nodes/outages`, and its summary."""
 
+from collections import Counter
+from itertools import pairwise
 from random import Random
 
 import pytest
 
 from nodestate.history import outages as search, reading, recorder
-from nodestate.model.command import MissHeartbeats, ReportExternalNodes
+from nodestate.model.command import (
+    MissExternalHeartbeats,
+    MissHeartbeats,
+    ReportExternalNodes,
+)
 from nodestate.model.node_id import node_key
 from nodestate.model.text import NANOSECONDS, format_rfc3339
 from tests.api import working
@@ -17,6 +23,7 @@ from tests.build import external_body, id_of
 from tests.runner import sweeps
 
 PATH = "/v1/nodes/outages"
+MINUTE = 60 * NANOSECONDS
 
 
 def now(api):
@@ -35,6 +42,26 @@ async def report(api, *ids, is_down):
         ReportExternalNodes(at_ns=api.clock.now_ns(), keys=keys, is_down=is_down)
     )
     return now(api), api.replica.applied_index()
+
+
+def lapse(api, node_id=NODE_ID):
+    """End a node's TTL a minute after the last change."""
+    api.clock.suspend(60)
+    key = node_key(node_id)
+    node = api.replica.state().nodes[key]
+    timed = {key: (node.create_index, node.ttl)}
+    api.replica.apply(MissExternalHeartbeats(at_ns=api.clock.now_ns(), nodes=timed))
+
+
+async def summary(api, query=""):
+    answer = await api.get(f"{PATH}/summary?{query}")
+    assert answer.status == 200, answer.text
+    return answer.json
+
+
+async def rows(api, keys, query=""):
+    nodes = (await summary(api, query))["Nodes"]
+    return [tuple(map(one.get, keys.split())) for one in nodes]
 
 
 async def listed(api, query=""):
@@ -70,6 +97,9 @@ async def test_an_outage_that_touches_the_window_is_listed_whole(api):
                 "Purged": False,
                 "Maintenance": False,
                 "Reason": "",
+                "MaintenanceTo": None,
+                "Cause": "reported",
+                "External": True,
             }
         ],
         "Since": during,
@@ -142,6 +172,7 @@ async def test_a_node_that_is_disconnected_and_then_down_has_one_outage(api):
     await api.register(Status="down")
 
     assert (first["Status"], first["From"]) == ("disconnected", now(api))
+    assert (first["Cause"], first["External"]) == ("ttl", False)
     assert await outages(api) == [first | {"Status": "down"}]
 
 
@@ -165,6 +196,135 @@ async def test_all_before_a_restore_is_unknown(api):
         60 * NANOSECONDS,
     )
     assert await outages(api, f"until={fell}") == []
+
+
+async def test_maintenance_ends_when_the_node_is_first_opened(api):
+    await add(api)
+    await api.put(f"{NODE_PATH}/eligibility", CLOSE)
+    await report(api, is_down=True)
+    rose, _ = await report(api, is_down=False)
+    await report(api, is_down=True)
+    await add(api, "renamed")
+    assert [one["MaintenanceTo"] for one in await outages(api)] == [rose, None]
+    times = []
+    for body in [OPEN, CLOSE] * 2:
+        api.clock.suspend(60)
+        await api.put(f"{NODE_PATH}/eligibility", body)
+        times.append(now(api))
+
+    (outage,) = await outages(api, f"since={now(api)}")
+
+    assert (outage["Maintenance"], outage["MaintenanceTo"]) == (True, times[0])
+    assert await rows(api, "Down DownInMaintenance") == [(5 * MINUTE, 2 * MINUTE)]
+
+
+async def test_an_outage_from_before_the_history_has_its_cause_from_node_events(api):
+    await add(api, "a", id_of(1), TTL=MINUTE)
+    await add(api, "b", id_of(2))
+    await api.register(Name="c")
+    lapse(api, id_of(1))
+    await report(api, id_of(1), id_of(2), is_down=True)
+    keys = (node_key(NODE_ID),)
+    api.replica.apply(
+        MissHeartbeats(at_ns=api.clock.now_ns(), keys=keys, seed=bytes(16))
+    )
+    for status in ["ready", "down"]:
+        await api.register(Name="c", Status=status)
+    causes = [one["Cause"] for one in await outages(api)]
+
+    await restore(api, snapshot_of(api.replica.state()), "?force=true")
+    api.clock.suspend(60)
+
+    assert causes == ["ttl", "reported", "ttl", "reported"]
+    assert [one["Cause"] for one in await outages(api)] == ["ttl", "reported", ""]
+    assert await rows(api, "Known Down UpPercent") == [(MINUTE, MINUTE, 0)] * 3
+
+
+async def test_the_summary_counts_all_time_down_inside_the_window(api):
+    await add(api, TTL=MINUTE)
+    await api.put(f"{NODE_PATH}/eligibility", CLOSE)
+    lapse(api)
+    api.clock.suspend(60)
+    since = now(api)
+    api.clock.suspend(60)
+    await api.put(f"{NODE_PATH}/eligibility", OPEN)
+    await report(api, is_down=False)
+    api.clock.suspend(300)
+    await report(api, is_down=True)
+    api.clock.suspend(60)
+    until = now(api)
+    await report(api, is_down=False)
+
+    assert await summary(api, f"since={since}&until={until}") == {
+        "Nodes": [
+            {
+                "NodeID": NODE_ID,
+                "Name": "a",
+                "Status": "ready",
+                "Outages": 2,
+                "Known": 9 * MINUTE,
+                "Down": 3 * MINUTE,
+                "DownInMaintenance": MINUTE,
+                "DownByTTL": 2 * MINUTE,
+                "UpPercent": 66.666,
+            }
+        ],
+        "Since": since,
+        "Until": until,
+        "TravelBegins": (await listed(api))["TravelBegins"],
+        "Complete": True,
+        "WithoutTTL": 0,
+    }
+
+
+async def test_the_summary_has_the_nodes_of_today_and_of_the_window_worst_first(api):
+    await api.register(Name="agent", Status="ready")
+    await add(api, "dies later", id_of(1))
+    await add(api, "gone", id_of(2))
+    await add(api, "short", id_of(3))
+    api.clock.suspend(80_000)
+    await report(api, id_of(3), is_down=True)
+    api.clock.suspend(0.001)
+    until = now(api)
+    await report(api, id_of(1), is_down=True)
+    await add(api, "added later", id_of(4))
+    await add(api, "passing", id_of(5))
+    for number in (2, 5):
+        await api.put(f"/v1/node/{id_of(number)}/purge")
+
+    assert await rows(api, "Name Status UpPercent", f"until={until}") == [
+        ("short", "down", 99.999),
+        ("dies later", "down", 100),
+        ("agent", "ready", 100),
+        ("gone", "purged", 100),
+        ("added later", "ready", None),
+    ]
+    assert (await summary(api))["WithoutTTL"] == 3
+    assert (await summary(api, "filter=Name==short"))["WithoutTTL"] == 1
+    assert await rows(api, "Name", f"node_id={id_of(2)}") == [("gone",)]
+    assert await rows(api, "UpPercent", "until=2020-01-01T00:00:00Z") == [(None,)] * 4
+    assert await summary(api, "until=2200-01-01T00:00:00Z") == await summary(api)
+
+
+async def test_the_time_between_a_purge_and_a_return_is_neither_up_nor_down(api):
+    for _ in range(3):
+        await add(api)
+        await report(api, is_down=True)
+        api.clock.suspend(60)
+        await api.put(f"{NODE_PATH}/purge")
+        api.clock.suspend(600)
+
+    assert await rows(api, "Status Known UpPercent") == [("purged", 6 * MINUTE, 50)]
+
+
+async def test_outages_that_overlap_by_a_wrong_clock_give_no_share_below_zero(api):
+    await add(api, Status="down")
+    early_ns = api.clock.now_ns()
+    await report(api, is_down=False)
+    keys = (node_key(NODE_ID),)
+    api.replica.apply(ReportExternalNodes(at_ns=early_ns, keys=keys, is_down=True))
+
+    assert await rows(api, "Outages Down UpPercent") == [(2, MINUTE, 0)]
 
 
 async def test_a_thousand_nodes_in_one_entry_are_all_listed_and_in_the_history(
@@ -301,3 +461,41 @@ async def test_the_outages_agree_with_reads_of_the_past_at_every_index(
         window = f"since={since}&until={until}"
         assert await outages(api, window) == touching
         assert await outages(api, f"{window}&node_id={id_of(number)}") == own
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(11))
+async def test_the_summary_agrees_with_the_lists_of_nodes_meanwhile(api, seed):
+    rng = Random(seed)
+    await add(api, "z", id_of(0))
+    seen = []
+    in_maintenance = {}  # of each node that is down
+    for _ in range(sweeps.size(60, 25)):
+        await take_step(api, rng)
+        nodes = [*api.replica.state().nodes.values()]
+        in_maintenance = {
+            one.id: in_maintenance.get(one.id, True)
+            and one.scheduling_eligibility == "ineligible"
+            for one in nodes
+            if one.is_silent
+        }
+        seen.append((api.clock.now_ns(), nodes, in_maintenance))
+
+    for _ in range(5):
+        first, last = sorted(rng.sample(range(len(seen)), 2))
+        expected = Counter()
+        for (at_ns, nodes, down), (next_ns, *_) in pairwise(seen[first : last + 1]):
+            for node in nodes:
+                expected[node.id, "Known"] += next_ns - at_ns
+                if node.id in down:
+                    expected[node.id, "Down"] += next_ns - at_ns
+                if down.get(node.id):
+                    expected[node.id, "DownInMaintenance"] += next_ns - at_ns
+        since, until = (format_rfc3339(seen[one][0]) for one in (first, last))
+        found = await summary(api, f"since={since}&until={until}")
+        assert expected == {
+            (one["NodeID"], key): one[key]
+            for one in found["Nodes"]
+            for key in ("Known", "Down", "DownInMaintenance")
+            if one[key]
+        }

@@ -67,6 +67,7 @@ EXPECTED = {
     (WRITE, "/v1/node/:id/allocations"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/evaluate"): "node write",
     (READ, "/v1/nodes/outages"): "node read",
+    (READ, "/v1/nodes/outages/summary"): "node read",
     (READ, "/v1/nodes/prometheus"): "node read",
     (WRITE, "/v1/nodes/preview"): "node read",
     (WRITE, "/v1/nodes/alertmanager"): "node write",

@@ -38,15 +38,16 @@ async def test_the_table_and_the_csv_have_times_lengths_and_reasons(run):
 
     first, later = "2023-11-14T22:13:20Z", "2023-11-14T22:14:36Z"
     assert cells(table.out) == [
-        "Name|ID|Status|From|To|Duration|Maintenance",
-        f"a|11111111|down|{first}|{later} (purged)|1m16s|<none>",
-        f"a|22222222|down|{later}|ongoing|5s|<none>",
-        f"b|33333333|down|{later}|ongoing|5s|=disks",
+        "Name|ID|Status|From|To|Duration|Maintenance|Maintenance To|Cause",
+        f"a|11111111|down|{first}|{later} (purged)|1m16s|<none>|<none>|reported",
+        f"a|22222222|down|{later}|ongoing|5s|<none>|<none>|reported",
+        f"b|33333333|down|{later}|ongoing|5s|=disks|<none>|reported",
     ]
     assert table.err.startswith(f"All before {first} is unknown")
     assert sheet.out.splitlines() == [
-        "Name,ID,Status,From,To,Seconds,Purged,Maintenance,Reason",
-        f"b,{IDS[2]},down,{later},,5,false,true,'=disks",
+        "Name,ID,Status,From,To,Seconds,Purged,Maintenance,Reason,"
+        "Maintenance To,Cause,Seconds In Window",
+        f"b,{IDS[2]},down,{later},,5,false,true,'=disks,,reported,2",
     ]
     assert sheet.err == ""
 
@@ -77,12 +78,59 @@ async def test_an_outage_from_before_a_restore_has_an_unknown_start(api, run):
     api.clock.suspend(3)
 
     assert cells((await run("node outages b")).out)[1].endswith(
-        "unknown|ongoing|at least 3s|=disks"
+        "unknown|ongoing|at least 3s|=disks|<none>|reported"
     )
     assert (await run("node outages -until 1m")).out == "No known outages\n"
 
 
-async def test_an_old_server_is_named_as_the_cause(scripted):
-    scripted.on("/v1/nodes/outages", Answer("no such path: /v1/nodes/outages", 404))
+async def test_the_end_of_maintenance_is_shown(api, run):
+    await run("node hold release -owner ada b")
 
-    assert "older release" in (await run_at(scripted.address, "node outages")).hint
+    table = await run("node outages b")
+    sheet = await run("node outages -out csv b")
+
+    assert cells(table.out)[1].endswith("|=disks|2023-11-14T22:14:41Z|reported")
+    assert sheet.out.endswith(",true,'=disks,2023-11-14T22:14:41Z,reported,5\n")
+
+
+async def test_the_summary_has_a_row_for_each_node_and_warns_of_missing_ttls(run):
+    table = await run("node outages -summary")
+    sheet = await run("node outages -summary -out csv -since 20s -until 10s a")
+    as_json = await run("node outages -summary -json -filter Name==b")
+
+    assert cells(table.out) == [
+        "Name|ID|Status|Outages|Down|Maintenance|Lapsed TTL|Known|Up",
+        "a|22222222|down|1|5s|0s|0s|5s|0.000%",
+        "a|11111111|purged|1|1m16s|0s|0s|1m16s|0.000%",
+        "b|33333333|down|1|5s|5s|0s|1m21s|93.827%",
+    ]
+    assert table.err.startswith("2 external nodes have no TTL")
+    assert "All before" in table.err
+    assert sheet.out.splitlines() == [
+        "Name,ID,Status,Outages,Down Seconds,Maintenance Seconds,"
+        "Lapsed TTL Seconds,Known Seconds,Up Percent",
+        f"a,{IDS[0]},purged,1,10,0,0,10,0",
+        f"a,{IDS[1]},down,0,0,0,0,0,",
+    ]
+    assert sheet.err.startswith("1 external node has no TTL")
+    assert [one["UpPercent"] for one in json.loads(as_json.out)["Nodes"]] == [93.827]
+    assert (await run("node outages -summary -until 1h b")).out.endswith(" unknown\n")
+
+
+@pytest.mark.parametrize("flags", ["", "-out csv", "-summary", "-summary -out csv"])
+async def test_a_filter_that_matches_no_node_is_pointed_out(run, flags):
+    misspelt = await run(f"node outages {flags} -filter Meta.Rack==r3")
+    without_outage = await run(f"node outages {flags} -until 10s -filter Name==b")
+
+    assert "No nodes match the filter" in misspelt.out + misspelt.err
+    assert "No nodes" not in without_outage.out + without_outage.err
+
+
+@pytest.mark.parametrize(("flag", "below"), [("", ""), ("-summary", "/summary")])
+async def test_an_old_server_is_named_as_the_cause(scripted, flag, below):
+    path = f"/v1/nodes/outages{below}"
+    scripted.on(path, Answer(f"no such path: {path}", 404))
+
+    ran = await run_at(scripted.address, f"node outages {flag}")
+
+    assert (ran.out, "older release" in ran.hint) == ("", True)

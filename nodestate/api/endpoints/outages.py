@@ -1,7 +1,8 @@
 """`/v1/nodes/outages`: when nodes were down or disconnected, read from the history."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -16,19 +17,20 @@ from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.history.outages import OutageSearch
 from nodestate.history.reading import AHEAD_NS_MAX
-from nodestate.model.node import Node, NodeKey
+from nodestate.history.uptime import summarize
+from nodestate.model.node import Node, NodeKey, Record
 from nodestate.model.node_id import node_key
 from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.wire.history import (
     OUTAGE_NODE_IDS_MAX,
     OUTAGE_WINDOW_NS_DEFAULT,
-    Outage,
     OutageList,
+    OutageSummary,
 )
 
 
-async def list_outages(call: HttpCall) -> Reply:
-    """Answer `GET /v1/nodes/outages`."""
+async def list_outages(call: HttpCall, *, is_summary: bool = False) -> Reply:
+    """Answer `GET /v1/nodes/outages`, or `GET /v1/nodes/outages/summary`."""
     clock = call.services.clock
     keys = _named_keys(call.query.get("node_id", ""))
     wanted = filter_of(call.query.get("filter", ""), Node)
@@ -38,20 +40,25 @@ async def list_outages(call: HttpCall) -> Reply:
         search = OutageSearch(
             timeline, clock, keys, lambda one: not wanted or wanted.matches(one)
         )
-        answer, outages = await search.between(since_ns, until_ns, now_ns)
-        parts = await in_slices(_encode(answer, outages), clock)
+        answer: Record
+        rows: Iterable[Record]
+        if is_summary:
+            answer, rows = await summarize(search, clock, since_ns, until_ns, now_ns)
+        else:
+            answer, rows = await search.between(since_ns, until_ns, now_ns)
+        parts = await in_slices(_encode(answer, iter(rows)), clock)
         is_large = len(parts) * STEP_RECORDS >= THREAD_PARTS_MIN
         body = await asyncio.to_thread(b"".join, parts) if is_large else b"".join(parts)
     call.permit_again()
     return call.encoded(body)
 
 
-def _encode(answer: OutageList, outages: Iterator[Outage]) -> Steps[list[bytes]]:
-    """Return the answer's JSON in parts, with the outages in its first and only list."""
+def _encode(answer: Record, rows: Iterator[Record]) -> Steps[list[bytes]]:
+    """Return the answer's JSON in parts, with the rows in its first and only list."""
     start, bracket, end = encode(answer).partition(b"[")
     parts = [start + bracket]
     comma = b""
-    while some := [*islice(outages, STEP_RECORDS)]:
+    while some := [*islice(rows, STEP_RECORDS)]:
         parts.append(comma + encode(some)[1:-1])
         comma = b","
         yield
@@ -85,6 +92,16 @@ def _window(call: HttpCall, now_ns: int) -> tuple[int, int]:
     return max(since_ns, 0), max(until_ns, 0)
 
 
+_CHOICE: Final = (
+    Parameter("since", "The start of the window; else a day before its end.", TIME),
+    Parameter("until", "The end of the window; else now.", TIME),
+    Parameter("filter", "Only the nodes whose last record matches."),
+    Parameter(
+        "node_id",
+        "Only the nodes with these full ids, separated by commas.",
+    ),
+)
+
 ROUTES: Final = (
     Route(
         READS,
@@ -94,19 +111,24 @@ ROUTES: Final = (
         NODE_READ,
         Operation(
             summary="List when nodes were down or disconnected",
-            parameters=(
-                Parameter(
-                    "since", "The start of the window; else a day before its end.", TIME
-                ),
-                Parameter("until", "The end of the window; else now.", TIME),
-                Parameter("filter", "Only the nodes whose last record matches."),
-                Parameter(
-                    "node_id",
-                    "Only the nodes with these full ids, separated by commas.",
-                ),
-                *READING,
-            ),
+            parameters=(*_CHOICE, *READING),
             answer=OutageList,
+            errors=(501, 503),
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/nodes/outages/summary",
+        "nodes.outage_summary",
+        partial(list_outages, is_summary=True),
+        NODE_READ,
+        Operation(
+            summary="Add up each node's outages, and its time up",
+            parameters=(
+                *_CHOICE,
+                *(one for one in READING if one.name not in {"index", "wait"}),
+            ),
+            answer=OutageSummary,
             errors=(501, 503),
         ),
     ),

@@ -3,20 +3,43 @@
 from typing import Annotated, Final
 
 from nodestate.cli.cluster.history import node_ids_since
-from nodestate.cli.flags import Flag, one_of
+from nodestate.cli.flags import Flag, one_of, switch
+from nodestate.cli.inventory.outage_summary import print_summary
 from nodestate.cli.session import Session, command, rfc3339_flag, time_flag
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client
 from nodestate.inventory.exports import csv_of
 from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
-from nodestate.wire.history import OUTAGE_WINDOW_NS_DEFAULT, Outage
+from nodestate.wire.history import (
+    OUTAGE_WINDOW_NS_DEFAULT,
+    Outage,
+    OutageList,
+    OutageSummary,
+)
 
 _HEADINGS: Final = ("Name", "ID", "Status", "From", "To")
+_TABLE_HEADINGS: Final = (
+    *_HEADINGS,
+    "Duration",
+    "Maintenance",
+    "Maintenance To",
+    "Cause",
+)
+_CSV_HEADINGS: Final = (
+    *_HEADINGS,
+    "Seconds",
+    "Purged",
+    "Maintenance",
+    "Reason",
+    "Maintenance To",
+    "Cause",
+    "Seconds In Window",
+)
 
 
 @command(
     "node outages",
-    "-since 'yesterday 22:00' -until 7:00",
+    "-since 'yesterday 22:00' -until 'today 7:00'",
     does="read",
     json=True,
     flags=[
@@ -27,6 +50,9 @@ _HEADINGS: Final = ("Name", "ID", "Status", "From", "To")
         ),
         Flag("until", "<time>", "up to then; else now"),
         Flag("filter", "<expression>", "only the nodes whose last record matches"),
+        switch(
+            "summary", "one row for each node, with the per cent of time that it was up"
+        ),
         one_of("out", ("table", "csv"), "the list's format"),
     ],
     failing="Error reading outages",
@@ -46,7 +72,8 @@ async def _outages(
         time_flag(session, "since") or until_ns - OUTAGE_WINDOW_NS_DEFAULT
     )
     ids = [one for node in nodes for one in await node_ids_since(client, node, since)]
-    read = await client.nodes.outages(
+    ask = client.nodes.outage_summary if args.summary else client.nodes.outages
+    read = await ask(
         *dict.fromkeys(ids),
         since=rfc3339_flag(session, "since"),
         until=rfc3339_flag(session, "until"),
@@ -55,19 +82,29 @@ async def _outages(
     if session.wrote_json(read):
         return
     found = read.value
-    if args.out == "csv":
-        headings = (*_HEADINGS, "Seconds", "Purged", "Maintenance", "Reason")
-        console.exactly(csv_of(headings, map(_csv_row, found.outages)), end="\n")
-    elif found.outages:
-        rows = map(_table_row, found.outages)
-        console.output(columns([(*_HEADINGS, "Duration", "Maintenance"), *rows]))
+    if isinstance(found, OutageSummary):
+        print_summary(session, found)
     else:
-        console.output("No outages" if found.complete else "No known outages")
+        _print_list(session, found)
+        if args.filter and not found.outages:
+            # A misspelt filter must not pass for a rack without outages.
+            matching = await client.nodes.list_fields(filter=args.filter, per_page=1)
+            if not matching:
+                console.error("No nodes match the filter")
     if not found.complete:
         begins = point_in_time(found.travel_begins.time.ns)
-        console.error(
-            f"All before {begins} is unknown: this server cannot read further back"
-        )
+        console.error(f"All before {begins} is unknown: the record begins then")
+
+
+def _print_list(session: Session, found: OutageList) -> None:
+    console = session.console
+    if session.args.out == "csv":
+        rows = (_csv_row(one, found) for one in found.outages)
+        console.exactly(csv_of(_CSV_HEADINGS, rows), end="\n")
+    elif found.outages:
+        console.output(columns([_TABLE_HEADINGS, *map(_table_row, found.outages)]))
+    else:
+        console.output("No outages" if found.complete else "No known outages")
 
 
 def _seconds(outage: Outage) -> int:
@@ -85,10 +122,12 @@ def _table_row(outage: Outage) -> list[str]:
         f"{end} (purged)" if outage.purged else end,
         duration if outage.from_index else f"at least {duration}",
         outage.reason or ("no reason given" if outage.maintenance else ""),
+        point_in_time(outage.maintenance_to.ns),
+        outage.cause,
     ]
 
 
-def _csv_row(outage: Outage) -> list[str | None]:
+def _csv_row(outage: Outage, window: OutageList) -> list[str | None]:
     return [
         outage.name,
         outage.node_id,
@@ -99,4 +138,7 @@ def _csv_row(outage: Outage) -> list[str | None]:
         yes_no(outage.purged),
         yes_no(outage.maintenance),
         outage.reason or None,
+        point_in_time(outage.maintenance_to.ns) or None,
+        outage.cause or None,
+        str(round(window.inside_ns(outage.from_, outage.to) / NANOSECONDS)),
     ]
