@@ -188,7 +188,7 @@ class Flags:
                 word.removeprefix("-").removeprefix("-").partition("=")
             )
             if (flag := self.declared.get(name)) is None:
-                raise HelpWantedError if name in _HELP else self._unknown(name)
+                raise HelpWantedError if name in _HELP else self._unknown(name, rest)
             if flag.metavar:
                 if not has_value:
                     value = remaining.pop(0) if remaining else "--"
@@ -210,9 +210,11 @@ class Flags:
             return remaining.pop(0)
         return "true"
 
-    def _unknown(self, name: str) -> UsageError:
+    def _unknown(self, name: str, positionals: list[str]) -> UsageError:
         similar = difflib.get_close_matches(name, self.declared, n=1)
         meant = f"; did you mean -{similar[0]}?" if similar else ""
+        if self._program == "behind --" and positionals and not similar:
+            meant = "; a command and its flags go behind --"
         return UsageError(f"flag provided but not defined: -{name}{meant}")
 
     def _is_on(self, name: str, value: str) -> bool:

@@ -167,10 +167,12 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     def _warn(self, text: str) -> None:
-        with contextlib.suppress(
-            OSError
-        ):  # a full disk under the log must fail no request
-            self.console.error(f"Warning: {text}")
+        line = f"Warning: {text}"
+        if self.command in DECLARED and DECLARED[self.command].writes_log:
+            line = f"{self.now()} {line}"
+        # A full disk under the log must fail no request.
+        with contextlib.suppress(OSError):
+            self.console.error(line)
 
     def _past(self) -> "Query":
         """Return the moment of `-at` or `-at-index`, and say how a time was understood."""
@@ -361,6 +363,8 @@ class Command:
     """Its own flags, whose values are in `Session.args`."""
     program: Program = ""
     """Where the words of another program stand, if the command runs one."""
+    writes_log: bool = False
+    """Its lines begin with the time, so the client's warnings do too."""
     takes: str = ""
     """Replaces what follows "This command takes" for a wrong number of arguments."""
     lists: str = ""

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import io
+import re
 from contextlib import contextmanager
 
 from nodestate.cli.catalog import find
@@ -35,18 +36,29 @@ class Lines(io.StringIO):
         return [line.partition(" ")[2] for line in lines]
 
 
-def start(address, line, *words):
-    """Return a command's task on the running loop, and its standard output and error."""
-    out, err = Lines(), Lines()
+def timeless(lines):
+    """Return the lines of a watch with `since T` and `after D`."""
+    lines = (re.sub(r"since \S+Z", "since T", one) for one in lines)
+    return [re.sub(r"after \d\w+", "after D", one) for one in lines]
+
+
+def session_of(address, line, *words, out=None, err=None):
     command, rest = find([*line.split(), *words])
-    session = Session(
-        console=Console(out, err, typed_in("")),
+    return Session(
+        console=Console(out or Lines(), err or Lines(), typed_in("")),
         environment={"NODESTATE_ADDR": address},
         clock=SystemClock(),
         ids=SystemIdSource(),
         command=command.words,
         args=command.parser().parse(rest),
     )
+
+
+def start(address, line, *words):
+    """Return a command's task on the running loop, and its standard output and error."""
+    out, err = Lines(), Lines()
+    session = session_of(address, line, *words, out=out, err=err)
+    command, _ = find(line.split())
     return asyncio.create_task(command.run(session)), out, err
 
 

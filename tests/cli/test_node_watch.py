@@ -2,46 +2,67 @@
 
 import asyncio
 import json
+import random
+import re
 import time
 from contextlib import asynccontextmanager
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
-from nodestate.cli.inventory import node_watch
-from nodestate.cli.inventory.notices import changes_between
+from nodestate.cli.inventory import alerts
+from nodestate.cli.inventory.circumstances import circumstances_of
+from nodestate.cli.inventory.notices import Notice, changes_between
 from nodestate.cli.session import CommandError
+from nodestate.cli.terminal import point_in_time
+from nodestate.errors import ResponseError
 from nodestate.model.command import DeleteTokens
-from nodestate.model.node import Node
+from nodestate.model.node import Hold, Node, NodeEvent
+from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.testing import simulated_cluster
+from nodestate.wire.nodes import DrainSpec
 from tests.api.aclworld import bootstrapped
 from tests.api.conftest import running_api
 from tests.build import external_body
 from tests.cli.conftest import run_command
-from tests.cli.lasting import RESTFUL, lasting, start, stop
+from tests.cli.lasting import RESTFUL, lasting, session_of, start, stop, timeless
 from tests.waiting import soon
+
+DOWN = "is down since T (reported down)"
+OPEN = "SchedulingEligibility==eligible"
 
 
 @pytest.fixture
 def program(monkeypatch):
-    """Stand in for the user's command: it takes `seconds`, and exits with `codes` in turn."""
-    known = SimpleNamespace(inputs=[], codes=[], seconds=0, is_running=False)
+    """Stand in for the user's command: it takes `seconds`, and exits with `codes` in turn.
 
-    async def communicate(content):
-        known.inputs.append([line[21:] for line in content.decode().splitlines()])
-        await asyncio.sleep(known.seconds)
+    After those, it fails for an input that it `refuses`. `taken` has the lines that it took.
+    """
+    known = SimpleNamespace(inputs=[], taken=[], codes=[], seconds=0, is_running=False)
+    known.refuses = lambda _: False
+
+    class Process:
+        async def communicate(self, content):
+            lines = content.decode().splitlines()
+            known.inputs.append(timeless(line[21:] for line in lines))
+            await asyncio.sleep(known.seconds)
+            self.returncode = (
+                known.codes.pop(0) if known.codes else known.refuses(content)
+            )
+            if not self.returncode:
+                known.taken += lines
 
     @asynccontextmanager
     async def running(*_, **__):
         assert not known.is_running
         known.is_running = True
         try:
-            code = known.codes.pop(0) if known.codes else 0
-            yield SimpleNamespace(communicate=communicate, returncode=code)
+            yield Process()
         finally:
             known.is_running = False
 
-    monkeypatch.setattr(node_watch, "running", running)
+    monkeypatch.setattr(alerts, "running", running)
     return known
 
 
@@ -64,11 +85,11 @@ def test_each_kind_of_change_gets_a_line_and_no_other_does():
                 time.sleep(0.5)
 
     assert err.take() == []
-    assert out.take() == [
-        '"a" is down',
+    assert timeless(out.take()) == [
+        f'"a" {DOWN}',
         '"c" has joined and is ready',
         '"b" is ineligible; held by ada (new ~! disks)',
-        '"b" is down; held by ada (new ~! disks)',
+        f'"b" is down; held by ada (new ~! disks); it {DOWN}',
         '"c" was purged',
     ]
 
@@ -94,15 +115,16 @@ def test_changes_are_gathered_and_merged_until_the_command_succeeds(program):
             time.sleep(5)
             assert program.is_running
             report(ready=["a"])
-            time.sleep(20)
+            time.sleep(25)
 
     assert program.inputs == [
-        ['"a" is down', '"b" is down'],
-        [
-            '"b" is down',
-            f'"a" is ready; before that, since {out.getvalue()[:20]}: down',
-        ],
+        [f'"a" {DOWN}', f'"b" {DOWN}'],
+        ['"a" is ready; before that, since T: down; it is ready after D'],
+        [f'"b" {DOWN}'],
     ]
+    assert program.taken[0].endswith(
+        f"{out.getvalue()[:20]}: down; it is ready after 6s"
+    )
     assert err.take() == ["Warning: the command exited with 1, and will be tried again"]
 
 
@@ -124,7 +146,7 @@ def test_a_full_disk_under_the_output_holds_up_no_alert(program):
 async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
     program, monkeypatch, gather_s
 ):
-    monkeypatch.setattr(node_watch, "GATHER_S", gather_s)
+    monkeypatch.setattr(alerts, "GATHER_S", gather_s)
     program.seconds = 600
     async with running_api(acl_enabled=True) as api:
         world = await bootstrapped(api)
@@ -145,18 +167,21 @@ async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
             with pytest.raises(CommandError, match="403"):
                 await ending
 
-    ((waiting, last),) = program.inputs
-    assert (waiting, last[:19]) == ('"a" is down', "The watch has ended")
+    (first,), (waiting,) = program.inputs
+    assert (first[:19], waiting) == ("The watch has ended", f'"a" {DOWN}')
 
 
 @pytest.mark.slow
 def test_a_minute_without_a_server_is_told_once_also_at_the_start(program):
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         cluster.kill_leader()
-        with lasting(cluster, "node watch -- true") as (out, _):
+        with lasting(cluster, "node watch -- true") as (out, err):
             time.sleep(70)
             cluster.start()
             time.sleep(10)
+            warning, *_, over = err.take()
+            assert warning.startswith("Warning: cannot follow the nodes")
+            assert over == "The watch follows the nodes again"
             with cluster.pause():
                 time.sleep(55)
                 assert len(program.inputs) == 2
@@ -174,7 +199,7 @@ def test_a_minute_without_a_server_is_told_once_also_at_the_start(program):
 async def test_a_command_that_hangs_is_ended_and_gets_its_json_again(
     api, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(node_watch, "GATHER_S", 0.01)
+    monkeypatch.setattr(alerts, "GATHER_S", 0.01)
     monkeypatch.chdir(tmp_path)
     await api.register(Name="$(touch x)\n{}", Status="down")
     script = 'mkdir tried 2>/dev/null && exec sleep 600; cat >new; echo "$0 $#" >>new; mv new got'
@@ -202,3 +227,339 @@ def test_a_watch_that_could_never_tell_is_refused_at_its_start(words, why):
     ran = run_command(["node", "watch", *words.split()])
 
     assert (ran.code, why in ran.err) == (1, True)
+
+
+def test_a_flag_of_the_users_command_is_answered_with_where_it_goes():
+    assert "behind --" in run_command(["node", "watch", "mail", "-s", "x"]).err
+
+
+@pytest.fixture
+def cluster():
+    with simulated_cluster(1, settings=RESTFUL) as running:
+        yield running
+
+
+def told(out):
+    time.sleep(0.1)
+    return timeless(out.take())
+
+
+def test_a_node_that_enters_the_filter_is_told_with_a_status_that_is_news(cluster):
+    nodes = cluster.client.nodes
+    cluster.add_node(External=True, Name="a")
+    with lasting(cluster, "node watch -filter", f"{OPEN} and NodeClass!=lab") as (
+        out,
+        _,
+    ):
+        assert told(out) == []
+        nodes.set_eligibility("a", "ineligible", reason="disks")
+        assert told(out) == ['"a" is ineligible; closed (disks)']
+        nodes.heartbeat_external(down=["a"])
+        assert told(out) == []
+        nodes.set_eligibility("a", "eligible")
+        assert told(out) == [f'"a" is eligible and {DOWN}']
+
+        for status, lines in (
+            ("down", [f'"a" {DOWN}']),
+            ("ready", ['"a" is ready after D']),
+            ("ready", []),
+        ):
+            cluster.add_node(External=True, Name="a", NodeClass="lab")
+            assert told(out) == []
+            nodes.heartbeat_external(**{status: ["a"]})
+            assert told(out) == []
+            cluster.add_node(External=True, Name="a")
+            assert told(out) == lines
+
+
+def test_a_watch_remembers_what_the_events_have_lost_and_a_new_one_guesses_nothing(
+    cluster,
+):
+    nodes = cluster.client.nodes
+    cluster.add_node(External=True, Name="a")
+    nodes.set_eligibility("a", "ineligible", reason="shut\ndown")
+    nodes.heartbeat_external(down=["a"])
+    since = point_in_time(time.time_ns())
+    with lasting(cluster, "node watch") as (out, _):
+        for _ in range(6):
+            nodes.hold("a", "ada")
+            nodes.release_hold("a", "ada")
+            time.sleep(0.5)
+        with lasting(cluster, "node watch") as (late, _):
+            assert told(late) == ['"a" is down; closed']
+            nodes.purge("a")
+            assert told(late) == ['"a" was purged; it was down; closed']
+
+    assert out.take()[-1] == (
+        f'"a" was purged; it was down since {since} (reported down); closed (shut down)'
+    )
+
+
+def test_a_lapsed_ttl_is_named_and_a_return_never_says_down(cluster):
+    nodes = cluster.client.nodes
+    cluster.add_node(External=True, Name="a", TTL="10s")
+    nodes.drain("a", DrainSpec(), meta={"message": "shut down"})
+    with (
+        lasting(cluster, "node watch") as (out, _),
+        lasting(cluster, "node watch -json") as (objects, _),
+    ):
+        time.sleep(15)
+        nodes.heartbeat_external(ready=["a"])
+        assert told(out)[-2:] == [
+            '"a" is down since T (not heard of within its TTL); closed (shut down)',
+            '"a" is ready after D',
+        ]
+
+    (outage,) = nodes.outages().outages
+    *_, fell, rose = map(json.loads, objects.getvalue().splitlines())
+    assert (fell["Cause"], fell["Reason"]) == ("ttl", "shut down")
+    assert fell["Since"] == point_in_time(outage.from_.ns)
+    assert rose["AfterSeconds"] == round(outage.duration / NANOSECONDS)
+    assert "down" not in str(rose).lower()
+
+
+def agent_node(status, events):
+    """Return a node with `events`, which are messages by their times in seconds."""
+    return Node(
+        id="1",
+        name="a",
+        status=status,
+        events=tuple(
+            NodeEvent(message=f"Node {text}", timestamp=Timestamp(at_s * NANOSECONDS))
+            for at_s, text in events.items()
+        ),
+    )
+
+
+MISSED = {10: "heartbeat missed"}
+BACK = MISSED | {310: "re-registered"}
+LAPSED = " since 1970-01-01T00:{}Z (not heard of within its TTL)"
+
+
+@pytest.mark.parametrize(
+    ("status", "events", "details"),
+    [
+        ("disconnected", MISSED, LAPSED.format("00:10")),
+        ("down", BACK | {600: "heartbeat missed"}, LAPSED.format("10:00")),
+        ("initializing", BACK, " after 5m"),
+        ("ready", MISSED | {90_011: "reregistered by heartbeat"}, " after 1d1h1s"),
+        pytest.param("down", BACK, "", id="its agent has reported it down"),
+        pytest.param("down", {1: "registered"}, "", id="the same, the first time"),
+        pytest.param("ready", BACK | {400: "re-registered"}, "", id="back from that"),
+        pytest.param("down", {99: "drain complete"}, "", id="events were missed"),
+        pytest.param("ready", {99: "re-registered"}, "", id="back after missed events"),
+        pytest.param("ready", MISSED | {5: "re-registered"}, "", id="clocks differ"),
+    ],
+)
+def test_a_line_has_only_the_times_that_the_events_prove(status, events, details):
+    old, new = agent_node("down", MISSED), agent_node(status, events)
+
+    known = circumstances_of(new, old, circumstances_of(old))
+
+    notice = Notice.of(new, [status], "T").explained(known, was_silent=True)
+    assert notice.line(is_json=False) == f'T "a" is {status}{details}'
+
+
+def notice_of(name, status="down", **fields):
+    fields = {"time": "2030-01-01T00:00:00Z", "changes": (status,)} | fields
+    return Notice(id=name[:36], name=name, status=status, **fields)
+
+
+def test_a_merged_line_keeps_the_length_of_an_outage_until_the_next_one():
+    back = notice_of("a", "ready", after_seconds=5)
+    later = (
+        notice_of("a", "ready", changes=("eligible",)),
+        notice_of("a"),
+        notice_of("a", "ready", after_seconds=0),
+    )
+
+    assert [one.after(back).after_seconds for one in later] == [5, None, 0]
+
+
+RACK = [f"m{number:03}" for number in range(200)]
+
+
+def names_in(lines):
+    return [line.split('"')[1] for line in lines]
+
+
+@pytest.fixture
+def sending(program):
+    """Return a function that runs a story with an `Alerts`, in virtual time without servers."""
+
+    def run(story, flags=""):
+        async def main():
+            queue = alerts.Alerts(session_of("", f"node watch {flags} -- true"))
+            task = asyncio.create_task(queue.keep_sending())
+            await story(queue)
+            await stop(task)
+
+        with simulated_cluster(1, settings=RESTFUL) as cluster:
+            cluster.kill_leader()
+            cluster.client.run(main())
+
+    return run
+
+
+def test_batches_shrink_for_a_chat_and_are_whole_again_when_nothing_waits(
+    program, sending
+):
+    async def story(queue):
+        program.refuses = lambda content: len(content) > 1500
+        for name in reversed(RACK):
+            queue.add(notice_of(name))
+        await asyncio.sleep(6)
+        queue.add(notice_of("z"))
+        await asyncio.sleep(100)
+        assert names_in(program.taken)[0] == "z"
+        assert sorted(names_in(program.taken)) == [*RACK, "z"]
+        assert [*map(len, program.inputs)] == [200, 1, 100, 50, 41, 41, 41, 41, 36]
+
+        program.refuses = lambda _: False
+        for name in reversed(RACK):
+            queue.add(notice_of(name))
+        await asyncio.sleep(6)
+        assert names_in(program.inputs[-1]) == RACK
+
+    sending(story)
+
+
+def test_a_line_that_is_always_refused_stops_no_later_one(program, sending):
+    async def story(queue):
+        program.refuses = lambda content: b"odd" in content
+        for name in ("odd", "b", "c"):
+            queue.add(notice_of(name))
+            await asyncio.sleep(70)
+
+    sending(story)
+
+    assert names_in(program.taken) == ["b", "c"]
+
+
+def test_a_flapping_node_does_not_keep_a_failed_line_waiting(program, sending):
+    async def story(queue):
+        program.codes = [1]
+        queue.add(notice_of("a"))
+        for _ in range(13):
+            queue.add(notice_of("b"))
+            await asyncio.sleep(2)
+
+    sending(story)
+
+    assert names_in(program.taken) == ["b", "a", "b"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["", "-json"])
+def test_a_line_that_is_too_long_alone_is_shortened(program, sending, flags):
+    text = "\U000e0001" * 70
+    holds = (Hold(owner="o" * 64, reason=text, meta={"k": text}),) * 5
+
+    async def story(queue):
+        program.refuses = lambda content: len(content) > 1500
+        queue.add(notice_of("n" * 36 + text, reason=text, address=text, holds=holds))
+        await asyncio.sleep(300)
+
+    sending(story, flags)
+
+    (line,) = program.taken
+    assert json.loads(line)["Status"] == "down" if flags else '..." is down' in line
+
+
+def test_a_full_queue_still_takes_news_of_its_nodes(program, sending, monkeypatch):
+    monkeypatch.setattr(alerts, "WAITING_NODES_MAX", 2)
+
+    async def story(queue):
+        program.codes = [1]
+        queue.add(notice_of("a"))
+        await asyncio.sleep(6)
+        for notice in (notice_of("b"), notice_of("c"), notice_of("b", "ready")):
+            queue.add(notice)
+        await asyncio.sleep(30)
+
+    sending(story)
+
+    assert [line[21:32] for line in program.taken] == ['"b" is read', '"a" is down']
+
+
+@pytest.mark.parametrize(
+    ("bytes_max", "seconds", "run_count", "line_count"),
+    [(2000, 0, 7, 201), (0, 0, 5, 0), (2000, 0.4, 4, 51)],
+)
+def test_a_watch_that_ends_sends_what_it_can_in_a_limited_time(
+    program, sending, bytes_max, seconds, run_count, line_count
+):
+    async def story(queue):
+        program.refuses = lambda content: len(content) > bytes_max
+        program.seconds = seconds
+        for name in RACK:
+            queue.add(notice_of(name))
+        await queue.end_with(notice_of("z"))
+
+    sending(story, "-command-timeout 1s")
+
+    assert names_in(program.inputs[0]) == ["z"]
+    assert (len(program.inputs), len(program.taken)) == (run_count, line_count)
+
+
+def live_through_mishaps(cluster, draw):
+    nodes = cluster.client.nodes
+    for _ in range(50):
+        name = draw.choice("abcde")
+        reason = draw.choice(["", "new\ndisks", "x" * 500])
+        until = Timestamp(time.time_ns() + draw.randint(1, 20) * NANOSECONDS)
+        fields = {
+            "NodeClass": draw.choice(["lab", "web"]),
+            "TTL": draw.choice(["10s", "1h"]),
+        }
+        steps = [
+            partial(cluster.add_node, External=True, Name=name, **fields),
+            partial(nodes.heartbeat_external, down=[name]),
+            partial(nodes.heartbeat_external, ready=[name]),
+            partial(nodes.set_eligibility, name, "ineligible", reason=reason),
+            partial(nodes.set_eligibility, name, "eligible"),
+            partial(nodes.hold, name, "ada", reason=reason, until=until),
+        ]
+        try:
+            draw.choice(steps)()
+        except ResponseError as error:
+            if "is held by" not in str(error):
+                raise
+        time.sleep(draw.choice([0, 0.1, 1, 4]))
+    # Whatever was drawn, one machine does not return from maintenance.
+    cluster.add_node(External=True, Name="f")
+    nodes.hold("f", "ada", until=Timestamp(time.time_ns() + 5 * NANOSECONDS))
+    time.sleep(1)
+    nodes.heartbeat_external(down=["f"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_once_all_is_quiet_the_alerts_and_the_summary_are_true(cluster, program, seed):
+    draw = random.Random(seed)
+    nodes = cluster.client.nodes
+    wanted = (OPEN, "NodeClass!=lab", "Status==down", "External==true")[seed % 4]
+    program.codes = [draw.randrange(2) for _ in range(5)]
+    program.refuses = lambda content: len(content) > 1500
+    program.seconds = draw.choice([0, 3])
+    for name in "abcde":
+        cluster.add_node(
+            External=True, Name=name, Status=draw.choice(["ready", "down"])
+        )
+
+    with lasting(cluster, f"node watch -filter {wanted} -- true"):
+        live_through_mishaps(cluster, draw)
+        run_count = -1
+        while run_count < len(program.inputs):
+            run_count = len(program.inputs)
+            time.sleep(alerts.RETRY_S_MAX + program.seconds)
+
+    last_lines = dict(zip(names_in(program.taken), program.taken, strict=True))
+    starts = {
+        (one.name, point_in_time(one.from_.ns)) for one in nodes.outages().outages
+    }
+    for node in nodes.list(filter=wanted):
+        line = last_lines.get(node.name, "")
+        assert ("is down" in line) == (node.status == "down"), line
+        if node.status == "down":
+            assert (node.name, re.search(r"down since (\S+)", line)[1]) in starts

@@ -19,7 +19,7 @@ from nodestate.errors import ResponseError
 from nodestate.local.processes import take_free_ports
 from nodestate.testing import simulated_cluster
 from tests.cli.conftest import run_command
-from tests.cli.lasting import RESTFUL, lasting
+from tests.cli.lasting import RESTFUL, lasting, timeless
 
 REFUSED = errno.ECONNREFUSED
 FELL = '"a" at 127.0.0.1 is down: port 22: connection refused'
@@ -428,7 +428,10 @@ def test_probe_and_watch_tell_each_change_once_through_a_fault(errors, fault):
             time.sleep(10)
 
         assert probed.take() == [FELL, ROSE]
-        assert watched.take() == ['"a" is down', '"a" is ready']
+        assert timeless(watched.take()) == [
+            '"a" is down since T (reported down)',
+            '"a" is ready after D',
+        ]
         assert [one.name for one in cluster.client.nodes.outages().outages] == ["a"]
 
 
@@ -449,8 +452,8 @@ def test_probe_and_watch_follow_a_restore(errors):
             time.sleep(15)
 
         assert (probed.take(), down(cluster)) == ([FELL, FELL], ["a"])
-        assert Counter(watched.take()) == {
-            '"a" is down': 2,
+        assert Counter(timeless(watched.take())) == {
+            '"a" is down since T (reported down)': 2,
             '"a" is ready': 1,
             '"c" was purged': 1,
         }

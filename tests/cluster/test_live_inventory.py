@@ -16,6 +16,7 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.local.processes import take_free_ports, tied_group
 from nodestate.testing import running_cluster
 from tests.cli.conftest import run_command
+from tests.cli.lasting import timeless
 from tests.waiting import until
 
 EVERY_S = 10
@@ -87,7 +88,11 @@ def test_each_outage_is_told_once_and_listed_with_its_true_times(tmp_path):
         listen("a")
         until(lambda: len(mails()) >= 3)
 
-        assert mails() == ['"c" is down', '"a" is down', '"a" is ready']
+        assert timeless(mails()) == [
+            '"c" is down since T (reported down)',
+            '"a" is down since T (reported down)',
+            '"a" is ready after D',
+        ]
         client = stack.enter_context(SyncClient(cluster.urls, token=tokens["read"]))
         lasting, ended = client.nodes.outages(query=Query(consistent=True)).outages
         assert (lasting.name, lasting.to_index, ended.name) == ("c", 0, "a")

@@ -1,35 +1,36 @@
 """`node watch`: prints a line when a node changes, and hands those lines to a command."""
 
-import asyncio
 import shutil
 from collections.abc import Callable
 from typing import Final, NoReturn
 
 from nodestate.cli.flags import Flag, duration, switch
+from nodestate.cli.inventory.alerts import Alerts
+from nodestate.cli.inventory.circumstances import (
+    UNKNOWN,
+    Circumstances,
+    circumstances_of,
+)
 from nodestate.cli.inventory.notices import (
     SERVERS_BACK,
     SERVERS_SILENT,
+    SILENT,
     WATCH_ENDED,
     Notice,
     changes_between,
     log_line,
 )
-from nodestate.cli.programs import running
-from nodestate.cli.session import Session, command, duration_flag, failing
+from nodestate.cli.session import Session, command, failing
 from nodestate.cli.watching import until_one_ends
 from nodestate.client import Client
 from nodestate.client.following import FollowedNodes
-from nodestate.clock import Backoff
 from nodestate.errors import NodestateError
 from nodestate.model.node import Node
-from nodestate.model.text import NANOSECONDS, quoted
+from nodestate.model.text import quoted
 from nodestate.query.filters import Filter, compile_filter
 
-GATHER_S: Final = 5.0
-RETRY_S_MAX: Final = 60.0
 SILENCE_S_MAX: Final = 60.0
 CHECKS_APART_S: Final = 1.0
-WAITING_NODES_MAX: Final = 200_000
 
 
 @command(
@@ -38,6 +39,7 @@ WAITING_NODES_MAX: Final = 200_000
     does="read",
     asks="server",  # which takes -stale away: an outdated list would give false lines
     program="behind --",
+    writes_log=True,
     flags=[
         Flag(
             "filter",
@@ -64,7 +66,7 @@ async def _watch(session: Session, client: Client) -> None:
         raise session.refuse(
             f"The command {quoted(args.program[0])} is not found, or not executable"
         )
-    alerts = _Alerts(session)
+    alerts = Alerts(session)
 
     def tell(notice: Notice) -> None:
         line = notice.line(is_json=args.json)
@@ -87,8 +89,9 @@ async def _watch(session: Session, client: Client) -> None:
         # After a token has expired, no alert would look like no outage. A refusal at the start
         # is not told: under systemd, that would be a mail at each restart.
         if args.program and nodes.index:
-            tell(Notice(time=session.now(), changes=(WATCH_ENDED,)))
-            await alerts.send("is not tried again")
+            ended = Notice(time=session.now(), changes=(WATCH_ENDED,))
+            log_line(session.console.output, ended.line(is_json=args.json))
+            await alerts.end_with(ended)
         raise
 
 
@@ -98,17 +101,34 @@ async def _tell_of_nodes(
     wanted: Filter | None,
     tell: Callable[[Notice], None],
 ) -> None:
+    def matches(node: Node | None) -> bool:
+        return node is not None and (wanted is None or wanted.matches(node))
+
+    known: dict[str, Circumstances] = {}
+    told_statuses: dict[str, str] = {}
     async with nodes:
         first_ids = set(nodes)
         async for old, new in nodes.changes():
-            records = [one for one in (new, old) if one is not None]
-            node = records[0]
-            changes = changes_between(old, new)
-            if node.id in first_ids:
-                first_ids.remove(node.id)
-                changes = [node.status] if node.is_silent else []
-            if changes and (wanted is None or any(map(wanted.matches, records))):
-                tell(Notice.of(node, changes, session.now()))
+            node = new or old
+            assert node is not None
+            known[node.id] = circumstances_of(node, old, known.get(node.id, UNKNOWN))
+            changes = [] if node.id in first_ids else changes_between(old, new)
+            first_ids.discard(node.id)
+            if matches(new) and not matches(old) and node.status not in changes:
+                # The status may have changed outside the filter, or before the watch began.
+                told_status = told_statuses.get(node.id, node.status)
+                if node.is_silent or node.status != told_status:
+                    changes.append(node.status)
+            if changes and (matches(new) or matches(old)):
+                was_silent = told_statuses.get(node.id) in SILENT or (
+                    old is not None and old.is_silent
+                )
+                notice = Notice.of(node, changes, session.now())
+                tell(notice.explained(known[node.id], was_silent=was_silent))
+                told_statuses[node.id] = node.status
+            if new is None:
+                del known[node.id]
+                told_statuses.pop(node.id, None)
 
 
 async def _tell_of_servers(
@@ -116,6 +136,7 @@ async def _tell_of_servers(
 ) -> NoReturn:
     silent_s = 0.0
     was_silent = False
+    was_failing = False
     while True:
         await session.clock.sleep(CHECKS_APART_S)
         session.console.check_reader()
@@ -126,68 +147,7 @@ async def _tell_of_servers(
             change = SERVERS_SILENT if is_silent else SERVERS_BACK
             tell(Notice(time=session.now(), changes=(change,)))
         was_silent = is_silent
-
-
-class _Alerts:
-    """The notices that wait for the user's command, one for each node."""
-
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._limit_s = duration_flag(session, "command-timeout") / NANOSECONDS
-        self._waiting: dict[str, Notice] = {}
-        self._has_waiting = asyncio.Event()
-
-    def add(self, notice: Notice) -> None:
-        older = self._waiting.pop(notice.id, None)
-        if len(self._waiting) >= WAITING_NODES_MAX:
-            self._warn(
-                f"the command is not told of {quoted(notice.name)} (WAITING_NODES_MAX)"
-            )
-            return
-        self._waiting[notice.id] = notice.after(older)
-        self._has_waiting.set()
-
-    async def keep_sending(self) -> NoReturn:
-        pauses = Backoff(GATHER_S, RETRY_S_MAX)
-        while True:
-            await self._has_waiting.wait()
-            await self._session.clock.sleep(pauses.next_pause_s())
-            if await self.send("will be tried again"):
-                pauses.reset()
-
-    async def send(self, after_failure: str) -> bool:
-        """Say whether the command took the notices. If not, or if cancelled, they wait again."""
-        sent = self._take()
-        failure = "was cancelled"
-        try:
-            if failure := await self._run(sent):
-                self._warn(f"the command {failure}, and {after_failure}")
-        finally:
-            if failure:
-                for notice in [*sent, *self._take()]:
-                    self.add(notice)
-        return not failure
-
-    def _take(self) -> list[Notice]:
-        taken = [*self._waiting.values()]
-        self._waiting.clear()
-        self._has_waiting.clear()
-        return taken
-
-    async def _run(self, notices: list[Notice]) -> str:
-        """Run the command once, and return how it failed; "" if it did not."""
-        args = self._session.args
-        lines = "".join(f"{one.line(is_json=args.json)}\n" for one in notices)
-        write_line = self._session.console.error
-        try:
-            async with running(args.program, write_line, has_input=True) as process:
-                async with asyncio.timeout(self._limit_s):
-                    await process.communicate(lines.encode())
-        except TimeoutError:
-            return f"took longer than {args.command_timeout} (-command-timeout)"
-        except OSError as error:
-            return f"could not be started ({error.strerror})"
-        return f"exited with {process.returncode}" if process.returncode else ""
-
-    def _warn(self, text: str) -> None:
-        log_line(self._session.console.error, f"{self._session.now()} Warning: {text}")
+        if was_failing and not session.failures:
+            again = f"{session.now()} The watch follows the nodes again"
+            log_line(session.console.error, again)
+        was_failing = bool(session.failures)

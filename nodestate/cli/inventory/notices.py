@@ -1,16 +1,17 @@
 """What `node watch` tells: of a node that has changed, or of the servers."""
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Self
 
 from msgspec.structs import replace
 
-from nodestate.cli.terminal import printable
+from nodestate.cli.inventory.circumstances import REPORTED, TTL, Circumstances
+from nodestate.cli.terminal import point_in_time, printable
 from nodestate.model.encoding import encode_json
 from nodestate.model.holds import hold_text, placed_holds
-from nodestate.model.node import Hold, Node, Record
-from nodestate.model.text import quoted
+from nodestate.model.node import INELIGIBLE, Hold, Node, NodeStatus, Record
+from nodestate.model.text import NANOSECONDS, quoted
 
 SERVERS_SILENT: Final = "servers silent"
 SERVERS_BACK: Final = "servers back"
@@ -24,6 +25,10 @@ _PHRASES: Final = {
     WATCH_ENDED: "The watch has ended, as a server refuses it: see its log, and its token",
 }
 """Any other change is what the node now is, such as `down` or `draining`."""
+_CAUSES: Final = {REPORTED: "reported down", TTL: "not heard of within its TTL"}
+SILENT: Final = frozenset({NodeStatus.DOWN, NodeStatus.DISCONNECTED})
+_SHORTENINGS: Final = ((256, 4), (64, 2), (16, 1))
+"""The characters of each text, and the number of holds, that a line keeps if it is too long."""
 
 
 class Notice(Record, frozen=True, kw_only=True):
@@ -40,6 +45,11 @@ class Notice(Record, frozen=True, kw_only=True):
     holds: tuple[Hold, ...] = ()
     earlier: tuple[str, ...] = ()
     earlier_time: str = ""
+    # No key has the word "down": scripts look for it in the whole line.
+    since: str = ""
+    cause: str = ""
+    reason: str = ""
+    after_seconds: int | None = None
 
     @classmethod
     def of(cls, node: Node, changes: list[str], time: str) -> Self:
@@ -55,15 +65,46 @@ class Notice(Record, frozen=True, kw_only=True):
             holds=tuple(placed_holds(node.holds or ())),
         )
 
+    def explained(self, known: Circumstances, *, was_silent: bool) -> Self:
+        if self.status in SILENT:
+            since = point_in_time(known.down_ns)
+            return replace(self, since=since, cause=known.cause, reason=known.reason)
+        if not was_silent:
+            return replace(self, reason=known.reason)
+        # A return gets no reason: "shut down for new disks" would look like an outage to scripts.
+        if not 0 < known.down_ns <= known.back_ns:
+            return self
+        seconds = round((known.back_ns - known.down_ns) / NANOSECONDS)
+        return replace(self, after_seconds=seconds)
+
     def after(self, older: "Notice | None") -> Self:
         """Merge an older notice of the same node into this one, so that no outage is hidden."""
         if older is None:
             return self
         latest_first = reversed([*older.earlier, *older.changes, *self.earlier])
         earlier = tuple(reversed(dict.fromkeys(latest_first)))
-        return replace(
+        merged = replace(
             self, earlier=earlier, earlier_time=older.earlier_time or older.time
         )
+        if self.status in SILENT or self.after_seconds is not None:
+            return merged
+        return replace(merged, after_seconds=older.after_seconds)
+
+    def ever_shorter(self) -> Iterator[Self]:
+        """Yield the notice, and then versions with less and less of the users' texts."""
+        yield self
+        for length, hold_count in _SHORTENINGS:
+            holds = (
+                Hold(owner=one.owner, reason=_cut(one.reason, length), until=one.until)
+                for one in self.holds[:hold_count]
+            )
+            yield replace(
+                self,
+                name=_cut(self.name, length),
+                address=_cut(self.address, length),
+                reason=_cut(self.reason, length),
+                holds=tuple(holds),
+            )
 
     def line(self, *, is_json: bool) -> str:
         """Return one line, whatever the node's texts: `mail` runs a line that begins with `~!`."""
@@ -76,7 +117,38 @@ class Notice(Record, frozen=True, kw_only=True):
             parts.append(
                 f"before that, since {self.earlier_time}: {', '.join(self.earlier)}"
             )
+        details = self._outage_text()
+        if len(parts) == 1 and self.changes[-1] == self.status:
+            parts[0] += details
+        elif details or self.status in SILENT:
+            verb = "was" if "purged" in self.changes else "is"
+            parts.append(f"it {verb} {self.status}{details}")
+        is_closed = self.scheduling_eligibility == INELIGIBLE and not self.holds
+        if self.reason:
+            parts.append(f"closed ({' '.join(self.reason.split())})")
+        elif is_closed and self.status in SILENT:
+            parts.append("closed")
         return printable(f"{self.time} {'; '.join(parts)}")
+
+    def _outage_text(self) -> str:
+        """Return what follows `is down` or `is ready`."""
+        if self.after_seconds is not None:
+            return f" after {_duration_text(self.after_seconds)}"
+        return f" since {self.since} ({_CAUSES[self.cause]})" if self.since else ""
+
+
+def _cut(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[:length]}..."
+
+
+def _duration_text(seconds: int) -> str:
+    """Write `5m` or `2d3h10s`."""
+    text = ""
+    for unit, length in (("d", 86_400), ("h", 3600), ("m", 60), ("s", 1)):
+        count, seconds = divmod(seconds, length)
+        if count:
+            text += f"{count}{unit}"
+    return text or "0s"
 
 
 def log_line(write: Callable[[str], None], line: str) -> None:

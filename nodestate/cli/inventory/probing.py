@@ -63,6 +63,7 @@ _FIELDS: Final = ("Name", "External", "Address", "Status", "TTL", f"Meta.{PORT_K
     "node probe",
     "-port 22,443 -every 30s",
     does="write",
+    writes_log=True,
     flags=[
         repeated(
             "port", "TCP ports, of which one must accept; a node's Meta.probe_port wins"

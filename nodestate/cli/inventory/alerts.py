@@ -1,0 +1,133 @@
+"""Hands the notices of `node watch` to the user's command, in batches that the command takes."""
+
+import asyncio
+import math
+from operator import attrgetter
+from typing import Final, NoReturn
+
+from nodestate.cli.inventory.notices import Notice, log_line
+from nodestate.cli.programs import running
+from nodestate.cli.session import Session, duration_flag
+from nodestate.clock import Backoff
+from nodestate.model.text import NANOSECONDS, quoted
+
+GATHER_S: Final = 5.0
+RETRY_S_MAX: Final = 60.0
+WAITING_NODES_MAX: Final = 200_000
+BATCH_BYTES_MIN: Final = 1500
+"""Batches shrink no further. Chats take that much: Discord's limit is 2,000 characters."""
+
+
+class Alerts:
+    """The notices that wait for the command.
+
+    A node has one notice, so a stale line never follows a newer one. New notices share no batch
+    with failed ones, since the command may refuse one of those for ever.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._limit_s = duration_flag(session, "command-timeout") / NANOSECONDS
+        self._new: dict[str, Notice] = {}
+        self._failed: dict[str, Notice] = {}
+        self._has_waiting = asyncio.Event()
+        self._batch_bytes_max = math.inf
+        self._is_retry_next = False
+
+    def add(self, notice: Notice) -> None:
+        older = self._new.get(notice.id) or self._failed.pop(notice.id, None)
+        if older is None and len(self._new) + len(self._failed) >= WAITING_NODES_MAX:
+            self._warn(
+                f"the command is not told of {quoted(notice.name)} (WAITING_NODES_MAX)"
+            )
+            return
+        self._new[notice.id] = notice.after(older)
+        self._has_waiting.set()
+
+    async def keep_sending(self) -> NoReturn:
+        pauses = Backoff(GATHER_S, RETRY_S_MAX)
+        while True:
+            await self._has_waiting.wait()
+            await self._session.clock.sleep(pauses.next_pause_s())
+            if failure := await self._send_batch():
+                self._warn(f"the command {failure}, and will be tried again")
+            else:
+                pauses.reset()
+
+    async def end_with(self, notice: Notice) -> None:
+        """Send the notice alone, and then begin further batches for one `-command-timeout`."""
+        if failure := await self._run(self._line(notice)):
+            self._warn(f"the command {failure}, and is not tried again")
+        clock = self._session.clock
+        end_s = clock.monotonic_s() + self._limit_s
+        while self._has_waiting.is_set() and clock.monotonic_s() < end_s:
+            is_smallest = self._batch_bytes_max == BATCH_BYTES_MIN
+            if (failure := await self._send_batch()) and is_smallest:
+                self._warn(f"the command {failure}, and is not tried again")
+                return
+
+    async def _send_batch(self) -> str:
+        """Return how the command failed. Then, or if cancelled, the batch waits again."""
+        is_retry = bool(self._failed) and (self._is_retry_next or not self._new)
+        batch = self._take(self._failed if is_retry else self._new)
+        content = b"".join(map(self._line, batch))
+        failure = "was cancelled"
+        try:
+            failure = await self._run(content)
+        finally:
+            if failure:
+                self._put_back(batch)
+        # While the command works, the queues take turns: a flapping node starves no retry.
+        self._is_retry_next = not (failure or is_retry)
+        if failure:
+            self._batch_bytes_max = max(len(content) // 2, BATCH_BYTES_MIN)
+        elif not (self._new or self._failed):
+            self._batch_bytes_max = math.inf
+            self._has_waiting.clear()
+        return failure
+
+    def _take(self, queue: dict[str, Notice]) -> list[Notice]:
+        """Remove the oldest notices that fit into a batch, and return them sorted by name."""
+        batch: list[Notice] = []
+        size = 0
+        for notice in queue.values():
+            size += len(self._line(notice))
+            if batch and size > self._batch_bytes_max:
+                break
+            batch.append(notice)
+        for notice in batch:
+            del queue[notice.id]
+        return sorted(batch, key=attrgetter("name"))
+
+    def _put_back(self, batch: list[Notice]) -> None:
+        for notice in batch:
+            if newer := self._new.get(notice.id):
+                self._new[notice.id] = newer.after(notice)
+            else:
+                self._failed[notice.id] = notice
+
+    def _line(self, notice: Notice) -> bytes:
+        """Return the notice's line, shortened if it alone is larger than a batch."""
+        line = b""
+        for version in notice.ever_shorter():
+            line = f"{version.line(is_json=self._session.args.json)}\n".encode()
+            if len(line) <= self._batch_bytes_max:
+                break
+        return line
+
+    async def _run(self, content: bytes) -> str:
+        """Run the command once, and return how it failed; "" if it did not."""
+        args = self._session.args
+        write_line = self._session.console.error
+        try:
+            async with running(args.program, write_line, has_input=True) as process:
+                async with asyncio.timeout(self._limit_s):
+                    await process.communicate(content)
+        except TimeoutError:
+            return f"took longer than {args.command_timeout} (-command-timeout)"
+        except OSError as error:
+            return f"could not be started ({error.strerror})"
+        return f"exited with {process.returncode}" if process.returncode else ""
+
+    def _warn(self, text: str) -> None:
+        log_line(self._session.console.error, f"{self._session.now()} Warning: {text}")

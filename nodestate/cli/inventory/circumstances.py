@@ -1,0 +1,75 @@
+"""What a node's events say: since when and why the node is down, and why it is closed.
+
+`StatusUpdatedAt` is not that time, since a hold or a change of eligibility moves it too.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from nodestate.fsm import drains, nodes
+from nodestate.fsm.external_heartbeats import REPORTED_DOWN, REPORTED_READY
+from nodestate.model.holds import ELIGIBILITY, hold_of
+from nodestate.model.node import INELIGIBLE, Node, NodeEvent
+
+REPORTED: Final = "reported"
+TTL: Final = "ttl"
+_CAUSES: Final = {REPORTED_DOWN: REPORTED, nodes.HEARTBEAT_MISSED: TTL}
+_RETURNS: Final = {REPORTED_READY, nodes.REREGISTERED, nodes.BACK_BY_HEARTBEAT}
+
+
+class Circumstances(Struct, frozen=True, gc=False):
+    """A node's last outage, and the reason for closing it. 0 and "" stand for unknown."""
+
+    down_ns: int = 0
+    cause: str = ""
+    back_ns: int = 0
+    reason: str = ""
+
+
+UNKNOWN: Final = Circumstances()
+
+
+def circumstances_of(
+    node: Node, old: Node | None = None, known: Circumstances = UNKNOWN
+) -> Circumstances:
+    """Add what is new in `node` to what is `known` of its older record `old`.
+
+    A node keeps only ten events, so `known` may say more than they do. It is dropped if events
+    were missed in between, since the node may have returned and failed again.
+    """
+    events = node.events
+    if old is not None and old.events and old.events[-1] in events:
+        events = events[events.index(old.events[-1]) + 1 :]
+    else:
+        known = UNKNOWN
+    reason = _reason_of(node, events, known.reason)
+    for event in events:
+        at_ns = event.timestamp.ns
+        if event.message in _CAUSES:
+            known = Circumstances(at_ns, _CAUSES[event.message])
+        elif event.message == nodes.REGISTERED and node.external:
+            # It was registered as down, or else any outage has a later event of its own.
+            known = Circumstances(at_ns, REPORTED)
+        elif event.message in _RETURNS:
+            known = UNKNOWN if known.back_ns else replace(known, back_ns=at_ns)
+    if node.is_silent and known.back_ns:
+        known = UNKNOWN  # an agent that reports itself down leaves no event
+    return replace(known, reason=reason)
+
+
+def _reason_of(node: Node, events: tuple[NodeEvent, ...], earlier: str) -> str:
+    """Return why the node was made ineligible or drained, other than by placing a hold."""
+    if node.scheduling_eligibility != INELIGIBLE:
+        return ""
+    if node.holds:
+        # This hold is made from the events, so it too may have lost the reason.
+        closing = hold_of(node, ELIGIBILITY)
+        return "" if closing is None else closing.reason or earlier
+    for event in reversed(events):
+        if event.message == nodes.MARKED_INELIGIBLE:
+            return (event.details or {}).get("reason", "")
+        if event.message in {drains.STARTED, drains.CHANGED} and node.last_drain:
+            return (node.last_drain.meta or {}).get("message", "")
+    return earlier
