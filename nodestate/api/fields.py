@@ -17,8 +17,9 @@ from nodestate.errors import RequestError
 from nodestate.fsm.capacity import NO_USAGE, Claim, Totals, Usage, claim_of, totals_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
+from nodestate.model.node_meta import NOTHING_APPLIED, AppliedMeta
 from nodestate.model.text import excerpt
-from nodestate.wire.nodes import Amounts, FullNode
+from nodestate.wire.nodes import APPLIED_KEYS, Amounts, FullNode
 from nodestate.wire.work import AllocationStub
 
 FIELDS_MAX: Final = 64
@@ -78,8 +79,11 @@ class NodeFields:
     """The keys of nodes that a request asks for."""
 
     def __init__(self, text: str) -> None:
-        names = _parse(text, [*_NODE_GETTERS, ALLOCATED], ("Attributes.", "Meta."))
+        names = _parse(
+            text, [*_NODE_GETTERS, ALLOCATED, APPLIED_KEYS], ("Attributes.", "Meta.")
+        )
         self.has_allocated = ALLOCATED in names
+        self.has_applied_keys = APPLIED_KEYS in names
         self._getters = {
             name: _NODE_GETTERS[name] for name in names if name in _NODE_GETTERS
         }
@@ -89,7 +93,12 @@ class NodeFields:
             if dot and map_name not in self._getters:
                 self._map_keys.setdefault(map_name, []).append(key)
 
-    def encode(self, node: Node, usage: Usage = NO_USAGE) -> bytes:
+    def encode(
+        self,
+        node: Node,
+        usage: Usage = NO_USAGE,
+        applied: AppliedMeta = NOTHING_APPLIED,
+    ) -> bytes:
         """Return the node's entry in the list."""
         entry = {name: get(node) for name, get in self._getters.items()}
         for name, keys in self._map_keys.items():
@@ -97,6 +106,8 @@ class NodeFields:
             entry[name] = {key: texts[key] for key in keys if key in texts}
         if self.has_allocated:
             entry[ALLOCATED] = _amounts(usage)
+        if self.has_applied_keys:
+            entry[APPLIED_KEYS] = None if node.has_real_agent else applied.hidden
         return encode(entry)
 
 

@@ -34,6 +34,7 @@ from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
 from nodestate.wire.nodes import (
+    APPLIED_KEYS,
     REASON_CHARACTERS_MAX,
     Amounts,
     DrainSpec,
@@ -309,9 +310,10 @@ def _allow_partial_entries(sent: JsonSchemas) -> None:
     }
     allocated = {ALLOCATED: sent.of(Amounts)}
     capacity = {"Capacity": sent.of(Amounts)}
+    applied = {APPLIED_KEYS: sent.of(dict[str, str | None] | None)}
     widen(
         NodeStub,
-        of_node | allocated | capacity | removed,
+        of_node | allocated | capacity | applied | removed,
         "Attributes",
         "Conditions",
         "Holds",

@@ -57,6 +57,7 @@ from nodestate.model.job import Job, JobKey, JobSummary, Scaling
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.node_id import hyphenated, typed_digits
+from nodestate.model.node_meta import NOTHING_APPLIED, AppliedMeta
 from nodestate.model.service import ServiceInstance
 from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.wire.deployments import ScalingPolicyStub
@@ -97,6 +98,7 @@ class NodeRow(NamedTuple):
 
     node: Node
     usage: Usage
+    applied: AppliedMeta = NOTHING_APPLIED
 
 
 def _node_row(
@@ -135,6 +137,28 @@ NODES_WITH_USAGE: Final = View[NodeRow](
     rows=lambda state: DerivedRows(_node_row, state.nodes, state.usage_by_node),
     also_reads=lambda _: (State.allocations.name,),
     changed_rows=_changed_node_rows,
+)
+
+
+def _row_with_applied_keys(
+    key: NodeKey,
+    nodes: dict[NodeKey, Node],
+    usages: dict[NodeKey, Usage],
+    applied: dict[NodeKey, AppliedMeta],
+) -> NodeRow:
+    return NodeRow(
+        nodes[key], usages.get(key, NO_USAGE), applied.get(key, NOTHING_APPLIED)
+    )
+
+
+NODES_WITH_APPLIED_KEYS: Final = View[NodeRow](
+    State.nodes,
+    attrgetter("node.id"),
+    lambda row: encode_stub(row.node),
+    rows=lambda state: DerivedRows(
+        _row_with_applied_keys, state.nodes, state.usage_by_node, state.applied_meta
+    ),
+    also_reads=lambda _: (State.allocations.name, State.applied_meta.name),
 )
 
 NODE_POOLS: Final = View[NodePool](

@@ -31,6 +31,8 @@ CLUSTER_HEADER: Final = "X-Nodestate-Cluster"
 INDEX_CLUSTER_HEADER: Final = "X-Nodestate-Index-Cluster"
 """The cluster of a read's `index`, or `*`. Another does not wait; each names itself."""
 REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
+APPLIED_KEYS: Final = "AppliedKeys"
+"""A name for `fields`: the keys that `node meta apply` has set, with their registered values."""
 PROBE_HEADER: Final = "X-Nodestate-Probe"
 """Marks the health checks that the client sends by itself, beside a read that waits."""
 

@@ -67,6 +67,7 @@ from nodestate.model.text import SHOWN_MAX, parse_bool, quoted
 from nodestate.query.paging import parse_token
 from nodestate.watch import record_key
 from nodestate.wire.nodes import (
+    APPLIED_KEYS,
     REASON_CHARACTERS_MAX,
     DrainSent,
     DrainSpec,
@@ -135,7 +136,14 @@ async def list_nodes(call: HttpCall) -> Reply:
     if query.get("fields", "") == ALL_FIELDS:
         encode = partial(_encode_in_full, call.services.nodes)
     elif query.get("fields", ""):
-        view, selection, encode = _with_fields(selection, NodeFields(query["fields"]))
+        fields = NodeFields(query["fields"])
+        is_of_now = not (options.index or query.keys() & {"since", "at", "at_index"})
+        if fields.has_applied_keys and not is_of_now:
+            # Applying a key wakes no reader, and the history does not record it.
+            raise RequestError(
+                f"{APPLIED_KEYS} takes no `index`, `since`, `at` or `at_index`"
+            )
+        view, selection, encode = _with_fields(selection, fields)
     elif shows_resources or shows_os:
         encode = partial(
             encode_stub, shows_resources=shows_resources, shows_os=shows_os
@@ -157,7 +165,7 @@ def _with_fields(
     The encoder is also the selection's `look`, so a write counts as a change only if it changes
     one of the requested fields. `Allocated` needs the view that adds each node's usage.
     """
-    if not fields.has_allocated:
+    if not (fields.has_allocated or fields.has_applied_keys):
         return views.NODES, replace(selection, look=fields.encode), fields.encode
     is_wanted = selection.is_wanted
     if is_wanted is not None:
@@ -166,6 +174,8 @@ def _with_fields(
     def encode(row: views.NodeRow) -> bytes:
         return fields.encode(*row)
 
+    if fields.has_applied_keys:
+        return views.NODES_WITH_APPLIED_KEYS, selection, encode
     return views.NODES_WITH_USAGE, replace(selection, look=encode), encode
 
 
