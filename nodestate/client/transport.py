@@ -10,6 +10,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
+from http import HTTPStatus
 from typing import Final, TypeVar
 from weakref import WeakSet
 
@@ -48,6 +49,7 @@ from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
 NO_PAST: Final = "this server cannot read the past: it is of an earlier release"
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
+RATE_LIMIT_PAUSE_S: Final = 1.0
 MOVES_PER_SERVER_MAX: Final = 2
 """How often the lookout may restart one read, for each other server that the client has.
 
@@ -66,12 +68,14 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True):
 
     Rounds are separated by exponential back-off with jitter. With `watch_forever`, a watch
     or event stream that reaches these limits logs the failure and begins again. A refusal,
-    such as a denied permission, still ends it.
+    such as a denied permission, still ends it. If the last round ends with a 429, the request
+    begins again each second, for up to `rate_limit_wait_s`.
     """
 
     rounds: int = 8
     deadline_s: float | timedelta = 20.0
     watch_forever: bool = False
+    rate_limit_wait_s: float = 0.0
 
 
 ONCE: Final = Retries(rounds=1)
@@ -221,6 +225,17 @@ class Transport:
         applied or may still be. A read starts over at another server if the lookout finds
         that its own is silent or has no leader.
         """
+        left_s = self._retries.rate_limit_wait_s
+        while True:
+            try:
+                return await self._send_watched(request)
+            except ResponseError as error:
+                if error.status != HTTPStatus.TOO_MANY_REQUESTS or left_s <= 0:
+                    raise
+            await self.clock.sleep(RATE_LIMIT_PAUSE_S)
+            left_s -= RATE_LIMIT_PAUSE_S
+
+    async def _send_watched(self, request: Request) -> Reply:
         if request.repeat is Repeat.HARMLESS and request.method in {"GET", "HEAD"}:
             await self._servers.refresh()  # to know the number of servers
             for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
