@@ -155,7 +155,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             is_https = "https://" in self.setting("address", "ADDR").lower()
             return client.Client.from_environment(
                 self._variables(),
-                retries=client.ONCE,
+                retries=client.Retries(
+                    rounds=1,
+                    rate_limit_wait_s=getattr(self.args, "rate_limit_wait_s", 0.0),
+                ),
                 accept_gzip=True,
                 tls=self.tls() if is_https else None,
                 on_warning=self._warn,

@@ -5,6 +5,7 @@ Everything here is a pure function: the command line reads the files and asks th
     reading   bytes -> machines and remarks; begin here
     sheets    text -> rows of cells, and `workbooks` the same for .xlsx
     headings  which row has the headings, and which field each column sets
+    guessing  without known headings, which columns have names and addresses; see `hosts_files` too
     tables    rows -> machines
     cells     a value <-> a cell that a spreadsheet leaves alone
     changes   a machine and its node -> the registration, and what that changes

@@ -33,6 +33,7 @@ GROUPING_FIELDS: Final = (
 )
 
 _UNSAFE: Final = "__ansible_unsafe"
+_PORTS: Final = frozenset({"ansible_port", "ansible_ssh_port"})
 _IMPLICIT: Final = frozenset({"all", "ungrouped"})
 _RESERVED: Final = _IMPLICIT | {"_meta", "localhost", "127.0.0.1"}
 """A host called `localhost` would get the tasks that a playbook means for the controller."""
@@ -57,6 +58,16 @@ def read_inventory(document: dict[str, Any], told: MachineList) -> None:
     )
     if split := [quoted(one) for one in document if "," in one]:
         told.warn(f"a comma makes several groups of {some_of(split)}")
+    check_size(len(variables), 0, 0)
+    with_port = [one for one in variables if _PORTS & _map(variables, one).keys()]
+    with_port += [
+        one for one in document if _PORTS & _map(_map(document, one), "vars").keys()
+    ]
+    if with_port:
+        told.warn(
+            f"ansible_port of {some_of([*map(quoted, with_port)])} is left out, so a probe or an "
+            "exported inventory uses another port; Meta.probe_port sets that of the probe"
+        )
     unusable = []
     # A host without variables is only in its groups.
     for name in dict.fromkeys([*groups, *variables]):

@@ -19,6 +19,8 @@ NO_ADDRESS: Final = re.compile(
     rf"{NO_NAME.pattern}|n\.?a\.?|nan|none|unknown|tb[acd]|dhcp|0\.0\.0\.0",
     re.IGNORECASE,
 )
+ERROR_VALUE: Final = re.compile(r"#N/A|#[A-Z/0]+[!?]")
+"""What a spreadsheet shows for a formula that has failed."""
 ADDRESS_HEADING: Final = re.compile(
     r"ip(v[46])?|(ip(v[46])?.?)?addr(ess)?", re.IGNORECASE
 )
@@ -70,7 +72,11 @@ def _needs_apostrophe(cell: str, field: str) -> bool:
     text = cell.lstrip("'")
     if not text or text != trimmed(text) or "\r" in text:
         return True
-    if _FORMULA.match(text) or _LOSES_DIGITS.fullmatch(text):
+    if (
+        _FORMULA.match(text)
+        or _LOSES_DIGITS.fullmatch(text)
+        or ERROR_VALUE.fullmatch(text)
+    ):
         return True
     if field == ADDRESS:
         return bool(NO_ADDRESS.fullmatch(text) or ADDRESS_HEADING.fullmatch(text))

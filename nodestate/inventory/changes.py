@@ -35,8 +35,9 @@ from nodestate.model.node import (
     DiskResources,
     NodeResources,
 )
+from nodestate.model.node_meta import AppliedMeta
 from nodestate.model.text import quoted
-from nodestate.wire.nodes import NodeSent
+from nodestate.wire.nodes import APPLIED_KEYS, NodeSent
 
 Fields = Mapping[str, str]
 """The fields of a node that are set, and do not have their default."""
@@ -66,6 +67,8 @@ class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
     registered: Fields
     applied: Fields = {}
     """What `node meta apply` has set. Until `with_meta`, those keys count as registered."""
+    applied_keys: AppliedMeta | None = None
+    """`None` if the list of nodes has not told: its server is old, or a real agent keeps them."""
 
     @classmethod
     def of(cls, entry: Entry) -> Self:
@@ -75,11 +78,13 @@ class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
             if is_external
             else read_ordinary_node(entry)
         )
+        keys = entry.get(APPLIED_KEYS)
         return cls(
             id=sent.id,
             modify_index=entry.get("ModifyIndex", 0),
             is_external=is_external,
             registered=_fields_of(sent),
+            applied_keys=None if keys is None else AppliedMeta(hidden=keys),
         )
 
     @property
@@ -87,8 +92,9 @@ class KnownNode(msgspec.Struct, frozen=True, kw_only=True):
         return self.registered.get(NAME, "")
 
     @property
-    def has_meta(self) -> bool:
-        return any(field.startswith("Meta.") for field in self.registered)
+    def meta(self) -> dict[str, str]:
+        fields = self.registered.items()
+        return {k.removeprefix("Meta."): v for k, v in fields if k.startswith("Meta.")}
 
     def with_meta(
         self, static: Mapping[str, str], dynamic: Mapping[str, str | None]

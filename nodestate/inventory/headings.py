@@ -90,6 +90,8 @@ def looks_secret(heading: str) -> bool:
 
 def is_ip(text: str) -> bool:
     """Say whether the text is an IP address, with or without the length of a prefix."""
+    if "." not in text and ":" not in text:
+        return False
     try:
         ip_interface(text)
     except ValueError:
@@ -138,7 +140,12 @@ def find_header(top: Sequence[Row], chosen: Chosen) -> HeadingRow | None:
     by_heading = {field: one for field, one in chosen.items() if not column_number(one)}
     found = None
     widest = 0
+    is_below_ip = False
     for row, below in zip(top, [*top[1:], Row(0, [])], strict=False):
+        is_below_ip = is_below_ip or any(map(is_ip, row.without_comment().filled))
+        # `#` alone may head a column of numbers.
+        if is_below_ip and re.match(r"#.", "".join(row.filled[:1])):
+            continue
         width = len(row.filled)
         has_address = width > 1 and positions(ADDRESS, row.cells, by_heading)
         has_name = positions(NAME, row.cells, chosen if has_address else by_heading)

@@ -14,6 +14,8 @@ ROWS_MAX: Final = 1 << 20
 COLUMNS_MAX: Final = 1 << 14
 """Likewise."""
 CELLS_MAX: Final = 10_000_000
+LINE_CHARACTERS_MAX: Final = 4 << 20
+"""Of a line of a table; many times what a node can hold."""
 NAMED_MAX: Final = 10
 """How many lines or names one remark lists."""
 
@@ -44,6 +46,10 @@ class MachineList(msgspec.Struct, kw_only=True):
     """Names in rows that were taken for no machine. That may be wrong, so none is pruned."""
     is_single: bool = False
     """The file has one node in JSON, and not a list."""
+    confirming_flags: str = ""
+    """If the columns were guessed, the flags that choose them."""
+    is_one_word: bool = False
+    """The file may be the error of a failed download, such as `Unauthorized`."""
 
     def warn(self, text: str) -> None:
         self.remarks.append(f"Warning: {text}")

@@ -2,31 +2,43 @@
 
 import re
 from contextlib import suppress
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Final
 
 import msgspec
 
 from nodestate.errors import TextError
 from nodestate.inventory import ansible
+from nodestate.inventory.guessing import Guess
 from nodestate.inventory.headings import (
     TITLE_ROWS_MAX,
     Chosen,
     column_number,
     find_header,
+    is_ip,
     listed,
+    positions,
 )
-from nodestate.inventory.machines import LIST_BYTES_MAX, NAME, Machine, MachineList
+from nodestate.inventory.hosts_files import HostsFile
+from nodestate.inventory.machines import (
+    ADDRESS,
+    LIST_BYTES_MAX,
+    NAME,
+    Machine,
+    MachineList,
+)
 from nodestate.inventory.sheets import (
     SEPARATORS,
     SPACES,
     WINDOWS,
     Row,
+    all_rows_of,
+    check_size,
     decoded,
     lines_of,
     rows_of,
 )
-from nodestate.inventory.tables import read_table
+from nodestate.inventory.tables import read_guessed, read_table
 from nodestate.model.decoding import value_at
 from nodestate.model.text import quoted
 from nodestate.texts import parse_json
@@ -69,8 +81,7 @@ def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
     if encoding == WINDOWS:
         told.remarks.append(f"The file is not UTF-8, and is read as {WINDOWS}")
     if not is_json(text):
-        lines = lines_of(text)
-        read_table([*rows_of(lines, _separator(lines, chosen))], chosen, told)
+        _read_lines(lines_of(text), chosen, told)
         return
     if chosen:
         raise TextError("is JSON, so it takes no -column")
@@ -81,14 +92,56 @@ def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
         read_nodes(document, told)
 
 
+def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
+    separator = _separator(lines, chosen)
+    hosts = HostsFile(lines)
+    if hosts.has_the_form() and not _has_headings(lines, separator, chosen):
+        if not chosen and (hosts.has_stock_line() or hosts.has_only_usual_names()):
+            hosts.leave_out_stock_lines(told)
+            read_guessed(
+                all_rows_of(hosts.lines, SPACES), Guess(name=1, address=0), told
+            )
+            return
+        separator = _separator(hosts.lines, chosen)
+        # Between tabs alone, a name may have spaces and a `#`.
+        if (
+            separator == SPACES
+            or hosts.has_stock_line()
+            or hosts.has_only_usual_names()
+        ):
+            hosts.leave_out_stock_lines(told)
+            lines = hosts.lines
+            separator = SPACES
+    if separator == SPACES:
+        # The words of a comment are no headings.
+        lines = ["" if re.match(r"\s*#+\s", line) else line for line in lines]
+    read_table(all_rows_of(lines, separator), chosen, told)
+
+
+def _top(lines: list[str], separator: str) -> list[Row]:
+    top: list[Row] = []
+    with suppress(TextError):  # quotes make no sense with the wrong separator
+        top.extend(islice(rows_of(lines, separator), TITLE_ROWS_MAX))
+    return top
+
+
+def _has_headings(lines: list[str], separator: str, chosen: Chosen) -> bool:
+    """Say whether what looks like a hosts file is a table, under headings such as `#ip name`."""
+    if separator not in (SPACES, "\t") or HostsFile(lines).has_stock_line():
+        return False
+    header = find_header(_top(lines, separator), chosen)
+    if header is None:
+        return False
+    is_by_heading = not column_number(chosen.get(NAME, ""))
+    return is_by_heading or positions(ADDRESS, header.row.cells, {}) == [0]
+
+
 def _separator(lines: list[str], chosen: Chosen) -> str:
     """Return the separator that gives the best headings, or else cuts the most rows."""
     ranks = {}
     cut_counts = {}
     for separator in SEPARATORS:
-        top: list[Row] = []
-        with suppress(TextError):  # quotes make no sense with the wrong separator
-            top.extend(islice(rows_of(lines, separator), TITLE_ROWS_MAX))
+        top = _top(lines, separator)
         cut = [row for row in top if len(row.without_comment().cells) > 1]
         cut_counts[separator] = len(cut)
         header = find_header(top, chosen)
@@ -97,10 +150,20 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
     if ranks:
         return max(ranks, key=ranks.__getitem__)
     best = max(cut_counts, key=cut_counts.__getitem__)
-    has_columns = column_number(chosen.get(NAME, "")) and set(chosen.values()) != {"1"}
+    has_columns = column_number(chosen.get(NAME, "")) and (
+        set(chosen.values()) != {"1"} or (ADDRESS in chosen and _follows_ip(lines))
+    )
     is_hosts_file = best == "\t" and any(map(_HOSTS_LINE.match, lines))
     # Names have spaces too, so spaces separate only if the user has counted several columns.
     return SPACES if has_columns and (is_hosts_file or not cut_counts[best]) else best
+
+
+def _follows_ip(lines: list[str]) -> bool:
+    """Say whether most lines have further words behind an IP address."""
+    top = [
+        words for row in _top(lines, SPACES) if (words := row.without_comment().filled)
+    ]
+    return 2 * len([x for x in top if len(x) > 1 and is_ip(x[0])]) > len(top)
 
 
 def _rows_of_workbook(
@@ -112,7 +175,7 @@ def _rows_of_workbook(
     if sheet:
         if sheet not in book.titles:
             raise TextError(f"has no sheet {quoted(sheet)}, but {listed(book.titles)}")
-        return book.rows(sheet)
+        return book.rows(sheet, told)
     tops = {title: book.first_rows(title, TITLE_ROWS_MAX) for title in book.titles}
     filled = [title for title, top in tops.items() if top]
     shown = [title for title in filled if not book.is_hidden(title)]
@@ -123,7 +186,7 @@ def _rows_of_workbook(
         raise TextError(f"has the sheets {listed(tables)}: choose one with -sheet")
     if others := [title for title in filled if title not in tables]:
         told.warn(f"only the sheet {listed(tables)} is read, and not {listed(others)}")
-    return book.rows(tables[0])
+    return book.rows(tables[0], told)
 
 
 # Nodes in JSON
@@ -135,6 +198,7 @@ def is_json(text: str) -> bool:
 
 def parse_nodes(text: str) -> Any:
     """Parse JSON, or objects in a row as `jq '.[]'` writes them."""
+    _check_node_count(text)
     try:
         return parse_json(text)
     except TextError as error:
@@ -142,6 +206,23 @@ def parse_nodes(text: str) -> Any:
             return msgspec.json.Decoder(dict).decode_lines(text)
         except (msgspec.DecodeError, RecursionError):
             raise error from None
+
+
+def _check_node_count(text: str) -> None:
+    """Count the nodes without keeping their keys, which takes twenty times the text's memory."""
+
+    class Counted(msgspec.Struct):
+        def __post_init__(self) -> None:
+            check_size(next(numbers), 0, 0)
+
+    class Body(Counted):
+        nodes: list[Counted] = msgspec.field(name="Nodes", default_factory=list)
+        lower_nodes: list[Counted] = msgspec.field(name="nodes", default_factory=list)
+
+    numbers = count(1)
+    # What else is wrong with the text is told later, and better.
+    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+        msgspec.json.Decoder(list[Counted] | Body).decode_lines(text)
 
 
 def read_nodes(document: Any, told: MachineList) -> None:
@@ -152,6 +233,7 @@ def read_nodes(document: Any, told: MachineList) -> None:
         document = next(inner, document)
     told.is_single = not isinstance(document, list)
     nodes = [document] if told.is_single else document
+    check_size(len(nodes), 0, 0)
     if not nodes or not all(isinstance(node, dict) for node in nodes):
         raise TextError("expected the object of a node, or a list of them")
     told.machines += [

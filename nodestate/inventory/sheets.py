@@ -2,23 +2,34 @@
 
 import codecs
 import csv
-import io
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nodestate.errors import TextError
 from nodestate.inventory.cells import trimmed
-from nodestate.inventory.machines import CELLS_MAX, COLUMNS_MAX, ROWS_MAX
+from nodestate.inventory.machines import (
+    CELLS_MAX,
+    COLUMNS_MAX,
+    LINE_CHARACTERS_MAX,
+    ROWS_MAX,
+)
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16
 
 SEPARATORS: Final = ",;\t|"
 SPACES: Final = " "
 """As a separator: any run of spaces and tabs."""
 WINDOWS: Final = "Windows-1252"
+STRAY_QUOTES_MAX: Final = 100
+"""Each may cost a pass over the rest of the file."""
 
 _OTHER_ALPHABET: Final = re.compile(rb"[\x80-\xff]{4}|[\x81\x8d\x8f\x90\x9d]")
 """No Western word has four accented letters in a row, and Windows-1252 lacks those five bytes."""
+_LINE: Final = re.compile(r"[^\r\n]*+(?:\r\n?|\n)|[^\r\n]+")
+_IPV4: Final = re.compile(r"\d{1,3}(\.\d{1,3}){3}")
+_OPEN_QUOTE: Final = "a quote opens a cell, and none closes it"
 _RULE: Final = re.compile(r"[-=+:| ]*")
 
 
@@ -29,6 +40,8 @@ class Row(NamedTuple):
     cells: list[str]
     is_after_gap: bool = False
     error: str = ""
+    merged: tuple[int, ...] = ()
+    """The positions of a workbook's cells that are merged with the row above."""
 
     @property
     def filled(self) -> list[str]:
@@ -68,7 +81,21 @@ def decoded(content: bytes) -> tuple[str, str]:
 def lines_of(text: str) -> list[str]:
     """Return the lines with their ends. `str.splitlines` would also cut at a form feed."""
     check_size(max(text.count("\n"), text.count("\r")), 0, 0)
-    return io.StringIO(text, newline="").readlines()
+    lines: list[str] = _LINE.findall(text)
+    longest = max(lines, key=len, default="")
+    if len(longest) > LINE_CHARACTERS_MAX:
+        check_size(0, max(map(longest.count, SEPARATORS)), 0)
+        raise TextError(
+            f"has a line of more than {LINE_CHARACTERS_MAX} characters (LINE_CHARACTERS_MAX)"
+        )
+    return lines
+
+
+def all_rows_of(lines: list[str], separator: str) -> list[Row]:
+    if sum(line.count(separator) + 1 for line in lines) > CELLS_MAX:
+        # Count first, and keep nothing: that many cells take most of a gigabyte.
+        deque(rows_of(lines, separator), maxlen=0)
+    return [*rows_of(lines, separator)]
 
 
 def rows_of(lines: list[str], separator: str) -> Iterator[Row]:
@@ -79,21 +106,46 @@ def rows_of(lines: list[str], separator: str) -> Iterator[Row]:
 
 
 def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
-    while reader.line_num < len(lines):
-        line = reader.line_num + 1
-        try:
-            yield Row(line, next(reader))
-        except csv.Error:
-            if reader.line_num > line:
-                # The next lines may be rows, or the rest of this row's cell.
-                text = f"line {line}: a quote opens a cell, and none closes it"
-                raise TextError(text) from None
-            yield _loosely_quoted(line, lines[line - 1], separator)
+    skipped = 0
+    for _ in range(STRAY_QUOTES_MAX):
+        reader = csv.reader(
+            lines[skipped:], delimiter=separator, skipinitialspace=True, strict=True
+        )
+        while True:
+            line = skipped + reader.line_num + 1
+            try:
+                yield Row(line, next(reader))
+            except StopIteration:
+                return
+            except csv.Error:
+                if skipped + reader.line_num > line:
+                    break
+                yield _loosely_quoted(line, lines[line - 1], separator)
+        yield _with_stray_quote(lines, line, separator)
+        skipped = line
+    raise TextError(
+        f"has {STRAY_QUOTES_MAX} or more lines in which {_OPEN_QUOTE} (STRAY_QUOTES_MAX)"
+    )
+
+
+def _with_stray_quote(lines: list[str], line: int, separator: str) -> Row:
+    """Read a line alone; refuse the file if the next line may be the rest of the open cell."""
+    text = lines[line - 1]
+    row = _loosely_quoted(line, text, separator)
+    if not row.error:
+        return row
+    following = next(filter(str.strip, lines[line:]), text)
+    counts = {one.count(separator) for one in (lines[0], text)}
+    has_address = any(
+        _IPV4.fullmatch(x.strip(' "\r\n')) for x in following.split(separator)
+    )
+    if following.count(separator) not in counts and not has_address:
+        raise TextError(f"line {line}: {_OPEN_QUOTE}")
+    return row._replace(error=_OPEN_QUOTE)
 
 
 def _loosely_quoted(line: int, text: str, separator: str) -> Row:
-    """Read a line again that may only have spaces behind its closing quotes."""
+    """Read a line again that has spaces behind its closing quotes, or before a stray one."""
     tight = re.sub(rf'" +(?=[{separator}\r\n]|$)', '"', text)
     reader = csv.reader(
         [tight], delimiter=separator, skipinitialspace=True, strict=True
@@ -101,6 +153,11 @@ def _loosely_quoted(line: int, text: str, separator: str) -> Row:
     try:
         return Row(line, next(reader))
     except csv.Error as error:
+        if text.count('"') % 2:
+            with suppress(csv.Error):
+                return Row(
+                    line, next(csv.reader([text], delimiter=separator, strict=True))
+                )
         return Row(line, [], error=f"it is not valid CSV: {error}")
 
 
@@ -109,10 +166,10 @@ def without_empty(rows: Iterable[Row]) -> Iterator[Row]:
     cell_count = 0
     is_after_gap = False
     for row in rows:
-        cell_count += len(row.cells)
-        check_size(row.line, len(row.cells), cell_count)
         text = trimmed("".join(row.cells))
         if row.error or not _RULE.fullmatch(text):
+            cell_count += len(row.cells)
+            check_size(row.line, len(row.cells), cell_count)
             yield row._replace(is_after_gap=True) if is_after_gap else row
         is_after_gap = not text and not row.error
 

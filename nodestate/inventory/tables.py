@@ -9,6 +9,7 @@ from nodestate.calls.external_nodes import is_address
 from nodestate.errors import TextError
 from nodestate.inventory.cells import (
     ADDRESS_HEADING,
+    ERROR_VALUE,
     NO_ADDRESS,
     NO_NAME,
     NOTE,
@@ -16,6 +17,7 @@ from nodestate.inventory.cells import (
     from_cell,
     trimmed,
 )
+from nodestate.inventory.guessing import SAMPLE_ROWS_MAX, Guess, guess_columns
 from nodestate.inventory.headings import (
     KNOWN,
     TITLE_ROWS_MAX,
@@ -25,20 +27,16 @@ from nodestate.inventory.headings import (
     columns_of,
     find_header,
     is_ip,
-    listed,
     plain,
 )
 from nodestate.inventory.machines import ADDRESS, NAME, Machine, MachineList, some_of
-from nodestate.inventory.sheets import Row, check_size
+from nodestate.inventory.sheets import Row, check_size, without_empty
 from nodestate.model.text import quoted
 
 _INI_OR_YAML: Final = re.compile(
     r"\[[\w:.-]+\](\s+[#;].*)?|(\S+\s+)?\w+ ?=.*|[a-z_]+:|- .*"
 )
 _SEPARATOR_LINE: Final = re.compile("sep=.?")
-_BY_NUMBER: Final = (
-    "give the columns' numbers, as in -column name={} -column address={}"
-)
 _HEADINGS_OR_HOSTS: Final = ("server", "node", "vm")
 _FOREIGN_HEADINGS: Final = (
     "nome",
@@ -107,9 +105,9 @@ def _refuse_settings(rows: Sequence[Row]) -> None:
 
 
 def _read_without_headings(
-    rows: Sequence[Row], chosen: Chosen, told: MachineList
+    sheet: Sequence[Row], chosen: Chosen, told: MachineList
 ) -> None:
-    rows = [row for row in map(Row.without_comment, rows) if row.filled or row.error]
+    rows = _without_comments(sheet)
     _refuse_settings(rows)
     if not rows:
         return
@@ -117,14 +115,19 @@ def _read_without_headings(
     if not column_number(chosen.get(NAME, "")):
         hosts = [row for row in rows if _is_host(row)]
         if NAME in chosen or len(hosts) * 2 <= len(rows):
-            raise _no_names(rows, chosen)
+            _read_by_values(sheet, chosen, told)
+            return
         first, *others = [row.filled[0] for row in hosts]
+        if plain(first) in KNOWN[ADDRESS] and others and all(map(is_ip, others)):
+            _read_by_values(sheet, chosen, told)
+            return
         if plain(first) in {*KNOWN[ADDRESS], *_FOREIGN_HEADINGS} or (
             _is_capital_word(first)
             and others
             and not any(map(_is_capital_word, others))
         ):
             raise _heading_or_machine(hosts[0])
+        told.is_one_word = {first} == {first, *others}
         error = "it is not one host name"
         rows = [
             Row(row.line, row.filled, error="" if _is_host(row) else error)
@@ -147,30 +150,77 @@ def _is_capital_word(text: str) -> bool:
     return text.isalpha() and text[0].isupper()
 
 
-def _no_names(rows: Sequence[Row], chosen: Chosen) -> TextError:
-    widest = max(rows[:TITLE_ROWS_MAX], key=lambda row: len(row.filled))
-    cells = widest.cells if len(widest.cells) > 1 else "".join(widest.cells).split()
-    numbered = [*enumerate(map(trimmed, cells), 1)]
-    if ips := [n for n, cell in numbered if is_ip(cell)]:
-        # That row is a machine. It is not quoted, because a cell may be its password.
-        names = [
-            n for n, cell in numbered if cell[:1].isalpha() and n not in ips
-        ] or ips
-        return TextError(f"has no headings: {_BY_NUMBER.format(names[0], ips[0])}")
+def _read_by_values(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> None:
+    """Guess the columns, or refuse the table with the flags of the likeliest guess."""
+    top = rows[:SAMPLE_ROWS_MAX]
+    is_cut_at_spaces = all(len(row.without_comment().cells) <= 1 for row in top)
+    if is_cut_at_spaces:
+        cut = (row._replace(cells=" ".join(row.cells).split()) for row in rows)
+        rows = [*without_empty(cut)]
+    guess = guess_columns(rows[:SAMPLE_ROWS_MAX], is_cut_at_spaces=is_cut_at_spaces)
     wanted = quoted(chosen[NAME]) if NAME in chosen else "of names"
-    return TextError(
-        f"has no column {wanted} among {listed(widest.filled)}: give -column name=HEADING; "
-        f"without headings, {_BY_NUMBER.format(1, 2)}"
+    if guess is None:
+        raise TextError(
+            f"has no column {wanted}: give -column name=HEADING; without headings, "
+            "give the columns' numbers, as in -column name=1 -column address=2"
+        )
+    if guess.doubt or chosen:
+        lack = f"column {wanted}" if guess.headings or NAME in chosen else "headings"
+        doubt = f", and {guess.doubt}" if guess.doubt else ""
+        raise TextError(
+            f"has no {lack}{doubt}: choose the columns, as in {guess.flags}"
+        )
+    read_guessed(rows, guess, told)
+
+
+def read_guessed(rows: Sequence[Row], guess: Guess, told: MachineList) -> None:
+    """Add the machines with only their names and addresses."""
+    told.confirming_flags = guess.flags
+    told.warn(
+        "the columns are guessed from their values; no other column is taken, and nothing is "
+        f"pruned, until you confirm the guess with {guess.flags}"
     )
+    chosen = {NAME: str(guess.name + 1), ADDRESS: str(guess.address + 1)}
+    width = max(guess.name, guess.address) + 1
+
+    def narrowed(row: Row) -> Row:
+        """Keep the two columns, and the sign of a comment."""
+        numbered = enumerate(row.cells[:width])
+        kept = (guess.name, guess.address)
+        return row._replace(
+            cells=[
+                x if n in kept or (n == 0 and _COMMENT.match(x)) else ""
+                for n, x in numbered
+            ]
+        )
+
+    if guess.headings is None:
+        headings = [""] * width
+        rows = _without_comments(rows)
+    else:
+        told.remarks.append(f"The headings are in line {guess.headings.line}")
+        headings = narrowed(guess.headings).cells
+        rows = [row for row in rows if row.line > guess.headings.line]
+    _Table(headings, chosen, told, is_guess=True).read([*map(narrowed, rows)])
+
+
+def _without_comments(rows: Sequence[Row]) -> list[Row]:
+    return [row for row in map(Row.without_comment, rows) if row.filled or row.error]
 
 
 class _Table:
     """Reads the rows below one row of headings."""
 
     def __init__(
-        self, headings: Sequence[str], chosen: Chosen, told: MachineList
+        self,
+        headings: Sequence[str],
+        chosen: Chosen,
+        told: MachineList,
+        *,
+        is_guess: bool = False,
     ) -> None:
         self._told = told
+        self._is_guess = is_guess
         self._headings = [*map(trimmed, headings)]
         self._columns = columns_of(headings, chosen, told)
         self._wants_address = chosen.get(ADDRESS) != ""
@@ -191,10 +241,26 @@ class _Table:
         self._tell_columns()
         for row in rows:
             if machine := self._machine(row):
-                self._told.machines.append(machine)
+                self._add(row, machine)
         for warning, lines in self._lines_by_warning.items():
             noun = "line" if len(lines) == 1 else "lines"
             self._told.warn(f"{noun} {some_of(lines)}: {warning}")
+
+    def _add(self, row: Row, machine: Machine) -> None:
+        """Add a machine; the rows under one merged name are one machine."""
+        machines = self._told.machines
+        is_merged = self._name.position in row.merged and not machine.error
+        if not (is_merged and machines and machines[-1].name == machine.name):
+            machines.append(machine)
+            return
+        self._warn(
+            row,
+            "the name is merged with the row above: in each column the first value counts",
+        )
+        fields = machines[-1].fields
+        for field, value in machine.fields.items():
+            if fields.get(field) is None:
+                fields[field] = value
 
     def _tell_columns(self) -> None:
         taken = [
@@ -223,6 +289,9 @@ class _Table:
         # The rules look at the cell and not at its value, so that an apostrophe escapes them.
         typed = trimmed(cells[self._name.position])
         filled = row.filled
+        if not filled:  # it has cells only in the columns that a guess leaves out
+            self._warn(row, "neither a name nor an address, so the row is left out")
+            return None
         if self._is_header(row, cells, filled):
             return None
         if kind := self._other_kind(row, typed, filled):
@@ -234,7 +303,13 @@ class _Table:
         if error:
             return Machine(place=place, name="", error=error)
 
-        if len(filled) == 1 and len(self._columns.keys() - {ADDRESS}) > 1:
+        if self._is_guess and not self._fits_guess(row):
+            return Machine(
+                place=place, name="", error="it does not fit the guessed columns"
+            )
+
+        has_more = len(self._columns.keys() - {ADDRESS}) > 1
+        if len(filled) == 1 and (has_more or (self._is_guess and not is_ip(typed))):
             self._warn(
                 row,
                 "only a name, which is taken for a machine; begin a subheading with #",
@@ -250,7 +325,25 @@ class _Table:
         }
         if self._address:
             fields[ADDRESS] = self._address_in(row, cells[self._address.position])
+        for field, column in self._columns.items():
+            if ERROR_VALUE.fullmatch(trimmed(cells[column.position])):
+                self._warn(
+                    row,
+                    f"an error value such as #REF! is left out, and {field} stays as it is",
+                )
+                del fields[field]
         return Machine(place=place, name=fields[NAME] or "", fields=fields)
+
+    def _fits_guess(self, row: Row) -> bool:
+        """Refuse a row whose cells may have shifted, and put a password into a guessed column."""
+        assert self._address is not None
+        if len(row.cells) < len(self._headings):
+            return False
+        address = trimmed(row.cells[self._address.position])
+        if is_ip(address) or (is_address(address) and "." in address):
+            return True
+        is_missing = not address or NO_ADDRESS.fullmatch(address) is not None
+        return is_missing and self._name.position < self._address.position
 
     def _other_kind(self, row: Row, typed: str, filled: list[str]) -> str:
         """Return what the row is, if it is no machine."""
@@ -311,7 +404,7 @@ class _Table:
     def _address_in(self, row: Row, cell: str) -> str | None:
         """Return the address in a cell. What is wrong with an address is found out later."""
         text = from_cell(cell, ADDRESS)
-        if text is None:
+        if text is None or ERROR_VALUE.fullmatch(trimmed(cell)):
             return None
         is_word = (
             not re.search(r"\d", text)

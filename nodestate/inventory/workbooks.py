@@ -10,26 +10,30 @@ import zipfile
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime
+from functools import cached_property
 from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
+from openpyxl.cell.read_only import ReadOnlyCell
+from openpyxl.cell.text import Text
 from openpyxl.reader.excel import ExcelReader
+from openpyxl.styles.stylesheet import apply_stylesheet
 from openpyxl.utils.cell import range_boundaries
-from openpyxl.utils.escape import unescape
+from openpyxl.worksheet._reader import FORMULA_TAG, WorkSheetParser
+from openpyxl.xml.constants import SHARED_STRINGS
+from openpyxl.xml.functions import iterparse
 
 from nodestate.errors import TextError
-from nodestate.inventory.machines import UNPACKED_BYTES_MAX
+from nodestate.inventory.machines import UNPACKED_BYTES_MAX, MachineList, some_of
 from nodestate.inventory.sheets import Row, check_size, without_empty
+from nodestate.inventory.workbook_cells import is_understood, shown_text
 
-# openpyxl tells of these two only if it keeps a whole sheet in memory, at 400 bytes a cell.
-_MERGED: Final = re.compile(rb'mergeCell ref="([A-Z]+\d+:[A-Z]+\d+)"')
-_UNCOMPUTED: Final = re.compile(
-    rb'<c r="(\w+)"(?: s="\d+")?(?: t="n")?><f>[^<]*</f>(?:<v ?/>|<v></v>)?</c>'
-)
-_DIGITS: Final = re.compile(r"(0+)(?:\.(0+))?(%?)")
-"""The formats of numbers that change which digits are shown."""
+_UNCALCULATED: Final = "#UNCALCULATED!"
+"""Stands for a formula's result that is not known, and is then treated like `#REF!`."""
+_OPEN_AND_SAVE: Final = "open the file in a spreadsheet, and save it"
+_CALCULATES_ON_LOAD: Final = re.compile(rb"""fullCalcOnLoad=["'](1|true)""")
+_PREFIX: Final = re.compile(rb"<(\w+:|)sheetData")
 
 
 @contextmanager
@@ -48,6 +52,13 @@ def _reading() -> Iterator[None]:
         ) from error
 
 
+class _SheetParser(WorkSheetParser):  # type: ignore[misc]  # openpyxl has no types
+    """Also tells which values are the results of formulas."""
+
+    def parse_cell(self, element: Any) -> tuple[dict[str, Any], bool]:
+        return super().parse_cell(element), element.find(FORMULA_TAG) is not None
+
+
 class Workbook:
     """An open workbook. Each method raises `TextError` for a damaged file."""
 
@@ -59,82 +70,165 @@ class Workbook:
                 raise TextError(
                     f"unpacks to more than {UNPACKED_BYTES_MAX} bytes (UNPACKED_BYTES_MAX)"
                 )
-            self._reader = ExcelReader(
-                io.BytesIO(content), read_only=True, data_only=True, keep_links=False
+            # Not `read`, which may parse whole sheets before their sizes are checked.
+            reader = ExcelReader(io.BytesIO(content), keep_links=False)
+            reader.read_manifest()
+            reader.read_workbook()
+            apply_stylesheet(reader.archive, reader.wb)
+            self._sheets = {
+                sheet.name: (sheet.state, relation.target)
+                for sheet, relation in reader.parser.find_sheets()
+                if relation.target in reader.valid_files
+                and "chartsheet" not in relation.Type
+            }
+            # openpyxl would say that every workbook has this flag.
+            settings = reader.archive.read(reader.parser.workbook_part_name)
+            self._was_never_calculated = (
+                _CALCULATES_ON_LOAD.search(settings) is not None
             )
-            self._reader.read()
-            found = self._reader.parser.find_sheets()
-            self._paths = {sheet.name: relation.target for sheet, relation in found}
-        self._sheets = {one.title: one for one in self._reader.wb.worksheets}
+        self._reader = reader
+        self._sources: dict[str, bytes] = {}
         self.titles: list[str] = [*self._sheets]
 
     def is_hidden(self, title: str) -> bool:
-        return bool(self._sheets[title].sheet_state != "visible")
+        return bool(self._sheets[title][0] != "visible")
 
     def first_rows(self, title: str, count: int) -> list[Row]:
         with _reading():
-            return [*islice(self._rows(title), count)]
+            rows = self._rows(self._parser(title), _Doubts())
+            return [*islice(without_empty(rows), count)]
 
-    def rows(self, title: str) -> list[Row]:
+    def rows(self, title: str, told: MachineList) -> list[Row]:
         """Return all rows of a sheet, equally long as in the CSV that a spreadsheet saves."""
         with _reading():
-            source = self._reader.archive.read(self._paths[title])
-            if found := _UNCOMPUTED.search(source):
-                raise TextError(
-                    f"the formula in {found[1].decode()} has no value yet: "
-                    "open the file in a spreadsheet, and save it"
-                )
-            rows = [*self._rows(title)]
+            parser = self._parser(title)
+            doubts = _Doubts()
+            rows = [*without_empty(self._rows(parser, doubts))]
+            doubts.tell(told)
             width = max((len(row.cells) for row in rows), default=0)
             check_size(0, 0, width * len(rows))
             for row in rows:
                 row.cells.extend([""] * (width - len(row.cells)))
             filled_count = 0
-            for merged in _MERGED.finditer(source):
-                filled_count += _fill_down(rows, merged[1].decode())
+            for merged in parser.merged_cells.mergeCell if parser.merged_cells else ():
+                filled_count += _fill_down(rows, merged.ref)
                 check_size(0, 0, filled_count)
             return rows
 
-    def _rows(self, title: str) -> Iterator[Row]:
-        sheet = self._sheets[title]
-        sheet.reset_dimensions()  # some programs write a wrong size, which would cut rows off
-        texts = ([*map(_shown, cells)] for cells in sheet.iter_rows())
-        return without_empty(Row(*one) for one in enumerate(texts, 1))
+    @cached_property
+    def _strings(self) -> list[str]:
+        """Read the shared strings with their escapes, of which openpyxl would undo a half."""
+        part = self._reader.package.find(SHARED_STRINGS)
+        if part is None:
+            return []
+        strings = []
+        with self._reader.archive.open(part.PartName[1:]) as source:
+            for _, element in iterparse(source):
+                if element.tag.endswith("}si"):
+                    strings.append(Text.from_tree(element).content)
+                    element.clear()
+                    check_size(0, 0, len(strings))
+        return strings
+
+    def _parser(self, title: str) -> Any:
+        if title not in self._sources:
+            self._sources[title] = _checked(
+                self._reader.archive.read(self._sheets[title][1])
+            )
+        book = self._reader.wb
+        return _SheetParser(
+            io.BytesIO(self._sources[title]),
+            self._strings,
+            data_only=True,
+            epoch=book.epoch,
+            date_formats=book._date_formats,  # noqa: SLF001  as openpyxl's own sheets do
+            timedelta_formats=book._timedelta_formats,  # noqa: SLF001  likewise
+        )
+
+    def _rows(self, parser: Any, doubts: "_Doubts") -> Iterator[Row]:
+        sheet = (
+            self._reader.wb.create_sheet()
+        )  # a cell finds its format through a sheet
+        last_line = 0
+        for line, parsed in parser.parse():
+            texts = {}
+            for fields, is_formula in parsed:
+                cell = ReadOnlyCell(sheet, **fields)
+                if text := self._text_of(cell, doubts, is_formula=is_formula):
+                    texts[cell.column] = text
+            cells = [texts.get(n, "") for n in range(1, max(texts, default=0) + 1)]
+            yield Row(line, cells, is_after_gap=line > last_line + 1)
+            last_line = line
+
+    def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str:
+        value = cell.value
+        if is_formula and value is None and cell.data_type == "n":
+            doubts.valueless.append(cell.coordinate)
+        elif is_formula and not value and self._was_never_calculated:
+            doubts.uncalculated.append(
+                cell.coordinate
+            )  # libraries write 0 for "no value"
+            return _UNCALCULATED
+        number_format = cell.number_format or ""
+        if not is_understood(value, number_format):
+            doubts.unformatted.append(cell.coordinate)
+        return shown_text(value, number_format)
+
+
+class _Doubts:
+    """The cells of a sheet, such as `B7`, for which a spreadsheet may show another text."""
+
+    def __init__(self) -> None:
+        self.valueless: list[str] = []
+        self.uncalculated: list[str] = []
+        self.unformatted: list[str] = []
+
+    def tell(self, told: MachineList) -> None:
+        if self.valueless:
+            raise TextError(
+                f"the formula in {self.valueless[0]} has no value yet: {_OPEN_AND_SAVE}"
+            )
+        if self.uncalculated:
+            told.warn(
+                f"the formula in {some_of(self.uncalculated)} has no value yet: {_OPEN_AND_SAVE}"
+            )
+        if self.unformatted:
+            told.warn(
+                f"the format of {some_of(self.unformatted)} is not understood, so the bare value "
+                "is taken; a CSV file has what the spreadsheet shows"
+            )
+
+
+def _checked(source: bytes) -> bytes:
+    """Return a sheet's XML without its empty cells and rows; refuse one that is over a limit.
+
+    openpyxl needs 400 bytes for each cell of a row, and seconds for a million empty rows.
+    """
+    found = _PREFIX.search(source)
+    prefix = found[1] if found else b""
+    cell = prefix + b"c"
+    row = prefix + b"row"
+    for tag in cell, row:
+        # An element without its position `r` must stay, or it would shift the next ones.
+        empty = rb'<%b(?=[^<>]*? r=")\s[^<>]*+(?:(?<=/)>|>\s*</%b>)\s*' % (tag, tag)
+        source = re.sub(b"%b(?:%b)*+" % (empty, empty), b"", source)
+    starts = [b"<%b%b" % (cell, end) for end in (b" ", b">", b"/")]
+    check_size(source.count(b"</%b>" % row), 0, sum(map(source.count, starts)))
+    begin = 0
+    for end in re.finditer(rb"</%b>" % row, source):
+        check_size(0, sum(source.count(one, begin, end.end()) for one in starts), 0)
+        begin = end.end()
+    return source
 
 
 def _fill_down(rows: list[Row], merged: str) -> int:
     """Give a merged cell's value to each of its rows, and return how many those are."""
     column, top, _, bottom = range_boundaries(merged)
     start = bisect_left(rows, top, key=attrgetter("line"))
-    spanned = rows[start : bisect_left(rows, bottom + 1, key=attrgetter("line"))]
-    for row in spanned:
+    end = bisect_left(rows, bottom + 1, key=attrgetter("line"))
+    for position in range(start + 1, end):
+        row = rows[position]
         if column <= len(row.cells):
-            row.cells[column - 1] = spanned[0].cells[column - 1]
-    return len(spanned)
-
-
-def _shown(cell: Any) -> str:
-    value = cell.value
-    match value:
-        case None:
-            return ""
-        case str():
-            text: str = unescape(value)
-            return text.encode(errors="replace").decode()
-        case bool():
-            return str(value).upper()
-        case int() | float():
-            return _shown_number(value, cell.number_format or "")
-        case datetime():
-            return value.isoformat(" ", "seconds").removesuffix(" 00:00:00")
-        case _:
-            return str(value)
-
-
-def _shown_number(value: float, number_format: str) -> str:
-    """Keep the zeros that only the format has, as in the asset tag 00042 or the version 22.10."""
-    digits = _DIGITS.fullmatch(number_format)
-    if digits is None:
-        return str(value) if isinstance(value, int) else f"{value:.15g}"
-    whole, decimals, percent = digits.groups("")
-    return format(value, f"0{len(whole)}.{len(decimals)}{percent or 'f'}")
+            row.cells[column - 1] = rows[start].cells[column - 1]
+            rows[position] = row._replace(merged=(*row.merged, column - 1))
+    return end - start

@@ -3,9 +3,13 @@
 import asyncio
 import json
 from functools import partial
+from itertools import cycle
 
 import pytest
 
+from nodestate.api.rates import RequestRates
+from nodestate.calls.problems import Problem
+from nodestate.client.tasks import Tasks
 from nodestate.clock import SystemClock
 from nodestate.testing import simulated_cluster
 from tests.api.conftest import running_api
@@ -357,3 +361,95 @@ async def test_the_status_flag_leaves_known_nodes_alone(api, run):
     assert {(one.status, one.meta["os"]) for one in nodes(api).values()} == {
         ("ready", "bsd")
     }
+
+
+@pytest.mark.parametrize(
+    ("text", "flags", "code", "names"),
+    [
+        ("Unauthorized", "", 1, "a b c"),
+        ("undefined\r\nundefined\r\n", "-column address=1", 1, "a b c"),
+        ("kiln", "-column name=1", 0, "c kiln"),
+        ("Name\nkiln", "", 0, "c kiln"),
+        ("kiln\nloom", "", 0, "c kiln loom"),
+        ("kiln,192.0.2.7\nloom,192.0.2.8", "", 1, "a b c kiln loom"),
+        ("kiln,192.0.2.7\nloom,192.0.2.8", "-column name=1", 0, "c kiln loom"),
+    ],
+)
+async def test_neither_one_word_nor_a_guess_purges(api, run, text, flags, code, names):
+    await run(IMPORT, typed=SHEET)
+
+    ran = await run(f"{IMPORT} -yes {flags}", PRUNE, typed=text)
+
+    assert (ran.code, sorted(nodes(api))) == (code, names.split())
+
+
+async def test_one_word_that_would_purge_nothing_is_registered(api, run):
+    ran = await run(f"{IMPORT} -yes", PRUNE, typed="kiln")
+
+    assert (ran.code, [*nodes(api)]) == (0, ["kiln"])
+
+
+def as_sheet(seen):
+    return "Name,seen\n" + "".join(f"{name},{seen}\n" for name in "abc")
+
+
+def as_json(seen):
+    return json.dumps([{"Name": name, "Meta": {"seen": seen}} for name in "abc"])
+
+
+@pytest.mark.parametrize("form", [as_sheet, as_json])
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_only_an_old_server_is_asked_for_each_machine(
+    api, run, monkeypatch, form, is_old
+):
+    await run(IMPORT, typed=form("1"))
+    await run("node meta apply -node-id a seen=1 owner=me")
+    if is_old:
+        monkeypatch.setattr("nodestate.api.fields.APPLIED_KEYS", "unknown")
+    asked = []
+    read = Tasks.node_meta
+    monkeypatch.setattr(Tasks, "node_meta", lambda *x: asked.append(x) or read(*x))
+
+    ran = await run(IMPORT, typed=form("2"))
+
+    assert len(asked) == (3 if is_old else 0)
+    assert 'Meta.seen of "a" stays "1"' in ran.err
+    (applied,) = api.replica.state().applied_meta.values()
+    assert applied.hidden == {"owner": None, "seen": "2"}
+
+
+@pytest.mark.parametrize("query", ["index=1", "since=1"])
+async def test_applied_keys_cannot_be_watched(api, query):
+    assert (await api.get(f"/v1/nodes?fields=AppliedKeys&{query}")).status == 400
+
+
+@pytest.mark.parametrize(
+    ("refusals", "code", "names"), [(2, 0, ["c", "d", "e"]), (99, 1, [])]
+)
+async def test_an_import_waits_after_a_429_but_not_for_ever(
+    monkeypatch, refusals, code, names
+):
+    monkeypatch.setattr("nodestate.client.transport.RATE_LIMIT_PAUSE_S", 1e-6)
+    monkeypatch.setattr(
+        "nodestate.cli.inventory.registration.RATE_LIMIT_WAIT_S_MAX", 3e-6
+    )
+    verdicts = cycle([*refusals * [Problem(429, "too many")], None])
+    monkeypatch.setattr(RequestRates, "judge_client", lambda *_: next(verdicts))
+
+    async with running_api(requests_per_second_max=1) as api:
+        run = partial(run_at, f"http://127.0.0.1:{api.port}")
+        await run(IMPORT, typed=SHEET)
+        ran = await run(f"{IMPORT} -yes", PRUNE, typed="d\ne")
+
+        assert (ran.code, sorted(nodes(api))) == (code, names)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_twin"), [("BÜRO (1)", True), ("büro (1)", False), ("büro 1", False)]
+)
+async def test_a_single_name_in_another_case_gets_the_warning_too(run, name, is_twin):
+    await run("node register -external -name", "büro (1)")
+
+    ran = await run("node register -external -name", name)
+
+    assert ("differ only in case" in ran.err) == is_twin

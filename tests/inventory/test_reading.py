@@ -224,6 +224,8 @@ def test_a_heading_becomes_a_key_that_filters_and_node_meta_can_name(heading, ke
         ("b;192.0.2.2;x", "like a note"),
         ("Source: our wiki,,", "like a note"),
         ('b,192.0.2.2,"19" rack"', "not valid CSV"),
+        ('b,192.0.2.2,"old', "none closes it"),
+        ('"b,192.0.2.2,x', "none closes it"),
         pytest.param("b,," + "x" * 200_000, "field limit", id="long cell"),
     ],
 )
@@ -241,15 +243,14 @@ def test_a_plain_list_has_only_host_names():
 
 
 REFUSED = [
-    ("Nome,IP\na,192.0.2.1", 'no column of names among "Nome", "IP"'),
+    ("Nome,IP\na,192.0.2.1", "too few rows"),
     ("Guest,Host,IP\na,esx1,192.0.2.1", "no column of names"),
     ("Servers\nNome;Tipo\na;VM", "no column of names"),
-    ("a 192.0.2.1\nb 192.0.2.2", "has no headings"),
     ("192.0.2.1;a", "-column name=2 -column address=1"),
     ("192.0.2.1 a.example a", "-column name=2 -column address=1"),
     ("7,,a,192.0.2.1", "-column name=3 -column address=4"),
     ("server\nnode-0\nnode-1", "a heading or a machine"),
-    ("ip\n192.0.2.1\n192.0.2.2", "a heading or a machine"),
+    ("ip\n192.0.2.1\na", "a heading or a machine"),
     (
         "Name,Address\na,192.0.2.1\n\nSwitch,IP\nb,192.0.2.2",
         "line 4: has other headings",
@@ -262,7 +263,7 @@ REFUSED = [
     ("a,192.0.2.1\nName,IP\nb,192.0.2.2", "above the headings"),
     ("Name,IP\na,192.0.2.1\nIP,Name\n192.0.2.2,b", "line 3: has other headings"),
     ("Name,a,b\nIP,192.0.2.1,192.0.2.2", "a column for each machine"),
-    ('Name,IP\n"a,192.0.2.1\nb,192.0.2.2\n', "line 2: a quote"),
+    ('Name,Note\na,"cut\nshort', "line 2: a quote"),
     ("[web]\na\nb\nc", "INI or YAML"),
     ("a\nb\nc ansible_host=192.0.2.1", "INI or YAML"),
     ("all:\n  hosts:\n    a:\n", "INI or YAML"),
@@ -303,6 +304,7 @@ def test_a_chosen_column_must_exist():
         "sheets.ROWS_MAX",
         "sheets.COLUMNS_MAX",
         "sheets.CELLS_MAX",
+        "sheets.LINE_CHARACTERS_MAX",
         "reading.LIST_BYTES_MAX",
     ],
 )
@@ -365,3 +367,43 @@ def test_totals_are_known_by_a_label_outside_the_column_of_names():
 
 def test_a_cell_with_other_words_is_not_cut_to_its_first_address():
     assert addresses("Name,IP\na,192.0.2.1 old\n") == {"a": "192.0.2.1 old"}
+
+
+@pytest.mark.parametrize("rest", ["", "b,,x\n", 'b,, "x, y"\n'])
+def test_a_stray_quote_behind_a_space_is_text(rest):
+    machines = read(f'Name,IP,Note\na,192.0.2.3, "old banner\n{rest}').machines
+
+    assert machines[0].fields["Meta.note"] == '"old banner'
+    assert [one.name for one in machines] == ["a", *rest[:1]]
+
+
+def test_many_stray_quotes_are_refused():
+    with pytest.raises(TextError, match="STRAY_QUOTES_MAX"):
+        read("Name,Note\n" + 200 * 'a","b\n')
+
+
+@pytest.mark.parametrize("value", ["#REF!", "#N/A", "#DIV/0!", "#NAME?"])
+def test_an_error_value_sets_and_clears_nothing(value):
+    listed = read(f"Name,IP,Rack,Tag\na,{value},{value},#1")
+
+    assert listed.machines[0].fields == {"Name": "a", "Meta.tag": "#1"}
+    assert "Meta.rack stays as it is" in listed.remarks[-1]
+
+
+@pytest.mark.parametrize(
+    "text", ["[{},\n{},{},", '{"Nodes": [{},{},{},', "{}\n{}\n{}\n{"]
+)
+def test_nodes_in_json_are_counted_before_the_rest_is_read(text, monkeypatch):
+    monkeypatch.setattr("nodestate.inventory.sheets.ROWS_MAX", 2)
+
+    with pytest.raises(TextError, match="ROWS_MAX"):
+        read(text)
+
+
+def test_a_port_that_is_left_out_is_told():
+    hostvars = {"a": {"ansible_port": 2222}, "b": {"ansible_ssh_port": 2200}, "c": {}}
+    web = {"hosts": ["c"], "vars": {"ansible_port": 2022}}
+
+    told = remarks(json.dumps({"_meta": {"hostvars": hostvars}, "web": web}))
+
+    assert 'ansible_port of "a", "b", "web" is left out' in told

@@ -1,6 +1,7 @@
 """Lists of machines in `.xlsx` files."""
 
 import io
+import zipfile
 from datetime import date
 
 import pytest
@@ -93,3 +94,94 @@ def test_a_workbook_that_unpacks_to_too_much_is_refused(monkeypatch):
 
     with pytest.raises(TextError, match="UNPACKED_BYTES_MAX"):
         read_machines(content, {})
+
+
+def edited(book, *changes):
+    """Save a workbook with pairs of texts replaced, as other libraries would write it."""
+    file = io.BytesIO()
+    with (
+        zipfile.ZipFile(io.BytesIO(saved(book))) as old,
+        zipfile.ZipFile(file, "w") as new,
+    ):
+        for name in old.namelist():
+            text = old.read(name).decode()
+            for change in changes:
+                text = text.replace(*change)
+            new.writestr(name, text)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("value", "number_format", "text", "is_doubted"),
+    [
+        ("ibm_x005F_x3650_01", "General", "ibm_x3650_01", False),
+        ("ibm_x3650_01", "@", "ibm_x3650_01", False),
+        ("a_x005F_x0041_", "General", "a_x0041_", False),
+        ("a_x000D_\nb", "General", "a\nb", False),
+        ("a", '@".example"', "a", True),
+        (1, '"srv"000', "srv001", False),
+        (2.5, "0", "3", False),
+        (1.5, "00.0", "01.5", False),
+        (0.125, "0%", "13%", False),
+        (16, '0" GB"', "16", True),
+    ],
+)
+def test_a_cell_is_what_is_shown_or_gets_a_warning(
+    value, number_format, text, is_doubted
+):
+    book = workbook(ours=[["Name", "Tag"], ["a", value]])
+    book["ours"]["B2"].number_format = number_format
+
+    listed = read_machines(saved(book), {})
+
+    assert listed.machines[0].fields["Meta.tag"] == text
+    assert ("the format of B2" in listed.remarks[0]) == is_doubted
+
+
+@pytest.mark.parametrize(
+    ("flag", "names"), [('fullCalcOnLoad="1"', ["a", ""]), ("", ["a", "0"])]
+)
+def test_a_formulas_zero_counts_only_if_it_was_calculated(flag, names):
+    book = workbook(ours=[*TABLE, [12345, "192.0.2.2"]])
+    formula = "<v>12345</v>", "<f>A2</f><v>0</v>"
+
+    listed = read_machines(edited(book, formula, ('fullCalcOnLoad="1"', flag)), {})
+
+    assert [one.name for one in listed.machines] == names
+    assert ("the formula in A3" in listed.remarks[0]) == bool(flag)
+
+
+def test_the_rows_under_a_merged_name_are_one_machine():
+    rows = [
+        ["Name", "IP", "OS", "Rack"],
+        ["a", "192.0.2.1", "x"],
+        [None, None, "y", "r1"],
+    ]
+    book = workbook(ours=rows)
+    book["ours"].merge_cells("A2:A3")
+
+    listed = read_machines(saved(book), {})
+
+    assert [[*one.fields.values()] for one in listed.machines] == [
+        ["a", "192.0.2.1", "x", "r1"]
+    ]
+    assert "line 3: the name is merged" in listed.remarks[-1]
+
+
+def test_formatted_empty_cells_and_rows_do_not_count(monkeypatch):
+    book = workbook(ours=TABLE)
+    for place in "XFD1", "C2", "A3", "A900":
+        book["ours"][place].number_format = "0"
+    for name, limit in {"ROWS_MAX": 2, "COLUMNS_MAX": 2, "CELLS_MAX": 4}.items():
+        monkeypatch.setattr(f"nodestate.inventory.sheets.{name}", limit)
+
+    assert [one.name for one in read_machines(saved(book), {}).machines] == ["a"]
+
+
+@pytest.mark.parametrize("limit", ["ROWS_MAX", "COLUMNS_MAX", "CELLS_MAX"])
+def test_a_sheet_over_a_limit_is_not_parsed(monkeypatch, limit):
+    unparsable = edited(workbook(ours=TABLE), ('<row r="1"', '<<row r="1"'))
+    monkeypatch.setattr(f"nodestate.inventory.sheets.{limit}", 1)
+
+    with pytest.raises(TextError, match=limit):
+        read_machines(unparsable, {})

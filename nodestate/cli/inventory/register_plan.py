@@ -1,6 +1,7 @@
 """What `node register` would change: it compares the given nodes with those of the cluster."""
 
 import asyncio
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from http import HTTPStatus
@@ -25,6 +26,7 @@ from nodestate.inventory.changes import (
 from nodestate.inventory.machines import NAME, Machine, MachineList, some_of
 from nodestate.model.decoding import value_at
 from nodestate.model.text import quoted
+from nodestate.wire.nodes import APPLIED_KEYS
 
 READS_AT_ONCE: Final = 16
 CONSISTENT: Final = Query(consistent=True)
@@ -85,6 +87,7 @@ async def make_plan(
 ) -> RegisterPlan:
     args = session.args
     warnings = []
+    may_read = True
     try:
         known = await _known_nodes(session, client, given)
         changes = _compare(session, given, known)
@@ -95,6 +98,7 @@ async def make_plan(
         # A whole node can be registered without a read, and by a caller who may not read.
         if error.status != HTTPStatus.FORBIDDEN:
             warnings.append(f"cannot tell what this removes from a node: {error}")
+        may_read = False
         known = []
         changes = _compare(session, given, known)
 
@@ -112,9 +116,10 @@ async def make_plan(
                 "the last counts"
             )
     names = [name for name, _ in repeats]
-    warnings += names_in_other_case(
-        names, (one.name for one in known if one.is_external)
-    )
+    known_names = [one.name for one in known if one.is_external]
+    if given.is_single and names and names[0] not in known_names and may_read:
+        known_names = await _names_in_any_case(client, names[0])
+    warnings += names_in_other_case(names, known_names)
     plan = RegisterPlan(changes=changes, replaced_by=replaced_by, warnings=warnings)
     plan.warnings.extend(_overridden_cells(plan.counting))
     return plan
@@ -135,8 +140,25 @@ async def _known_nodes(
             wanted = f"ID == {quoted(node_id)} or ID == {quoted(node_id.upper())}"
     else:
         session.console.progress("Comparing with the cluster …")
-    entries = node_entries(client, KNOWN_FIELDS, wanted, CONSISTENT)
-    return [KnownNode.of(entry) async for entry in entries]
+
+    async def read(*more: str) -> list[KnownNode]:
+        entries = node_entries(client, (*KNOWN_FIELDS, *more), wanted, CONSISTENT)
+        return [KnownNode.of(entry) async for entry in entries]
+
+    try:
+        return await read(APPLIED_KEYS)
+    except ResponseError as error:
+        if error.status != HTTPStatus.BAD_REQUEST:
+            raise
+    return await read()  # a server before 0.8.0 lacks that field
+
+
+async def _names_in_any_case(client: Client, name: str) -> list[str]:
+    wanted = f"External == true and Name matches {quoted(f'(?i)^{re.escape(name)}$')}"
+    try:
+        return [one[NAME] async for one in node_entries(client, [NAME], wanted)]
+    except ResponseError:
+        return []  # they are only for a warning
 
 
 def _compare(
@@ -156,7 +178,7 @@ def _compare(
 async def _read_applied_meta(
     session: Session, client: Client, changes: list[MachineChange]
 ) -> None:
-    """Correct the changes by what `node meta apply` has set, which no list of nodes tells."""
+    """Correct the changes by what `node meta apply` has set; ask for a node only if need be."""
     flags = flag_fields(session)
 
     async def correct(position: int, known: KnownNode) -> None:
@@ -169,11 +191,17 @@ async def _read_applied_meta(
         known = known.with_meta(meta.static or {}, meta.dynamic or {})
         changes[position] = change_for(changes[position].machine, known, flags)
 
-    in_doubt = [
-        (position, one.known)
-        for position, one in enumerate(changes)
-        if one.known and not one.error and not one.is_needless and one.known.has_meta
-    ]
+    in_doubt = []
+    for position, change in enumerate(changes):
+        known = change.known
+        if known is None or change.error or change.is_needless or not known.meta:
+            continue
+        keys = known.applied_keys
+        if keys is None:
+            in_doubt.append((position, known))
+        elif keys.hidden:
+            known = known.with_meta(keys.static(known.meta), keys.dynamic(known.meta))
+            changes[position] = change_for(change.machine, known, flags)
     for start in range(0, len(in_doubt), READS_AT_ONCE):
         session.console.progress(f"Comparing {bar(start, len(in_doubt))}")
         some = in_doubt[start : start + READS_AT_ONCE]

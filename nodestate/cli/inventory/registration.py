@@ -11,13 +11,23 @@ from nodestate.cli.inventory.register_plan import RegisterPlan, make_plan
 from nodestate.cli.inventory.register_requests import Registrations, refusal_of
 from nodestate.cli.lookup import confirm
 from nodestate.cli.node.node_choice import NodeName
-from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session, command, failing
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    CommandError,
+    Session,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import counted
 from nodestate.client import Client
 from nodestate.inventory.exports import Entry
 from nodestate.inventory.machines import NAME
 from nodestate.model.text import format_duration, quoted
 
 SECRET_ID_VARIABLE = "NODESTATE_SECRET_ID"  # noqa: S105  a name
+RATE_LIMIT_WAIT_S_MAX: Final = 120.0
+"""For how long one request of an import is repeated after a 429."""
 _REGISTERING = "Error registering node"
 
 
@@ -29,6 +39,11 @@ _SECRET_ID_FLAGS: Final = [
     ),
     Flag("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'"),
 ]
+
+
+def _allow_for_rate_limits(session: Session) -> None:
+    if session.args.file:
+        session.args.rate_limit_wait_s = RATE_LIMIT_WAIT_S_MAX
 
 
 @command(
@@ -88,6 +103,7 @@ _SECRET_ID_FLAGS: Final = [
         ),
     ],
     failing=_REGISTERING,
+    before_client=_allow_for_rate_limits,
 )
 async def _register(session: Session, client: Client) -> int:
     """Import machines from a spreadsheet or list, or add one node.
@@ -108,6 +124,16 @@ async def _register(session: Session, client: Client) -> int:
     for warning in plan.warnings:
         console.error(f"Warning: {warning}")
     unlisted = await find_unlisted(session, client, given, plan) if args.prune else []
+    if unlisted and given.is_one_word and args.yes and not args.plan:
+        raise CommandError(
+            "The list is one word, as a failed download may be, and -prune would purge "
+            f"{counted(len(unlisted), 'node')}: nothing was changed",
+            hint="if that word is your only machine, give -column name=1",
+        )
+    is_pruning_held = bool(unlisted and given.confirming_flags)
+    if is_pruning_held:
+        console.error(f"Nothing is purged until you give {given.confirming_flags}")
+        unlisted = []
 
     if args.plan or (args.prune and not args.yes):
         has_changes = _show_plan(session, plan, unlisted)
@@ -124,7 +150,7 @@ async def _register(session: Session, client: Client) -> int:
         await purge_unlisted(session, client, unlisted)
     elif args.prune:
         console.error(NOT_PRUNED)
-    return EXIT_OK if is_complete else EXIT_FAILED
+    return EXIT_OK if is_complete and not is_pruning_held else EXIT_FAILED
 
 
 def _check_plan_flags(session: Session) -> None:

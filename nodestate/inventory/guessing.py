@@ -1,0 +1,173 @@
+"""Finds the columns of a table without known headings by their values.
+
+A column *tells the rows apart* if its different values are more than half of the rows. The addresses
+are the first column of IP addresses that does so, and the names are such a column right beside it.
+
+Many lists have a user and a password to the right of the address. So a column there is taken only
+if its heading says that it has names. No message quotes a cell of a machine.
+"""
+
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from ipaddress import ip_interface
+from typing import Final, NamedTuple
+
+from nodestate.calls.external_nodes import is_address
+from nodestate.inventory.cells import NO_ADDRESS, trimmed
+from nodestate.inventory.headings import KNOWN, is_ip, looks_secret, plain
+from nodestate.inventory.machines import ADDRESS
+from nodestate.inventory.sheets import Row
+
+SAMPLE_ROWS_MAX: Final = 1000
+"""The guess is made from so many rows at the top."""
+
+_MAC_ADDRESS: Final = re.compile(r"(?i)[0-9a-f]{2}([:.-]?[0-9a-f]{2}){5}")
+_LETTER: Final = re.compile(r"[^\W\d_]")
+
+
+class Guess(NamedTuple):
+    """The likeliest columns, counted from 0. With a `doubt`, they are only advice."""
+
+    name: int
+    address: int
+    headings: Row | None = None
+    doubt: str = ""
+
+    @property
+    def flags(self) -> str:
+        """Return the flags that choose these columns, and skip the row of headings."""
+        name = str(self.name + 1)
+        address = str(self.address + 1)
+        if self.headings is not None:
+            heading = _cell(self.headings, self.address)
+            if len(self.headings.filled) == 1:
+                name = heading
+                address = heading
+            elif plain(heading) not in KNOWN[ADDRESS]:
+                address = heading
+        return (
+            f"-column name={shlex.quote(name)} -column address={shlex.quote(address)}"
+        )
+
+
+def guess_columns(top: Sequence[Row], *, is_cut_at_spaces: bool) -> Guess | None:
+    """Return the guess for a sheet's first rows; `None` if they have no IP address."""
+    rows = [row for row in map(Row.without_comment, top) if row.filled]
+    starts = (n for n, row in enumerate(rows) if any(map(_is_host_ip, row.filled)))
+    start = next(starts, None)
+    if start is None:
+        return None
+    columns = _Columns(rows[start:])
+    addresses = columns.telling_apart(_is_host_ip)
+    address = (addresses or columns.having(_is_host_ip))[0]
+    above = [row for row in top if row.line < rows[start].line]
+    texts = [row for row in above if row.without_comment().filled]
+    headings = None
+    if texts and _has_headings(texts[-1], address, columns):
+        # Cut at spaces, the heading `IP Address` would shift all that follow.
+        is_shifted = is_cut_at_spaces and len(texts[-1].filled) != columns.first_width
+        headings = None if is_shifted else texts.pop()
+
+    name, doubt = _choose_names(columns, address, headings, above)
+    if texts:
+        doubt = f"line {texts[0].line} is above the first IP address"
+        if headings is None:
+            doubt += " (begin it with # if it is no machine)"
+    elif not addresses or columns.row_count == 1:
+        doubt = "too few rows differ in their addresses to guess from"
+    return Guess(name, address, headings, doubt)
+
+
+class _Columns:
+    """The different values in each column of the rows that are machines."""
+
+    def __init__(self, rows: Sequence[Row]) -> None:
+        self.row_count = len(rows)
+        self.first_width = len(rows[0].filled)
+        self.values: defaultdict[int, set[str]] = defaultdict(set)
+        for row in rows:
+            for position, cell in enumerate(map(trimmed, row.cells)):
+                if cell and not NO_ADDRESS.fullmatch(cell):
+                    self.values[position].add(cell)
+
+    def having(self, fits: Callable[[str], bool]) -> list[int]:
+        return sorted(n for n, values in self.values.items() if any(map(fits, values)))
+
+    def telling_apart(self, fits: Callable[[str], bool]) -> list[int]:
+        return sorted(
+            position
+            for position, values in self.values.items()
+            if 2 * len([*filter(fits, values)]) > self.row_count
+        )
+
+
+def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
+    """Tell headings from a title, and from a first machine that has no IP address."""
+    heading = _cell(row, address)
+    if len(row.filled) < columns.first_width or not heading.isprintable():
+        return False
+    if plain(heading) in KNOWN[ADDRESS]:
+        return True
+    is_value = NO_ADDRESS.fullmatch(heading) or re.search(r"\w[.:]\w\w|^\d", heading)
+    if is_value or not heading:
+        return False
+    cells = [*map(trimmed, row.cells)]
+    if any(cell in columns.values.get(n, ()) for n, cell in enumerate(cells)):
+        return False
+    return "ip" in plain(heading) or not re.search(r"\d", "".join(cells[:address]))
+
+
+def _choose_names(
+    columns: _Columns, address: int, headings: Row | None, above: Sequence[Row]
+) -> tuple[int, str]:
+    """Return the column of names, or else that of the addresses, and any doubt."""
+
+    def is_of_login(position: int) -> bool:
+        labels = (_cell(row, position) for row in above)  # a comment may have them too
+        return any(looks_secret(x) or re.search("user|login", plain(x)) for x in labels)
+
+    def is_called_name(position: int) -> bool:
+        return bool(
+            headings and re.search("name|host", plain(_cell(headings, position)))
+        )
+
+    texts = [one for one in columns.telling_apart(_is_text) if not is_of_login(one)]
+    with_hosts = {*columns.telling_apart(lambda one: _is_text(one) and is_address(one))}
+    hosts = [one for one in texts if one in with_hosts]
+    # In `name,user,password,address`, the column beside the address is not the only candidate.
+    candidates = [one for one in texts if one < address or is_called_name(one)]
+    if candidates:
+        first = candidates[0]
+        if len(candidates) > 1:
+            return (
+                first,
+                f"columns {first + 1} and {candidates[1] + 1} may both have the names",
+            )
+        if abs(first - address) > 1 or first not in hosts:
+            return first, f"column {first + 1} may have the names, or something else"
+        return first, ""
+    if not hosts:
+        return address, ""
+    advised = hosts[0] if hosts[0] == address + 1 else address
+    return advised, f"column {hosts[0] + 1} may have the names, or passwords"
+
+
+def _cell(row: Row, position: int) -> str:
+    return trimmed(row.cells[position]) if position < len(row.cells) else ""
+
+
+def _is_text(value: str) -> bool:
+    return bool(_LETTER.search(value)) and not (
+        _MAC_ADDRESS.fullmatch(value) or is_ip(value)
+    )
+
+
+def _is_host_ip(value: str) -> bool:
+    """Say whether the value is a machine's IP address, and no subnet or netmask."""
+    if not is_ip(value) or value.startswith("255."):
+        return False
+    address = ip_interface(value)
+    network = address.network
+    return network.num_addresses <= 2 or address.ip != network.network_address

@@ -1,0 +1,51 @@
+"""The text that a spreadsheet shows for the value of a workbook's cell."""
+
+import re
+from datetime import datetime
+from decimal import ROUND_HALF_UP, Decimal, localcontext
+from typing import Final
+
+_ESCAPE: Final = re.compile("_x(00[0-9A-Fa-f]{2})_")
+"""Not for later characters: some libraries do not escape a name such as `ibm_x3650_01`."""
+_DIGITS: Final = re.compile(r'(?:"([^\W\d][^"]*)")?(0+)(?:\.(0+))?(%?)')
+"""The formats of numbers that are understood, such as `00000`, `0.0%` and `"srv"000`."""
+_ADDS_TO_TEXT: Final = re.compile(r'(?:"|\\\S)@|@(?:"|\\\S)')
+
+
+def shown_text(value: object, number_format: str) -> str:
+    match value:
+        case None:
+            return ""
+        case str():
+            return _ESCAPE.sub(lambda escape: chr(int(escape[1], 16)), value)
+        case bool():
+            return str(value).upper()
+        case int() | float():
+            return _shown_number(value, number_format)
+        case datetime():
+            return value.isoformat(" ", "seconds").removesuffix(" 00:00:00")
+        case _:
+            return str(value)
+
+
+def is_understood(value: object, number_format: str) -> bool:
+    """Say whether `shown_text` heeds the format. A date is meant to lose its format."""
+    if isinstance(value, str):
+        return not _ADDS_TO_TEXT.search(number_format)
+    if type(value) not in (int, float) or number_format.lower() in ("", "general", "@"):
+        return True
+    return _DIGITS.fullmatch(number_format) is not None
+
+
+def _shown_number(value: float, number_format: str) -> str:
+    """Keep the zeros that only the format has, as in the asset tag 00042 or the version 22.10."""
+    text = str(value) if isinstance(value, int) else f"{value:.15g}"
+    digits = _DIGITS.fullmatch(number_format)
+    if digits is None:
+        return text
+    prefix, whole, decimals, percent = digits.groups("")
+    width = len(f"{whole}.{decimals}".removesuffix(".") + percent)
+    with localcontext(rounding=ROUND_HALF_UP):
+        return prefix + format(
+            Decimal(text), f"0{width}.{len(decimals)}{percent or 'f'}"
+        )

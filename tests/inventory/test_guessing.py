@@ -1,0 +1,169 @@
+"""Lists without known headings, and hosts files. All files are made up."""
+
+import shlex
+
+import pytest
+
+from nodestate.errors import TextError
+from nodestate.inventory.reading import read_machines
+
+BOTH = {"kiln": "192.0.2.1", "loom": "192.0.2.2"}
+BY_ADDRESS = {one: one for one in BOTH.values()}
+PASSWORDS = ("Hunter2", "sw0rdfish")
+BY_NUMBER = "-column name=2 -column address=1"
+DEBIAN = """127.0.0.1\tlocalhost
+192.0.2.1 kiln kiln.example  # the "old" one, slow
+192.0.2.2\tloom
+
+# The following lines are desirable for IPv6 capable hosts
+::1     localhost ip6-localhost ip6-loopback
+fe00::0 ip6-localnet
+ff02::1 ip6-allnodes
+"""
+
+
+def table(top, row, separator=","):
+    rows = [
+        row.format(name=name, ip=ip, password=password, number=ip[-1])
+        for (name, ip), password in zip(BOTH.items(), PASSWORDS, strict=True)
+    ]
+    return "\n".join([top, *rows]).replace(",", separator)
+
+
+def read(text, flags=""):
+    pairs = (one.split("=", 1) for one in shlex.split(flags)[1::2])
+    return read_machines(text.encode(), {key.title(): one for key, one in pairs})
+
+
+def addresses(listed):
+    return {one.name: one.fields.get("Address") for one in listed.machines}
+
+
+@pytest.mark.parametrize("separator", [",", ";", "\t", " | ", "  "])
+@pytest.mark.parametrize(
+    ("top", "row", "wanted"),
+    [
+        ("", "{name},{ip}", BOTH),
+        ("# only for IPv6", "{name},{ip}/24,255.255.255.0", BOTH),
+        ("", "{number},fra,{name},{ip},root,{password}", BOTH),
+        ("", "198.51.10{number}.0/24,{name},{ip}", BOTH),
+        ("", "{ip},admin,22", BY_ADDRESS),
+        ("", "00-00-5e-00-53-0{number},{ip}", BY_ADDRESS),
+        ("Switch,IP", "{name},{ip}", BOTH),
+        ("Gerät,Adresse,Kennwort", "{name},{ip},{password}", BOTH),
+        ("机器,地址", "{name},{ip}", BOTH),
+        ("Adresse,Rechnername", "{ip},{name}", BOTH),
+        ("ip,port,kind", "{ip},22,ssh", BY_ADDRESS),
+        ("ip,username,password", "{ip},{name},{password}", BY_ADDRESS),
+        ("Senha,Rede", "{password},{ip}", BY_ADDRESS),
+        ("ip", "{ip}", BY_ADDRESS),
+    ],
+)
+def test_a_guess_takes_two_columns_and_its_flags_confirm_it(
+    top, row, wanted, separator
+):
+    text = table(top, row, separator)
+
+    guessed = read(text)
+    confirmed = read(text, guessed.confirming_flags)
+
+    assert [one.fields for one in guessed.machines] == [
+        {"Name": name, "Address": address} for name, address in wanted.items()
+    ]
+    assert guessed.confirming_flags in guessed.remarks[0]
+    assert (addresses(confirmed), confirmed.confirming_flags) == (wanted, "")
+
+
+def test_the_other_columns_come_with_the_confirmation():
+    text = table("Nome,Endereço de rede,Sala", "{name},{ip},r1")
+
+    assert (
+        read(text, read(text).confirming_flags).machines[0].fields["Meta.sala"] == "r1"
+    )
+
+
+@pytest.mark.parametrize("separator", [",", "\t", " "])
+@pytest.mark.parametrize(
+    ("top", "row", "wanted"),
+    [
+        ("", "{ip},{name},{password}", BOTH),
+        ("", "{ip},root,{password}", BY_ADDRESS),
+        ("", "{name},root,{password},{ip}", BOTH),
+        ("", "{name},22,{ip}", BOTH),
+        ("Adresse,Gerät", "{ip},{name}", BOTH),
+        ("Switch,Modell,Adresse", "{name},x{number},{ip}", BOTH),
+        ("Unsere\nGerät,Adresse", "{name},{ip}", BOTH),
+        ("vat,dhcp,Hunter2", "{name},{ip},x", {"vat": None, **BOTH}),
+        ("vat,vat.example", "{name},{ip}", {"vat": "vat.example", **BOTH}),
+        ("vat1,gateway", "{name},{ip}", {"vat1": "gateway", **BOTH}),
+        ("vat,gateway,root", "{name},{ip},root", {"vat": "gateway", **BOTH}),
+    ],
+)
+def test_a_doubt_is_refused_with_flags_that_work_and_without_a_cell(
+    top, row, wanted, separator
+):
+    text = table(top, row, separator)
+
+    with pytest.raises(TextError) as refused:
+        read(text)
+
+    said = str(refused.value)
+    assert addresses(read(text, said.partition("as in ")[2])) == wanted
+    assert not any(one in said for one in (*PASSWORDS, *BOTH, "vat"))
+
+
+@pytest.mark.parametrize(
+    "row",
+    ["{ip},{password}", "{ip} {password}", "{ip}\t{name}", "{name},root,{password}"],
+)
+def test_what_may_be_a_password_is_neither_taken_nor_shown(row):
+    with pytest.raises(TextError) as refused:
+        read(table("", row))
+
+    assert PASSWORDS[0] not in str(refused.value)
+
+
+@pytest.mark.parametrize("row", ["Basement", "vat,Hunter2", "192.0.2.3,root,Hunter2"])
+def test_a_row_that_does_not_fit_the_guess_is_refused(row):
+    *_, last = read(f"{table('', '{name},{ip}')}\n{row}").machines
+
+    assert (last.name, last.error) == ("", "it does not fit the guessed columns")
+
+
+@pytest.mark.parametrize("flags", ["", BY_NUMBER])
+@pytest.mark.parametrize(
+    "text",
+    [
+        DEBIAN,
+        DEBIAN.replace("\n", "\r\n"),
+        "192.0.2.1 kiln\n192.0.2.2 loom\n\n# only for IPv6 from here on\n::1 ip6-localhost",
+        "# The IP address, and the host name\n192.0.2.1 kiln\n192.0.2.2 loom www",
+        "# ip hostname\n192.0.2.1 kiln\n#192.0.2.3 vat\n192.0.2.2 loom",
+        "##\n255.255.255.255\tbroadcasthost\nfe80::1%lo0\tlocalhost\n192.0.2.1\tkiln\n192.0.2.2\tloom",
+    ],
+)  # fmt: skip
+def test_a_hosts_file_is_read_as_it_stands(text, flags):
+    listed = read(text, flags)
+
+    assert addresses(listed) == BOTH
+    assert listed.confirming_flags == ("" if flags else BY_NUMBER)
+    assert ("stock lines" in listed.remarks[0]) == ("localhost" in text)
+
+
+def test_other_names_on_loopback_are_machines():
+    listed = read("127.0.0.1 localhost\n127.0.1.1 Kiln\n127.0.0.1 localhost-db")
+
+    assert addresses(listed) == {"Kiln": "127.0.1.1", "localhost-db": "127.0.0.1"}
+
+
+@pytest.mark.parametrize(("separator", "flags"), [("\t", ""), (" ", BY_NUMBER)])
+def test_a_table_under_commented_headings_keeps_its_other_columns(separator, flags):
+    text = table("#ip,name,rack", "{ip},{name}.example,r{number}", separator)
+
+    assert read(text, flags).machines[0].fields["Meta.rack"] == "r1"
+
+
+def test_a_comment_below_a_machine_is_no_heading_of_a_table_either():
+    text = "kiln,192.0.2.1\n# spare,IPv6,later\nloom,192.0.2.2"
+
+    assert addresses(read(text, "-column name=1 -column address=2")) == BOTH
