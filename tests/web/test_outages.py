@@ -11,6 +11,7 @@ from tests.web.driving import (
     PHONE,
     assert_shown_well,
     click,
+    condition,
     details,
     lines,
     main,
@@ -87,7 +88,7 @@ def test_a_failed_rack_is_seen_in_the_fleet_its_nodes_and_the_history(server, ow
     expect(own).to_contain_text("all of it for maintenance. Nothing is known before")
     assert_shown_well(page, f"Maintenance: {MARKUP}")
 
-    # A node's strip is read again only when that node changes its status.
+    # A node's strip is read again only when that node changes its status, or ends maintenance.
     asked.clear()
     server.set_meta("db0", {"owner": "Ada"})
     nodes.heartbeat_external(down=["db10"])
@@ -97,6 +98,8 @@ def test_a_failed_rack_is_seen_in_the_fleet_its_nodes_and_the_history(server, ow
     nodes.heartbeat_external(down=["db0"])
     expect(own).to_contain_text("in 2 outages")
     assert sum(f"node_id={ids['db0']}" in url for url in asked) == 1
+    nodes.set_eligibility(ids["db0"], "eligible")
+    expect(own).to_contain_text("then still down")
 
     # The past knows no later outage, and has the purged node in its rack.
     visit(page, f"/ui/clients/{ids['db0']}?as=outages&by=rack&at={during}")
@@ -105,6 +108,76 @@ def test_a_failed_rack_is_seen_in_the_fleet_its_nodes_and_the_history(server, ow
 
     check_a_month_on_a_dark_phone(page, ids["db5"])
     check_an_entry_of_4000_nodes(page)
+
+
+def test_down_since_is_the_outages_start_or_is_left_out(server, own_page):
+    page, nodes = own_page, server.client.nodes
+    nodes.register_external_batch(machines()[:1])
+    nodes.heartbeat_external(down=["db0"])
+    (node,) = nodes.list()
+
+    def backdate(route):
+        response = route.fetch()
+        early = '"Timestamp":"2020-06-15T12:00:00Z"'
+        body = re.sub('"Timestamp":"[^"]*"', early, response.text())
+        route.fulfill(response=response, body=body)
+
+    page.route(re.compile(f"fields=Events|/v1/node/{node.id}"), backdate)
+    page.route(OUTAGES, lambda route: route.fulfill(status=501))
+
+    page.goto(f"{server.url}/ui/clients")
+    concern = page.get_by_role("link", name="db0 is down")
+    expect(concern).to_contain_text(re.compile("since 1. Jun"))
+    concern.click()
+    expect(condition(page)).to_have_text(
+        re.compile(r"Down since 1. Jun .*\. It was reported down\.")
+    )
+
+    for eligibility in ["ineligible", "eligible"] * 5:  # a node keeps ten events
+        nodes.set_eligibility(node.id, eligibility)
+    expect(condition(page)).to_have_text("Down.")
+    page.goto(f"{server.url}/ui/clients")
+    expect(concern).to_have_text("db0 is down")
+    page.unroute_all(behavior="wait")
+
+
+def test_a_lapsed_ttl_and_the_time_after_maintenance_are_drawn_apart(server, own_page):
+    page, nodes = own_page, server.client.nodes
+    nodes.register_external_batch(machines())
+    ids = {one.name: one.id for one in nodes.list()}
+    now = datetime.now(UTC)
+
+    def outage(name, cause, **days_ago):
+        return {
+            "NodeID": ids[name],
+            "Status": "down",
+            "External": True,
+            "Cause": cause,
+            "Maintenance": "MaintenanceTo" in days_ago,
+        } | {key: (now - timedelta(days)).isoformat() for key, days in days_ago.items()}
+
+    outages = [outage(name, "ttl", From=20, To=17) for name in ids]
+    outages.append(outage("db25", "reported", From=9, MaintenanceTo=5))
+
+    def answer(route):
+        own = [one for one in outages if one["NodeID"] in route.request.url]
+        route.fulfill(json=month_with_outages("", 0) | {"Outages": own or outages})
+
+    page.route(OUTAGES, answer)
+
+    page.goto(f"{server.url}/ui/clients/{ids['db25']}?as=outages&by=rack&range=month")
+
+    assert_shown_well(
+        page, "4 days of it for maintenance, 3 days of it after a lapsed TTL"
+    )
+    expect(page.locator("button.outage-row strong")).to_have_text(["r2", "r0", "r1"])
+    own = details(page).locator(".node-outages")
+    expect(own.locator(".item")).to_contain_text(["then still down", "within its TTL"])
+    strip = own.locator(".strip").bounding_box()
+    on_top = "([x, y]) => document.elementFromPoint(x, y).className"
+    for days, kind in {18: "lapsed", 6: "maintenance", 4: "down"}.items():
+        x = strip["x"] + strip["width"] * (1 - days / 30)
+        assert page.evaluate(on_top, [x, strip["y"] + 5]) == kind
 
 
 def check_a_month_on_a_dark_phone(page, node_id):

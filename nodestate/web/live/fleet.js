@@ -18,7 +18,7 @@ export const fleet = {
   layoutVersion: 0,
   /** Rises when a node's metadata changes: searches and groups are made again. */
   metaVersion: 0,
-  /** Rises when a node joins, leaves or changes its status: outages are read again. */
+  /** Rises when a node joins, leaves, changes its status, or is opened while it is down. */
   statusVersion: 0,
   /** Rises when a node's unhealthy conditions are other ones: searches are made again. */
   healthVersion: 0,
@@ -48,7 +48,7 @@ export function clearFleet() {
 
 export const GROUPINGS = ["datacenter", "pool", "class", "rack"];
 export const NODE_FIELDS =
-  "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status,StatusUpdatedAt," +
+  "Name,Datacenter,NodePool,NodeClass,Address,Meta,Status," +
   "SchedulingEligibility,Drain,Capacity,ModifyIndex,Attributes.nomad.version," +
   "Attributes.nodestate.version,Attributes.nomad.revision," +
   "Attributes.nomad.advertise.address,Attributes.unique.nodestate.adopted";
@@ -119,7 +119,7 @@ export const conditionOf = (raw) => ({
   isExternal: Boolean(raw.External),
   state: stateOf(raw),
   status: raw.Status,
-  statusAt: raw.StatusUpdatedAt * 1000,
+  isOpen: raw.SchedulingEligibility === "eligible",
   holds: raw.Holds ?? [],
   /** The names of its unhealthy conditions. */
   ailments: Object.values(raw.Conditions ?? {})
@@ -129,6 +129,25 @@ export const conditionOf = (raw) => ({
   waitedUntil: (raw.Status === "disconnected" && Date.parse(raw.DoubtedUntil)) || 0,
   index: raw.ModifyIndex,
 });
+
+/** The node events that begin an outage, with its cause, and those that end one. */
+const CAUSE_OF_EVENT = new Map([
+  ["Node heartbeat missed", "ttl"],
+  ["Node reported down", "reported"],
+  ["Node reported ready", ""],
+  ["Node re-registered", ""],
+  ["Node reregistered by heartbeat", ""],
+]);
+
+/**
+ * The `{from, cause}` of a node's lasting outage, if the node's events still tell.
+ * `StatusUpdatedAt` is not that time: closing a node moves it too.
+ */
+export function outageInEvents(raw) {
+  const event = raw?.Events?.findLast((one) => CAUSE_OF_EVENT.has(one.Message));
+  const cause = CAUSE_OF_EVENT.get(event?.Message);
+  return cause ? { from: Date.parse(event.Timestamp), cause } : null;
+}
 
 /** A purged node may join again before its allocations have been marked lost. */
 function newNode(id) {
@@ -146,7 +165,8 @@ export function keepNode(raw) {
     amountOf(raw.NodeResources) - amountOf(raw.ReservedResources);
   const condition = conditionOf(raw);
   if (String(node.ailments) !== String(condition.ailments)) fleet.healthVersion++;
-  if (node.status !== condition.status) {
+  const endsMaintenance = condition.state === "down" && condition.isOpen && !node.isOpen;
+  if (node.status !== condition.status || endsMaintenance) {
     fleet.statusVersion++;
     node.statusVersion = fleet.statusVersion;
   }

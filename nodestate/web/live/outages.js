@@ -13,7 +13,11 @@ export const toOutage = (raw) => ({
   to: raw.To ? Date.parse(raw.To) : Infinity,
   isPurged: raw.Purged,
   isMaintenance: raw.Maintenance,
+  maintenanceTo: Date.parse(raw.MaintenanceTo ?? raw.To) || Infinity,
   reason: raw.Reason,
+  cause: raw.Cause,
+  /** An external node's TTL also lapses when only its prober has stopped. */
+  isLapsed: raw.External && raw.Cause === "ttl",
 });
 
 /** The outages that touch a period, each with the `start` and `end` of its part in it. */
@@ -28,7 +32,26 @@ export function within(outages, period) {
 }
 
 export const downMs = (outages) => sum(outages, ({ start, end }) => end - start);
-export const unplanned = (outages) => outages.filter((one) => !one.isMaintenance);
+
+/** Whether all of an outage, up to its `end`, was maintenance. */
+export const isPlanned = (one) => one.isMaintenance && one.maintenanceTo >= one.end;
+
+/** The parts of outages that were maintenance. */
+export const planned = (outages) =>
+  outages
+    .filter((one) => one.isMaintenance && one.maintenanceTo >= one.start)
+    .map((one) => ({ ...one, end: Math.min(one.end, one.maintenanceTo) }));
+
+/** The other parts. */
+export const unplanned = (outages) =>
+  outages
+    .filter((one) => !isPlanned(one))
+    .map((one) =>
+      one.isMaintenance ? { ...one, start: Math.max(one.start, one.maintenanceTo) } : one,
+    );
+
+export const lapses = (outages) => unplanned(outages).filter((one) => one.isLapsed);
+export const failures = (outages) => unplanned(outages).filter((one) => !one.isLapsed);
 
 /** For each slot of a period, the most nodes that were down at once. */
 export function peaksOf(outages, period) {

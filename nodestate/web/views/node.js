@@ -17,6 +17,7 @@ import {
   conditionOf,
   fleet,
   isLive,
+  outageInEvents,
   toAllocation,
 } from "../live/fleet.js";
 import { timeParameter } from "../live/past.js";
@@ -70,6 +71,11 @@ const EVENT_WORDS = new Map([
   ["Node drain complete", "Drain complete"],
 ]);
 
+const CAUSE_WORDS = {
+  reported: " It was reported down.",
+  ttl: " It was not heard of within its TTL.",
+};
+
 /** With `at` it shows the node as it was then, and offers no action. */
 export function NodePanel({ id, at }) {
   const now = fleet.nodes.get(id);
@@ -79,6 +85,9 @@ export function NodePanel({ id, at }) {
   const history = useRecordHistory({ kind: "node", id }, now?.index, at);
   const node = at ? record && conditionOf(record) : now;
   const events = (record?.Events ?? []).map(toEvent).reverse();
+  // A node keeps only ten events, and an agent that reports `down` leaves none.
+  const [inHistory, setInHistory] = useState(null);
+  const outage = outageInEvents(record) ?? inHistory;
   const told = history.lines ?? [];
   // Why it is closed is in the last change that closed it, unless one has opened it since.
   const turn =
@@ -97,7 +106,7 @@ export function NodePanel({ id, at }) {
     <${Panel} title=${now?.name ?? record?.Name ?? told[0]?.name ?? "No such node"} back=${link("clients")}>
       <section>
         ${at > 0 && html`<strong>As it was at ${moment(at)}</strong>`}
-        ${node ? html`<${Condition} node=${node} cause=${cause} isPast=${at > 0} />` : missing}
+        ${node ? html`<${Condition} node=${node} cause=${cause} outage=${outage} isPast=${at > 0} />` : missing}
         ${node?.waitedUntil > 0 && html`<p>Most nodes fell silent together, or the servers had an outage, so its work is waited for until ${when(node.waitedUntil)}. If the machines are dead, run <code>nodestate node give-up</code>.</p>`}
         ${!at && node?.state === "draining" && html`<${DrainProgress} node=${node} />`}
         ${node && mayChange && html`<${Actions} actions=${actionsOf(node)} node=${node} />`}
@@ -105,7 +114,7 @@ export function NodePanel({ id, at }) {
       ${node && conditions.length > 0 && html`<${Conditions} conditions=${conditions} />`}
       ${node?.holds.length > 0 && html`<${Holds} node=${node} mayChange=${mayChange} />`}
       ${node && !node.isExternal && (at ? may.readJobs() && html`<${PastWork} key=${at} path="${path}/allocations${query}" />` : html`<${Work} node=${node} />`)}
-      ${(node || purgedAt > 0) && html`<${NodeOutages} id=${id} at=${at} purgedAt=${purgedAt} />`}
+      ${(node || purgedAt > 0) && html`<${NodeOutages} id=${id} at=${at} purgedAt=${purgedAt} onLasting=${setInHistory} />`}
       ${node && record?.External && html`<${ExternalFacts} record=${record} />`}
       ${node && devices.length > 0 && html`<${Devices} devices=${devices} />`}
       ${node && record && !record.External && html`<${NodeFacts} record=${record} />`}
@@ -115,7 +124,7 @@ export function NodePanel({ id, at }) {
 }
 
 /** Its state, by whom, until when, and why. */
-function Condition({ node, cause, isPast }) {
+function Condition({ node, cause, outage, isPast }) {
   const { state, holds } = node;
   // A token with limited rights does not see every allocation, and must not be told that
   // the machine is idle.
@@ -125,17 +134,18 @@ function Condition({ node, cause, isPast }) {
   const why = cause?.why ? `: ${cause.why}` : "";
   const held = holds.length ? ` Held ${heldBy(holds)}.` : "";
   const closed = held ? ` ${heldBy(holds)}` : `${by} until somebody opens it${why}`;
+  const since = outage?.from > 0 ? ` since ${when(outage.from)}` : "";
   const rest = {
     ready: node.ailments.includes("unreachable")
       ? ", but no server hears its agent. New work avoids it."
       : ". Takes new work.",
     starting: ". Its agent has registered and is not ready yet.",
-    down: ` since ${when(node.statusAt)}. Its agent sends no heartbeats.${held}`,
+    down: `${since}. Its agent sends no heartbeats.${held}`,
     draining: `${held ? "" : by + why}. What runs here is moved.${held}`,
     closed: `${closed}.${isIdle ? " Nothing runs here." : ""}`,
     ...(node.isExternal && {
       ready: ". An external node: it has no agent, and gets no work.",
-      down: ` since ${when(node.statusAt)}. It was reported down, or its TTL has passed.${held}`,
+      down: `${since}.${CAUSE_WORDS[outage?.cause] ?? ""}${held}`,
     }),
   }[state];
   const word = capitalize(state === "down" ? node.status : state);

@@ -11,10 +11,21 @@ import {
   span,
   when,
 } from "../format.js";
-import { html, useMemo, useState } from "../html.js";
+import { html, useEffect, useMemo, useState } from "../html.js";
 import { useStyle } from "../lazy.js";
 import { fleet, groupOf } from "../live/fleet.js";
-import { barsOf, downMs, peaksOf, toOutage, unplanned, within } from "../live/outages.js";
+import {
+  barsOf,
+  downMs,
+  failures,
+  isPlanned,
+  lapses,
+  peaksOf,
+  planned,
+  toOutage,
+  unplanned,
+  within,
+} from "../live/outages.js";
 import { timeParameter } from "../live/past.js";
 import { session } from "../live/session.js";
 import { nodeLink, route, setParams } from "../route.js";
@@ -38,6 +49,7 @@ const OUTAGES_AT_ONCE = 4;
 const KIND_WORDS = {
   up: "up",
   down: "down",
+  lapsed: "lapsed TTL",
   maintenance: "maintenance",
   unrecorded: "unknown",
   absent: "not in the fleet",
@@ -98,15 +110,27 @@ function RangeChoice({ at }) {
 // Words
 
 function downWords(outages) {
-  const planned = outages.filter((one) => one.isMaintenance);
-  const total = `Down for ${span(downMs(outages))} in ${plural(outages.length, "outage")}`;
-  if (!planned.length) return total;
-  const part = planned.length === outages.length ? "all" : span(downMs(planned));
-  return `${total}, ${part} of it for maintenance`;
+  const totalMs = downMs(outages);
+  function share(parts, words) {
+    const ms = downMs(parts);
+    return parts.length > 0 && `${ms === totalMs ? "all" : span(ms)} of it ${words}`;
+  }
+  return join([
+    `Down for ${span(totalMs)} in ${plural(outages.length, "outage")}`,
+    share(planned(outages), "for maintenance"),
+    share(lapses(outages), "after a lapsed TTL"),
+  ]);
 }
 
-function kindWords({ isMaintenance, reason, status }) {
-  return isMaintenance ? join(["Maintenance", reason], ": ") : capitalize(status);
+function kindWords(outage) {
+  const { isMaintenance, maintenanceTo, reason, status, cause } = outage;
+  if (isPlanned(outage)) return join(["Maintenance", reason], ": ");
+  if (isMaintenance) {
+    const first = join([`Maintenance until ${when(maintenanceTo)}`, reason], ": ");
+    return `${first}; then still ${status}`;
+  }
+  if (cause === "reported") return `Reported ${status}`;
+  return join([capitalize(status), cause === "ttl" && "not heard of within its TTL"], ": ");
 }
 
 function timeWords({ from, to, isPurged }, period) {
@@ -155,11 +179,13 @@ function Axis({ period }) {
  */
 function Strip({ outages, period, size = 1, grounds = [] }) {
   const bars = useMemo(() => {
-    const failures = unplanned(outages);
     const ofKind = (kind, some) => barsOf(some, period).map((bar) => ({ ...bar, kind }));
-    // Failures cover the bars of all outages, so what stays in sight is maintenance.
-    const below = failures.length < outages.length ? outages : [];
-    return [...ofKind("maintenance", below), ...ofKind("down", failures)];
+    // Each kind covers the bars before it, so what stays in sight of a bar is its own kind.
+    return [
+      ...ofKind("maintenance", planned(outages).length ? outages : []),
+      ...ofKind("lapsed", lapses(outages).length ? unplanned(outages) : []),
+      ...ofKind("down", failures(outages)),
+    ];
   }, [outages, period]);
   function part({ kind, start, end, count = size }) {
     const style = {
@@ -181,7 +207,9 @@ function Strip({ outages, period, size = 1, grounds = [] }) {
 
 function Legend({ outages, period, grounds = [] }) {
   const kinds = new Set(grounds.map(({ kind }) => kind));
-  for (const one of outages) kinds.add(one.isMaintenance ? "maintenance" : "down");
+  if (failures(outages).length) kinds.add("down");
+  if (lapses(outages).length) kinds.add("lapsed");
+  if (planned(outages).length) kinds.add("maintenance");
   if (period.knownFrom > period.start) kinds.add("unrecorded");
   const item = ([kind, words]) =>
     kinds.has(kind) && html`<span><i class=${kind} />${words}</span>`;
@@ -190,10 +218,14 @@ function Legend({ outages, period, grounds = [] }) {
 
 // One node
 
-export function NodeOutages({ id, at, purgedAt }) {
+/** Tells `onLasting` of the outage that has not ended, or that there is none. */
+export function NodeOutages({ id, at, purgedAt, onLasting }) {
   const ticks = useTicks(TICK_MS);
   const version = fleet.nodes.get(id)?.statusVersion;
   const read = useOutages({ nodeId: id, at, version, ticks });
+  useEffect(() => {
+    onLasting(read.outages?.find(({ to }) => to > read.period.end));
+  }, [read.record]);
   const Content = read.record ? NodeStrip : NoOutages;
   return html`
     <section class="node-outages">
@@ -230,7 +262,7 @@ function NodeStrip(read) {
     const knownMs = outage.end - Math.max(outage.from, period.begins);
     return html`
       <div class="item">
-        <${Sign} of=${outage.isMaintenance ? "closed" : "down"} />
+        <${Sign} of=${isPlanned(outage) ? "closed" : "down"} />
         <span>${kindWords(outage)}</span>
         <span>${outage.from === -Infinity && "at least "}${span(knownMs)}</span>
         <p>${timeWords(outage, period)}</p>
@@ -296,8 +328,10 @@ function groupOutages(all, period, { nodes, by, lookOf, showsPurged }) {
     rows.sort((a, b) => b.ms - a.ms || byName(a, b));
     const outages = rows.flatMap((row) => row.outages);
     const peak = Math.max(...peaksOf(outages, period));
-    const failedPeak = Math.max(...peaksOf(unplanned(outages), period));
-    return { key: `${by}=${name}`, name, size, rows, outages, peak, failedPeak };
+    const failedPeak = Math.max(...peaksOf(failures(outages), period));
+    const lapsedPeak = Math.max(...peaksOf(lapses(outages), period));
+    const key = `${by}=${name}`;
+    return { key, name, size, rows, outages, peak, failedPeak, lapsedPeak };
   }
 
   const groups = [];
@@ -305,7 +339,9 @@ function groupOutages(all, period, { nodes, by, lookOf, showsPurged }) {
     const shown = members.filter((node) => byNode.has(node.id) && !lookOf(node).isDimmed);
     if (shown.length) groups.push(toGroup(name, shown, members.length));
   }
-  groups.sort((a, b) => b.failedPeak - a.failedPeak || byName(a, b));
+  groups.sort(
+    (a, b) => b.failedPeak - a.failedPeak || b.lapsedPeak - a.lapsedPeak || byName(a, b),
+  );
 
   const placed = new Set(nodes.map((node) => node.id));
   const purged = [];

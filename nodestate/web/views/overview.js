@@ -7,6 +7,7 @@ import {
   isAiling,
   listedJobs,
   liveCountOn,
+  outageInEvents,
   unplacedCount,
   workOf,
 } from "../live/fleet.js";
@@ -26,6 +27,13 @@ import { firstSorted } from "./table.js";
 
 const FEED_LINES = 25;
 const NAMES_MAX = 5;
+/** With more nodes down, their events are not read for the time when the first went down. */
+const DATED_NODES_MAX = 200;
+const DOWN_EVENTS = {
+  filter: 'Status == "down" or Status == "disconnected"',
+  fields: "Events",
+  per_page: DATED_NODES_MAX,
+};
 
 /** With `at` it is beside the past, of which it tells what came before. */
 export function Overview({ at }) {
@@ -61,15 +69,25 @@ export const failingText = (services) =>
     services.map((one) => `${plural(one.Count, "failing instance")} of ${one.ServiceName}`),
   );
 
+/** When the first of these nodes went down; 0 unless that is known of all of them. */
+function useDownSince(nodes = []) {
+  const path = nodes.length > 0 && nodes.length <= DATED_NODES_MAX && "/v1/nodes";
+  const { record } = useRecord(path, DOWN_EVENTS, fleet.statusVersion);
+  if (!record) return 0;
+  const outages = new Map(record.map((raw) => [raw.ID, outageInEvents(raw)]));
+  return Math.min(...nodes.map(({ id }) => outages.get(id)?.from ?? 0));
+}
+
 function Care() {
   const failing = useFailingServices("*");
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
+  const downSince = useDownSince(nodes.down);
   const concerns = [
     // Unhealthy nodes have an item of their own.
     ...alarms()
       .filter((one) => one.Check !== "unhealthy-nodes")
       .map(findingConcern),
-    nodes.down && downConcern(nodes.down),
+    nodes.down && downConcern(nodes.down, downSince),
     ailingConcern([...fleet.nodes.values()].filter(isAiling)),
     ...rollsIn(holdsOn(fleet.nodes.values())).map(rollConcern),
     ...listedJobs().map((job) => jobConcern(job, failing.get(job.key))),
@@ -101,16 +119,15 @@ function namesOf(nodes) {
   return join([join(names), left && `${number(left)} more`], " and ");
 }
 
-function downConcern(nodes) {
+function downConcern(nodes, earliest) {
   const [first] = nodes;
-  const earliest = nodes.reduce((at, node) => Math.min(at, node.statusAt), Date.now());
-  const waited = nodes.some((node) => node.waitedUntil) ? "; work is waited for" : "";
-  const since = `since ${when(earliest)}${waited}`;
+  const waited = nodes.some((node) => node.waitedUntil) && "work is waited for";
+  const since = earliest > 0 && `since ${when(earliest)}`;
   if (nodes.length === 1) {
     return {
       sign: "down",
       title: `${first.name} is down`,
-      note: since,
+      note: join([since, waited]),
       href: nodeLink(first.id),
     };
   }
@@ -124,7 +141,11 @@ function downConcern(nodes) {
     sign: "down",
     title: `${number(nodes.length)} nodes are down`,
     names: namesOf(nodes),
-    note: join([place && `all in ${place} ${first[place]}`, `the first ${since}`]),
+    note: join([
+      place && `all in ${place} ${first[place]}`,
+      since && `the first ${since}`,
+      waited,
+    ]),
     href: link("clients", "", { state: "down" }),
   };
 }
