@@ -11,13 +11,10 @@ import msgspec
 from nodestate.clock import Clock, Pace, in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm import drains
-from nodestate.fsm.external_heartbeats import REPORTED_DOWN, REPORTED_READY
 from nodestate.fsm.nodes import (
-    BACK_BY_HEARTBEAT,
-    HEARTBEAT_MISSED,
     MARKED_INELIGIBLE,
-    REREGISTERED,
 )
+from nodestate.fsm.outage_causes import CAUSE_OF_EVENT, REPORTED, RETURN_EVENTS, TTL
 from nodestate.fsm.state import NODES
 from nodestate.history.chunks import Entry
 from nodestate.history.reading import NodeChange, Timeline
@@ -31,15 +28,6 @@ OUTAGES_MAX: Final = 200_000
 _NO_ENTRY: Final = Entry(0, 0, "", "")
 _LAPSES: Final = {
     one.__struct_config__.tag for one in (MissHeartbeats, MissExternalHeartbeats)
-}
-REPORTED: Final = "reported"
-TTL: Final = "ttl"
-_CAUSE_OF_EVENT: Final = {
-    HEARTBEAT_MISSED: TTL,
-    REPORTED_DOWN: REPORTED,
-    REPORTED_READY: "",
-    BACK_BY_HEARTBEAT: "",
-    REREGISTERED: "",
 }
 
 
@@ -266,8 +254,10 @@ def _cause(node: Node, start: Entry) -> str:
     if start.index:
         return TTL if start.operation in _LAPSES else REPORTED
     for event in reversed(node.events):
-        if event.message in _CAUSE_OF_EVENT:
-            return _CAUSE_OF_EVENT[event.message]
+        if event.message in RETURN_EVENTS:
+            break
+        if event.message in CAUSE_OF_EVENT:
+            return CAUSE_OF_EVENT[event.message]
     return ""
 
 

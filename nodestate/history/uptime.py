@@ -7,7 +7,8 @@ from typing import Final
 import msgspec
 
 from nodestate.clock import Clock, Pace, in_slices
-from nodestate.history.outages import TTL, OutageSearch, SearchedNode
+from nodestate.fsm.outage_causes import TTL
+from nodestate.history.outages import OutageSearch, SearchedNode
 from nodestate.model.node import NodeStatus
 from nodestate.planning.steps import ordered
 from nodestate.wire.history import NodeUptime, Outage, OutageList, OutageSummary

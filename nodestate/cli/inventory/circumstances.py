@@ -9,14 +9,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from nodestate.fsm import drains, nodes
-from nodestate.fsm.external_heartbeats import REPORTED_DOWN, REPORTED_READY
+from nodestate.fsm.outage_causes import CAUSE_OF_EVENT, REPORTED, RETURN_EVENTS
 from nodestate.model.holds import ELIGIBILITY, hold_of
 from nodestate.model.node import INELIGIBLE, Node, NodeEvent
-
-REPORTED: Final = "reported"
-TTL: Final = "ttl"
-_CAUSES: Final = {REPORTED_DOWN: REPORTED, nodes.HEARTBEAT_MISSED: TTL}
-_RETURNS: Final = {REPORTED_READY, nodes.REREGISTERED, nodes.BACK_BY_HEARTBEAT}
 
 
 class Circumstances(Struct, frozen=True, gc=False):
@@ -47,12 +42,12 @@ def circumstances_of(
     reason = _reason_of(node, events, known.reason)
     for event in events:
         at_ns = event.timestamp.ns
-        if event.message in _CAUSES:
-            known = Circumstances(at_ns, _CAUSES[event.message])
+        if event.message in CAUSE_OF_EVENT:
+            known = Circumstances(at_ns, CAUSE_OF_EVENT[event.message])
         elif event.message == nodes.REGISTERED and node.external:
             # It was registered as down, or else any outage has a later event of its own.
             known = Circumstances(at_ns, REPORTED)
-        elif event.message in _RETURNS:
+        elif event.message in RETURN_EVENTS:
             known = UNKNOWN if known.back_ns else replace(known, back_ns=at_ns)
     if node.is_silent and known.back_ns:
         known = UNKNOWN  # an agent that reports itself down leaves no event

@@ -6,8 +6,9 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
-from nodestate.cli.inventory.circumstances import REPORTED, TTL, Circumstances
+from nodestate.cli.inventory.circumstances import Circumstances
 from nodestate.cli.terminal import point_in_time, printable
+from nodestate.fsm.outage_causes import REPORTED, TTL
 from nodestate.model.encoding import encode_json
 from nodestate.model.holds import hold_text, placed_holds
 from nodestate.model.node import INELIGIBLE, Hold, Node, NodeStatus, Record
