@@ -20,7 +20,7 @@ from nodestate.cli.inventory.notices import (
     changes_between,
     log_line,
 )
-from nodestate.cli.session import Session, command, failing
+from nodestate.cli.session import CommandError, Session, command
 from nodestate.cli.watching import until_one_ends
 from nodestate.client import Client
 from nodestate.client.following import FollowedNodes
@@ -60,8 +60,11 @@ async def _watch(session: Session, client: Client) -> None:
     The command follows --, and gets the lines on standard input.
     """
     args = session.args
-    with failing("Error in -filter"):
+    try:
         wanted = compile_filter(args.filter, Node) if args.filter else None
+    except NodestateError as error:
+        example = """A filter looks like 'Meta.rack == "r2"'"""
+        raise CommandError(f"Error in -filter: {error}\n{example}") from error
     if args.program and not shutil.which(args.program[0]):
         raise session.refuse(
             f"The command {quoted(args.program[0])} is not found, or not executable"
