@@ -5,20 +5,24 @@ import json
 import random
 import re
 import time
+from collections import Counter
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from nodestate.cli.inventory import alerts
 from nodestate.cli.inventory.circumstances import circumstances_of
 from nodestate.cli.inventory.notices import Notice, changes_between
 from nodestate.cli.session import CommandError
 from nodestate.cli.terminal import point_in_time
+from nodestate.client import Query
 from nodestate.errors import ResponseError
 from nodestate.model.command import DeleteTokens
-from nodestate.model.node import Hold, Node, NodeEvent
+from nodestate.model.node import Hold, LastDrain, Node, NodeEvent
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.testing import simulated_cluster
 from nodestate.wire.nodes import DrainSpec
@@ -168,6 +172,7 @@ async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
                 await ending
 
     (first,), (waiting,) = program.inputs
+    assert out.take()[-1] == first
     assert (first[:19], waiting) == ("The watch has ended", f'"a" {DOWN}')
 
 
@@ -179,8 +184,8 @@ def test_a_minute_without_a_server_is_told_once_also_at_the_start(program):
             time.sleep(70)
             cluster.start()
             time.sleep(10)
-            warning, *_, over = err.take()
-            assert warning.startswith("Warning: cannot follow the nodes")
+            *warnings, over = err.take()
+            assert {one[:22] for one in warnings} == {"Warning: cannot follow"}
             assert over == "The watch follows the nodes again"
             with cluster.pause():
                 time.sleep(55)
@@ -220,6 +225,7 @@ async def test_a_command_that_hangs_is_ended_and_gets_its_json_again(
     [
         ("-- /no/mail", "is not found"),
         ("-filter Nmae==a", "Nmae"),
+        ("-filter rack=r2", 'Meta.rack == "r2"'),
         ("mail", "behind --"),
     ],
 )
@@ -325,7 +331,9 @@ def agent_node(status, events):
         name="a",
         status=status,
         events=tuple(
-            NodeEvent(message=f"Node {text}", timestamp=Timestamp(at_s * NANOSECONDS))
+            NodeEvent(
+                message=f"Node {text}", timestamp=Timestamp(int(at_s * NANOSECONDS))
+            )
             for at_s, text in events.items()
         ),
     )
@@ -343,6 +351,7 @@ LAPSED = " since 1970-01-01T00:{}Z (not heard of within its TTL)"
         ("down", BACK | {600: "heartbeat missed"}, LAPSED.format("10:00")),
         ("initializing", BACK, " after 5m"),
         ("ready", MISSED | {90_011: "reregistered by heartbeat"}, " after 1d1h1s"),
+        ("ready", MISSED | {10.4: "re-registered"}, " after 0s"),
         pytest.param("down", BACK, "", id="its agent has reported it down"),
         pytest.param("down", {1: "registered"}, "", id="the same, the first time"),
         pytest.param("ready", BACK | {400: "re-registered"}, "", id="back from that"),
@@ -360,6 +369,21 @@ def test_a_line_has_only_the_times_that_the_events_prove(status, events, details
     assert notice.line(is_json=False) == f'T "a" is {status}{details}'
 
 
+def test_the_message_of_an_older_drain_is_not_why_a_node_is_closed():
+    messages = (
+        "drain strategy set",
+        "marked as ineligible for scheduling",
+        "reported down",
+    )
+    node = replace(
+        agent_node("down", dict(enumerate(messages))),
+        scheduling_eligibility="ineligible",
+        last_drain=LastDrain(meta={"message": "last year"}),
+    )
+
+    assert circumstances_of(node).reason == ""
+
+
 def notice_of(name, status="down", **fields):
     fields = {"time": "2030-01-01T00:00:00Z", "changes": (status,)} | fields
     return Notice(id=name[:36], name=name, status=status, **fields)
@@ -374,6 +398,12 @@ def test_a_merged_line_keeps_the_length_of_an_outage_until_the_next_one():
     )
 
     assert [one.after(back).after_seconds for one in later] == [5, None, 0]
+
+
+def test_a_line_that_is_merged_twice_keeps_the_first_time():
+    first, second, third = (notice_of("a", time=one) for one in "123")
+
+    assert third.after(second.after(first)).earlier_time == "1"
 
 
 RACK = [f"m{number:03}" for number in range(200)]
@@ -533,6 +563,26 @@ def live_through_mishaps(cluster, draw):
     nodes.heartbeat_external(down=["f"])
 
 
+def times_down_in_the_past(nodes, node, since_ns, until_ns):
+    """Return a node's time down: in all, in maintenance, and after a lapsed TTL."""
+    records = [nodes.read(node.id)]
+    while records[0].modify_index > node.create_index:
+        earlier = Query(at_index=records[0].modify_index - 1)
+        records.insert(0, nodes.read(node.id, earlier))
+    times = [*(one.events[-1].timestamp.ns for one in records), until_ns]
+    totals, kinds = Counter(), set()
+    for record, (start_ns, end_ns) in zip(records, pairwise(times), strict=True):
+        if not record.is_silent:
+            kinds = set()
+        elif not kinds:
+            kinds = {"down", "closed", record.events[-1].message}
+        if record.scheduling_eligibility == "eligible":
+            kinds.discard("closed")
+        for kind in kinds:
+            totals[kind] += max(min(end_ns, until_ns) - max(start_ns, since_ns), 0)
+    return totals["down"], totals["closed"], totals["Node heartbeat missed"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_once_all_is_quiet_the_alerts_and_the_summary_are_true(cluster, program, seed):
@@ -547,6 +597,9 @@ def test_once_all_is_quiet_the_alerts_and_the_summary_are_true(cluster, program,
             External=True, Name=name, Status=draw.choice(["ready", "down"])
         )
 
+    since_ns = time.time_ns() + draw.randrange(10 * NANOSECONDS)
+    until_ns = since_ns + draw.randint(10, 90) * NANOSECONDS
+
     with lasting(cluster, f"node watch -filter {wanted} -- true"):
         live_through_mishaps(cluster, draw)
         run_count = -1
@@ -558,7 +611,22 @@ def test_once_all_is_quiet_the_alerts_and_the_summary_are_true(cluster, program,
     starts = {
         (one.name, point_in_time(one.from_.ns)) for one in nodes.outages().outages
     }
-    for node in nodes.list(filter=wanted):
+    window = {"since": Timestamp(since_ns), "until": Timestamp(until_ns)}
+    rows = {
+        one.name: one for one in nodes.outage_summary(filter=wanted, **window).nodes
+    }
+    matching = nodes.list(filter=wanted)
+    assert rows.keys() == {one.name for one in matching} >= {"f"}
+    for node in matching:
+        row = rows[node.name]
+        past = times_down_in_the_past(nodes, node, since_ns, until_ns)
+        assert (row.down, row.down_in_maintenance, row.down_by_ttl) == past
+        assert row.status == node.status
+        if node.name != "f":
+            assert row.known == until_ns - since_ns
+            assert (
+                row.up_percent == 100_000 * (row.known - row.down) // row.known / 1000
+            )
         line = last_lines.get(node.name, "")
         assert ("is down" in line) == (node.status == "down"), line
         if node.status == "down":
