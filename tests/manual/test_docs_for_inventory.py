@@ -20,6 +20,7 @@ import pytest
 import yaml
 
 from nodestate.cli.catalog import find
+from nodestate.local.cluster import write_configs
 from nodestate.local.processes import take_free_ports, tied_group
 from tests.manual.test_documentation import (
     ROOT,
@@ -248,9 +249,12 @@ def test_the_guide_registers_probes_hands_over_and_patches(tmp_path):
         read_until(scraped, wanted.__eq__)
 
 
-def test_the_units_run_commands_that_exist():
-    lines = re.findall(r"ExecStart=\S+ (.*)", text_of(PAGE))
+def test_the_units_run_commands_that_exist(tmp_path):
+    server, *lines = re.findall(r"ExecStart=\S+ (.*)", text_of(PAGE))
 
+    assert (
+        server == f"agent -config {write_configs(tmp_path, 1, 0, has_rpc=True)[0].name}"
+    )
     for line, words in zip(lines, ("node probe", "node watch"), strict=True):
         command, rest = find(line.split())
         assert (command.words, command.parser().parse(rest).arguments) == (words, [])
