@@ -4,6 +4,7 @@
   those of the whole command, and so include Python's start.
 - `probe` makes two passes over a tenth of the nodes, with 1,024 file descriptors. The machines are
   two ports of this process. Every tenth has the port whose queue is full, so it is silent.
+  A third pass pings as many loopback addresses, of which every tenth is silent too.
 - `outages` lets a hundredth of the nodes fail and return, ten times and then up to a hundred times,
   and reads all outages from a follower. It then reads the summary of a tenth of the nodes, with ten
   outages each, and that of a cluster which has a tenth of those nodes.
@@ -11,6 +12,7 @@
 
 import asyncio
 import json
+import re
 import socket
 import subprocess
 import sys
@@ -19,11 +21,13 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address
+from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
 from cluster.bench import slices
 from cluster.bench.cluster import BenchCluster, laid_out_cluster, put
+from cluster.bench.nomad import is_in_box
 from cluster.bench.report import Report
 from nodestate.local.probe import ask_standing, open_session
 
@@ -156,6 +160,31 @@ def measure_probe(report: Report, nodes: int) -> None:
     )
     report.add(
         "inventory_probe_entries", f"{title}: log entries, unchanged", entry_count, ""
+    )
+    _measure_pings(report, count)
+
+
+def _measure_pings(report: Report, count: int) -> None:
+    assert is_in_box(), "only the box's own sysctls and routes may change"
+    Path("/proc/sys/net/ipv4/ping_group_range").write_text("0 0")
+    living = IPv4Address("127.1.0.0")
+    silent = IPv4Address("127.128.0.0")
+    # The kernel sends no reply from an address whose route is not of the type `local`.
+    route = f"ip route replace unicast {silent}/10 dev lo table local"
+    subprocess.run(route.split(), check=True)
+    addresses = [(living if n % 10 else silent) + n for n in range(count)]
+    with laid_out_cluster() as cluster:
+        cluster.start()
+        _run(cluster, _IMPORT, _sheet("IP", map(str, addresses)))
+        ran = _run(cluster, "node probe -ping")
+    down = {*map(IPv4Address, re.findall(r"at (\S+) is down", ran.output))}
+    dead = {*addresses[::10]}
+    assert down >= dead, "a silent machine is not down"
+    title = f"pings of {count:,} machines"
+    report.add("inventory_ping_time", f"{title}: time", ran.seconds, "s")
+    report.add("inventory_ping_memory", f"{title}: memory", ran.memory_mib, "MiB")
+    report.add(
+        "inventory_ping_wronged", f"{title}: living ones down", len(down - dead), ""
     )
 
 

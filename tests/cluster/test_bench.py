@@ -646,6 +646,7 @@ def test_an_inventory_is_measured_beside_consul(tmp_path):
     assert found.keys() >= {"inventory_register_ratio", "inventory_memory_growth"}
     assert found.keys() >= {"inventory_export_time_growth", "inventory_outages_growth"}
     assert found["inventory_100_wronged"] == found["inventory_probe_wronged"] == 0
+    assert found["inventory_ping_wronged"] == 0
     assert found["inventory_100_late"] > 0
 
 
