@@ -9,6 +9,7 @@ import pytest
 
 from nodestate.api.rates import RequestRates
 from nodestate.calls.problems import Problem
+from nodestate.cli.inventory.register_plan import is_external
 from nodestate.client.tasks import Tasks
 from nodestate.clock import SystemClock
 from nodestate.testing import simulated_cluster
@@ -68,6 +69,26 @@ async def test_a_row_that_is_never_probed_gets_no_ttl_from_the_flag(api, run):
     assert await ttls_s(sheet) == [0, 0, 60]
 
 
+@pytest.mark.parametrize(
+    ("flags", "typed", "code"),
+    [
+        ([], '[{"Name": "a"}]', 0),
+        (["-plan"], '[{"Name": "a"}]', 1),
+        ([PRUNE, "-yes"], '[{"Name": "a"}]', 1),
+        ([], SHEET, 1),
+    ],
+)
+def test_only_whole_nodes_are_registered_without_a_read(flags, typed, code):
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        words = [*IMPORT.split(), f"-address={cluster.url}", *flags]
+        with cluster.answer_with(500, method="GET"):
+            ran = run_command(words, typed=typed, clock=SystemClock())
+
+        assert (ran.code, bool(cluster.client.nodes.list())) == (code, code == 0)
+    assert ("cannot tell what this removes" in ran.err) == (code == 0)
+
+
+@pytest.mark.slow
 def test_an_import_at_a_follower_that_lags_skips_no_change():
     with simulated_cluster(settings=RESTFUL) as cluster:
 
@@ -80,9 +101,16 @@ def test_an_import_at_a_follower_that_lags_skips_no_change():
         with cluster.isolate("follower") as lagging:
             others = ",".join(url for url in cluster.urls if url != lagging)
             assert register(others, "r2").code == 0
+            cut_off = register(lagging, "r1")
         ran = register(lagging, "r1")
 
+    assert (cut_off.code, cut_off.out) == (1, "")
     assert (ran.code, outcomes(ran)) == (0, ["registered: a"])
+
+
+def test_a_node_with_a_secret_is_never_taken_for_external():
+    assert is_external({"External": True, "SecretID": ""})
+    assert not is_external({"External": True, "SecretID": "s"})
 
 
 async def test_a_node_keeps_what_the_list_has_no_column_or_flag_for(api, run):

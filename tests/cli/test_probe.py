@@ -198,6 +198,7 @@ def test_one_pass_reports_and_prints_only_changes(errors):
             FELL.replace(" is ", " would be ") + "\n",
             [],
         )
+        assert planned.err.endswith("1 of 4 machines down\n")
         ran = probe()
         index = cluster.client.history.list().entries[0].index
         again = probe("-filter=Name != d and Name != e")
@@ -287,7 +288,7 @@ def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(errors, cut_s
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("before_s", [5, 3, 3.5, 4, 4.5, 5.5, 6, 6.5, 7])
+@pytest.mark.parametrize("before_s", [5.5, 3, 3.5, 4, 4.5, 5, 6, 6.5, 7])
 def test_a_network_that_returns_during_a_probe_makes_no_outage(errors, before_s):
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a")
@@ -313,6 +314,7 @@ def test_a_lasting_prober_keeps_to_its_filter(errors):
         assert down(cluster) == ["a"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "ping_error", "fallen"),
     [
@@ -376,6 +378,80 @@ def test_a_forgiven_failure_is_no_heartbeat_so_the_ttl_must_outlast_it(errors):
         assert (out.take(), down(cluster)) == ([], ["dead"])
     (warning,) = err.take()
     assert warning.startswith('Warning: "short": the TTL is shorter than 4 passes')
+
+
+@pytest.mark.parametrize("flag", ["-ping", "-port=ping", "-port=22"])
+def test_forbidden_pings_end_only_a_prober_whose_flags_ask_for_pings(monkeypatch, flag):
+    monkeypatch.setattr(probing, "reason_against_pings", lambda: "forbidden")
+
+    assert ("forbidden" in run_command(["node", "probe", flag]).err) == ("ping" in flag)
+
+
+def test_a_node_that_is_purged_during_its_probe_gets_no_line(errors):
+    errors[22] = errno.ETIMEDOUT
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        with lasting(cluster, "node probe -port 22 -every 3s") as (out, err):
+            time.sleep(1)
+            cluster.client.nodes.purge(cluster.client.nodes.list()[0].id)
+            time.sleep(6)
+
+    assert (out.take(), err.take()) == ([], [])
+
+
+def test_a_node_that_was_skipped_for_a_pass_begins_anew(errors):
+    errors[22] = REFUSED
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        add(cluster, "b", "ssh")
+        with lasting(cluster, "node probe -port 22 -every 2s -failures 2") as (
+            out,
+            err,
+        ):
+            time.sleep(1.5)
+            for port_of_a, port_of_b in (("none", "none"), ("", "ssh")):
+                add(cluster, "a", port_of_a)
+                add(cluster, "b", port_of_b)
+                time.sleep(2)
+
+    assert (out.take(), err.getvalue().count('"b": not probed')) == ([], 2)
+
+
+@pytest.mark.usefixtures("errors")
+def test_each_run_of_failed_reports_is_told_once_and_so_is_its_end():
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        with lasting(cluster, "node probe -port 22 -every 1s") as (_, err):
+            for _ in range(2):
+                with FAULTS["lost answers"](cluster):
+                    time.sleep(4)
+                time.sleep(3)
+
+                warning, end = err.take()
+                assert warning.startswith("Warning: cannot report")
+                assert end == "The servers answer again"
+
+
+def test_one_pass_also_reports_a_verdict_that_comes_during_a_report(
+    errors, monkeypatch
+):
+    errors[22] = REFUSED
+    send = probing._Prober._send
+
+    async def send_slowly(prober, findings):
+        await asyncio.sleep(2)
+        await send(prober, findings)
+
+    monkeypatch.setattr(probing._Prober, "_send", send_slowly)
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        add(cluster, "a")
+        add(cluster, "b", "80")
+        run_command(
+            ["node", "probe", "-port=22", f"-address={cluster.url}"],
+            clock=SystemClock(),
+        )
+
+        assert down(cluster) == ["a"]
 
 
 def test_a_refused_prober_is_told_all_that_its_token_needs():
