@@ -224,6 +224,7 @@ SCANS_OF_ALL_NODES = {
     "api/endpoints/doctor/rule_findings.py _dead_nodes": "either kind may be down",
     "api/endpoints/drains.py _chosen_keys": "a filter chooses as in the list of nodes",
     "api/endpoints/snapshots.py _contents": SHOWN,
+    "api/views.py NODES_WITH_APPLIED_KEYS": "the list of nodes has both kinds",
     "api/views.py NODES_WITH_USAGE": "the list of nodes has both kinds",
     "calls/changes.py ChangeLogs.note": "writes of both kinds fill the log of changes",
     "cli/cluster/snapshot_files.py SnapshotFile.contents": SHOWN,
