@@ -57,6 +57,9 @@ OTHER_SECRET: Final = (
 OLD_SERVER: Final = (
     "the server may be of an older release than this command: upgrade it"
 )
+FILTER_EXAMPLE: Final = (
+    """a filter looks like 'Meta.rack == "r2" and Status == "down"'"""
+)
 TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
 
 _BAD_FILTER: Final = "failed to read filter expression: "
@@ -75,9 +78,11 @@ def explain(session: Session, error: CommandError) -> tuple[str, str]:
             telling = next(answers, cause)
             text, cause = text.replace(str(cause), str(telling)), telling
         text += "".join(f"\n  {address}: {one}" for address, one in said.items())
+    hint = error.hint or advice(cause, session.command)
     if isinstance(cause, ResponseError) and _BAD_FILTER in cause.text:
         text = f"Invalid filter: {cause.text.partition(_BAD_FILTER)[2]}"
-    hint = error.hint or advice(cause, session.command)
+        if session.command.startswith("node "):
+            hint = FILTER_EXAMPLE
     is_refused = isinstance(cause, ResponseError) and cause.status == 403
     if is_refused and (why := getattr(session.args, "refusal_hint", "")):
         hint = f"{why}; {hint}"

@@ -15,7 +15,7 @@ from nodestate.cli import completion
 from nodestate.cli.catalog import all_commands, find
 from nodestate.cli.flags import HelpWantedError, UsageError
 from nodestate.cli.hints import explain
-from nodestate.cli.nomad_commands import SHORT_FORMS, why_absent
+from nodestate.cli.nomad_commands import ABSENT, SHORT_FORMS, why_absent
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -69,6 +69,8 @@ def _module_hidden(name: str) -> Iterator[None]:
 # Running a command
 
 EXIT_INTERRUPTED: Final = 130
+LINES_BELOW_ERROR_MAX: Final = 20
+"""A longer list of commands would scroll the error off the screen."""
 WORDS_MAX: Final = 4
 """Most words that are quoted of an unknown command."""
 _SLIP_RATIO_MIN: Final = 0.75
@@ -194,6 +196,8 @@ def _unknown_command(words: Sequence[str]) -> str:
         one.words for one in all_commands().values() if _may_be_meant(one, words)
     ]
     similar = difflib.get_close_matches(named, offered, n=1)
+    if words[:2] == ["node", "import"]:  # the manual's word for it
+        similar = ["node register -external -file"]
     meant = f"; did you mean '{similar[0]}'?" if similar else ""
     return f"No command is called '{named}'{meant}"
 
@@ -214,10 +218,27 @@ def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
     )
 
 
+def _words_of_command(arguments: Sequence[str]) -> list[str]:
+    """Leave out flags, and what may be their values: an error must not repeat a token."""
+    known = {
+        word
+        for name in (*all_commands(), *SHORT_FORMS, *ABSENT)
+        for word in name.split()
+    }
+    words = []
+    is_behind_flag = False
+    for word in arguments:
+        if word.startswith("-"):
+            is_behind_flag = True
+        elif word in known or not is_behind_flag:
+            words.append(word)
+    return words
+
+
 def _without_command(arguments: Sequence[str], console: Console) -> int:
     from nodestate.cli import overview  # noqa: PLC0415  # no command needs it
 
-    words = [word for word in arguments if not word.startswith("-")]
+    words = _words_of_command(arguments)
     flags = {word.lstrip("-") for word in arguments if word.startswith("-")}
     if not words and flags & {"v", "version"}:
         console.output(f"nodestate v{__version__}")
@@ -238,8 +259,10 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
     if words and not listed[0].startswith(f"{' '.join(words)} "):
         console.error(_unknown_command(words))
         if is_all:
-            # The full list would scroll the error off the screen.
             console.error("For a list of all commands try 'nodestate help'")
+            return EXIT_USAGE
+        if usage.count("\n") > LINES_BELOW_ERROR_MAX:
+            console.error(f"For a list of commands try 'nodestate {words[0]} -help'")
             return EXIT_USAGE
         console.error("")
     console.error(usage)

@@ -476,6 +476,15 @@ def _expect_settable(source: str, setting: str) -> None:
         )
 
 
+def _settings_inside(raw: object) -> list[str]:
+    """Return the settings in tables: a line that is added to a TOML file joins its last table."""
+    tables = raw if isinstance(raw, list) else [raw]
+    keys = (key for table in tables if isinstance(table, dict) for key in table)
+    return [
+        key for key in keys if key in SETTINGS and key not in {"name", "peer", "http"}
+    ]
+
+
 def _convert(source: str, setting: str, raw: object) -> Any:
     """Return the value in the setting's type and within its bounds."""
     kind = SETTINGS[setting].type
@@ -493,6 +502,11 @@ def _convert(source: str, setting: str, raw: object) -> Any:
             return msgspec.convert(spellings.get(raw.lower(), raw.lower()), kind)
         return msgspec.convert(raw, kind, strict=False)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
+        if misplaced := _settings_inside(raw):
+            raise ConfigError(
+                f"{source}: the setting {misplaced[0]} stands in a table of {setting}: move its "
+                "line above the tables, which begin with brackets"
+            ) from error
         detail = f" ({error})" if setting == "servers" else ""
         raise ConfigError(
             f"{source}: {shown(setting, raw)}: must be {allowed(setting)}{detail}"

@@ -196,6 +196,7 @@ class ServerProcess:
         self.files = files
         self.environment = environment
         self._process: subprocess.Popen[bytes] | None = None
+        self._earlier_log_bytes = 0
 
     @property
     def pid(self) -> int:
@@ -231,6 +232,8 @@ class ServerProcess:
         assert not self.is_running, f"{self.files.name} is running"
         self.files.log_path.parent.mkdir(parents=True, exist_ok=True)
         with self.files.log_path.open("ab") as log:
+            if self._process is None:
+                self._earlier_log_bytes = log.tell()
             self._process = subprocess.Popen(
                 command or self.files.command,
                 cwd=self.files.directory,
@@ -279,11 +282,13 @@ class ServerProcess:
         return self.files.log_path.read_text(encoding="utf-8", errors="replace")
 
     def log_tail(self) -> str:
-        """Return the last lines of the log, or a note if the file is gone."""
+        """Return the last lines of the log since the first `start`, or a note if it is gone."""
         try:
             with self.files.log_path.open("rb") as log:
                 size = log.seek(0, os.SEEK_END)
-                log.seek(max(0, size - LOG_TAIL_BYTES))
+                was_cut = size < self._earlier_log_bytes
+                start = 0 if was_cut else self._earlier_log_bytes
+                log.seek(max(start, size - LOG_TAIL_BYTES))
                 text = log.read().decode(errors="replace")
         except FileNotFoundError:
             return "(there is no log)"

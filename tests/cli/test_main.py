@@ -97,7 +97,6 @@ def test_a_group_within_a_noun_lists_its_own(words, shown, hidden):
     ("words", "first"),
     [
         (["operator", "raft"], "Usage: nodestate <command> [options]"),
-        (["operator", "rafting"], "No command is called 'operator rafting'"),
         (["operator", "raft", "x"], "No command is called 'operator raft x'"),
     ],
 )
@@ -114,11 +113,6 @@ def test_without_all_words_of_a_command_the_group_is_listed(words, first):
     [
         ([], "Usage: nodestate <command> [options]"),
         (["node"], "Usage: nodestate <command> [options]"),
-        (["node", "zzz"], "No command is called 'node zzz'"),
-        (
-            ["node", "-x", "status"],
-            "Flags go behind the command: nodestate node status [options]",
-        ),
     ],
 )
 def test_without_a_command_the_commands_are_listed(words, first):
@@ -127,6 +121,26 @@ def test_without_a_command_the_commands_are_listed(words, first):
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.splitlines()[0].partition("; add -help")[0] == first
     assert "drain" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("line", "first"),
+    [
+        ("operator rafting", "No command is called 'operator rafting'"),
+        ("node import a.csv", "did you mean 'node register -external -file'?"),
+        ("node -x status", "Flags go behind the command: nodestate node status"),
+        ("-token hunter2 node status", "Flags go behind the command: nodestate node status"),
+        ("node --token= hunter2 status", "Flags go behind the command: nodestate node status"),
+        ("node zzz -token hunter2", "No command is called 'node zzz'"),
+        ("node register a.csv", "-external -file"),
+    ],
+)  # fmt: skip
+def test_a_slip_gets_its_remedy_in_two_lines_and_no_value_of_a_flag(line, first):
+    ran = run_command(line.split())
+
+    error, _ = ran.err.splitlines()
+    assert first in error
+    assert "hunter2" not in ran.err
 
 
 def test_a_word_that_begins_no_command_is_not_lost_above_a_list_of_all():

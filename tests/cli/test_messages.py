@@ -107,6 +107,7 @@ async def test_what_is_wrong_with_a_filter_is_all_that_is_said(run, line):
     assert ran.code == 1
     assert ran.err.startswith("Invalid filter: ")
     assert "paginator" not in ran.err
+    assert ('Meta.rack == "r2"' in ran.hint) == line.startswith("node")
 
 
 @pytest.mark.parametrize("job", ["hello", "db"])

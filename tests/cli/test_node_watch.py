@@ -232,7 +232,7 @@ async def test_a_command_that_hangs_is_ended_and_gets_its_json_again(
 def test_a_watch_that_could_never_tell_is_refused_at_its_start(words, why):
     ran = run_command(["node", "watch", *words.split()])
 
-    assert (ran.code, why in ran.err) == (1, True)
+    assert (ran.code, why in ran.err + ran.hint) == (1, True)
 
 
 def test_a_flag_of_the_users_command_is_answered_with_where_it_goes():

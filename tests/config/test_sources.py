@@ -640,3 +640,17 @@ def test_what_does_not_go_together_is_named_with_what_is_missing(
 
     assert message.startswith(f"settings: {setting} = ")
     assert message.endswith(f": {rule}")
+
+
+@pytest.mark.parametrize(
+    "table",
+    ['[[servers]]\nname = "a"\npeer = "a:1"\nhttp = "a:2"', "[http_response_headers]"],
+)
+def test_a_setting_that_was_appended_to_a_table_is_told_where_it_belongs(
+    tmp_path, table
+):
+    path = tmp_path / "server.toml"
+    path.write_text(f"{table}\nacl_enabled = true\n")
+
+    with pytest.raises(ConfigError, match=r"acl_enabled stands in .* above the tables"):
+        load_config(path, {}, {})

@@ -93,6 +93,18 @@ def test_the_end_of_a_log_can_be_had_when_the_log_is_gone(tmp_path):
     assert process.log_tail() == "(there is no log)"
 
 
+def test_the_end_of_a_log_has_no_line_of_an_earlier_run(tmp_path):
+    (files,) = lay_out(tmp_path, count=1)
+    process = ServerProcess(files)
+    files.log_path.parent.mkdir()
+    files.log_path.write_text("old\n")
+
+    process.start(command=["echo", "new"])
+    process._process.wait()
+
+    assert process.log_tail() == "new"
+
+
 RUN = """
 import os, sys
 from pathlib import Path

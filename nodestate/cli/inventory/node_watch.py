@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Final, NoReturn
 
 from nodestate.cli.flags import Flag, duration, switch
+from nodestate.cli.hints import FILTER_EXAMPLE
 from nodestate.cli.inventory.alerts import Alerts
 from nodestate.cli.inventory.circumstances import (
     UNKNOWN,
@@ -63,8 +64,7 @@ async def _watch(session: Session, client: Client) -> None:
     try:
         wanted = compile_filter(args.filter, Node) if args.filter else None
     except NodestateError as error:
-        example = """A filter looks like 'Meta.rack == "r2"'"""
-        raise CommandError(f"Error in -filter: {error}\n{example}") from error
+        raise CommandError(f"Error in -filter: {error}", hint=FILTER_EXAMPLE) from error
     if args.program and not shutil.which(args.program[0]):
         raise session.refuse(
             f"The command {quoted(args.program[0])} is not found, or not executable"

@@ -102,6 +102,7 @@ def _allow_for_rate_limits(session: Session) -> None:
             switch("yes", "with -prune: do not show the plan and ask"),
         ),
     ],
+    takes="no arguments; for a list of machines, give -external -file <path>",
     failing=_REGISTERING,
     before_client=_allow_for_rate_limits,
 )
