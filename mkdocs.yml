@@ -81,31 +81,35 @@ nav:
       - operate/troubleshooting.md
       - operate/migrate-from-nomad.md
   - Reference:
-      - reference/cli.md
-      - reference/settings.md
-      - Blocks and fields of a job: reference/job-fields.md
-      - reference/job-files.md
-      - reference/scheduling.md
-      - reference/inventory-commands.md
-      - reference/drains.md
-      - reference/agents.md
-      - reference/docker-driver.md
-      - reference/names.md
-      - reference/server.md
-      - reference/systemd.md
-      - reference/doctor.md
-      - reference/node-rules.md
-      - reference/access.md
-      - reference/web-addresses.md
-      - reference/http.md
-      - API reference: reference/api.md
-      - reference/python-api.md
-      - reference/fixtures.md
-      - reference/fault-search.md
-      - Metrics: reference/metrics.md
-      - reference/limits.md
-      - reference/compatibility.md
-      - reference/older-releases.md
+      - Nodes and the API:
+          - reference/http.md
+          - API reference: reference/api.md
+          - reference/python-api.md
+          - reference/cli.md
+          - reference/inventory-commands.md
+          - reference/drains.md
+          - reference/node-rules.md
+      - Testing:
+          - reference/fault-search.md
+          - reference/fixtures.md
+      - Jobs and agents:
+          - Blocks and fields of a job: reference/job-fields.md
+          - reference/job-files.md
+          - reference/scheduling.md
+          - reference/agents.md
+          - reference/docker-driver.md
+          - reference/names.md
+      - Servers:
+          - reference/settings.md
+          - reference/server.md
+          - reference/access.md
+          - reference/systemd.md
+          - reference/doctor.md
+          - Metrics: reference/metrics.md
+          - reference/web-addresses.md
+          - reference/limits.md
+          - reference/compatibility.md
+          - reference/older-releases.md
   - Internals:
       - internals/architecture.md
       - internals/lab.md
