@@ -6,6 +6,10 @@ It is a replicated state machine. Each server has a full copy of the state, call
   and puts them into the command. `model/command.py` lists all commands, those for nodes first.
 - **Commands go into one log**, replicated with Raft. An entry is committed once a majority of the
   servers has it on disk.
+- **PySyncObj is the base of the Raft engine.** It keeps role, term, vote and indexes, truncates
+  the log, and applies committed entries. Messages, elections, the commit rule, storage and
+  membership changes are ours: PySyncObj's can lose acknowledged writes or run code from the
+  network.
 - **A pure state machine applies the log** on every server. A command's rule returns a refusal or
   events, and only events change the tables. No rule reads a clock, a file or a socket, so all
   replicas are equal at the same log index.
@@ -20,10 +24,11 @@ Read these first. They follow one request to drain a node; paths are inside this
 2. `drain_node` in `api/endpoints/nodes.py` builds the command, `SetDrain` in `model/command.py`.
 3. `LogProposer.propose` in `replication/proposer.py` sends the command to the leader.
 4. `Engine` in `raft/core.py` replicates and commits the entry.
-5. `apply` in `fsm/machine.py` calls the command's rule, and writes the events to the tables.
-6. `decide_set_drain` in `fsm/drains.py` is the rule: it starts, updates or cancels the drain.
-7. `Watch.wake` in `watch.py` wakes the blocking queries for the node.
-8. `Drainer` in `leader/drainer.py` moves the node's allocations, and completes the drain.
+5. PySyncObj's apply loop hands the entry to the replica, through `raft/pysyncobj.py`.
+6. `apply` in `fsm/machine.py` calls the command's rule, and writes the events to the tables.
+7. `decide_set_drain` in `fsm/drains.py` is the rule: it starts, updates or cancels the drain.
+8. `Watch.wake` in `watch.py` wakes the blocking queries for the node.
+9. `Drainer` in `leader/drainer.py` moves the node's allocations, and completes the drain.
    `planning/drains.py` decides which allocations move next.
 
 The other rules of the Nodes API are `decide_register` in `fsm/nodes.py`, with those for
