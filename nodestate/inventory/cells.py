@@ -19,7 +19,10 @@ NO_ADDRESS: Final = re.compile(
     rf"{NO_NAME.pattern}|n\.?a\.?|nan|none|unknown|tb[acd]|dhcp|0\.0\.0\.0",
     re.IGNORECASE,
 )
-ERROR_VALUE: Final = re.compile(r"#N/A|#[A-Z/0]+[!?]")
+ERROR_VALUE: Final = re.compile(
+    r"#N/A|#NAME\?|#(DIV/0|NULL|NUM|REF|VALUE|SPILL|CALC|ERROR|UNCALCULATED)!"
+    r"|#(FIELD|BLOCKED|CONNECT|BUSY|UNKNOWN|BEZUG|WERT|ZAHL|VALEUR|VALOR)!"
+)
 """What a spreadsheet shows for a formula that has failed."""
 ADDRESS_HEADING: Final = re.compile(
     r"ip(v[46])?|(ip(v[46])?.?)?addr(ess)?", re.IGNORECASE

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from nodestate.calls.external_nodes import is_address
 from nodestate.inventory.cells import NO_ADDRESS, trimmed
-from nodestate.inventory.headings import KNOWN, is_ip, looks_secret, plain
+from nodestate.inventory.headings import KNOWN, is_ip, looks_secret, plain, positions
 from nodestate.inventory.machines import ADDRESS
 from nodestate.inventory.sheets import Row
 
@@ -24,6 +24,8 @@ SAMPLE_ROWS_MAX: Final = 1000
 """The guess is made from so many rows at the top."""
 
 _MAC_ADDRESS: Final = re.compile(r"(?i)[0-9a-f]{2}([:.-]?[0-9a-f]{2}){5}")
+_NOT_OF_NAMES: Final = re.compile("user|nutzer|login|type|platform|vendor")
+"""Headings of columns whose values may differ in each row of a short list."""
 _LETTER: Final = re.compile(r"[^\W\d_]")
 
 
@@ -59,7 +61,9 @@ def guess_columns(top: Sequence[Row], *, is_cut_at_spaces: bool) -> Guess | None
     start = next(starts, None)
     if start is None:
         return None
-    columns = _Columns(rows[start:])
+    columns = _Columns(
+        [row for row in rows[start:] if not start or row.cells != rows[start - 1].cells]
+    )
     addresses = columns.telling_apart(_is_host_ip)
     address = (addresses or columns.having(_is_host_ip))[0]
     above = [row for row in top if row.line < rows[start].line]
@@ -69,6 +73,9 @@ def guess_columns(top: Sequence[Row], *, is_cut_at_spaces: bool) -> Guess | None
         # Cut at spaces, the heading `IP Address` would shift all that follow.
         is_shifted = is_cut_at_spaces and len(texts[-1].filled) != columns.first_width
         headings = None if is_shifted else texts.pop()
+    if headings:  # `IP` wins over a `Gateway` to its left
+        known = positions(ADDRESS, headings.cells, {})
+        address = next((one for one in known if one in addresses), address)
 
     name, doubt = _choose_names(columns, address, headings, above)
     if texts:
@@ -84,6 +91,7 @@ class _Columns:
     """The different values in each column of the rows that are machines."""
 
     def __init__(self, rows: Sequence[Row]) -> None:
+        self._rows = rows
         self.row_count = len(rows)
         self.first_width = len(rows[0].filled)
         self.values: defaultdict[int, set[str]] = defaultdict(set)
@@ -91,6 +99,12 @@ class _Columns:
             for position, cell in enumerate(map(trimmed, row.cells)):
                 if cell and not NO_ADDRESS.fullmatch(cell):
                     self.values[position].add(cell)
+
+    def would_merge_machines(self, name: int, address: int) -> bool:
+        """Say whether over a tenth of the machines would be lost under another's name."""
+        pairs = {(_cell(row, name), _cell(row, address)) for row in self._rows}
+        names = [one for one, _ in pairs if one]
+        return 10 * (len(names) - len({*names})) > len(names)
 
     def having(self, fits: Callable[[str], bool]) -> list[int]:
         return sorted(n for n, values in self.values.items() if any(map(fits, values)))
@@ -116,7 +130,14 @@ def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
     cells = [*map(trimmed, row.cells)]
     if any(cell in columns.values.get(n, ()) for n, cell in enumerate(cells)):
         return False
-    return "ip" in plain(heading) or not re.search(r"\d", "".join(cells[:address]))
+    if "ip" in plain(heading):
+        return True
+    if re.search(r"\d", "".join(cells[: address + 1])):
+        return False
+    # `Switch,Mgmt` has headings, and `nas,offline` is a machine.
+    is_capitalised = not any(cell[0].islower() for cell in row.filled)
+    has_usual_word = re.search("ad+r|host|name|user|port", plain("".join(cells)))
+    return bool(is_capitalised or has_usual_word or not heading.isascii())
 
 
 def _choose_names(
@@ -124,16 +145,16 @@ def _choose_names(
 ) -> tuple[int, str]:
     """Return the column of names, or else that of the addresses, and any doubt."""
 
-    def is_of_login(position: int) -> bool:
+    def is_ruled_out(position: int) -> bool:
         labels = (_cell(row, position) for row in above)  # a comment may have them too
-        return any(looks_secret(x) or re.search("user|login", plain(x)) for x in labels)
+        return any(looks_secret(x) or _NOT_OF_NAMES.search(plain(x)) for x in labels)
 
     def is_called_name(position: int) -> bool:
         return bool(
             headings and re.search("name|host", plain(_cell(headings, position)))
         )
 
-    texts = [one for one in columns.telling_apart(_is_text) if not is_of_login(one)]
+    texts = [one for one in columns.telling_apart(_is_text) if not is_ruled_out(one)]
     with_hosts = {*columns.telling_apart(lambda one: _is_text(one) and is_address(one))}
     hosts = [one for one in texts if one in with_hosts]
     # In `name,user,password,address`, the column beside the address is not the only candidate.
@@ -145,7 +166,16 @@ def _choose_names(
                 first,
                 f"columns {first + 1} and {candidates[1] + 1} may both have the names",
             )
-        if abs(first - address) > 1 or first not in hosts:
+        if (
+            not headings and columns.having(_is_text)[0] < first
+        ):  # `root,PASSWORD,address`
+            return first, f"column {first + 1} may have the names, or passwords"
+        is_beside = abs(first - address) == 1
+        if (
+            not is_beside
+            or first not in hosts
+            or columns.would_merge_machines(first, address)
+        ):
             return first, f"column {first + 1} may have the names, or something else"
         return first, ""
     if not hosts:

@@ -1,52 +1,55 @@
 """Hosts files: on each line an IP address, a name, and perhaps further names of the machine."""
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
 from nodestate.calls.external_nodes import is_address
 from nodestate.inventory.guessing import SAMPLE_ROWS_MAX
-from nodestate.inventory.headings import is_ip, looks_secret
+from nodestate.inventory.headings import is_ip
 from nodestate.inventory.machines import MachineList, some_of
 
+_WORDS_MAX: Final = 8
+"""So many words of a line are looked at to recognise the file."""
+_COMMENT: Final = re.compile(r"(?<!\S)#.*|#(?!\d).*")
+"""`pc#1` is a name."""
 _STOCK_LINE: Final = re.compile(
     r"(?i)\s*(?:127\.\S+|255\.255\.255\.255|[0:]+1|f[ef]\w\w::\S*)\s+"
     r"(localhost[46]?(?:\.localdomain[46]?)?|broadcasthost|loopback|ipv?6-\w+)(?![\w.-])"
 )
 """What systems put into the file by themselves. Any other name on loopback is a machine."""
-_USUAL_NAME: Final = re.compile(r"[a-z]+\d*|[a-z\d]+([_.-][a-z\d]+)+")
 
 
 class HostsFile:
     """A text, seen as a hosts file. `lines` are without their comments."""
 
     def __init__(self, lines: Sequence[str]) -> None:
-        self.lines = [line.partition("#")[0] for line in lines]
-        self._top = [*islice(filter(str.strip, self.lines), SAMPLE_ROWS_MAX)]
+        self.lines = [_COMMENT.sub("", line) for line in lines]
+        entries = filter(None, (line.split(maxsplit=_WORDS_MAX) for line in self.lines))
+        self._entries = [*islice(entries, SAMPLE_ROWS_MAX)]
+        self._begins_with_ip = bool(self._entries) and is_ip(self._entries[0][0])
+        # Windows has its stock lines in comments.
+        self.has_stock_line = self._begins_with_ip and any(
+            _STOCK_LINE.match(line.lstrip("#")) for line in lines
+        )
 
     def has_the_form(self) -> bool:
-        entries = [line.split() for line in self._top]
-        if not entries or not is_ip(entries[0][0]):
-            return False
+        """Say whether most lines fit. So do those of a list of addresses and passwords."""
+        entries = self._entries
         right = [x for x in entries if len(x) > 1 and is_ip(x[0]) and is_address(x[1])]
-        return 2 * len(right) > len(entries)
+        return self._begins_with_ip and 2 * len(right) > len(entries)
 
-    def has_stock_line(self) -> bool:
-        return any(map(_STOCK_LINE.match, self.lines))
-
-    def has_only_usual_names(self) -> bool:
-        """Tell a part of a hosts file from a list of logins, as far as its words can."""
-        names = [word for line in self._top for word in line.split()[1:]]
-        if len(self._top) < 2 or len({*names}) < len(names):
-            return False
-        # Tabs also separate the cells of a table.
-        if any("\t" in line for line in self._top) and not any("." in x for x in names):
-            return False
-        return all(
-            _USUAL_NAME.fullmatch(x) and not (is_ip(x) or looks_secret(x))
-            for x in names
-        )
+    def has_common_domain(self) -> bool:
+        """Say whether most first names are in one top-level domain, as passwords are not."""
+        counts: Counter[str] = Counter()
+        for entry in self._entries:
+            names = [word.lower() for word in entry[1:]]
+            full = (x for x in names if "." in x and x.startswith(names[0]))
+            counts.update({name.rpartition(".")[2] for name in full})
+        most = max((n for domain, n in counts.items() if domain.isalpha()), default=0)
+        return most > 1 and 2 * most > len(self._entries)
 
     def leave_out_stock_lines(self, told: MachineList) -> None:
         numbers = []

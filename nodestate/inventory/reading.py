@@ -47,6 +47,7 @@ _ZIP: Final = b"PK\x03\x04"
 _OLD_OFFICE: Final = b"\xd0\xcf\x11\xe0"
 _JSON: Final = re.compile(r"""\s*(\{|/[/*]|\[\s*([]{["'/#]|$)|(null|true|false)\s*$)""")
 """How JSON begins, also if it is broken further on. `[web]` begins an INI file."""
+_HOSTS_COLUMNS: Final = {NAME: "2", ADDRESS: "1"}
 _HOSTS_LINE: Final = re.compile(r"(\d+(\.\d+){3}|::1)(\t+[a-z0-9.-]+)*\t* +[a-z]")
 """A hosts file may mix tabs and spaces between an address and its names."""
 
@@ -95,27 +96,29 @@ def _read_text(content: bytes, chosen: Chosen, told: MachineList) -> None:
 def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
     separator = _separator(lines, chosen)
     hosts = HostsFile(lines)
-    if hosts.has_the_form() and not _has_headings(lines, separator, chosen):
-        if not chosen and (hosts.has_stock_line() or hosts.has_only_usual_names()):
-            hosts.leave_out_stock_lines(told)
-            read_guessed(
-                all_rows_of(hosts.lines, SPACES), Guess(name=1, address=0), told
-            )
-            return
+    if hosts.has_stock_line or (
+        hosts.has_the_form() and not _has_headings(lines, separator, chosen)
+    ):
         separator = _separator(hosts.lines, chosen)
-        # Between tabs alone, a name may have spaces and a `#`.
-        if (
-            separator == SPACES
-            or hosts.has_stock_line()
-            or hosts.has_only_usual_names()
-        ):
-            hosts.leave_out_stock_lines(told)
+        is_by_domain = chosen in ({}, _HOSTS_COLUMNS) and hosts.has_common_domain()
+        if hosts.has_stock_line or is_by_domain:
+            _read_hosts_file(hosts, chosen, told)
+            return
+        if separator != "\t":  # between tabs, a cell may have a `#`
             lines = hosts.lines
-            separator = SPACES
-    if separator == SPACES:
+    if separator == SPACES and not _has_headings(lines, separator, chosen):
         # The words of a comment are no headings.
         lines = ["" if re.match(r"\s*#+\s", line) else line for line in lines]
     read_table(all_rows_of(lines, separator), chosen, told)
+
+
+def _read_hosts_file(hosts: HostsFile, chosen: Chosen, told: MachineList) -> None:
+    hosts.leave_out_stock_lines(told)
+    rows = all_rows_of(hosts.lines, SPACES)
+    if chosen:
+        read_table(rows, chosen, told)
+    else:
+        read_guessed(rows, Guess(name=1, address=0), told)
 
 
 def _top(lines: list[str], separator: str) -> list[Row]:
@@ -126,14 +129,15 @@ def _top(lines: list[str], separator: str) -> list[Row]:
 
 
 def _has_headings(lines: list[str], separator: str, chosen: Chosen) -> bool:
-    """Say whether what looks like a hosts file is a table, under headings such as `#ip name`."""
-    if separator not in (SPACES, "\t") or HostsFile(lines).has_stock_line():
+    """Tell headings such as `#ip name`, which stand above their columns, from a comment."""
+    if separator not in (SPACES, "\t"):
         return False
     header = find_header(_top(lines, separator), chosen)
     if header is None:
         return False
     is_by_heading = not column_number(chosen.get(NAME, ""))
-    return is_by_heading or positions(ADDRESS, header.row.cells, {}) == [0]
+    address = column_number(chosen.get(ADDRESS, "")) or 1
+    return is_by_heading or positions(ADDRESS, header.row.cells, {}) == [address - 1]
 
 
 def _separator(lines: list[str], chosen: Chosen) -> str:
@@ -150,12 +154,36 @@ def _separator(lines: list[str], chosen: Chosen) -> str:
     if ranks:
         return max(ranks, key=ranks.__getitem__)
     best = max(cut_counts, key=cut_counts.__getitem__)
+    if best == "\t" and _is_aligned_by_eye(lines, chosen):
+        return SPACES
     has_columns = column_number(chosen.get(NAME, "")) and (
         set(chosen.values()) != {"1"} or (ADDRESS in chosen and _follows_ip(lines))
     )
     is_hosts_file = best == "\t" and any(map(_HOSTS_LINE.match, lines))
     # Names have spaces too, so spaces separate only if the user has counted several columns.
     return SPACES if has_columns and (is_hosts_file or not cut_counts[best]) else best
+
+
+def _is_aligned_by_eye(lines: list[str], chosen: Chosen) -> bool:
+    """Say whether the IP addresses are in one column only if any run of blanks separates."""
+
+    def layout(separator: str) -> tuple[set[int], set[str]]:
+        """Return the rows' widths, and the numbers of the columns with their first IP address."""
+        rows = [x for x in map(Row.without_comment, _top(lines, separator)) if x.filled]
+        numbers = {
+            next((str(n) for n, x in enumerate(row.cells, 1) if is_ip(x.strip())), "")
+            for row in rows
+        }
+        return {
+            len(x.filled if separator == SPACES else x.cells) for x in rows
+        }, numbers
+
+    tab_widths, tab_numbers = layout("\t")
+    widths, numbers = layout(SPACES)
+    if chosen and numbers != {chosen.get(ADDRESS)}:
+        return False
+    is_ragged = len(tab_widths) > 1 and len(tab_numbers) > 1
+    return is_ragged and len(widths) == len(numbers) == 1
 
 
 def _follows_ip(lines: list[str]) -> bool:

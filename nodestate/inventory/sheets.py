@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nodestate.errors import TextError
-from nodestate.inventory.cells import trimmed
+from nodestate.inventory.cells import ERROR_VALUE, trimmed
 from nodestate.inventory.machines import (
     CELLS_MAX,
     COLUMNS_MAX,
@@ -50,7 +50,12 @@ class Row(NamedTuple):
 
     def without_comment(self) -> "Row":
         for position, cell in enumerate(self.cells):
-            if found := re.search(r"(^|\s)#", cell):
+            found = re.search(r"(^|\s)#", cell)
+            if found is None or ERROR_VALUE.fullmatch(cell):
+                continue
+            following = "".join(self.cells[position + 1 : position + 2]).strip()
+            is_numbered = found.start() and cell[found.end() :].isdigit()  # `PC #1`
+            if not (is_numbered and _IPV4.fullmatch(following)):
                 return self._replace(
                     cells=[*self.cells[:position], cell[: found.start()]]
                 )
@@ -121,6 +126,12 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
                 if skipped + reader.line_num > line:
                     break
                 yield _loosely_quoted(line, lines[line - 1], separator)
+        last = lines[skipped + reader.line_num - 1]
+        if re.match(rf'[^"]*[^"{separator} ]" +([{separator}\r\n]|$)', last):
+            # The cell does end here, so its lines are no rows.
+            raise TextError(
+                f"line {line}: a quoted cell of several lines has a space behind it"
+            )
         yield _with_stray_quote(lines, line, separator)
         skipped = line
     raise TextError(

@@ -107,6 +107,8 @@ def _refuse_settings(rows: Sequence[Row]) -> None:
 def _read_without_headings(
     sheet: Sequence[Row], chosen: Chosen, told: MachineList
 ) -> None:
+    if sheet and _SEPARATOR_LINE.fullmatch("".join(sheet[0].filled)):
+        sheet = sheet[1:]
     rows = _without_comments(sheet)
     _refuse_settings(rows)
     if not rows:
@@ -162,7 +164,7 @@ def _read_by_values(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> N
     if guess is None:
         raise TextError(
             f"has no column {wanted}: give -column name=HEADING; without headings, "
-            "give the columns' numbers, as in -column name=1 -column address=2"
+            "give the column's number, as in -column name=1"
         )
     if guess.doubt or chosen:
         lack = f"column {wanted}" if guess.headings or NAME in chosen else "headings"
@@ -340,8 +342,10 @@ class _Table:
         if len(row.cells) < len(self._headings):
             return False
         address = trimmed(row.cells[self._address.position])
-        if is_ip(address) or (is_address(address) and "." in address):
+        if is_ip(address):
             return True
+        if is_address(address) and "." in address:
+            return self._name.position <= self._address.position
         is_missing = not address or NO_ADDRESS.fullmatch(address) is not None
         return is_missing and self._name.position < self._address.position
 

@@ -9,7 +9,8 @@ _ESCAPE: Final = re.compile("_x(00[0-9A-Fa-f]{2})_")
 """Not for later characters: some libraries do not escape a name such as `ibm_x3650_01`."""
 _DIGITS: Final = re.compile(r'(?:"([^\W\d][^"]*)")?(0+)(?:\.(0+))?(%?)')
 """The formats of numbers that are understood, such as `00000`, `0.0%` and `"srv"000`."""
-_ADDS_TO_TEXT: Final = re.compile(r'(?:"|\\\S)@|@(?:"|\\\S)')
+_LAYOUT: Final = re.compile(r"[_*].|\[\w+\]|\\? ")
+"""The parts of a format that only pad or colour a value."""
 
 
 def shown_text(value: object, number_format: str) -> str:
@@ -31,7 +32,8 @@ def shown_text(value: object, number_format: str) -> str:
 def is_understood(value: object, number_format: str) -> bool:
     """Say whether `shown_text` heeds the format. A date is meant to lose its format."""
     if isinstance(value, str):
-        return not _ADDS_TO_TEXT.search(number_format)
+        for_text = number_format.rpartition(";")[2]
+        return "@" not in for_text or _LAYOUT.sub("", for_text) == "@"
     if type(value) not in (int, float) or number_format.lower() in ("", "general", "@"):
         return True
     return _DIGITS.fullmatch(number_format) is not None
@@ -45,7 +47,12 @@ def _shown_number(value: float, number_format: str) -> str:
         return text
     prefix, whole, decimals, percent = digits.groups("")
     width = len(f"{whole}.{decimals}".removesuffix(".") + percent)
+    sign = "-" if value < 0 else ""
     with localcontext(rounding=ROUND_HALF_UP):
-        return prefix + format(
-            Decimal(text), f"0{width}.{len(decimals)}{percent or 'f'}"
+        return (
+            sign
+            + prefix
+            + format(
+                Decimal(text).copy_abs(), f"0{width}.{len(decimals)}{percent or 'f'}"
+            )
         )

@@ -146,9 +146,8 @@ class Workbook:
         )
 
     def _rows(self, parser: Any, doubts: "_Doubts") -> Iterator[Row]:
-        sheet = (
-            self._reader.wb.create_sheet()
-        )  # a cell finds its format through a sheet
+        # A cell finds its format through a sheet.
+        sheet = self._reader.wb.create_sheet()
         last_line = 0
         for line, parsed in parser.parse():
             texts = {}
@@ -164,10 +163,14 @@ class Workbook:
         value = cell.value
         if is_formula and value is None and cell.data_type == "n":
             doubts.valueless.append(cell.coordinate)
-        elif is_formula and not value and self._was_never_calculated:
-            doubts.uncalculated.append(
-                cell.coordinate
-            )  # libraries write 0 for "no value"
+        elif (
+            is_formula
+            and self._was_never_calculated
+            and value is not False
+            and not value
+        ):
+            # Libraries write 0 for "no value".
+            doubts.uncalculated.append(cell.coordinate)
             return _UNCALCULATED
         number_format = cell.number_format or ""
         if not is_understood(value, number_format):
@@ -208,6 +211,13 @@ def _checked(source: bytes) -> bytes:
     prefix = found[1] if found else b""
     cell = prefix + b"c"
     row = prefix + b"row"
+    rows_end = max(source.rfind(b"</%bsheetData>" % prefix), 0)
+    last_value = max(
+        source.rfind(b"<" + prefix + tag, 0, rows_end) for tag in (b"v", b"is", b"f")
+    )
+    filled_end = source.find(b"<" + row, max(last_value, 0), rows_end)
+    if filled_end > 0:
+        source = source[:filled_end] + source[rows_end:]
     for tag in cell, row:
         # An element without its position `r` must stay, or it would shift the next ones.
         empty = rb'<%b(?=[^<>]*? r=")\s[^<>]*+(?:(?<=/)>|>\s*</%b>)\s*' % (tag, tag)

@@ -13,7 +13,7 @@ PASSWORDS = ("Hunter2", "sw0rdfish")
 BY_NUMBER = "-column name=2 -column address=1"
 DEBIAN = """127.0.0.1\tlocalhost
 192.0.2.1 kiln kiln.example  # the "old" one, slow
-192.0.2.2\tloom
+192.0.2.2\tloom#new
 
 # The following lines are desirable for IPv6 capable hosts
 ::1     localhost ip6-localhost ip6-loopback
@@ -45,7 +45,13 @@ def addresses(listed):
     [
         ("", "{name},{ip}", BOTH),
         ("# only for IPv6", "{name},{ip}/24,255.255.255.0", BOTH),
-        ("", "{number},fra,{name},{ip},root,{password}", BOTH),
+        ("", "{number},{name},{ip},root,{password}", BOTH),
+        ("Ort,Gerät,Netz", "fra,{name},{ip}", BOTH),
+        ("gerät,adresse", "{name},{ip}", BOTH),
+        ("switch,user", "{ip},root", BY_ADDRESS),
+        ("device_type,ip", "{name},{ip}", BY_ADDRESS),
+        ("Adresse,Benutzername", "{ip},{name}", BY_ADDRESS),
+        ("Gateway,Switch,IP", "198.51.100.{number},{name},{ip}", BOTH),
         ("", "198.51.10{number}.0/24,{name},{ip}", BOTH),
         ("", "{ip},admin,22", BY_ADDRESS),
         ("", "00-00-5e-00-53-0{number},{ip}", BY_ADDRESS),
@@ -90,6 +96,12 @@ def test_the_other_columns_come_with_the_confirmation():
         ("", "{ip},root,{password}", BY_ADDRESS),
         ("", "{name},root,{password},{ip}", BOTH),
         ("", "{name},22,{ip}", BOTH),
+        ("", "{ip},{name}", BOTH),
+        ("", "fra,{name},{ip}", BOTH),
+        ("kiln,192.0.2.9", "{name},{ip}", BOTH),
+        ("vat,offline", "{name},{ip}", {"vat": "offline", **BOTH}),
+        ("vat,Offline", "{name},{ip}", {"vat": "Offline", **BOTH}),
+        ("Vat,Hunter2", "{name},{ip}", {"Vat": "Hunter2", **BOTH}),
         ("Adresse,Gerät", "{ip},{name}", BOTH),
         ("Switch,Modell,Adresse", "{name},x{number},{ip}", BOTH),
         ("Unsere\nGerät,Adresse", "{name},{ip}", BOTH),
@@ -114,7 +126,15 @@ def test_a_doubt_is_refused_with_flags_that_work_and_without_a_cell(
 
 @pytest.mark.parametrize(
     "row",
-    ["{ip},{password}", "{ip} {password}", "{ip}\t{name}", "{name},root,{password}"],
+    [
+        "{ip},{password}",
+        "{ip} {password}",
+        "{ip} hunter{number}",
+        "{ip} al.{name} x{number}",
+        "{ip} {password} corp.example",
+        "root,{password},{ip}",
+        "{name},root,{password}",
+    ],
 )
 def test_what_may_be_a_password_is_neither_taken_nor_shown(row):
     with pytest.raises(TextError) as refused:
@@ -137,8 +157,8 @@ def test_a_row_that_does_not_fit_the_guess_is_refused(row):
         DEBIAN,
         DEBIAN.replace("\n", "\r\n"),
         "192.0.2.1 kiln\n192.0.2.2 loom\n\n# only for IPv6 from here on\n::1 ip6-localhost",
-        "# The IP address, and the host name\n192.0.2.1 kiln\n192.0.2.2 loom www",
-        "# ip hostname\n192.0.2.1 kiln\n#192.0.2.3 vat\n192.0.2.2 loom",
+        "# ip hostname\n192.0.2.1 kiln kiln.example\n#192.0.2.3 vat\n192.0.2.2 loom LOOM.example",
+        "192.0.2.1\tkiln\tkiln.example\n192.0.2.2\t\tloom\tloom.example",
         "##\n255.255.255.255\tbroadcasthost\nfe80::1%lo0\tlocalhost\n192.0.2.1\tkiln\n192.0.2.2\tloom",
     ],
 )  # fmt: skip
@@ -167,3 +187,77 @@ def test_a_comment_below_a_machine_is_no_heading_of_a_table_either():
     text = "kiln,192.0.2.1\n# spare,IPv6,later\nloom,192.0.2.2"
 
     assert addresses(read(text, "-column name=1 -column address=2")) == BOTH
+
+
+def test_the_stock_lines_of_windows_are_comments():
+    text = table("#\t127.0.0.1  localhost", "{ip}\t{name}")
+
+    assert addresses(read(text)) == BOTH
+
+
+def test_a_hosts_file_may_have_mostly_wrong_addresses():
+    listed = read("127.0.0.1 localhost\n192.0.2.x kiln\n192.0.2.y loom")
+
+    assert [one.place for one in listed.machines if one.error] == ["line 2", "line 3"]
+
+
+@pytest.mark.parametrize("comment", ["# Name, IP", "#IPv4 hosts, old", "# ip hostname"])
+def test_a_comment_is_no_heading_in_a_part_of_a_hosts_file(comment):
+    text = table(comment, "{ip} {name}")
+
+    with pytest.raises(TextError, match=BY_NUMBER):
+        read(text)
+    assert addresses(read(text, BY_NUMBER)) == BOTH
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "kiln\t192.0.2.1\nloom\t\t192.0.2.2",
+        "kiln  192.0.2.1\nloom\t192.0.2.2 # old",
+        "sep=;\nkiln;192.0.2.1\nloom;192.0.2.2",
+        "Gerät,Adresse\nkiln,192.0.2.1\nGerät,Adresse\nloom,192.0.2.2",
+        "kiln,192.0.2.1\nkiln,192.0.2.1\nloom,192.0.2.2",
+    ],
+)
+def test_an_untidy_list_is_guessed_and_confirmed(text):
+    guessed = read(text)
+
+    assert addresses(guessed) == BOTH
+    assert addresses(read(text, guessed.confirming_flags)) == BOTH
+
+
+@pytest.mark.parametrize("end", ["\t", "\t198.51.100.1\tx"])
+def test_an_empty_cell_between_tabs_stays_a_cell(end):
+    text = f"kiln\t192.0.2.1{end}\nloom\t\t198.51.100.2"
+
+    assert addresses(read(text, "-column name=1 -column address=2"))["loom"] is None
+
+
+def test_a_number_in_a_name_is_no_comment():
+    text = table("", "PC #{number},{ip}")
+
+    assert [*addresses(read(text, "-column name=1"))] == ["PC #1", "PC #2"]
+    assert [*addresses(read("192.0.2.1 pc#1", BY_NUMBER))] == ["pc#1"]
+    assert [*addresses(read("kiln #1\nloom #2, old"))] == [*BOTH]
+
+
+def test_an_error_value_is_no_comment():
+    text = "#TODO!\nkiln,#N/A\n#REF!,192.0.2.2"
+
+    kiln, nameless = read(text, "-column name=1 -column address=2").machines
+
+    assert (kiln.fields, nameless.error) == ({"Name": "kiln"}, "it has no name")
+
+
+def test_without_ip_addresses_the_advice_takes_no_second_column():
+    with pytest.raises(TextError, match=r"as in -column name=1$"):
+        read(table("", "{name},{password}"))
+
+
+def test_a_hash_may_head_the_numbers_of_a_table_with_spaces():
+    text = table("# Name IP Rack", "{number} {name} {ip} r1")
+
+    listed = read(text, "-column name=2 -column address=3")
+
+    assert listed.machines[0].fields["Meta.rack"] == "r1"

@@ -264,6 +264,7 @@ REFUSED = [
     ("Name,IP\na,192.0.2.1\nIP,Name\n192.0.2.2,b", "line 3: has other headings"),
     ("Name,a,b\nIP,192.0.2.1,192.0.2.2", "a column for each machine"),
     ('Name,Note\na,"cut\nshort', "line 2: a quote"),
+    ('Name, Note, OS\na, "two\nlines" , x', "line 2: a quote"),
     ("[web]\na\nb\nc", "INI or YAML"),
     ("a\nb\nc ansible_host=192.0.2.1", "INI or YAML"),
     ("all:\n  hosts:\n    a:\n", "INI or YAML"),

@@ -120,6 +120,11 @@ def edited(book, *changes):
         ("a_x000D_\nb", "General", "a\nb", False),
         ("a", '@".example"', "a", True),
         (1, '"srv"000', "srv001", False),
+        ("a", '@ "old"', "a", True),
+        ("a", "@-1", "a", True),
+        ("a", "0;0;0;_(@_)", "a", False),
+        ("a", "0.00", "a", False),
+        (-5, "000", "-005", False),
         (2.5, "0", "3", False),
         (1.5, "00.0", "01.5", False),
         (0.125, "0%", "13%", False),
@@ -185,3 +190,19 @@ def test_a_sheet_over_a_limit_is_not_parsed(monkeypatch, limit):
 
     with pytest.raises(TextError, match=limit):
         read_machines(unparsable, {})
+
+
+def test_a_formulas_false_is_a_value():
+    book = workbook(ours=[["Name", "Spare"], ["a", False]])
+
+    listed = read_machines(edited(book, ('t="b">', 't="b"><f>1=2</f>')), {})
+
+    assert listed.machines[0].fields["Meta.spare"] == "FALSE"
+
+
+def test_empty_rows_without_numbers_do_not_count_at_the_end(monkeypatch):
+    empty = "</sheetData>", 3 * '<row><c s="0"/></row>' + "</sheetData>"
+    content = edited(workbook(ours=TABLE), empty)
+    monkeypatch.setattr("nodestate.inventory.sheets.ROWS_MAX", 2)
+
+    assert [one.name for one in read_machines(content, {}).machines] == ["a"]
