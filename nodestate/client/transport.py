@@ -68,8 +68,8 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True):
 
     Rounds are separated by exponential back-off with jitter. With `watch_forever`, a watch
     or event stream that reaches these limits logs the failure and begins again. A refusal,
-    such as a denied permission, still ends it. If the last round ends with a 429, the request
-    begins again each second, for up to `rate_limit_wait_s`.
+    such as a denied permission, still ends it. If a server has answered with 429, the rounds
+    begin again each second, for up to `rate_limit_wait_s`.
     """
 
     rounds: int = 8
@@ -225,17 +225,6 @@ class Transport:
         applied or may still be. A read starts over at another server if the lookout finds
         that its own is silent or has no leader.
         """
-        left_s = self._retries.rate_limit_wait_s
-        while True:
-            try:
-                return await self._send_watched(request)
-            except ResponseError as error:
-                if error.status != HTTPStatus.TOO_MANY_REQUESTS or left_s <= 0:
-                    raise
-            await self.clock.sleep(RATE_LIMIT_PAUSE_S)
-            left_s -= RATE_LIMIT_PAUSE_S
-
-    async def _send_watched(self, request: Request) -> Reply:
         if request.repeat is Repeat.HARMLESS and request.method in {"GET", "HEAD"}:
             await self._servers.refresh()  # to know the number of servers
             for _ in range(MOVES_PER_SERVER_MAX * (len(self.addresses) - 1)):
@@ -259,7 +248,10 @@ class Transport:
             request = replace(request, key=key, headers=headers)
         last: NodestateError = UnreachableError("no server was asked")
         doubts: list[NodestateError] = []
-        async with contextlib.aclosing(self._attempts(request)) as attempts:
+        limited: set[str] = set()
+        async with contextlib.aclosing(
+            self._attempts_while_limited(request, limited)
+        ) as attempts:
             async for address in attempts:
                 result: Reply | NodestateError
                 try:
@@ -278,15 +270,24 @@ class Transport:
                 fate = judge(request, result, in_doubt=bool(doubts))
                 if fate is Fate.ANSWERED:
                     raise last
+                if self._waits_after(result):
+                    limited.add(address)
                 if fate is Fate.IN_DOUBT:
                     doubts.append(last)
-                    if not self._may_repeat(request, len(doubts)):
+                    is_waiting = request.key and self._waits_after(result)
+                    if not (is_waiting or self._may_repeat(request, len(doubts))):
                         break
         if not doubts:
             raise last
         raise OutcomeUnknownError(
             str(doubts[0]), idempotency_key=request.key
         ) from doubts[0]
+
+    def _waits_after(self, result: Reply | NodestateError) -> bool:
+        is_429 = (
+            isinstance(result, Reply) and result.status == HTTPStatus.TOO_MANY_REQUESTS
+        )
+        return is_429 and self._retries.rate_limit_wait_s > 0
 
     def _may_repeat(self, request: Request, sent_count: int) -> bool:
         """Say whether to send a write again that may have been applied.
@@ -348,6 +349,21 @@ class Transport:
                 except UnreachableError as error:
                     last = error
         raise last
+
+    async def _attempts_while_limited(
+        self, request: Request, limited: set[str]
+    ) -> AsyncGenerator[str, None]:
+        """Yield `_attempts`, and again after a pause if the caller has put a server in `limited`."""
+        left_s = self._retries.rate_limit_wait_s
+        while True:
+            async with contextlib.aclosing(self._attempts(request)) as attempts:
+                async for address in attempts:
+                    yield address
+            if not limited or left_s <= 0:
+                return
+            limited.clear()
+            await self.clock.sleep(RATE_LIMIT_PAUSE_S)
+            left_s -= RATE_LIMIT_PAUSE_S
 
     async def _attempts(self, request: Request) -> AsyncGenerator[str, None]:
         """Yield the server for each attempt, until the rounds or the deadline are used up.

@@ -782,3 +782,45 @@ async def test_a_read_has_its_headers_when_a_proxy_writes_them_in_lower_case():
         "7.0",
         "next",
     )
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    monkeypatch.setattr("nodestate.client.transport.RATE_LIMIT_PAUSE_S", 1e-6)
+    return Retries(rounds=1, rate_limit_wait_s=2e-6)
+
+
+def of_proxy(status):
+    return Answer("no", status, headers={"X-Nodestate-Outcome": ""})
+
+
+async def test_a_write_waits_out_a_proxys_429_under_one_key(scripted, patient):
+    scripted.on("/v1/job/a/evaluate", *2 * [of_proxy(429)], Answer({}))
+
+    async with Client(scripted.address, retries=patient) as client:
+        await client.jobs.evaluate("a")
+
+    keys = [asked.headers["Idempotency-Key"] for asked in scripted.asked]
+    assert keys == 3 * keys[:1]
+
+
+@pytest.mark.parametrize("statuses", [[429, 429, 429], [429, 502]])
+async def test_a_write_stays_in_doubt_when_the_wait_ends(scripted, patient, statuses):
+    scripted.on("/v1/job/a/evaluate", *map(of_proxy, statuses))
+
+    async with Client(scripted.address, retries=patient) as client:
+        with pytest.raises(OutcomeUnknownError):
+            await client.jobs.evaluate("a")
+
+    assert len(scripted.asked) == len(statuses)
+
+
+async def test_another_servers_failure_does_not_hide_a_429(scripted, patient):
+    scripted.on("/v1/job/a/plan", *(Answer("no", x) for x in (429, 503, 503, 503)))
+    addresses = 2 * [scripted.address]
+
+    async with Client(addresses, retries=patient) as client:
+        with pytest.raises(ResponseError, match="503"):
+            await client.jobs.plan("a", {"ID": "a"})
+
+    assert len(scripted.asked) == 4
