@@ -344,7 +344,7 @@ def test_a_machine_is_up_if_its_ping_or_a_port_answers(
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("passes", "statuses"),
-    [("--+-?--+--m--", "rrrrrrdrrrrrd"), ("----+---", "rrddrrrd"), ("???--", "rrrrr")],
+    [("--+-?--+--m", "rrrrrrdrrrd"), ("----+---", "rrddrrrd"), ("???--", "rrrrr")],
 )
 def test_a_machine_is_down_after_three_failures_in_a_row(errors, passes, statuses):
     """A pass succeeds (+), fails (-), is in trouble (?), or fails at a new address (m)."""

@@ -5,7 +5,7 @@ machine nor a silent server holds up the probes of other machines.
 """
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from itertools import islice
@@ -143,8 +143,8 @@ class _Prober:
         self._ports = ports
         self._every_s = every_s
         self._failures_min: int = session.args.failures
-        self._failures: dict[str, tuple[ProbeTarget | None, int]] = {}
-        """Where each node has failed since its last success, and in how many passes."""
+        self._failures: Counter[str] = Counter()
+        """The passes that each node has failed since its last success."""
         # Host names have their own queue, or a dead name server would hold up all machines.
         self._by_ip: asyncio.Queue[Node] = asyncio.Queue()
         self._by_name: asyncio.Queue[Node] = asyncio.Queue()
@@ -240,20 +240,14 @@ class _Prober:
             )
             return
         if verdict.status is NodeStatus.READY:
-            self._failures.pop(node.id, None)
-            self._unreported[node.id] = _Finding(node, verdict)
-        elif self._count_failure(node) >= self._failures_min:
-            self._unreported[node.id] = _Finding(node, verdict)
+            del self._failures[node.id]
         else:
+            self._failures[node.id] += 1
+        if 0 < self._failures[node.id] < self._failures_min:
             self._unreported.pop(node.id, None)
+        else:
+            self._unreported[node.id] = _Finding(node, verdict)
         self._check_ttl(node, verdict.status, took_s)
-
-    def _count_failure(self, node: Node) -> int:
-        target, count = self._failures.get(node.id, (None, 0))
-        # Failures at a mistyped address say nothing of the machine at the corrected one.
-        count = count + 1 if target == _target_of(node) else 1
-        self._failures[node.id] = (_target_of(node), count)
-        return count
 
     def _check_ttl(self, node: Node, status: NodeStatus, took_s: float) -> None:
         pass_s = max(self._every_s, took_s)
