@@ -466,6 +466,37 @@ def test_a_line_that_is_always_refused_stops_no_later_one(program, sending):
     assert names_in(program.taken) == ["b", "c"]
 
 
+@pytest.mark.parametrize("odd_names", [["a-odd"], ["a-odd", "m001-odd", "z-odd"]])
+def test_lines_in_one_batch_with_a_refused_line_arrive_in_the_end(
+    program, sending, odd_names
+):
+    async def story(queue):
+        program.refuses = lambda content: b"odd" in content
+        for name in (*odd_names, *RACK[:4]):
+            queue.add(notice_of(name))
+        await asyncio.sleep(590)
+
+    sending(story)
+
+    assert sorted(names_in(program.taken)) == RACK[:4]
+
+
+@pytest.mark.parametrize(("failure_count", "run_count"), [(4, 1), (7, 2), (8, 1)])
+def test_a_command_that_works_again_gets_no_run_for_each_line(
+    program, sending, failure_count, run_count
+):
+    async def story(queue):
+        program.codes = [1] * failure_count
+        for name in RACK[:9]:
+            queue.add(notice_of(name))
+        await asyncio.sleep(400)
+
+    sending(story)
+
+    assert sorted(names_in(program.taken)) == RACK[:9]
+    assert len(program.inputs) == failure_count + run_count
+
+
 def test_a_flapping_node_does_not_keep_a_failed_line_waiting(program, sending):
     async def story(queue):
         program.codes = [1]

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from collections import Counter
 from operator import attrgetter
 from typing import Final, NoReturn
 
@@ -16,13 +17,16 @@ RETRY_S_MAX: Final = 60.0
 WAITING_NODES_MAX: Final = 200_000
 BATCH_BYTES_MIN: Final = 1500
 """Batches shrink no further. Chats take that much: Discord's limit is 2,000 characters."""
+SHARED_FAILURES_MAX: Final = 5
+"""After so many failures in the smallest batches, a notice is tried alone."""
 
 
 class Alerts:
     """The notices that wait for the command.
 
     A node has one notice, so a stale line never follows a newer one. New notices share no batch
-    with failed ones, since the command may refuse one of those for ever.
+    with failed ones, since the command may refuse one of those for ever. For the same reason,
+    a batch that keeps failing is followed by one of its notices alone, each in turn.
     """
 
     def __init__(self, session: Session) -> None:
@@ -33,6 +37,8 @@ class Alerts:
         self._has_waiting = asyncio.Event()
         self._batch_bytes_max = math.inf
         self._is_retry_next = False
+        self._shared_failures: Counter[str] = Counter()
+        self._lone_id: str | None = None
 
     def add(self, notice: Notice) -> None:
         older = self._new.get(notice.id) or self._failed.pop(notice.id, None)
@@ -81,13 +87,29 @@ class Alerts:
         self._is_retry_next = not (failure or is_retry)
         if failure:
             self._batch_bytes_max = max(len(content) // 2, BATCH_BYTES_MIN)
-        elif not (self._new or self._failed):
+            if len(batch) > 1 and len(content) <= BATCH_BYTES_MIN:
+                self._count_shared_failure([notice.id for notice in batch])
+            return failure
+        for notice in batch:
+            del self._shared_failures[notice.id]
+        if not (self._new or self._failed):
             self._batch_bytes_max = math.inf
             self._has_waiting.clear()
-        return failure
+        return ""
+
+    def _count_shared_failure(self, ids: list[str]) -> None:
+        self._shared_failures.update(ids)
+        longest_id = max(ids, key=self._shared_failures.__getitem__)
+        if self._shared_failures[longest_id] >= SHARED_FAILURES_MAX:
+            self._lone_id = longest_id
 
     def _take(self, queue: dict[str, Notice]) -> list[Notice]:
         """Remove the oldest notices that fit into a batch, and return them sorted by name."""
+        if self._lone_id in queue:
+            lone = queue.pop(self._lone_id)
+            self._lone_id = None
+            del self._shared_failures[lone.id]
+            return [lone]
         batch: list[Notice] = []
         size = 0
         for notice in queue.values():
