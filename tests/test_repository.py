@@ -252,7 +252,7 @@ SCANS_OF_ALL_NODES = {
 """The functions that count or scan both ordinary and external nodes, each with its reason."""
 NO_STATES = (
     "args asynchronous budget _cache calls choice client command endpoints fsm node_pool "
-    "node_pools NodePools outline piece self services spec State status wire"
+    "node_pools NodePools outline piece search self services spec State status summary wire"
 )
 """Names of other things that have `.nodes`. Any further name is taken for that of a state."""
 NODES = r"\.nodes\b" + "".join(rf"(?<!\b{one}\.nodes)" for one in NO_STATES.split())

@@ -243,7 +243,7 @@ def test_a_number_in_a_name_is_no_comment():
 
 
 def test_an_error_value_is_no_comment():
-    text = "#TODO!\nkiln,#N/A\n#REF!,192.0.2.2"
+    text = "#NOTE!\nkiln,#N/A\n#REF!,192.0.2.2"
 
     kiln, nameless = read(text, "-column name=1 -column address=2").machines
 
