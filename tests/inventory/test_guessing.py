@@ -261,3 +261,40 @@ def test_a_hash_may_head_the_numbers_of_a_table_with_spaces():
     listed = read(text, "-column name=2 -column address=3")
 
     assert listed.machines[0].fields["Meta.rack"] == "r1"
+
+
+@pytest.mark.parametrize(
+    ("top", "row"),
+    [
+        ("# only for IPv6", "{name} {ip} x"),
+        ("Nr,Gerät,Adresse\n#old,vat,192.0.2.9", "{number},{name},{ip}"),
+        ("", "{name},{ip}/31"),
+        ("", "{name},{ip} # was,192.0.2.9"),
+    ],
+)
+def test_comments_and_prefixes_hide_no_machine_and_add_none(top, row):
+    text = table(top, row)
+
+    assert addresses(read(text)) == BOTH
+    assert addresses(read(text, read(text).confirming_flags)) == BOTH
+
+
+def test_a_comment_with_a_headings_word_names_no_column():
+    text = table("# our IPv6 hosts", "{name} {ip} x")
+
+    kiln, _ = read(text, "-column name=1 -column address=2").machines
+
+    assert [*kiln.fields] == ["Name", "Address"]
+
+
+def test_one_name_in_ten_may_come_again():
+    text = "".join(f"web{n % 9},192.0.2.{n + 1}\n" for n in range(10))
+
+    assert len(addresses(read(text))) == 9
+
+
+def test_the_advice_has_no_control_character():
+    with pytest.raises(TextError) as refused:
+        read(table("Gerät,Adresse\a", "{name},{ip}"))
+
+    assert str(refused.value).isprintable()

@@ -408,3 +408,10 @@ def test_a_port_that_is_left_out_is_told():
     told = remarks(json.dumps({"_meta": {"hostvars": hostvars}, "web": web}))
 
     assert 'ansible_port of "a", "b", "web" is left out' in told
+
+
+def test_the_hosts_of_an_inventory_count_as_rows(monkeypatch):
+    monkeypatch.setattr("nodestate.inventory.sheets.ROWS_MAX", 2)
+
+    with pytest.raises(TextError, match="ROWS_MAX"):
+        read(json.dumps({"_meta": {"hostvars": {name: {} for name in "abc"}}}))

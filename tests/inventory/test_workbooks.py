@@ -6,6 +6,7 @@ from datetime import date
 
 import pytest
 from openpyxl import Workbook
+from openpyxl.xml.constants import SHARED_STRINGS, SHEET_MAIN_NS
 
 from nodestate.errors import TextError
 from nodestate.inventory.reading import read_machines
@@ -206,3 +207,26 @@ def test_empty_rows_without_numbers_do_not_count_at_the_end(monkeypatch):
     monkeypatch.setattr("nodestate.inventory.sheets.ROWS_MAX", 2)
 
     assert [one.name for one in read_machines(content, {}).machines] == ["a"]
+
+
+def test_shared_strings_are_read_as_spreadsheets_write_them():
+    part = f'<Override PartName="/xl/texts.xml" ContentType="{SHARED_STRINGS}"/>'
+    book = workbook(ours=[["Name"], [1], [0]])
+    changes = ('t="n"', 't="s"'), ("</Types>", f"{part}</Types>")
+    file = io.BytesIO(edited(book, *changes))
+    texts = "<si><t>a_x005F_x0041_</t></si><si><r><t>we</t></r><r><t>b</t></r></si>"
+    with zipfile.ZipFile(file, "a") as archive:
+        archive.writestr("xl/texts.xml", f'<sst xmlns="{SHEET_MAIN_NS}">{texts}</sst>')
+
+    machines = read_machines(file.getvalue(), {}).machines
+
+    assert [one.name for one in machines] == ["web", "a_x0041_"]
+
+
+def test_merged_cells_count_once(monkeypatch):
+    book = workbook(ours=[["Name", "Rack"], *([name, "r1"] for name in "abcdef")])
+    for merged in "B2:B3", "B4:B5", "B6:B7":
+        book["ours"].merge_cells(merged)
+    monkeypatch.setattr("nodestate.inventory.sheets.CELLS_MAX", 14)
+
+    assert len(read_machines(saved(book), {}).machines) == 6
