@@ -172,7 +172,8 @@ def _request_row(request: str, operation: Mapping[str, Any]) -> str:
     names = [_name_of(parameter) for parameter in operation["parameters"]]
     own = [f"`{name}`" for name in names if name not in {*READING, *EVERYWHERE}]
     if set(READING) <= set(names):
-        own.insert(0, "*reading*")
+        cannot_block = any(one.get("deprecated") for one in operation["parameters"])
+        own.insert(0, "*reading* (cannot block)" if cannot_block else "*reading*")
     return row(
         f"`{request}`",
         operation["summary"],

@@ -10,8 +10,10 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate import __version__
+from nodestate.api.field_texts import field_texts
 from nodestate.api.fields import ALLOCATED
 from nodestate.api.route import (
+    BLOCKING,
     BOOLEAN,
     FILE,
     LAST_SEGMENTS,
@@ -128,11 +130,14 @@ class JsonSchemas:
 
     def _object(self, cls: type[msgspec.Struct]) -> Schema:
         fields = msgspec.structs.fields(cls)
+        texts = field_texts(cls)
         schema: Schema = {
             "type": "object",
             "description": _first_sentence(cls),
             "properties": {
-                field.encode_name: self._part(inspect.type_info(field.type))
+                field.encode_name: _described(
+                    self._part(inspect.type_info(field.type)), texts.get(field.name)
+                )
                 for field in fields
             },
         }
@@ -156,6 +161,10 @@ def nullable(schema: Schema) -> Schema:
     if not schema or kind == "null" or (isinstance(kind, list) and "null" in kind):
         return schema
     return {"anyOf": [schema, NULL]}
+
+
+def _described(schema: Schema, text: str | None) -> Schema:
+    return {**schema, "description": text} if text else schema
 
 
 def _first_sentence(cls: type) -> str:
@@ -305,15 +314,27 @@ def _allow_partial_entries(sent: JsonSchemas) -> None:
 
     sent.of(FullNode)
     of_node = sent.components[sent.name_of(FullNode)]["properties"]
-    removed = {
-        "Removed": {**BOOLEAN, "description": "With `since`: it has left the list."}
+    removed = {"Removed": _described(BOOLEAN, "With `since`: it has left the list.")}
+    allocated = {
+        ALLOCATED: _described(
+            sent.of(Amounts), "With `fields`: the resources that are allocated."
+        )
     }
-    allocated = {ALLOCATED: sent.of(Amounts)}
-    capacity = {"Capacity": sent.of(Amounts)}
-    applied = {APPLIED_KEYS: sent.of(dict[str, str | None] | None)}
+    capacity = {
+        "Capacity": _described(
+            sent.of(Amounts), "With `fields`: the resources less the reserved ones."
+        )
+    }
+    applied = {
+        APPLIED_KEYS: _described(
+            sent.of(dict[str, str | None] | None),
+            "With `fields`: the keys that `node meta apply` has set, with their registered "
+            "values. Null for a node whose agent keeps those keys.",
+        )
+    }
     widen(
         NodeStub,
-        of_node | allocated | capacity | applied | removed,
+        of_node | allocated | capacity | removed | applied,
         "Attributes",
         "Conditions",
         "Holds",
@@ -382,6 +403,8 @@ class _Writer:
                 "required": about.is_body_required,
                 "content": _content(about.body, self._received.of),
             }
+        if about.example is not None:
+            written["requestBody"]["content"][JSON]["example"] = about.example
         return written
 
     def _responses(
@@ -489,8 +512,11 @@ def _parameters(route: Route, about: Operation) -> Iterable[Schema]:
             "description": LAST_SEGMENTS[last],
             "schema": {**TEXT, "minLength": 1},
         }
+    # A route that takes `wait` without `index` waits for something else.
+    has_both = all(one in about.parameters for one in BLOCKING)
     for parameter in about.parameters:
-        yield _query_parameter(parameter)
+        is_useless = has_both and parameter in BLOCKING and not route.may_block
+        yield _query_parameter(parameter) | (_CANNOT_BLOCK if is_useless else {})
     yield _REQUEST_ID
     if about.takes_key:
         yield _IDEMPOTENCY_KEY
@@ -519,6 +545,11 @@ def _security(route: Route) -> list[dict[str, list[str]]]:
     return [{}, *ways]
 
 
+_CANNOT_BLOCK: Final = {
+    "description": "Deprecated where a request cannot block: leave it out.",
+    "deprecated": True,
+}
+"""Such a parameter stays in the document, because generated clients have an argument for it."""
 _REQUEST_ID: Final = {
     "name": "X-Request-Id",
     "in": "header",

@@ -77,24 +77,28 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     """A route's request and response, for OpenAPI.
 
     - `body`: the JSON type, `FILE` for bytes, or `None` if the body is ignored.
+    - `example`: a body that succeeds.
     - `answer`: the JSON type or a tuple of alternatives, `NOTHING` for an empty body,
       `FILE` for bytes, `NO_CONTENT` for a 204, `NEVER` if there is no 200.
     - `errors`: statuses besides `ANY_REQUEST`.
     - `errors_in_json`: error statuses whose body is an `answer`.
     - `conflict`: the JSON type that a 409 may have in place of a text.
     - `has_text`: the answer may also be plain text.
+    - `ignores_index`: the answer has an index, yet the read never blocks.
     """
 
     summary: str
     parameters: tuple[Parameter, ...] = ()
     body: Any = None
     is_body_required: bool = True
+    example: dict[str, Any] | None = None
     answer: Any
     answer_headers: tuple[Header, ...] = ()
     errors: tuple[int, ...] = ()
     errors_in_json: tuple[int, ...] = ()
     conflict: Any = None
     has_text: bool = False
+    ignores_index: bool = False
 
     @property
     def takes_key(self) -> bool:
@@ -134,7 +138,7 @@ class Route(msgspec.Struct, frozen=True):
         """Say whether `index` has an effect; other routes at most validate it."""
         about = self.operation
         has_index = INDEX in about.answer_headers and about.answer is not FILE
-        return has_index and not self.is_write
+        return has_index and not (self.is_write or about.ignores_index)
 
     @property
     def takes_audit_line(self) -> bool:
@@ -169,7 +173,7 @@ def flag(name: str, description: str) -> Parameter:
 
 PRETTY: Final = flag("pretty", "Indent the answer.")
 REGION: Final = Parameter("region", "The region; must be the servers' own.")
-READING: Final = (
+BLOCKING: Final = (
     Parameter(
         "index",
         "Block until the data's index is greater than this.",
@@ -180,6 +184,9 @@ READING: Final = (
         "How long to block, such as `60s`; 0 or less means the server's default.",
         {**TEXT, "pattern": DURATION},
     ),
+)
+READING: Final = (
+    *BLOCKING,
     flag(
         "stale",
         "Answer without a leader, never from before what this server has served.",
@@ -294,6 +301,7 @@ def write_of(
     *parameters: Parameter,
     body: Any = None,
     is_body_required: bool = True,
+    example: dict[str, Any] | None = None,
     errors: tuple[int, ...] = (),
 ) -> Operation:
     """Describe a write that goes through the log."""
@@ -303,6 +311,7 @@ def write_of(
         parameters=(*WRITING, *parameters),
         body=body,
         is_body_required=is_body_required,
+        example=example,
         answer=answer,
         answer_headers=OF_WRITE,
         errors=(404, *with_body, *PROPOSING, *errors),

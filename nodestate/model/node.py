@@ -2,6 +2,7 @@
 
 Field names and the meaning of every field are Nomad's; see `text.nomad_name` for how
 a name is spelt in JSON. Unset lists and maps are `None`, which is sent as `null`.
+The docstrings of fields are published in the OpenAPI document.
 """
 
 import re
@@ -69,28 +70,41 @@ class NodeEvent(Record, frozen=True, kw_only=True):
     """One line of a node's own history; the last ten are kept, oldest first."""
 
     message: str = ""
+    """What happened."""
     subsystem: str = ""
+    """The part that reports it, such as `Cluster` or `Drain`."""
     details: dict[str, str] | None = None
+    """More about the event, such as the `reason` and `actor` of a change."""
     timestamp: Timestamp = NO_TIME
+    """When it happened."""
     create_index: int = 0
+    """The index of the log entry that added the event."""
 
 
 class Driver(Record, frozen=True, kw_only=True):
     """What an agent found out about one task driver."""
 
     attributes: dict[str, str] | None = None
+    """Facts about the driver, such as its version."""
     detected: bool = False
+    """Whether the agent has found the driver on the machine."""
     healthy: bool = False
+    """Whether the driver can run tasks."""
     health_description: str = ""
+    """The agent's words on the driver's health."""
     update_time: Timestamp = NO_TIME
+    """When the agent last updated this record."""
 
 
 class HostVolume(Record, frozen=True, kw_only=True):
     """A directory that the node offers to tasks."""
 
     name: str = ""
+    """The name that a job gives as a volume's `source`."""
     path: str = ""
+    """The directory's path on the machine."""
     read_only: bool = False
+    """Whether tasks may only read it."""
 
 
 class Port(Record, frozen=True, kw_only=True):
@@ -153,9 +167,13 @@ class HostNetwork(Record, frozen=True, kw_only=True):
     """A `host_network` block of the agent's configuration."""
 
     name: str = ""
+    """The name that a job's port gives as its `host_network`."""
     cidr: str = ""
+    """The range of addresses that belong to the network."""
     interface: str = ""
+    """The interface whose addresses belong to the network."""
     reserved_ports: str = ""
+    """The ports that tasks may not have, such as `22,8000-9000`."""
 
 
 class DeviceAttribute(Record, frozen=True, kw_only=True):
@@ -198,8 +216,11 @@ class CpuResources(Record, frozen=True, kw_only=True, omit_defaults=True):
 
     # A factory, because a plain default of 0 would be left out as well.
     cpu_shares: int = msgspec.field(default_factory=int)
+    """The processor's share in MHz, summed over the cores."""
     total_cpu_cores: Annotated[int, Since(4)] = 0
+    """How many cores a node has."""
     reservable_cpu_cores: Annotated[list[int] | None, Since(4)] = None
+    """The ids of a node's cores that tasks can reserve."""
     reserved_cpu_cores: Annotated[list[int] | None, Since(4)] = None
     """The cores that a node keeps for itself."""
     reserved_cores: Annotated[tuple[int, ...] | None, Since(5, is_optional=True)] = None
@@ -210,6 +231,7 @@ class MemoryResources(Record, frozen=True, kw_only=True, omit_defaults=True):
     """Memory in MiB."""
 
     memory_mb: int = msgspec.field(default_factory=int)
+    """The memory in MiB."""
     memory_max_mb: Annotated[int, Since(5, is_optional=True)] = 0
     """What an allocated task may use while its node has room; encoded only where set."""
 
@@ -218,6 +240,7 @@ class DiskResources(Record, frozen=True, kw_only=True):
     """Disk in MiB."""
 
     disk_mb: int = 0
+    """The disk space in MiB."""
 
 
 class Core(Record, frozen=True, kw_only=True):
@@ -245,17 +268,26 @@ class Processors(Record, frozen=True, kw_only=True):
 
 
 class NodeResources(Record, frozen=True, kw_only=True):
-    """A node's resources. A bound of 0 for dynamic ports stands for Nomad's default."""
+    """A node's resources."""
 
     cpu: CpuResources = CpuResources()
+    """The machine's processor."""
     memory: MemoryResources = MemoryResources()
+    """The machine's memory."""
     disk: DiskResources = DiskResources()
+    """The machine's disk space."""
     networks: list[NetworkResource] | None = None
+    """The machine's networks in the older form, with one address each."""
     devices: list[DeviceResource] | None = None
+    """The machine's devices, such as GPUs, by kind."""
     node_networks: Annotated[list[NodeNetwork] | None, Since(4)] = None
+    """The machine's interfaces with their addresses, and its other network modes."""
     min_dynamic_port: Annotated[int, Since(4)] = 0
+    """The lowest dynamic port; 0 in a request stands for Nomad's default."""
     max_dynamic_port: Annotated[int, Since(4)] = 0
+    """The highest dynamic port; 0 in a request stands for Nomad's default."""
     processors: Annotated[Processors | None, Since(4)] = None
+    """The layout of the cores, if the agent reports it."""
 
 
 class ReservedNetworks(Record, frozen=True, kw_only=True):
@@ -268,9 +300,13 @@ class ReservedResources(Record, frozen=True, kw_only=True):
     """The resources of a node that are not available to tasks."""
 
     cpu: CpuResources = CpuResources()
+    """The processor share and the cores that the node keeps for itself."""
     memory: MemoryResources = MemoryResources()
+    """The memory that the node keeps for itself."""
     disk: DiskResources = DiskResources()
+    """The disk space that the node keeps for itself."""
     networks: ReservedNetworks = ReservedNetworks()
+    """The ports that the node keeps for itself."""
 
 
 class RequestedDevice(Record, frozen=True, kw_only=True):
@@ -294,46 +330,56 @@ class LegacyResources(Record, frozen=True, kw_only=True):
 
 
 class DrainStrategy(Record, frozen=True, kw_only=True):
-    """How a node is being drained.
-
-    `deadline` is a duration in ns: 0 is no deadline, a negative one forces at once; both
-    have no `force_deadline`.
-    """
+    """How a node is being drained."""
 
     deadline: int = 0
+    """How long the work may take to leave, in ns: 0 is no limit, less forces it at once."""
     ignore_system_jobs: bool = False
+    """Whether the allocations of system jobs stay on the node."""
     force_deadline: Timestamp = NO_TIME
+    """When the remaining work is stopped; no time unless `Deadline` is positive."""
     started_at: Timestamp = NO_TIME
+    """When the drain began; a change of the drain keeps this time."""
     start_first: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
+    """Whether replacements start before the old allocations stop, where that is possible."""
 
 
 class LastDrain(Record, frozen=True, kw_only=True):
     """The last drain of a node, kept after it is over."""
 
     started_at: Timestamp = NO_TIME
+    """When the drain began, in whole seconds."""
     updated_at: Timestamp = NO_TIME
+    """When the drain last began, changed or ended, in whole seconds."""
     status: Literal["draining", "complete", "canceled"] = "draining"
+    """Whether the drain is under way, or how it ended."""
     accessor_id: str = ""
+    """Who last started, changed or cancelled the drain, such as `token:ACCESSOR`."""
     meta: dict[str, str] | None = None
+    """The drain's `Meta`, with any reason as `message` or `cancel_message`."""
 
 
 class Hold(Record, frozen=True, kw_only=True):
-    """One owner's claim that a node stays closed.
-
-    `until` is its end, if it has one. `drain` is the drain that it waits for, `None` once
-    that is over. `actor` is the accessor of the token that wrote it. `ready_index` is the
-    last entry with which the node came back while it was held. `meta` is for the owner's use.
-    """
+    """One owner's claim that a node stays closed."""
 
     owner: str = ""
+    """Who holds the node; an owner has at most one hold on a node."""
     reason: str = ""
+    """Why the node is held."""
     since: Timestamp = NO_TIME
+    """When the hold began."""
     until: Timestamp = NO_TIME
+    """When the hold ends, if it has an end."""
     drain: DrainStrategy | None = None
+    """The drain that the hold waits for; null without one, or once that is over."""
     actor: str = ""
+    """The accessor of the token that wrote the hold."""
     actor_name: str = ""
+    """The name of the token that wrote the hold."""
     ready_index: int = 0
+    """The index of the last entry with which the node came back while it was held."""
     meta: dict[str, str] | None = None
+    """Keys and values for the owner's use."""
     wait: Annotated[int | msgspec.UnsetType, Since(8)] = msgspec.UNSET
     """Only of a shutdown: how long, in ns, the node's work waits once the node is down."""
 
@@ -347,73 +393,113 @@ class ConditionStatus(StrEnum):
 
 
 class Condition(Record, frozen=True, kw_only=True):
-    """One aspect of a node's health, such as its disk.
-
-    `healthy` is the last report, and `since` is when `status` last changed. With a life time
-    `ttl` in nanoseconds, the status becomes unknown at `until`.
-    """
+    """One aspect of a node's health, such as its disk."""
 
     name: str = ""
+    """The condition's name, unique on its node."""
     healthy: bool = False
+    """What the last report said."""
     status: ConditionStatus = ConditionStatus.UNKNOWN
+    """The last report as a word, or `unknown` once its life time is over."""
     message: str = ""
+    """The reporter's explanation."""
     source: str = ""
+    """Who made the report."""
     since: Timestamp = NO_TIME
+    """When `Status` last changed."""
     ttl: int = 0
+    """The report's life time in ns; 0 for no limit."""
     until: Timestamp = NO_TIME
+    """With a `TTL`, when `Status` becomes `unknown`."""
     alerts: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     """Only if Alertmanager reports it: the message of each firing alert, by a hash."""
     alert_groups: Annotated[dict[str, str] | msgspec.UnsetType, Since(7)] = (
         msgspec.UNSET
     )
-    """For each of `alerts`, a hash of the group that sent it last."""
+    """For each of `Alerts`, a hash of the group that sent it last."""
     protected: Annotated[bool | msgspec.UnsetType, Since(7)] = msgspec.UNSET
     """Only if an ACL token made the last report: the node's secret cannot change it."""
 
 
 class Node(Record, frozen=True, kw_only=True):
-    """A client machine. `secret_id` is always empty: the secret is kept elsewhere."""
+    """A client machine."""
 
     id: str = ""
+    """The node's UUID, spelt as it was registered."""
     name: str = ""
+    """The machine's name. Only among external nodes must it be unique."""
     datacenter: str = ""
+    """The node's datacenter; a job names those in which it may run."""
     node_class: str = ""
+    """A free label that groups nodes, for constraints and filters."""
     node_pool: str = DEFAULT_POOL
+    """The node's pool; `default` unless its registration or join token names another."""
     http_addr: str = ""
+    """The host and port of the agent's HTTP API, if it has one."""
     tls_enabled: bool = False
+    """Whether the agent's HTTP API uses TLS."""
     attributes: dict[str, str] | None = None
+    """Facts about the machine, such as `os.name`; constraints read `${attr.KEY}`."""
     meta: dict[str, str] | None = None
+    """The operators' keys and values, such as a rack; constraints read `${meta.KEY}`."""
     links: dict[str, str] | None = None
+    """The machine's names in other systems, such as Consul."""
     drivers: dict[str, Driver] | None = None
+    """The agent's task drivers, by name."""
     host_volumes: dict[str, HostVolume] | None = None
+    """The directories that the node offers to tasks, by name."""
     resources: LegacyResources | None = None
+    """The legacy form of `NodeResources`; its amounts count only without that."""
     reserved: LegacyResources | None = None
+    """The legacy form of `ReservedResources`; its amounts count only without that."""
     node_resources: NodeResources | None = None
+    """All that the machine has, including what is reserved."""
     reserved_resources: ReservedResources | None = None
+    """The part of `NodeResources` that tasks do not get."""
     computed_class: str = ""
+    """A hash of datacenter, pool, class, devices, attributes and meta, but no `unique.` key."""
     secret_id: Literal[""] = ""
+    """Always empty: no answer has a node's secret."""
     status: NodeStatus = NodeStatus.INITIALIZING
+    """`initializing`, `ready`, `down` or `disconnected`; only a ready node gets new work.
+
+    A silent node is `disconnected` while it has allocations that may outlast a disconnect.
+    """
     status_description: str = ""
-    status_updated_at: int = 0  # seconds, as Nomad has it
+    """A remark from the registration, or why the leader has set the node aside."""
+    status_updated_at: int = 0
+    """When the status, drain or eligibility was last written, in seconds since 1970.
+
+    An agent's registration sets it too, so it does not say how long the status has lasted.
+    """
     scheduling_eligibility: str = ELIGIBLE
+    """`eligible`, or `ineligible` if the node is closed to new work, as by a drain or hold."""
     drain: bool = False
+    """Whether a drain is under way."""
     drain_strategy: DrainStrategy | None = None
+    """The drain under way; null without one."""
     last_drain: LastDrain | None = None
+    """The latest drain, which may be under way; null if none was asked for."""
     events: tuple[NodeEvent, ...] = ()
+    """The node's latest events, at most ten, oldest first."""
     create_index: int = 0
+    """The index of the log entry that added the node."""
     modify_index: int = 0
+    """The index of the log entry that last wrote the node; `cas` compares with it."""
     host_networks: Annotated[dict[str, HostNetwork] | None, Since(4)] = None
+    """The networks that a job's ports may ask for, by name."""
     cgroup_parent: Annotated[str, Since(4)] = ""
+    """The cgroup under which the agent runs tasks; servers only store it."""
     foreign_index: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
     """Another cluster's index that its agent asks with; the agent is held off meanwhile."""
     holds: Annotated[tuple[Hold, ...] | msgspec.UnsetType, Since(5)] = msgspec.UNSET
-    """Who keeps it closed, sorted by owner; see `holds`."""
+    """Who keeps the node closed, sorted by owner; only if it is held."""
     conditions: Annotated[dict[str, Condition] | msgspec.UnsetType, Since(6)] = (
         msgspec.UNSET
     )
-    """By name, and sorted; unset without any."""
+    """The reported aspects of the node's health, sorted by name; only if it has any."""
     node_max_allocs: Annotated[int | msgspec.UnsetType, Since(7)] = msgspec.UNSET
-    """The most allocations that may take room on the node; unset for no limit."""
+    """The most allocations that may take room on the node; absent or 0 for no limit."""
     shows_life: Annotated[bool | msgspec.UnsetType, Since(8, is_optional=True)] = (
         msgspec.UNSET
     )

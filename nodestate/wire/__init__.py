@@ -10,7 +10,8 @@ as they are (`Node`, `Job`, `Evaluation`, policies, roles) are in `nodestate.mod
   newer than the client.
 - The class of a request body has the suffix `Sent`, and all of its fields are optional. A
   `model.decoding.Handwritten` body is refused if it has a misspelt key.
-- The first sentence of a class's docstring is published in the OpenAPI document.
+- The first sentence of a class's docstring is published in the OpenAPI document. So are the
+  docstrings of the fields in `nodes`; `api.field_texts` says which records share them.
 """
 
 from typing import Any, Final

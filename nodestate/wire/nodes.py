@@ -32,7 +32,7 @@ INDEX_CLUSTER_HEADER: Final = "X-Nodestate-Index-Cluster"
 """The cluster of a read's `index`, or `*`. Another does not wait; each names itself."""
 REQUIRE_LEADER_HEADER: Final = "X-Nodestate-Require-Leader"
 APPLIED_KEYS: Final = "AppliedKeys"
-"""A name for `fields`: the keys that `node meta apply` has set, with their registered values."""
+"""A name for `fields` that is no field of a node; `api.openapi` describes it."""
 PROBE_HEADER: Final = "X-Nodestate-Probe"
 """Marks the health checks that the client sends by itself, beside a read that waits."""
 
@@ -49,6 +49,7 @@ class NodeStub(Record, frozen=True, kw_only=True):
     """A node in a list; attributes and resources are included only on request."""
 
     address: str = ""
+    """An external node's address, or else the host of `HTTPAddr`; may be empty."""
     create_index: int = 0
     datacenter: str = ""
     drain: bool = False
@@ -64,9 +65,13 @@ class NodeStub(Record, frozen=True, kw_only=True):
     status: str = ""
     status_description: str = ""
     version: str = ""
+    """The agent's version: the attribute `nomad.version`, or empty."""
     attributes: Annotated[dict[str, str] | None, MAY_BE_ABSENT] = None
+    """With `os=true`, only `os.name`; with `fields`, the attributes that are asked for."""
     node_resources: Annotated[NodeResources | None, MAY_BE_ABSENT] = None
+    """With `resources=true` or `fields`: the node's resources, including reserved ones."""
     reserved_resources: Annotated[ReservedResources | None, MAY_BE_ABSENT] = None
+    """With `resources=true` or `fields`: the resources that tasks do not get."""
     holds: Annotated[tuple[Hold, ...], MAY_BE_ABSENT] = ()
     conditions: Annotated[dict[str, Condition] | None, MAY_BE_ABSENT] = None
     doubted_until: Annotated[Timestamp | None, MAY_BE_ABSENT] = None
@@ -74,91 +79,127 @@ class NodeStub(Record, frozen=True, kw_only=True):
 
 
 class FullNode(Node, frozen=True, kw_only=True):
-    """A client machine. `SecretID` and the keys about CSI are empty, the last two indexes 0."""
+    """A client machine."""
 
     csi_controller_plugins: dict[str, Any] = msgspec.field(
         name="CSIControllerPlugins", default_factory=dict
     )
+    """Always empty: CSI controllers are not supported."""
     csi_node_plugins: dict[str, Any] = msgspec.field(
         name="CSINodePlugins", default_factory=dict
     )
+    """Always empty: CSI node plugins are not supported."""
     last_alloc_update_index: int = 0
+    """Always 0; the node's allocations have their own indexes."""
     last_missed_heartbeat_index: int = 0
+    """Always 0; `Events` has the latest missed heartbeats."""
 
 
 class NodeUpdated(Record, frozen=True, kw_only=True):
     """The result of changing a node's drain, eligibility, holds or conditions."""
 
     eval_create_index: int
+    """The index of the log entry that created `EvalIDs`; 0 without any."""
     eval_ids: tuple[str, ...] | None
+    """The evaluations that the request itself created; null without any."""
     index: int
+    """The index of the request's log entry; 0 if the request changed nothing."""
     node_modify_index: int
+    """The node's new `ModifyIndex`; 0 if the node was not written."""
 
 
 class ServerListed(Record, frozen=True, kw_only=True):
     """A server in the list that agents receive."""
 
     datacenter: str = ""
+    """The datacenter of the server that answers."""
     rpc_advertise_addr: str = ""
+    """The host and port at which the other servers reach this server."""
     rpc_major_version: int = RPC_VERSION
+    """The major version of Nomad's RPC protocol; always 1."""
     rpc_minor_version: int = RPC_VERSION
+    """The minor version of Nomad's RPC protocol; always 1."""
 
 
 class ClusterListed(Record, frozen=True, kw_only=True):
     """A cluster's id, and the URL of each of its servers."""
 
     id: str = ""
+    """The cluster's id."""
     addresses: tuple[str, ...] = ()
+    """The URLs of the servers' HTTP APIs."""
 
 
 class NodeWritten(Record, frozen=True, kw_only=True):
-    """The result of registering, evaluating or purging a node, or of a heartbeat.
-
-    A registration's has `NodePool` if a join token binds the node to a pool. A heartbeat's
-    has `RegisterAgain` if the node lists the feature `identity`, but would get no tokens.
-    nodestate's own agent also gets `Cluster`, a `Receipt` to send with its next heartbeat,
-    `HasShutdownHold`, and `HasTwin` if the receipts prove that the node has a second agent.
-    With `CheckInTTL`, signs of life can stand in for heartbeats for that long.
-    `ReturnsClosed` tells that agent to register as ineligible if the servers forget the node.
-    The registration of an external node has its `ID`.
-    """
+    """The result of registering, evaluating or purging a node, or of a heartbeat."""
 
     eval_create_index: int = 0
     eval_ids: tuple[str, ...] | None = None
-    heartbeat_ttl: int = 0  # ns, as Nomad has it
+    heartbeat_ttl: int = 0
+    """The time within which the next heartbeat is due, in ns.
+
+    An external node gets its `TTL`. It is 0 for any other node that is down, and after an
+    evaluation or a purge.
+    """
     index: int = 0
+    """The index of the request's log entry; may be 0 if the request changed nothing."""
     known_leader: bool = False
+    """Always false, even with a leader; reads have the header `X-Nomad-KnownLeader`."""
     last_contact: int = 0
+    """Always 0; reads have the header `X-Nomad-LastContact`."""
     leader_rpc_addr: str = ""
+    """The leader's peer address; empty if no leader is known, and after a purge."""
     node_modify_index: int = 0
+    """The node's `ModifyIndex`, or the index of its purge.
+
+    It is 0 after an evaluation, and after a heartbeat that did not change the node.
+    """
     num_nodes: int = 0
+    """How many nodes are registered, not counting external ones; 0 after a purge."""
     servers: tuple[ServerListed, ...] | None = None
+    """The cluster's servers; null after a purge."""
     scheduling_eligibility: str = ""
+    """The node's eligibility now; empty after a purge, and in the results of a batch."""
     features: int = 0
+    """Always 0: there are no licensed features."""
     next_token: str = ""
+    """Always empty: the answer has no pages."""
     node_pool: str | msgspec.UnsetType = msgspec.UNSET
+    """Only after a registration: the pool to which a join token binds the node."""
     register_again: bool | msgspec.UnsetType = msgspec.UNSET
+    """Only after a heartbeat: the agent must register again for a feature to take effect."""
     cluster: ClusterListed | msgspec.UnsetType = msgspec.UNSET
+    """Only for nodestate's own agent: the cluster, and where its servers are."""
     receipt: str | msgspec.UnsetType = msgspec.UNSET
+    """Only for nodestate's own agent: a text to send with its next heartbeat."""
     has_shutdown_hold: bool | msgspec.UnsetType = msgspec.UNSET
+    """Only after a heartbeat: the node is still held for its machine's shutdown."""
     has_twin: bool | msgspec.UnsetType = msgspec.UNSET
+    """Only after a heartbeat: the receipts prove that the node has a second agent."""
     check_in_ttl: int | msgspec.UnsetType = msgspec.UNSET
+    """Only after a heartbeat: for how many ns signs of life can stand in for heartbeats."""
     returns_closed: bool | msgspec.UnsetType = msgspec.UNSET
+    """Only for nodestate's own agent: whether to register as ineligible once forgotten."""
     id: str | msgspec.UnsetType = msgspec.UNSET
+    """Only after the registration of an external node: its id."""
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):
     """The result for one node of a batch registration, with its id and any error."""
 
     id: str = ""
+    """The node's id; may be empty if the node was refused."""
     error: str = ""
+    """Why this node was refused; empty if it is registered."""
 
 
 class NodesRegistered(Record, frozen=True, kw_only=True):
     """The result of a batch registration: one result per node, in order."""
 
     index: int = 0
+    """The index of the batch's log entry; may be 0 if the batch changed nothing."""
     results: tuple[NodeRegistered, ...] = ()
+    """One result for each of `Nodes`, in order. Check each `Error`, even after a 200."""
 
 
 class EventsEmitted(Record, frozen=True, kw_only=True):
@@ -180,14 +221,15 @@ class PoolShown(Record, frozen=True, kw_only=True):
 
 
 class DrainSpec(Handwritten, frozen=True, kw_only=True):
-    """How to drain; `Deadline` is in ns: 0 for no deadline, negative to force at once.
-
-    Without `StartFirst`, a drain that is changed keeps its setting, unless it is forced.
-    """
+    """How to drain; `Deadline` is in ns: 0 for no deadline, negative to force at once."""
 
     deadline: int = 0
     ignore_system_jobs: bool = False
     start_first: bool | msgspec.UnsetType = msgspec.UNSET
+    """Start replacements before the old allocations stop, where that is possible.
+
+    If left out, a drain that is changed keeps its setting, unless it is forced.
+    """
 
     @property
     def keeps_start_first(self) -> bool:
@@ -223,10 +265,15 @@ class DrainSent(Handwritten, frozen=True, kw_only=True):
     decisive_key: ClassVar[str] = "DrainSpec"
 
     node_id: str = ""
+    """Optional; if given, it must be the node in the path."""
     drain_spec: DrainSpec | None = None
+    """How to drain the node, which becomes ineligible; null cancels the drain."""
     mark_eligible: bool = False
+    """Only without `DrainSpec`: also make the node eligible. Refused while it is held."""
     meta: dict[str, str] | None = None
+    """Keys and values to keep in the node's `LastDrain`."""
     reason: str = ""
+    """Why, for the node's events and the history; replaces `X-Nodestate-Reason`."""
 
 
 class HoldSent(Handwritten, frozen=True, kw_only=True):
@@ -266,6 +313,7 @@ class PurgeSent(Record, frozen=True, kw_only=True):
     """The optional reason for purging a node."""
 
     reason: str = ""
+    """Why, for the history; replaces `X-Nodestate-Reason`."""
 
 
 class GiveUpSent(Handwritten, frozen=True, kw_only=True):
@@ -312,8 +360,14 @@ class EligibilitySent(Handwritten, frozen=True, kw_only=True):
     """A change of a node's scheduling eligibility."""
 
     node_id: str = ""
+    # No enum: in a regenerated client, programs that pass a string would stop compiling.
     eligibility: str = ""
+    """Required: `eligible` opens the node for new work, and `ineligible` closes it.
+
+    Running work stays. A node that is draining or held cannot be opened.
+    """
     node_event: AnythingSent | None = None
+    """Must be left out or null: the servers write the event."""
     reason: str = ""
 
 
@@ -359,16 +413,15 @@ class EventsSent(Record, frozen=True, kw_only=True):
 
 
 class NodeSent(Record, frozen=True, kw_only=True):
-    """A node as it is registered, without the fields that only servers set.
-
-    An `External` node needs only a `Name`, and has no `SecretID`. Only such a node takes an
-    `Address`, and a `TTL` in ns or as a text such as `5m`.
-    """
+    """A node as it is registered, without the fields that only servers set."""
 
     id: str = ""
+    """The node's UUID. An external node without one is found by `Name`, or gets a new one."""
     secret_id: str = ""
+    """A UUID that the agent chooses and repeats in later requests; none if `External`."""
     name: str = ""
     datacenter: str = ""
+    """The node's datacenter; for an external node, `dc1` if left out."""
     node_class: str = ""
     node_pool: str = ""
     http_addr: str = ""
@@ -386,24 +439,40 @@ class NodeSent(Record, frozen=True, kw_only=True):
     node_resources: NodeResources | None = None
     reserved_resources: ReservedResources | None = None
     status: str = ""
+    """`initializing` (the default), `ready` or `down`.
+
+    An external node takes `ready` (the default) or `down`, and only when it is new.
+    """
     status_description: str = ""
+    """A remark on the status."""
     scheduling_eligibility: str = ""
+    """Only for a new node: `eligible` (the default) or `ineligible`."""
     drain: bool = False
+    """Only for a new node with an agent: without `DrainStrategy`, begin with a forced drain."""
     drain_strategy: DrainStrategy | None = None
+    """Only for a new node with an agent: the drain with which it begins."""
     external: bool = False
+    """True for a machine without an agent, which gets no work and needs only a `Name`.
+
+    Any other node also needs `ID`, `SecretID`, `Datacenter` and `Attributes`.
+    """
     address: str = ""
     ttl: Any = 0
+    """Only of an external node: how long it stays ready without a heartbeat.
+
+    A number of ns, or a text such as `5m`, from a second to 365 days; 0 for no limit.
+    """
 
 
 class RegistrationSent(Record, frozen=True, kw_only=True):
-    """A registration of one node (`Node`) or of a batch (`Nodes`).
-
-    `JoinSecret` is the last part of a join token, for one new node.
-    """
+    """A registration of one node (`Node`) or of a batch (`Nodes`)."""
 
     node: NodeSent | None = None
+    """The one node to add or update; not together with `Nodes`."""
     nodes: list[NodeSent] | None = None
+    """A batch, in which each node is accepted or refused on its own."""
     join_secret: str = ""
+    """The last part of a join token, for one new node with an agent."""
 
 
 class MissingShown(Record, frozen=True, kw_only=True):

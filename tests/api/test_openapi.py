@@ -14,8 +14,9 @@ from nodestate.api import middleware, request
 from nodestate.api.call import HttpCall
 from nodestate.api.openapi import JsonSchemas, describe, nullable, path_template
 from nodestate.api.request import INVALID_KEY
-from nodestate.api.route import ID, LONG_ID, NEVER, READS
+from nodestate.api.route import BLOCKING, ID, LONG_ID, NEVER, READS
 from nodestate.api.routes import ROUTES
+from nodestate.calls import waiting
 from nodestate.model.job import JobType
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
@@ -254,6 +255,86 @@ async def test_a_read_of_the_past_without_a_history_is_as_the_document_says(make
     assert "501" in operation_of("nodes.list", "GET")["responses"]
 
 
+EXPLAINED = (
+    *("Node", "Stub", "NodeEvent", "DrainStrategy", "LastDrain", "Hold", "Condition"),
+    *("Driver", "HostVolume", "HostNetwork", "NodeResources", "ReservedResources"),
+    *("RegistrationSent", "NodeSent", "DrainSent", "DrainSpecSent", "EligibilitySent"),
+    *("PurgeSent", "NodeUpdated", "NodeWritten", "NodesRegistered", "NodeRegistered"),
+    *("ServerListed", "ClusterListed"),
+)
+
+
+def fields_of(name):
+    return COMPONENTS["schemas"][name]["properties"]
+
+
+@pytest.mark.parametrize("name", EXPLAINED)
+def test_each_field_of_the_nodes_api_has_a_text(name):
+    assert [
+        key for key, one in fields_of(name).items() if not one.get("description")
+    ] == []
+
+
+def test_a_field_borrows_a_text_only_if_it_has_none():
+    node, stub = fields_of("Node"), fields_of("Stub")
+
+    assert stub["Name"]["description"] == node["Name"]["description"]
+    assert stub["Address"]["description"] != node["Address"]["description"]
+
+
+def test_eligibility_names_its_values_and_stays_a_string_for_generated_clients():
+    schema = dict(fields_of("EligibilitySent")["Eligibility"])
+
+    assert {"eligible", "ineligible"} <= set(schema.pop("description").split("`"))
+    assert schema == {"type": ["string", "null"]}
+
+
+@pytest.mark.parametrize(
+    "name", ["nodes.register", "node.drain", "node.eligibility", "node.purge"]
+)
+async def test_the_example_of_a_request_fits_its_schema_and_succeeds(api, name):
+    await api.register(NODE_ID)
+    content = operation_of(name, "PUT")["requestBody"]["content"]["application/json"]
+
+    answer = await api.put(ROUTE[name].path.replace(ID, NODE_ID), content["example"])
+
+    assert faults_of(content["schema"], content["example"]) == []
+    assert answer.status == 200
+    assert answer.json["NodeModifyIndex"] == answer.json["Index"] > 0
+    assert "x-nodestate-warning" not in answer.headers
+
+
+@pytest.mark.slow
+async def test_index_and_wait_are_deprecated_where_a_request_does_not_block(
+    make_api, monkeypatch
+):
+    offering = {
+        route.name for route in ROUTES if BLOCKING[0] in route.operation.parameters
+    }
+    asked_names, blocked, deprecated = [], set(), set()
+
+    async def note_wait(*_):
+        blocked.add(asked_names[-1])
+
+    def future_index(asked):
+        asked_names.append(asked.name)
+        return {"index": "999999"} if asked.name in offering else {}
+
+    monkeypatch.setattr(waiting, "_wait_for_change", note_wait)
+    async for told in ask_everything(make_api, future_index):
+        name = told.asked.name
+        parameters = map(resolved, operation_of(name, told.method)["parameters"])
+        deprecated |= {(name, one["name"]) for one in parameters if "deprecated" in one}
+        if told.asked.operation.ignores_index:
+            assert "index" in told.answer.headers["x-nodestate-warning"], name
+
+    # Asked only with `since=0`, which has news at once; its handler ends in `list_nodes`.
+    blocked.add("node_pool.nodes")
+    assert deprecated == {
+        (name, one.name) for name in offering - blocked for one in BLOCKING
+    }
+
+
 # Schemas of shapes: what is sent is whole, what is received may leave things out.
 
 NULL = {"type": "null"}
@@ -454,6 +535,7 @@ async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
     said["jobs.parse"].remove(
         "namespace"
     )  # only the check of its permission reads that
+    said["nodes.outage_summary"] |= {"index", "wait"}  # read only to refuse blocking
     assert found == said
 
 

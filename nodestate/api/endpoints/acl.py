@@ -238,8 +238,6 @@ async def read_own_token(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/token/self`, also without a token, and without ACLs."""
     options = call.read_options()
     await wait_until_fresh(call, options)
-    if options.index:
-        call.warn(no_effect("parameter", "index"))
     services = call.services
     token = call.identity().token
     state = services.view.state()
@@ -829,7 +827,7 @@ ROUTES: Final = (
         "acl.token_self",
         read_own_token,
         ANY_TOKEN,
-        read_of("Read the caller's token", TokenAnswer),
+        replace(read_of("Read the caller's token", TokenAnswer), ignores_index=True),
     ),
     Route(
         READS,

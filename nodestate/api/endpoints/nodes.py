@@ -455,6 +455,10 @@ ROUTES: Final = (
                 ),
                 body=DrainSent,
                 is_body_required=False,
+                example={
+                    "DrainSpec": {"Deadline": 3_600_000_000_000},
+                    "Reason": "kernel upgrade",
+                },
             )
         ),
     ),
@@ -466,7 +470,11 @@ ROUTES: Final = (
         NODE_WRITE,
         unless_changed(
             write_of(
-                "Purge a node", NodeWritten, body=PurgeSent, is_body_required=False
+                "Purge a node",
+                NodeWritten,
+                body=PurgeSent,
+                is_body_required=False,
+                example={"Reason": "scrapped"},
             )
         ),
     ),
@@ -478,7 +486,10 @@ ROUTES: Final = (
         NODE_WRITE,
         unless_changed(
             write_of(
-                "Open or close a node for placements", NodeUpdated, body=EligibilitySent
+                "Open or close a node for placements",
+                NodeUpdated,
+                body=EligibilitySent,
+                example={"Eligibility": INELIGIBLE, "Reason": "new disks"},
             )
         ),
     ),

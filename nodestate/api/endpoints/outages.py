@@ -10,7 +10,7 @@ from nodestate.api.call import HttpCall, filter_of
 from nodestate.api.lists import THREAD_PARTS_MIN
 from nodestate.api.past import TIME, parse_time, travelling
 from nodestate.api.replies import Reply
-from nodestate.api.route import READING, READS, Operation, Parameter, Route
+from nodestate.api.route import BLOCKING, READING, READS, Operation, Parameter, Route
 from nodestate.api.shapes import encode
 from nodestate.calls.permissions import NODE_READ
 from nodestate.clock import in_slices
@@ -126,7 +126,7 @@ ROUTES: Final = (
             summary="Add up each node's outages, and its time up",
             parameters=(
                 *_CHOICE,
-                *(one for one in READING if one.name not in {"index", "wait"}),
+                *(one for one in READING if one not in BLOCKING),
             ),
             answer=OutageSummary,
             errors=(501, 503),

@@ -200,6 +200,14 @@ ROUTES: Final = (
                 "Register a node or a batch; an external node needs node:write",
                 (NodeWritten, NodesRegistered),
                 body=RegistrationSent,
+                example={
+                    "Node": {
+                        "External": True,
+                        "Name": "web1",
+                        "Address": "192.0.2.10",
+                        "Meta": {"rack": "r1"},
+                    }
+                },
             )
         ),
         audit=Audit.HARMLESS,  # only for known nodes: `calls.agents` refuses the others
