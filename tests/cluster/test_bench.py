@@ -22,6 +22,7 @@ from cluster.bench import (
     consul,
     dispatches,
     finished_children,
+    growth,
     handovers,
     hiding_proxy,
     history,
@@ -330,6 +331,14 @@ def test_scale_is_measured(measure):
 
     assert 0 < found["scale_snapshot_size"] < 1
     assert 0 < found["scale_restart_first"] <= found["scale_restart_level"]
+
+
+@pytest.mark.release
+def test_the_leaders_time_is_measured_for_each_kind_of_request(measure):
+    found = measure("growth", growth, NODES=256, WATCHERS=5, SETTLE_S=0)
+
+    assert found["growth_3_write_this"] > found["growth_3_follower_read_this"]
+    assert "growth_3_watched_this" in found
 
 
 @pytest.mark.release

@@ -1,0 +1,93 @@
+"""Part `growth`: the leader's processor time for each request, with 3, 5 and 7 servers.
+
+A server uses one core, so on machines of their own that time bounds what a cluster can serve. Here
+all servers share the cores, which makes batches larger than they would be there.
+
+A figure includes what the leader spends meanwhile on its own work, such as Raft's heartbeats.
+Only this checkout is measured with more than three servers.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from cluster.bench.cluster import (
+    THIS,
+    BenchCluster,
+    cpu_s_of,
+    eligibility_writes,
+    node_path,
+)
+from cluster.bench.load import Connections, LoadPlan, Request
+from cluster.bench.report import Report
+from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
+
+MORE_SERVERS: Final = (5, 7)
+NODES: Final = 1024
+CLIENTS: Final = 64
+MANY_CLIENTS: Final = 256
+READS_PER_NODE: Final = 10
+WATCHERS: Final = 1000
+WATCHED_CHANGES: Final = 4
+SETTLE_S: Final = 0.5
+"""Time for the watchers' queries to arrive; no metric of both systems says that they wait."""
+
+
+def measure_growth(report: Report, rounds: Rounds) -> None:
+    measure_in_rounds(report, rounds, _play)
+    for count in () if rounds.is_quick else MORE_SERVERS:
+        sides = {THIS: partial(rounds.sides[THIS], count)}
+        measure_in_rounds(report, rounds._replace(sides=sides), _play)
+
+
+def _play(cluster: BenchCluster) -> Round:
+    cluster.start()
+    cluster.register(range(NODES))
+    reads = [Request("GET", node_path(number)) for number in range(NODES)]
+    writes = eligibility_writes(0, NODES)
+
+    def send(requests: list[Request], clients: int, role: str = "leader") -> int:
+        load = cluster.load(LoadPlan(requests, clients), role)
+        assert not load.failed, f"{load.failed} requests failed"
+        return load.answers
+
+    for role in "leader", "follower":
+        send(reads, CLIENTS, role)  # fills the caches
+    reading = partial(send, reads * READS_PER_NODE, CLIENTS)
+    loads: dict[str, tuple[str, Callable[[], int]]] = {
+        "read": ("a read", reading),
+        "follower_read": ("a default read at a follower", partial(reading, "follower")),
+        "write": (f"a write of {CLIENTS} clients", partial(send, writes, CLIENTS)),
+        "busy_write": (
+            f"a write of {MANY_CLIENTS} clients",
+            partial(send, writes * 2, MANY_CLIENTS),
+        ),
+        "watched": (
+            f"a change for {WATCHERS:,} watchers at a follower",
+            lambda: asyncio.run(_wake_watchers(cluster)),
+        ),
+    }
+    size = len(cluster.processes)
+    found = {}
+    for name, (what, run) in loads.items():
+        before_s = cpu_s_of(cluster.leader.pid)
+        count = run()
+        each_ms = (cpu_s_of(cluster.leader.pid) - before_s) * 1e3 / count
+        title = f"{size} servers, the leader's processor time for {what}"
+        found[f"growth_{size}_{name}"] = Measured(title, each_ms, "ms")
+    return found
+
+
+async def _wake_watchers(cluster: BenchCluster) -> int:
+    path = node_path(0)
+    with closing(Connections(cluster.address("follower"))) as follower:
+        for write in eligibility_writes(0, 1) * (WATCHED_CHANGES // 2):
+            query = Request("GET", f"{path}?index={cluster.index(path, 'follower')}")
+            async with asyncio.TaskGroup() as group:
+                for _ in range(WATCHERS):
+                    group.create_task(follower.send(query))
+                await asyncio.sleep(SETTLE_S)
+                await asyncio.to_thread(cluster.send, write)
+    return WATCHED_CHANGES
