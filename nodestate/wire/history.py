@@ -1,11 +1,12 @@
 """The history: entries of the log, who asked for them, what they changed, and nodes' outages."""
 
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp
+from nodestate.wire import MAY_BE_ABSENT
 
 Action = Literal["created", "updated", "removed"]
 AT_INDEX_HEADER: Final = "X-Nodestate-At-Index"
@@ -143,9 +144,10 @@ class Outage(Record, frozen=True, kw_only=True):
     purged: bool = False
     maintenance: bool = False
     reason: str = ""
-    maintenance_to: Timestamp = NO_TIME
-    cause: str = ""
-    external: bool = False
+    # A server of 0.7.0 lacks these three, so a generated client must not require them.
+    maintenance_to: Annotated[Timestamp, MAY_BE_ABSENT] = NO_TIME
+    cause: Annotated[str, MAY_BE_ABSENT] = ""
+    external: Annotated[bool, MAY_BE_ABSENT] = False
 
 
 class OutageList(Record, frozen=True, kw_only=True):
