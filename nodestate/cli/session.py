@@ -172,7 +172,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def _warn(self, text: str) -> None:
         line = f"Warning: {text}"
         if self.command in DECLARED and DECLARED[self.command].writes_log:
-            line = f"{self.now()} {line}"
+            line = f"{line} (at {self.now()})"
         # A full disk under the log must fail no request.
         with contextlib.suppress(OSError):
             self.console.error(line)
@@ -367,7 +367,7 @@ class Command:
     program: Program = ""
     """Where the words of another program stand, if the command runs one."""
     writes_log: bool = False
-    """Its lines begin with the time, so the client's warnings do too."""
+    """Its lines have times. The client's warnings then end with one: their beginning is released."""
     takes: str = ""
     """Replaces what follows "This command takes" for a wrong number of arguments."""
     lists: str = ""

@@ -29,11 +29,11 @@ class Lines(io.StringIO):
         return super().write(text)
 
     def take(self):
-        """Return the lines since the last call, each without its first word: the time."""
+        """Return the lines since the last call, each without the time at its start."""
         lines = self.getvalue().splitlines()
         self.seek(0)
         self.truncate()
-        return [line.partition(" ")[2] for line in lines]
+        return [re.sub(r"^\d\S+ ", "", line) for line in lines]
 
 
 def timeless(lines):

@@ -186,6 +186,7 @@ def test_a_minute_without_a_server_is_told_once_also_at_the_start(program):
             time.sleep(10)
             *warnings, over = err.take()
             assert {one[:22] for one in warnings} == {"Warning: cannot follow"}
+            assert all(" (at 20" in one for one in warnings)
             assert over == "The watch follows the nodes again"
             with cluster.pause():
                 time.sleep(55)
