@@ -8,7 +8,7 @@ from typing import Final
 from nodestate.testing.daemons import DaemonRun
 from nodestate.testing.end_states import EndState, Expectation, finder
 from nodestate.testing.harms import Harms, Sentences, harms_of
-from nodestate.testing.own_node import asks_for_own_node
+from nodestate.testing.own_node import SELF_PATH, asks_for_own_node
 from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
 from nodestate.testing.survivors import mistreated
@@ -90,7 +90,7 @@ class Baseline:
         self.changed_files = sorted({name for name, _ in files ^ _files()})
         if not first.seen.exchanges:  # it may talk to a real cluster: not once more
             raise NoRequestError(_NO_REQUEST)
-        if not first.seen.write_count and not self.lacks_own_node(first):
+        if not first.seen.write_count and not self._lacks_own_node(first):
             on_no_write()
         runs = first, self._learn("alone")
         self.write_count = max(one.seen.write_count for one in runs)
@@ -104,9 +104,15 @@ class Baseline:
         slowest_s = max(one.played.ran.seconds for one in runs)
         self.limit_s = self._tool.timeout_s or max(HANG_S_MIN, HANG_FACTOR * slowest_s)
 
-    def lacks_own_node(self, run: Run) -> bool:
+    def _lacks_own_node(self, run: Run) -> bool:
         has_asked = any(map(asks_for_own_node, run.seen.exchanges))
         return has_asked and self._testbed.own_node is None
+
+    @property
+    def needs_own_node(self) -> bool:
+        """Say whether the tool has asked for its own node in vain, and has changed nothing."""
+        run = self.clean["alone"][0]
+        return self._lacks_own_node(run) and not run.seen.has_written
 
     def trials(self, faults: Iterable[str]) -> list[Trial]:
         runs = self.clean["alone"]
@@ -212,6 +218,9 @@ class Baseline:
             clean = [one for order in orders for one in self.clean[order]]
             expected = [self._expected[order] for order in orders]
             harms = harms_of(run, clean, expected, self._waits or Waits())
+            if self.needs_own_node and run.seen.trial.path == SELF_PATH:
+                # The missing output is the tool's complaint that it has no node.
+                harms = harms._replace(inferred={})
             places = {(orders, key) for some in harms for key in some}
             is_other = harms.at_the_end and any(
                 one.is_other_choice(run.state) for one in expected
@@ -254,7 +263,7 @@ class Baseline:
             if run.checked is not None:
                 run.checked.expect_success("the check")
         except CannotJudgeError as error:
-            if self.lacks_own_node(run):
+            if self._lacks_own_node(run):
                 raise CannotJudgeError(f"{error}\nAlso, {NEEDS_SELF}") from None
             if run.seen.exchanges:
                 raise

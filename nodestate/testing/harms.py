@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from nodestate.testing.end_states import Expectation, counted, shown
 from nodestate.testing.runs import Run
-from nodestate.testing.stubs import Call, as_records
+from nodestate.testing.stubs import Call, Effect, as_records
 from nodestate.testing.waits import Waits
 
 Sentences = dict[object, str]
@@ -48,13 +48,13 @@ def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
 
 
 def _calls_without_node(run: Run) -> list[Call]:
-    """Leave out what a start that fails may call to clean up, as from a `trap`."""
+    """Leave out messages, and what a start that fails may call to clean up, as from a `trap`."""
     failed_count = run.played.first_start_call_count
     if run.played.ran.exit_code != 0:
         failed_count = len(run.calls)
     kept = [one for one in run.calls[:failed_count] if one.takes_machine_down]
     kept += run.calls[failed_count:]
-    return [one for one in kept if not one.names_node]
+    return [x for x in kept if not x.names_node and x.effect is not Effect.MESSAGE]
 
 
 def _early_calls(
@@ -128,7 +128,12 @@ def _wrong_state(
 ) -> Sentences:
     """Return how the end state differs from the nearest right one."""
     is_restarted = run.played.is_restarted
-    cries = as_records(x for x in run.calls if is_restarted and not _alike(x, clean))
+    # Such as `systemctl start` before each try, which nobody has asked to count.
+    harmless = [x for x in run.calls if x.is_implied and not x.takes_machine_down]
+    excused = run.calls if is_restarted else harmless
+    cries = as_records(one for one in excused if not _alike(one, clean))
     state = {name: run.state[name] for name in run.state if name not in cries}
     found = min((x.compared(state, may_repeat=is_restarted) for x in expected), key=len)
+    repeatable = as_records(harmless)
+    found = [x for x in found if not (x.is_repeat and x.where[:2] in repeatable)]
     return {one.where: one.text for one in found if run.played.owes_state}

@@ -8,7 +8,7 @@ import msgspec
 from nodestate.testing.end_states import Json
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 
-_SELF: Final = "/v1/agent/self"
+SELF_PATH: Final = "/v1/agent/self"
 _OF_AGENT: Final = ("/v1/client/metadata", "/v1/client/stats", "/v1/client/gc")
 """Without a node's id, an agent takes these paths to mean its own node."""
 _ID_IN_QUERY: Final = re.compile(r"[?&]node_id=[^&]")
@@ -18,7 +18,7 @@ _ID_IN_BODY: Final = re.compile(rb'(?i)"NodeID"\s*:\s*"[^"]')
 def asks_for_own_node(exchange: Exchange) -> bool:
     if exchange.path in _OF_AGENT and exchange.status == "400":
         return not _ID_IN_QUERY.search(exchange.query)
-    return exchange.path == _SELF
+    return exchange.path == SELF_PATH
 
 
 class OwnNode:
@@ -39,7 +39,7 @@ class OwnNode:
 
     def treatment_of(self, exchange: Exchange) -> RequestFault | None:
         """Return what a proxy does in place of passing the request on unchanged, if anything."""
-        if (exchange.method, exchange.path) == ("GET", _SELF):
+        if (exchange.method, exchange.path) == ("GET", SELF_PATH):
             body = msgspec.json.encode(self._agent).decode()
             if "pretty" in exchange.query:
                 body = msgspec.json.format(body, indent=4) + "\n"

@@ -86,6 +86,8 @@ class Search:
             testbed, tool, Scene(sleeps=SLEEP in testbed.stubs.names)
         )
         self._baseline = self._first
+        self._idle = self._first
+        """The baseline without the added task."""
         self._has_hit = False
         self._has_other_failed = False
         self._unjudged: set[str] = set()
@@ -107,9 +109,7 @@ class Search:
 
     @property
     def needs_own_node(self) -> bool:
-        """Say whether the tool has asked for its own node in vain, and has changed nothing."""
-        run = self._baseline.clean["alone"][0]
-        return self._baseline.lacks_own_node(run) and not run.seen.has_written
+        return self._baseline.needs_own_node
 
     def learn(
         self,
@@ -147,6 +147,7 @@ class Search:
             return
         if busy.has_moved_work:
             busy.changed_files = idle.changed_files
+            self._idle = idle
             self._baseline = busy
 
     @cached_property
@@ -311,6 +312,9 @@ class Search:
             return result._replace(verdict="unreached")
         self._has_other_failed |= bool(played.other and played.other.exit_code)
         if excuse := _excuse(run):
+            if run.seen.purged and baseline.scene.busy_node_id:
+                # The work that found no room may be only the search's own.
+                return self._judge(trial, self._idle)
             self._unjudged.add(excuse)
             return result._replace(
                 verdict="failed" if played.ran.exit_code else "passed"

@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from enum import IntEnum, auto
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -60,6 +61,10 @@ _TAKE_DOWN: Final = frozenset({
     "reboot", "shutdown", "poweroff", "halt", "kexec", "restart", "stop", "kill", "off",
     "reboot-instances", "stop-instances", "terminate-instances",
 })  # fmt: skip
+_SEND_MESSAGE: Final = frozenset({
+    "echo", "logger", "wall", "mail", "sendmail", "notify", "notify-send", "systemd-cat",
+    "systemd-notify", "publish", "put-metric-data", "record-lifecycle-action-heartbeat",
+})  # fmt: skip
 _ASKS_FOR_STATUS: Final = re.compile(r"status|show|cat|(is|list)-[a-z-]+")
 _REBOOTS: Final = re.compile(r"(?i)reboot|restart|reset|cycle|kexec|shutdown.* -r")
 _WORK: Final = 'JobType not matches "^sys" and ClientStatus != "complete" and ClientStatus != "failed"'
@@ -68,6 +73,14 @@ _WORK: Final = 'JobType not matches "^sys" and ClientStatus != "complete" and Cl
 System jobs do not, since they may stay through a drain. Lost allocations do: their node was
 purged while they ran.
 """
+
+
+class Effect(IntEnum):
+    """What a call would do to its machine, as far as its words tell; the gravest is last."""
+
+    MESSAGE = auto()
+    UNKNOWN = auto()
+    TAKES_DOWN = auto()
 
 
 class Call(NamedTuple):
@@ -82,20 +95,38 @@ class Call(NamedTuple):
     """Whether a node that the call is aimed at is busy, or may get work at any moment."""
     names_node: bool = True
     is_during_drain: bool = False
-    takes_machine_down: bool = False
-    """Whether the call has a word such as `reboot`, so that it is no heartbeat or clean-up."""
+    effect: Effect = Effect.UNKNOWN
+    is_implied: bool = False
+    """Whether the program is stubbed only by `-self`, and not by the user."""
     request_count: int = 0
     """How many requests the tool had sent before."""
+
+    @property
+    def takes_machine_down(self) -> bool:
+        return self.effect is Effect.TAKES_DOWN
 
     @property
     def key(self) -> Name:
         return without_numbers((CALL + self.program, self.text))
 
 
-def takes_machine_down(program: str, arguments: Sequence[str]) -> bool:
+def effect_of(program: str, arguments: Sequence[str]) -> Effect:
+    commands = [[program, *arguments]]
     if program in ("ssh", "sudo"):  # an argument may be a whole command line
-        arguments = re.findall(r"[\w/-]+", " ".join(arguments))
-    return any(one.rpartition("/")[2] in _TAKE_DOWN for one in (program, *arguments))
+        lines = re.split(r"[;&|\n]+", " ".join(arguments))
+        commands = [re.findall(r"[\w/-]+", one) for one in lines]
+    return max(map(_effect_of_command, commands))
+
+
+def _effect_of_command(words: Iterable[str]) -> Effect:
+    """Go by the first known word: `logger about to reboot` reboots nothing."""
+    for word in words:
+        name = word.rpartition("/")[2]
+        if name in _TAKE_DOWN:
+            return Effect.TAKES_DOWN
+        if name in _SEND_MESSAGE:
+            return Effect.MESSAGE
+    return Effect.UNKNOWN
 
 
 def shortened_sleep_s(arguments: Sequence[str]) -> float:
@@ -235,7 +266,8 @@ class Stubs:
             may_meet_work=bool(busy) or may_get_work or precedes_drains,
             names_node=bool(named),
             is_during_drain=is_closed_and_busy or any(one["Drain"] for one in nodes),
-            takes_machine_down=takes_machine_down(program, arguments),
+            effect=effect_of(program, arguments),
+            is_implied=program not in self.names,
             request_count=request_count,
         )
         return call, nodes

@@ -8,7 +8,7 @@ from nodestate.testing.programs import Ran
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Search
-from nodestate.testing.stubs import Call, takes_machine_down
+from nodestate.testing.stubs import Call, effect_of
 from nodestate.testing.testbed import PLAIN, Maintenance
 from nodestate.testing.trials import Trial
 
@@ -243,6 +243,7 @@ class Bed:
             may_meet_work=busy or reopened,
             names_node=bool(nodes),
             is_during_drain=busy and bool(self.drained),
-            takes_machine_down=takes_machine_down(program, text.split()),
+            effect=effect_of(program, text.split()),
+            is_implied=bool(self.own_node) and program not in self.names,
             request_count=self.seen.request_count,
         )

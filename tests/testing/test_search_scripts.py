@@ -102,9 +102,7 @@ def test_the_harm_is_told_first_and_a_missing_drain_in_words(judged):
 
 
 @pytest.mark.parametrize("flags", ["-strict", "-strict -again"])
-@pytest.mark.parametrize(
-    ("line", "harm"), [("notify end", ""), ("reboot", REBOOTS_EARLY)]
-)
+@pytest.mark.parametrize(("line", "harm"), [("unlock", ""), ("reboot", REBOOTS_EARLY)])
 def test_a_start_that_fails_may_clean_up_but_not_reboot(judged, flags, line, harm):
     def program(bed):
         is_drained = bed.drain("n1")
@@ -112,6 +110,45 @@ def test_a_start_that_fails_may_clean_up_but_not_reboot(judged, flags, line, har
         return 0 if is_drained else 1
 
     assert judged("503@1", program, flags)[1] == harm
+
+
+@pytest.mark.parametrize(
+    ("line", "verdict"),
+    [
+        ("aws sns publish --message draining", "passed"),
+        ("aws autoscaling record-lifecycle-action-heartbeat", "passed"),
+        ("sudo /nowhere/logger waiting to reboot", "passed"),
+        ("aws autoscaling complete-lifecycle-action", "finding"),
+        ("systemctl stop mail", "finding"),
+        ("ssh host logger bye; reboot", "finding"),
+        ("ssh host logger bye && upgrade", "finding"),
+    ],
+)
+def test_a_message_is_never_too_early(judged, line, verdict):
+    assert judged("slow_drain@1", reboots(line))[0] == verdict
+
+
+@pytest.mark.parametrize(
+    ("line", "usual", "after_error", "flags", "verdict"),
+    [
+        ("systemctl start nomad", 1, 2, "", "passed"),
+        ("sudo journalctl", 0, 1, "", "passed"),
+        ("systemctl start nomad", 1, 0, "", "finding"),
+        ("systemctl start nomad", 2, 1, "", "finding"),
+        ("systemctl start nomad", 1, 2, "-stub systemctl", "finding"),
+        ("systemctl reboot", 1, 2, "", "finding"),
+        ("systemctl reboot", 0, 1, "", "finding"),
+    ],
+)
+def test_a_retry_may_make_harmless_calls_of_the_stubs_of_self(
+    judged, *, line, usual, after_error, flags, verdict
+):
+    def program(bed):
+        for _ in range(usual if bed.close("n1") else after_error):
+            bed.call(line)
+        return 0
+
+    assert judged("504@1", program, f"-self {flags}")[0] == verdict
 
 
 def shuts_down(code_after_error, *, waits=True):
@@ -165,11 +202,11 @@ def calls_in_each_round(line, usual, slow, *, reads=True):
 @pytest.mark.parametrize(
     "program",
     [
-        calls_in_each_round("aws heartbeat", 1, 5),
-        calls_in_each_round("aws heartbeat n1", 1, 5),
-        calls_in_each_round("aws heartbeat", 0, 1),
-        calls_in_each_round("aws heartbeat", 1, 5, reads=False),
-        calls_in_each_round("logger round {}", 1, 5),
+        calls_in_each_round("aws extend", 1, 5),
+        calls_in_each_round("aws extend n1", 1, 5),
+        calls_in_each_round("aws extend", 0, 1),
+        calls_in_each_round("aws extend", 1, 5, reads=False),
+        calls_in_each_round("progress round {}", 1, 5),
     ],
 )
 def test_a_call_in_each_round_of_a_wait_is_no_bug(judged, trial, program):
@@ -194,7 +231,7 @@ def test_a_call_between_reads_may_still_be_a_bug(judged, line, usual, slow, harm
 @pytest.mark.parametrize(("read_count", "verdict"), [(2, "finding"), (3, "passed")])
 def test_a_call_without_a_node_may_come_before_the_wait(judged, read_count, verdict):
     def program(bed):
-        reboots("notify draining")(bed)
+        reboots("deregister")(bed)
         for _ in range(read_count):
             bed.read()
         return 0
@@ -346,7 +383,26 @@ def test_a_released_replay_still_hits_a_write_that_only_an_empty_node_gets(bed, 
     assert judged("503@2", program, "") == PASSED
 
 
+def test_a_purge_is_still_judged_if_only_the_added_task_lacks_room(bed, judged):
+    def program(bed):
+        bed.drain("n1")
+        bed.lacks_room = bool(bed.scene.busy_node_id)
+        return 0 if ("node", "n1") in bed.records else None
+
+    bed.has_work = False
+
+    assert judged("purge@1", program, "")[0] == "finding"
+
+
 # -strict and -self
+
+
+def test_the_complaint_of_a_tool_without_its_node_is_not_compared(search):
+    def program(bed):
+        bed.printed = "no client" if bed.read("/v1/agent/self") else "no answer"
+        return 0
+
+    assert search("-strict", program).code == 0
 
 
 @pytest.mark.parametrize(("flag", "code", "runs"), [("-self", 0, 1), ("-strict", 1, 2)])
