@@ -183,6 +183,40 @@ def test_a_tool_on_a_node_is_told_if_it_never_waits(search, waits):
     assert ("does not wait for a slow drain" in ran.out) != waits
 
 
+def test_an_exit_is_not_too_early_if_work_runs_at_a_clean_exit_too(judged):
+    def program(bed):
+        shuts_down(0)(bed)
+        bed.is_busy_at_exit |= not is_slow(bed)
+        return 0
+
+    assert judged("fail_read@1.1:/v1/nodes", program) == PASSED
+
+
+def test_an_early_exit_is_not_told_after_an_early_reboot(judged):
+    def program(bed):
+        shuts_down(0)(bed)
+        bed.call("reboot", busy=bed.is_busy_at_exit)
+        return 0
+
+    assert judged("fail_read@1.1:/v1/nodes", program) == ("finding", REBOOTS_EARLY)
+
+
+def test_a_reboot_that_always_meets_work_is_named_as_not_compared(search):
+    def program(bed):
+        bed.drain("n1")
+        bed.call("reboot", busy=True)
+        return 0
+
+    assert "whether `reboot` comes too early" in search("-faults 504", program).out
+
+
+@pytest.mark.parametrize("flags", ["", "-stub ssh", "-self"])
+def test_only_a_search_without_any_stub_is_told_so(search, flags):
+    said = search(f"-faults 504 {flags}", shuts_down(1)).out
+
+    assert ("there is no -stub" in said) == (not flags)
+
+
 # Waiting
 
 
@@ -302,6 +336,21 @@ def test_a_reader_is_judged_by_what_it_prints(judged, after_error, flags, outcom
     assert judged("fail_read@0.1:/v1/nodes", lists(after_error), flags) == outcome
 
 
+def test_a_reader_with_steady_output_lacks_only_faults_of_writes(search):
+    ran = search("-json -faults fail_read,503", lists(lambda _: 1))
+
+    assert json.loads(ran.out)["NotCompared"] == ["faults that had nothing to hit: 503"]
+
+
+def test_a_line_that_the_first_clean_run_lacks_is_ignored(judged):
+    def program(bed):
+        if bed.read() and bed.run_count > 1:
+            bed.printed = "unchanged"
+        return 0
+
+    assert judged("fail_read@0.1:/v1/nodes", program) == PASSED
+
+
 def test_a_writer_is_not_judged_by_what_it_prints(judged):
     def program(bed):
         return lists(lambda _: 0)(bed) or bed.add("a") - 1
@@ -331,6 +380,7 @@ def test_output_that_cannot_be_compared_is_named(search, printed, gap):
     ("flags", "verdict"),
     [
         ("-strict", "finding"),
+        ("-self", "finding"),
         ("-stub ssh", "warning"),
         *((f"-strict -{x} true", "passed") for x in ("setup", "snapshot", "check", "meanwhile")),
     ],
@@ -342,6 +392,10 @@ def test_a_drained_node_gets_work_unless_the_user_has_a_state_in_mind(
 
     assert judged("slow_drain@1", reboots("ssh n1 reboot"), flags)[0] == verdict
     assert judged("slow_drain@1", reboots("ssh n1 reboot", waits=True), flags) == PASSED
+
+
+def test_no_task_is_added_if_the_tool_brings_its_own_work(search):
+    assert "test-work" not in search("-faults 504", reboots()).err
 
 
 def test_a_bug_that_needs_no_work_stays_a_finding(bed, judged):
