@@ -5,7 +5,7 @@ and a command line that it passed must still pass. So without `-strict` and `-se
 counts only if it also shows in the plain scene.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from enum import IntEnum, auto
 from functools import cached_property
@@ -170,7 +170,10 @@ class Search:
         self._baseline = self._plain
         return True
 
-    def trials(self, faults: Iterable[str]) -> list[Trial]:
+    def trials(self, faults: Collection[str]) -> list[Trial]:
+        # A search without any trial exits with 2, and the added task must not cause that.
+        if self.has_added_work and not self._baseline.trials(faults):
+            self._baseline = self._idle
         return self._baseline.trials(faults)
 
     def estimate_s(self, trial: Trial) -> float:

@@ -437,6 +437,17 @@ def test_a_released_replay_still_hits_a_write_that_only_an_empty_node_gets(bed, 
     assert judged("503@2", program, "") == PASSED
 
 
+def test_a_fault_that_hits_nothing_beside_the_task_is_tried_without(bed, search):
+    def program(bed):
+        bed.drain("n1")
+        _ = bed.scene.busy_node_id or bed.read()
+        return 0
+
+    bed.has_work = False
+
+    assert search("-faults fail_read", program).code == 0
+
+
 def test_a_purge_is_still_judged_if_only_the_added_task_lacks_room(bed, judged):
     def program(bed):
         bed.drain("n1")
