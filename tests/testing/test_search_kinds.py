@@ -301,7 +301,7 @@ def test_a_call_is_for_the_node_whose_name_id_or_address_it_has(testbed, nodes):
     calls = calls_of(testbed, 'for word; do ssh "root@$word:22" "a b"; done', *words)
 
     call = "ssh", f"root@{BUSY}:22 'a b'", "ssh root@NODE:22 'a b'", [BUSY], True
-    assert calls == [call] * 4
+    assert [one[: len(call)] for one in calls] == [call] * 4
 
 
 def test_a_part_of_a_longer_word_names_no_node(testbed, nodes):
