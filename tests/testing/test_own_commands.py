@@ -170,7 +170,8 @@ def test_a_command_passes_each_fault_without_giving_up(report, faults):
     assert {one["Fault"] for one in runs(report, "passed")} == faults
     assert (report["Untried"], report["Ignored"]) == (0, [])
     # A job has no drain, and the second copy of a roll refuses to work.
-    known = re.compile("nothing to hit|-meanwhile exited with an error")
+    # Any command may take longer than a slow drain.
+    known = re.compile("nothing to hit|-meanwhile exited with an error|a sleep hides")
     assert [one for one in report["NotCompared"] if not known.search(one)] == []
     repeated = {one["Fault"] for one in report["Runs"] if "run again" in one["Text"]}
     assert repeated - may_fail == {"crash"}
