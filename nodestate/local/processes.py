@@ -233,7 +233,7 @@ class ServerProcess:
         self.files.log_path.parent.mkdir(parents=True, exist_ok=True)
         with self.files.log_path.open("ab") as log:
             if self._process is None:
-                self._earlier_log_bytes = log.tell()
+                self._earlier_log_bytes = os.fstat(log.fileno()).st_size
             self._process = subprocess.Popen(
                 command or self.files.command,
                 cwd=self.files.directory,
