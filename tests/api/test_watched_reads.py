@@ -118,6 +118,7 @@ class Client:
         self.answer = (0, b"")
         self.waiting = None
         self.connection = api.server()
+        self.connection.transport = SimpleNamespace(get_extra_info=lambda _: None)
 
     async def read(self, index=0):
         """Return status, index and body; an error has no index."""
@@ -128,7 +129,7 @@ class Client:
             raw_path=path,
             path=path,
             headers=CIMultiDict({"X-Nomad-Token": self.secret}),
-            transport=SimpleNamespace(get_extra_info=lambda _: None),
+            transport=self.connection.transport,
             protocol=self.connection,
         )
         middleware = self.api.server.request_handler.__self__

@@ -65,7 +65,7 @@ WRONG_USAGE = {
         for verb in ("info", "delete", "nodes", "jobs", "apply")
     },
     "node purge": "This command takes one or more nodes, or -filter\n",
-    "node register web1": NO_ARGUMENTS,
+    "node register web1": "This command takes no arguments; for a list of machines",
     "node status a b": "This command takes either one or no arguments\n",
     "operator journal": f"{ONE}<data directory>",
     "operator journal a b": f"{ONE}<data directory>",
