@@ -1,4 +1,4 @@
-"""Part `growth`: the leader's processor time for each request, with 3, 5 and 7 servers.
+"""Part `growth`: the leader's processor time for each request, with 3 and 5 servers.
 
 A server uses one core, so on machines of their own that time bounds what a cluster can serve. Here
 all servers share the cores, which makes batches larger than they would be there.
@@ -24,7 +24,8 @@ from cluster.bench.load import Connections, LoadPlan, Request
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 
-MORE_SERVERS: Final = (5, 7)
+MORE_SERVERS: Final = (5,)
+"""No larger cluster can be formed at once: further servers would have to join."""
 NODES: Final = 1024
 CLIENTS: Final = 64
 MANY_CLIENTS: Final = 256
