@@ -16,7 +16,14 @@ from typing import Final, NamedTuple
 
 from nodestate.calls.external_nodes import is_address
 from nodestate.inventory.cells import NO_ADDRESS, trimmed
-from nodestate.inventory.headings import KNOWN, is_ip, looks_secret, plain, positions
+from nodestate.inventory.headings import (
+    KNOWN,
+    is_ip,
+    looks_secret,
+    meta_key,
+    plain,
+    positions,
+)
 from nodestate.inventory.machines import ADDRESS
 from nodestate.inventory.sheets import Row
 
@@ -26,6 +33,19 @@ SAMPLE_ROWS_MAX: Final = 1000
 _MAC_ADDRESS: Final = re.compile(r"(?i)[0-9a-f]{2}([:.-]?[0-9a-f]{2}){5}")
 _NOT_OF_NAMES: Final = re.compile("user|nutzer|login|type|platform|vendor")
 """Headings of columns whose values may differ in each row of a short list."""
+_ABOVE_ADDRESSES: Final = re.compile(
+    r"(?<![a-z])ip|(?<!vo)(?<!sk)ip(?![a-z])|ipv[46]|ad+r|host|server|target|mgmt|management"
+    r"|(^|_)(net[wz]|rede?$|reseau|cim$)|endereco|direccion|indirizzo|osoite|alamat"
+    r"|адрес|διε.+θυνση|כתובת|عنوان|地址|位址|アドレス|주소"
+)
+"""Words in the heading of a column of addresses, as `meta_key` gives them."""
+_LACK_OF_ADDRESS: Final = re.compile(
+    r"(^|_)(not?|without|keine?|ohne|sans|pas|sem|sin|senza|geen|нет|без|down|unknown)(_|$)"
+)
+_USUAL_HEADING: Final = re.compile(
+    r".*name|nom(e|bre)?|naam|namn|navn|nazwa|nazev|nimi|nama|имя|.*(名|名称|名前)|이름"
+    r"|ip(v[46])?(ad+res+e?)?|user|port|mac|type|model|location|description"
+)
 _LETTER: Final = re.compile(r"[^\W\d_]")
 
 
@@ -130,14 +150,13 @@ def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
     cells = [*map(trimmed, row.cells)]
     if any(cell in columns.values.get(n, ()) for n, cell in enumerate(cells)):
         return False
-    if "ip" in plain(heading):
+    # Only their words tell the headings `Switch,Mgmt` from the machine `NAS,Offline`.
+    words = meta_key(heading)
+    if _ABOVE_ADDRESSES.search(words) and not _LACK_OF_ADDRESS.search(words):
         return True
     if re.search(r"\d", "".join(cells[: address + 1])):
         return False
-    # `Switch,Mgmt` has headings, and `nas,offline` is a machine.
-    is_capitalised = not any(cell[0].islower() for cell in row.filled)
-    has_usual_word = re.search("ad+r|host|name|user|port", plain("".join(cells)))
-    return bool(is_capitalised or has_usual_word or not heading.isascii())
+    return any(_USUAL_HEADING.fullmatch(plain(cell)) for cell in cells)
 
 
 def _choose_names(

@@ -42,6 +42,8 @@ class Row(NamedTuple):
     error: str = ""
     merged: tuple[int, ...] = ()
     """The positions of a workbook's cells that are merged with the row above."""
+    swallowed: tuple[list[str], ...] = ()
+    """The cells of the lines inside this row's quotes, if those lines look like rows."""
 
     @property
     def filled(self) -> list[str]:
@@ -119,13 +121,16 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
         while True:
             line = skipped + reader.line_num + 1
             try:
-                yield Row(line, next(reader))
+                cells = next(reader)
             except StopIteration:
                 return
             except csv.Error:
                 if skipped + reader.line_num > line:
                     break
                 yield _loosely_quoted(line, lines[line - 1], separator)
+            else:
+                spanned = lines[line - 1 : skipped + reader.line_num]
+                yield Row(line, cells, swallowed=_swallowed(spanned, cells, separator))
         last = lines[skipped + reader.line_num - 1]
         if re.match(rf'[^"]*[^"{separator} ]" +([{separator}\r\n]|$)', last):
             # The cell does end here, so its lines are no rows.
@@ -137,6 +142,23 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
     raise TextError(
         f"has {STRAY_QUOTES_MAX} or more lines in which {_OPEN_QUOTE} (STRAY_QUOTES_MAX)"
     )
+
+
+def _swallowed(
+    spanned: list[str], cells: list[str], separator: str
+) -> tuple[list[str], ...]:
+    """Cut a row's further lines into cells, if one of the lines is as wide as a row.
+
+    Two stray quotes, such as ditto marks, are valid CSV for one cell of several lines. That reading
+    stays, since an exported note must not become a machine.
+    """
+    first, *further = spanned
+    if not further:
+        return ()
+    needed = max(first.count(separator), len(cells) - 1, 1)
+    if all(one.count(separator) < needed for one in further):
+        return ()
+    return tuple(one.replace('"', "").split(separator, COLUMNS_MAX) for one in further)
 
 
 def _with_stray_quote(lines: list[str], line: int, separator: str) -> Row:

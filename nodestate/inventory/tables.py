@@ -244,6 +244,8 @@ class _Table:
         for row in rows:
             if machine := self._machine(row):
                 self._add(row, machine)
+            if row.swallowed:
+                self._tell_swallowed(row)
         for warning, lines in self._lines_by_warning.items():
             noun = "line" if len(lines) == 1 else "lines"
             self._told.warn(f"{noun} {some_of(lines)}: {warning}")
@@ -263,6 +265,17 @@ class _Table:
         for field, value in machine.fields.items():
             if fields.get(field) is None:
                 fields[field] = value
+
+    def _tell_swallowed(self, row: Row) -> None:
+        self._warn(
+            row,
+            "a quoted cell takes in lines that look like rows; if they are machines, "
+            "remove the stray quotes",
+        )
+        position = self._name.position
+        for cells in row.swallowed:
+            if position < len(cells):
+                self._told.left_out.add(trimmed(cells[position]))
 
     def _tell_columns(self) -> None:
         taken = [

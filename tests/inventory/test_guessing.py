@@ -298,3 +298,42 @@ def test_the_advice_has_no_control_character():
         read(table("Gerät,Adresse\a", "{name},{ip}"))
 
     assert str(refused.value).isprintable()
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        "NAS,Offline",
+        "NAS,No IP",
+        "Phone,VoIP",
+        "portal,offline",
+        "nameserver,skipped",
+        "Küche,außer Betrieb",
+        "打印机,离线",
+    ],
+)
+def test_a_first_machine_with_a_word_for_its_address_is_no_row_of_headings(first):
+    text = table(first, "{name},{ip}")
+
+    with pytest.raises(TextError, match="line 1 is above") as refused:
+        read(text)
+
+    flags = str(refused.value).partition("as in ")[2]
+    assert [*addresses(read(text, flags))] == [first.split(",")[0], *BOTH]
+
+
+@pytest.mark.parametrize(
+    "top",
+    [
+        "Switch,Mgmt",
+        "Gerät,IP-Adresse",
+        "switch,ipaddr1",
+        "switch,LanIP",
+        "equipo,dirección",
+        "Имя,Адрес",
+        "设备,管理IP",
+        "Rechnername,Ziel",
+    ],
+)
+def test_one_word_of_headings_shows_a_row_of_headings(top):
+    assert addresses(read(table(top, "{name},{ip}"))) == BOTH

@@ -378,6 +378,26 @@ def test_a_stray_quote_behind_a_space_is_text(rest):
     assert [one.name for one in machines] == ["a", *rest[:1]]
 
 
+@pytest.mark.parametrize("separator", ",;\t")
+@pytest.mark.parametrize(("opening", "closing"), [('"old', '19"'), ('"', '"')])
+def test_rows_between_two_stray_quotes_are_told_and_not_pruned(
+    opening, closing, separator
+):
+    text = f"Name,IP,Note\na,,{opening}\nb,192.0.2.2\nc,,{closing}\nd,,x"
+
+    listed = read(text.replace(",", separator))
+
+    assert [one.name for one in listed.machines] == ["a", "d"]
+    assert "line 2: a quoted cell takes in lines" in listed.remarks[-1]
+    assert listed.left_out == {"b", "c"}
+
+
+def test_a_note_of_several_lines_gets_no_warning():
+    listed = read('Name,Note,IP\na,"old\nand slow",192.0.2.1')
+
+    assert (listed.remarks[1:], listed.left_out) == ([], set())
+
+
 def test_many_stray_quotes_are_refused():
     with pytest.raises(TextError, match="STRAY_QUOTES_MAX"):
         read("Name,Note\n" + 200 * 'a","b\n')
