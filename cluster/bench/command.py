@@ -111,7 +111,7 @@ parts (their modules in cluster/bench have the method):
   metrics     the time of /v1/metrics with 10,000 dead children
   watchers    what 5,000 templates cost, and filters and followers of 100,000 nodes
   writes      the rate and the p99 of writes from 1, 64 and 256 clients, and of each kind
-  growth      the leader's processor time for a request, with 3 and 5 servers
+  growth      the leader's processor time for a request, with 3, 5 and 7 servers
   history     the disk that a million changes take, and the time to read them
   dispatch    what one more child costs a real agent that has run thousands
   fleet       5,000 connected agents at rest, in a failover, and reconnecting

@@ -1,4 +1,4 @@
-"""Part `growth`: the leader's processor time for each request, with 3 and 5 servers.
+"""Part `growth`: the leader's processor time for each request, with 3, 5 and 7 servers.
 
 A server uses one core, so on machines of their own that time bounds what a cluster can serve. Here
 all servers share the cores, which makes batches larger than they would be there.
@@ -23,9 +23,12 @@ from cluster.bench.cluster import (
 from cluster.bench.load import Connections, LoadPlan, Request
 from cluster.bench.report import Report
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
+from nodestate.client import Client
+from nodestate.local.probe import until_all_vote
 
-MORE_SERVERS: Final = (5,)
-"""No larger cluster can be formed at once: further servers would have to join."""
+MORE_SERVERS: Final = (5, 7)
+FOUNDERS: Final = 3
+"""Seven servers cannot form a cluster at once, so all further servers join."""
 NODES: Final = 1024
 CLIENTS: Final = 64
 MANY_CLIENTS: Final = 256
@@ -43,8 +46,34 @@ def measure_growth(report: Report, rounds: Rounds) -> None:
         measure_in_rounds(report, rounds._replace(sides=sides), _play)
 
 
+async def start_by_joining(cluster: BenchCluster) -> None:
+    """Start the founders, and add each further server until all of them vote."""
+    joining = cluster.servers[FOUNDERS:]
+    for server in cluster.servers:
+        own, *entries = server.config_path.read_text("utf-8").split("[[servers]]")
+        if server in joining:
+            text = f'{own}join = true\nhttp = "{server.http}"\npeer = "{server.peer}"\n'
+        else:
+            text = "[[servers]]".join([own, *entries[:FOUNDERS]])
+        server.config_path.write_text(text, "utf-8")
+    cluster.start_processes()
+    founders = BenchCluster(cluster.processes[:FOUNDERS])
+    await founders.find_leader()
+    async with Client(founders.address()) as client:
+        for server in joining:
+            await client.operator.add_peer(
+                server.name, address=server.peer, http=server.http
+            )
+            await until_all_vote(client)
+    await cluster.find_leader()
+
+
 def _play(cluster: BenchCluster) -> Round:
-    cluster.start()
+    size = len(cluster.processes)
+    if size > FOUNDERS:
+        asyncio.run(start_by_joining(cluster))
+    else:
+        cluster.start()
     cluster.register(range(NODES))
     reads = [Request("GET", node_path(number)) for number in range(NODES)]
     writes = eligibility_writes(0, NODES)
@@ -70,7 +99,6 @@ def _play(cluster: BenchCluster) -> Round:
             lambda: asyncio.run(_wake_watchers(cluster)),
         ),
     }
-    size = len(cluster.processes)
     found = {}
     for name, (what, run) in loads.items():
         before_s = cpu_s_of(cluster.leader.pid)

@@ -342,6 +342,16 @@ def test_the_leaders_time_is_measured_for_each_kind_of_request(measure):
 
 
 @pytest.mark.release
+def test_a_cluster_is_grown_to_seven_voters():
+    with cluster.laid_out_cluster(7) as seven:
+        asyncio.run(growth.start_by_joining(seven))
+
+        raft = json.loads(seven.get("/v1/operator/raft/configuration"))
+
+    assert [one["Voter"] for one in raft["Servers"]] == 7 * [True]
+
+
+@pytest.mark.release
 def test_writes_are_compared_with_and_without_the_history(measure):
     tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
