@@ -192,7 +192,7 @@ class LocalCluster:
             except OSError as error:
                 raise ClusterError(
                     "this cluster is already running, kept up by process "
-                    f"{self.keeper_pid()}; `{self.wording.command('down')}` stops it"
+                    f"{self.keeper_pid()}; {self.how_to_stop()}"
                 ) from error
             lock.truncate(0)
             configs = [str(files.config_path.resolve()) for files in self.servers]
@@ -214,6 +214,11 @@ class LocalCluster:
             finally:
                 self._forget_faults()
 
+    def how_to_stop(self) -> str:
+        """Advise a command with the address: without one, it may stop another cluster."""
+        down = INSTALLED.command(f"down -address {self.servers[0].http}")
+        return f"stop it with Ctrl-C or `{down}`"
+
     def check_ports(self) -> None:
         taken = [
             f"{address} ({use} of {files.name})"
@@ -231,8 +236,8 @@ class LocalCluster:
         advice = f"stop what listens there, or {self.wording.other_ports}"
         if other := find_running([files.http for files in self.servers], self.say):
             advice = (
-                f"process {other.keeper_pid()} keeps a cluster there: stop it with "
-                f"Ctrl-C or `{INSTALLED.command('down')}`"
+                f"process {other.keeper_pid()} keeps a cluster there: "
+                f"{other.how_to_stop()}"
             )
         raise ClusterError(f"port in use: {taken[0]}{more}; {advice}")
 
