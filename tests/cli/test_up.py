@@ -154,7 +154,9 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         port = up.addresses.rpartition(":")[2]
         second = run_command(["up", "-servers=1", f"-port={port}"])
         assert f"process {up.process.pid} keeps a cluster there" in second.err
-        assert f"local down -address {up.addresses.split(',')[0]}`" in second.err
+        assert (
+            f"local down -address {up.addresses.removeprefix('http://')}`" in second.err
+        )
 
         assert run_command(["local", "kill", "leader", address]).code == 0
         until(lambda: f"nodestate local heal {address}" in up.output())
