@@ -11,18 +11,18 @@ import re
 import shlex
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from ipaddress import ip_interface
 from typing import Final, NamedTuple
 
 from nodestate.calls.external_nodes import is_address
 from nodestate.inventory.cells import NO_ADDRESS, trimmed
 from nodestate.inventory.headings import (
     KNOWN,
+    is_host_ip,
     is_ip,
     looks_secret,
-    meta_key,
     plain,
     positions,
+    words_of,
 )
 from nodestate.inventory.machines import ADDRESS
 from nodestate.inventory.sheets import Row
@@ -34,17 +34,22 @@ _MAC_ADDRESS: Final = re.compile(r"(?i)[0-9a-f]{2}([:.-]?[0-9a-f]{2}){5}")
 _NOT_OF_NAMES: Final = re.compile("user|nutzer|login|type|platform|vendor")
 """Headings of columns whose values may differ in each row of a short list."""
 _ABOVE_ADDRESSES: Final = re.compile(
-    r"(?<![a-z])ip|(?<!vo)(?<!sk)ip(?![a-z])|ipv[46]|ad+r|host|server|target|mgmt|management"
-    r"|(^|_)(net[wz]|rede?$|reseau|cim$)|endereco|direccion|indirizzo|osoite|alamat"
-    r"|адрес|διε.+θυνση|כתובת|عنوان|地址|位址|アドレス|주소"
+    r"(?<![a-z])(([a-z]{3,}|v)?ip(s|v[46])?\d*|[a-z]{,20}(addr|adre)[a-z]*\d*|(ip)?adr"
+    r"|host(name)?|server|serveur|servidor|target|destination|endpoint|interface|loopback\d*"
+    r"|mgmt|management|oob|bmc|ipmi|[lw]an|net[wz][a-z]*|rede?|reseau"
+    r"|cim|endereco|direccion|indirizzo|osoite|alamat|naslov|đia_chi)(?![a-z\d])"
+    r"|адрес|хост|διε.+θυνση|כתובת|عنوان|آدرس|पता|ที่อยู่|地址|位址|主机|アドレス|ホスト|주소|아이피"
 )
-"""Words in the heading of a column of addresses, as `meta_key` gives them."""
+"""Whole words in the heading of addresses, as `words_of` gives them: `fileserver` is a host."""
 _LACK_OF_ADDRESS: Final = re.compile(
-    r"(^|_)(not?|without|keine?|ohne|sans|pas|sem|sin|senza|geen|нет|без|down|unknown)(_|$)"
+    r"^((no|without|keine?|ohne|sans|pas|sem|sin|senza|geen|нет|без|needs?|via|vo)_|无)"
+    r"|(^|_)(not|only|down|offline|unknown|unreachable|missing|pending|tbd|dynamic|dhcp)(_|$)"
 )
+"""`No IP` and `VoIP` stand for an address, but `IP No` is a heading."""
 _USUAL_HEADING: Final = re.compile(
-    r".*name|nom(e|bre)?|naam|namn|navn|nazwa|nazev|nimi|nama|имя|.*(名|名称|名前)|이름"
-    r"|ip(v[46])?(ad+res+e?)?|user|port|mac|type|model|location|description"
+    r".*name|nom(e|bre)?|.*naam|namn|navn|nazwa|nazev|nimi|nama|имя|.*(名|名称|名前|名字)|이름"
+    r"|название|نام|ชื่อ|asset|label|alias|id|gerat|bezeichnung|устройство|设备|機器"
+    r"|ip(v[46])?(ad+res+e?)?|user|port|type|model|location|description"
 )
 _LETTER: Final = re.compile(r"[^\W\d_]")
 
@@ -77,15 +82,15 @@ class Guess(NamedTuple):
 def guess_columns(top: Sequence[Row], *, is_cut_at_spaces: bool) -> Guess | None:
     """Return the guess for a sheet's first rows; `None` if they have no IP address."""
     rows = [row for row in map(Row.without_comment, top) if row.filled]
-    starts = (n for n, row in enumerate(rows) if any(map(_is_host_ip, row.filled)))
+    starts = (n for n, row in enumerate(rows) if any(map(is_host_ip, row.filled)))
     start = next(starts, None)
     if start is None:
         return None
     columns = _Columns(
         [row for row in rows[start:] if not start or row.cells != rows[start - 1].cells]
     )
-    addresses = columns.telling_apart(_is_host_ip)
-    address = (addresses or columns.having(_is_host_ip))[0]
+    addresses = columns.telling_apart(is_host_ip)
+    address = (addresses or columns.having(is_host_ip))[0]
     above = [row for row in top if row.line < rows[start].line]
     texts = [row for row in above if row.without_comment().filled]
     headings = None
@@ -101,7 +106,10 @@ def guess_columns(top: Sequence[Row], *, is_cut_at_spaces: bool) -> Guess | None
     if texts:
         doubt = f"line {texts[0].line} is above the first IP address"
         if headings is None:
-            doubt += " (begin it with # if it is no machine)"
+            doubt += (
+                " (begin it with # if it is no machine, or give -column address=HEADING "
+                "in place of the number if it has headings)"
+            )
     elif not addresses or columns.row_count == 1:
         doubt = "too few rows differ in their addresses to guess from"
     return Guess(name, address, headings, doubt)
@@ -150,8 +158,10 @@ def _has_headings(row: Row, address: int, columns: _Columns) -> bool:
     cells = [*map(trimmed, row.cells)]
     if any(cell in columns.values.get(n, ()) for n, cell in enumerate(cells)):
         return False
+    if any(cell == heading or cell[-1:].isdigit() for cell in cells[:address]):
+        return False  # `target,target` and `web1,YOUR_IP`
     # Only their words tell the headings `Switch,Mgmt` from the machine `NAS,Offline`.
-    words = meta_key(heading)
+    words = words_of(heading)
     if _ABOVE_ADDRESSES.search(words) and not _LACK_OF_ADDRESS.search(words):
         return True
     if re.search(r"\d", "".join(cells[: address + 1])):
@@ -211,12 +221,3 @@ def _is_text(value: str) -> bool:
     return bool(_LETTER.search(value)) and not (
         _MAC_ADDRESS.fullmatch(value) or is_ip(value)
     )
-
-
-def _is_host_ip(value: str) -> bool:
-    """Say whether the value is a machine's IP address, and no subnet or netmask."""
-    if not is_ip(value) or value.startswith("255."):
-        return False
-    address = ip_interface(value)
-    network = address.network
-    return network.num_addresses <= 2 or address.ip != network.network_address

@@ -82,10 +82,14 @@ def meta_key(heading: str) -> str:
     return key if not key or key.isidentifier() else f"column_{key}"
 
 
+def words_of(heading: str) -> str:
+    """Return `meta_key`, but with `_` also between the words of `apiKey`."""
+    return meta_key(re.sub("(?<=[a-z])(?=[A-Z])", " ", heading))
+
+
 @lru_cache(maxsize=COLUMNS_MAX)
 def looks_secret(heading: str) -> bool:
-    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", heading)
-    return _SECRET.search(meta_key(words)) is not None
+    return _SECRET.search(words_of(heading)) is not None
 
 
 def is_ip(text: str) -> bool:
@@ -97,6 +101,15 @@ def is_ip(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def is_host_ip(value: str) -> bool:
+    """Say whether the value is a machine's IP address, and no subnet or netmask."""
+    if not is_ip(value) or value.startswith("255."):
+        return False
+    address = ip_interface(value)
+    network = address.network
+    return network.num_addresses <= 2 or address.ip != network.network_address
 
 
 def column_number(choice: str) -> int:
@@ -142,7 +155,7 @@ def find_header(top: Sequence[Row], chosen: Chosen) -> HeadingRow | None:
     widest = 0
     is_below_ip = False
     for row, below in zip(top, [*top[1:], Row(0, [])], strict=False):
-        is_below_ip = is_below_ip or any(map(is_ip, row.without_comment().filled))
+        is_below_ip = is_below_ip or any(map(is_host_ip, row.without_comment().filled))
         # `#` alone may head a column of numbers.
         if is_below_ip and re.match(r"#.", "".join(row.filled[:1])):
             continue

@@ -51,6 +51,13 @@ class HostsFile:
         most = max((n for domain, n in counts.items() if domain.isalpha()), default=0)
         return most > 1 and 2 * most > len(self._entries)
 
+    def may_have_cells(self) -> bool:
+        """Say whether a line lacks its address, or may have one name such as `Front Desk`."""
+        return any(
+            not is_ip(first) or (len(names) > 1 and "." not in "".join(names))
+            for first, *names in self._entries
+        )
+
     def leave_out_stock_lines(self, told: MachineList) -> None:
         numbers = []
         for position, line in enumerate(self.lines):

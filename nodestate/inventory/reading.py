@@ -101,7 +101,8 @@ def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
     ):
         separator = _separator(hosts.lines, chosen)
         is_by_domain = chosen in ({}, _HOSTS_COLUMNS) and hosts.has_common_domain()
-        if hosts.has_stock_line or is_by_domain:
+        is_table = separator == "\t" and hosts.may_have_cells()
+        if hosts.has_stock_line or (is_by_domain and not is_table):
             _read_hosts_file(hosts, chosen, told)
             return
         if separator != "\t":  # between tabs, a cell may have a `#`

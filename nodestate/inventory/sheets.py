@@ -33,6 +33,24 @@ _OPEN_QUOTE: Final = "a quote opens a cell, and none closes it"
 _RULE: Final = re.compile(r"[-=+:| ]*")
 
 
+class Swallowed(NamedTuple):
+    """The lines of one row, which look like several rows.
+
+    Two stray quotes, such as ditto marks, are valid CSV for one cell of several lines. That reading
+    stays, since an exported note must not become a machine.
+    """
+
+    lines: list[str]
+    separator: str
+
+    def column(self, position: int) -> Iterator[str]:
+        """Cut one line at a time: `CELLS_MAX` does not count these cells."""
+        for line in self.lines:
+            cells = line.replace('"', "").split(self.separator, position + 1)
+            if position < len(cells):
+                yield trimmed(cells[position])
+
+
 class Row(NamedTuple):
     """A row that is not empty, with the number of its first line."""
 
@@ -42,8 +60,7 @@ class Row(NamedTuple):
     error: str = ""
     merged: tuple[int, ...] = ()
     """The positions of a workbook's cells that are merged with the row above."""
-    swallowed: tuple[list[str], ...] = ()
-    """The cells of the lines inside this row's quotes, if those lines look like rows."""
+    swallowed: Swallowed | None = None
 
     @property
     def filled(self) -> list[str]:
@@ -146,19 +163,12 @@ def _csv_rows(lines: list[str], separator: str) -> Iterator[Row]:
 
 def _swallowed(
     spanned: list[str], cells: list[str], separator: str
-) -> tuple[list[str], ...]:
-    """Cut a row's further lines into cells, if one of the lines is as wide as a row.
-
-    Two stray quotes, such as ditto marks, are valid CSV for one cell of several lines. That reading
-    stays, since an exported note must not become a machine.
-    """
-    first, *further = spanned
-    if not further:
-        return ()
-    needed = max(first.count(separator), len(cells) - 1, 1)
-    if all(one.count(separator) < needed for one in further):
-        return ()
-    return tuple(one.replace('"', "").split(separator, COLUMNS_MAX) for one in further)
+) -> Swallowed | None:
+    """Return a row's lines, if a line after the first is as wide as the row."""
+    for line in spanned[1:]:
+        if line.count(separator) >= max(len(cells) - 1, 1):
+            return Swallowed(spanned, separator)
+    return None
 
 
 def _with_stray_quote(lines: list[str], line: int, separator: str) -> Row:

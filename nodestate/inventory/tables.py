@@ -26,8 +26,10 @@ from nodestate.inventory.headings import (
     column_number,
     columns_of,
     find_header,
+    is_host_ip,
     is_ip,
     plain,
+    positions,
 )
 from nodestate.inventory.machines import ADDRESS, NAME, Machine, MachineList, some_of
 from nodestate.inventory.sheets import Row, check_size, without_empty
@@ -55,7 +57,11 @@ def read_table(rows: Sequence[Row], chosen: Chosen, told: MachineList) -> None:
     """Add the machines of a sheet to `told`."""
     header = find_header(rows[:TITLE_ROWS_MAX], chosen)
     is_by_number = column_number(chosen.get(NAME, "")) > 0
-    if header is None or (is_by_number and _is_among_hosts(header.row, rows)):
+    if (
+        header is None
+        or (is_by_number and _is_among_hosts(header.row, rows))
+        or ((is_by_number or not chosen) and _is_machine(header.row, rows))
+    ):
         _read_without_headings(rows, chosen, told)
         return
     headings = header.row
@@ -83,6 +89,19 @@ def _is_among_hosts(headings: Row, rows: Sequence[Row]) -> bool:
     above = (cell for row in rows[: rows.index(headings)] for cell in row.filled)
     first, *others = headings.filled
     return not others and (first in _HEADINGS_OR_HOSTS or any(map(is_address, above)))
+
+
+def _is_machine(headings: Row, rows: Sequence[Row]) -> bool:
+    """Say whether the "headings" are a row like `server,dhcp` or `nas,,vm` among IP addresses."""
+    cells = [*map(trimmed, headings.cells)]
+    names = {cells[position] for position in positions(NAME, cells, {})}
+    if names.isdisjoint(_HEADINGS_OR_HOSTS) or positions(ADDRESS, cells, {}):
+        return False
+    for row in rows[:TITLE_ROWS_MAX]:
+        for heading, cell in zip(cells, row.cells, strict=False):
+            if is_host_ip(trimmed(cell)):
+                return not heading or NO_ADDRESS.fullmatch(heading) is not None
+    return False
 
 
 def _heading_or_machine(row: Row) -> TextError:
@@ -245,7 +264,12 @@ class _Table:
             if machine := self._machine(row):
                 self._add(row, machine)
             if row.swallowed:
-                self._tell_swallowed(row)
+                self._warn(
+                    row,
+                    "a quoted cell takes in lines that look like rows; if they are machines, "
+                    "remove the stray quotes",
+                )
+                self._told.left_out.update(row.swallowed.column(self._name.position))
         for warning, lines in self._lines_by_warning.items():
             noun = "line" if len(lines) == 1 else "lines"
             self._told.warn(f"{noun} {some_of(lines)}: {warning}")
@@ -265,17 +289,6 @@ class _Table:
         for field, value in machine.fields.items():
             if fields.get(field) is None:
                 fields[field] = value
-
-    def _tell_swallowed(self, row: Row) -> None:
-        self._warn(
-            row,
-            "a quoted cell takes in lines that look like rows; if they are machines, "
-            "remove the stray quotes",
-        )
-        position = self._name.position
-        for cells in row.swallowed:
-            if position < len(cells):
-                self._told.left_out.add(trimmed(cells[position]))
 
     def _tell_columns(self) -> None:
         taken = [

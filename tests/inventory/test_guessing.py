@@ -310,6 +310,15 @@ def test_the_advice_has_no_control_character():
         "nameserver,skipped",
         "Küche,außer Betrieb",
         "打印机,离线",
+        "nas,fileserver",
+        "nas,host1",
+        "target,target",
+        "iPad,ipad",
+        "Mac,dynamic",
+        "server,dhcp",
+        "nas,,vm",
+        "NAS,IP pending",
+        "web1,YOUR_IP",
     ],
 )
 def test_a_first_machine_with_a_word_for_its_address_is_no_row_of_headings(first):
@@ -333,7 +342,64 @@ def test_a_first_machine_with_a_word_for_its_address_is_no_row_of_headings(first
         "Имя,Адрес",
         "设备,管理IP",
         "Rechnername,Ziel",
+        "Cihaz,IP No.",
+        "Router,WAN",
+        "Asset,Reached at",
+        "Узел,Хост",
+        "L3 switch,MgmtHost",
     ],
 )
 def test_one_word_of_headings_shows_a_row_of_headings(top):
     assert addresses(read(table(top, "{name},{ip}"))) == BOTH
+
+
+def test_the_advice_says_how_to_skip_unknown_headings():
+    text = table("Kiste,Ziel", "{name},{ip}")
+
+    with pytest.raises(TextError, match="-column address=HEADING"):
+        read(text)
+    assert addresses(read(text, "-column name=1 -column address=Ziel")) == BOTH
+
+
+@pytest.mark.parametrize(
+    ("address", "name"), [("", "vat.example"), ("192.0.2.3", "Front Desk")]
+)
+def test_a_common_domain_does_not_cut_the_cells_between_tabs(address, name):
+    text = table("", "{ip}\t{name}.example") + f"\n{address}\t{name}"
+
+    with pytest.raises(TextError, match=BY_NUMBER):
+        read(text)
+    assert addresses(read(text, BY_NUMBER))[name] == (address or None)
+
+
+@pytest.mark.parametrize(("separator", "names"), [("\t", "vat"), (" ", "vat www")])
+def test_a_hosts_file_may_have_names_outside_its_domain(separator, names):
+    text = table(f"192.0.2.3,{names}", "{ip},{name}.example", separator)
+
+    assert addresses(read(text))["vat"] == "192.0.2.3"
+
+
+def test_commented_headings_may_be_below_a_subnet():
+    text = table("Subnet,192.0.2.0/24\n#name,ip,site", "{name},{ip},r1")
+
+    assert addresses(read(text)) == BOTH
+
+
+def test_a_wider_row_of_a_virtual_machine_is_no_row_of_headings():
+    text = "kiln,192.0.2.1\nvat,dhcp,vm\nloom,192.0.2.2"
+
+    assert addresses(read(text)) == {"vat": None, **BOTH}
+
+
+@pytest.mark.parametrize(
+    ("top", "flags"),
+    [
+        ("name,dhcp", ""),
+        ("server,uplink", ""),
+        ("Ours\nserver,uplink", ""),
+        ("server,,ip", ""),
+        ("server,dhcp", "-column address=2"),
+    ],
+)
+def test_headings_that_are_nearly_a_machine_stay_headings(top, flags):
+    assert [*addresses(read(table(top, "{name},{ip}"), flags))] == [*BOTH]

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+import tracemalloc
 
 import pytest
 
@@ -379,7 +380,7 @@ def test_a_stray_quote_behind_a_space_is_text(rest):
 
 
 @pytest.mark.parametrize("separator", ",;\t")
-@pytest.mark.parametrize(("opening", "closing"), [('"old', '19"'), ('"', '"')])
+@pytest.mark.parametrize(("opening", "closing"), [('"old, slow', '19"'), ('"', '"')])
 def test_rows_between_two_stray_quotes_are_told_and_not_pruned(
     opening, closing, separator
 ):
@@ -389,7 +390,26 @@ def test_rows_between_two_stray_quotes_are_told_and_not_pruned(
 
     assert [one.name for one in listed.machines] == ["a", "d"]
     assert "line 2: a quoted cell takes in lines" in listed.remarks[-1]
+    assert listed.left_out == {"a", "b", "c"}
+
+
+def test_a_ditto_mark_left_of_the_name_gets_no_machine_pruned():
+    listed = read('Site,Name\nfra,a\n",b\n\n",c')
+
     assert listed.left_out == {"b", "c"}
+
+
+def test_the_lines_inside_quotes_are_not_kept_as_cells():
+    text = 'Name,Note\na,"' + 100 * ("\n" + 300 * "ab,") + '"'
+
+    tracemalloc.start()
+    try:
+        read(text)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 20 * len(text)
 
 
 def test_a_note_of_several_lines_gets_no_warning():
