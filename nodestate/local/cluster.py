@@ -43,6 +43,7 @@ from nodestate.local.processes import (
     StartDeadline,
     is_port_free,
     lay_out,
+    program_to_type,
     read_server_files,
     take_free_ports,
 )
@@ -216,7 +217,7 @@ class LocalCluster:
 
     def how_to_stop(self) -> str:
         """Advise a command with the address: without one, it may stop another cluster."""
-        down = INSTALLED.command(f"down -address {self.servers[0].http}")
+        down = f"{program_to_type()} local down -address {self.servers[0].http}"
         return f"stop it with Ctrl-C or `{down}`"
 
     def check_ports(self) -> None:

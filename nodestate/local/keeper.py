@@ -3,9 +3,7 @@
 import asyncio
 import os
 import shlex
-import shutil
 import signal
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from pathlib import Path
@@ -36,6 +34,8 @@ from nodestate.local.processes import (
     ServerFiles,
     ServerProcess,
     is_port_free,
+    program_off_path,
+    program_to_type,
     stop_all,
 )
 from nodestate.local.switches import SWITCHES_VARIABLE
@@ -160,7 +160,7 @@ class Keeper:
                     running.add(process)
                 elif process in running:
                     running.remove(process)
-                    program = shlex.quote(str(_program_off_path() or "nodestate"))
+                    program = program_to_type()
                     heal = f"{program} local heal -address={files.url}"
                     how = describe_exit(process)
                     gap = "\n" if "\n" in how else "; "
@@ -261,15 +261,6 @@ def shown(path: Path) -> str:
     return str(path.relative_to(here) if path.is_relative_to(here) else path)
 
 
-def _program_off_path() -> Path | None:
-    """Return our `nodestate` program, unless the shell finds it by that name."""
-    program = Path(sys.executable).with_name("nodestate")
-    found = shutil.which("nodestate")
-    # pipx and uv put a link to the program on the path.
-    is_found = found is not None and Path(found).resolve() == program.resolve()
-    return program if program.exists() and not is_found else None
-
-
 def _greeting(
     cluster: LocalCluster, leader: ServerFiles, welcomes: Sequence[Welcome]
 ) -> str:
@@ -283,7 +274,7 @@ def _greeting(
     if listening := list(filter(None, map(rpc_address, servers))):
         lines.append(f"Nomad's agents connect with -servers={','.join(listening)}")
     lines.append("try, in another terminal:")
-    if program := _program_off_path():
+    if program := program_off_path():
         lines.append(f"  export PATH={shlex.quote(str(program.parent))}:$PATH")
     lines.append(f"  export NODESTATE_ADDR={cluster.addresses}")
     lines += [f"  {line}" for welcome in welcomes for line in welcome.setup]

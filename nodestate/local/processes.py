@@ -8,6 +8,8 @@ import functools
 import json
 import os
 import secrets
+import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -136,6 +138,19 @@ def _write_config(
 def _toml_lines(values: Mapping[str, Setting]) -> Iterable[str]:
     """Format scalars, whose JSON form is valid TOML."""
     return (f"{key} = {json.dumps(value)}" for key, value in values.items())
+
+
+def program_off_path() -> Path | None:
+    """Return our `nodestate` program, unless the shell finds it by that name."""
+    program = Path(sys.executable).with_name("nodestate")
+    found = shutil.which("nodestate")
+    # pipx and uv put a link to the program on the path.
+    is_found = found is not None and Path(found).resolve() == program.resolve()
+    return program if program.exists() and not is_found else None
+
+
+def program_to_type() -> str:
+    return shlex.quote(str(program_off_path() or "nodestate"))
 
 
 def is_port_free(address: str) -> bool:

@@ -85,7 +85,7 @@ def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
     assert "no server is called 'server9'" in do("kill", "server9", code=1)
     refusal = do("up", code=1)
     assert f"already running, kept up by process {up.pid}" in refusal
-    assert "`nodestate local down -address 127.0.0.1:" in refusal
+    assert "nodestate local down -address 127.0.0.1:" in refusal
 
     deposed = terminal.leader() or "server1"
     for other in set(terminal.pids()) - {deposed}:

@@ -8,8 +8,8 @@ import pytest
 
 from nodestate.local import keeper
 from nodestate.local.cluster import LocalCluster, write_configs
-from nodestate.local.keeper import _program_off_path
 from nodestate.local.probe import ServerAnswer
+from nodestate.local.processes import program_off_path
 
 
 def test_a_link_on_the_path_counts_as_the_program(tmp_path, monkeypatch):
@@ -19,11 +19,11 @@ def test_a_link_on_the_path_counts_as_the_program(tmp_path, monkeypatch):
     program.touch(0o755)
     monkeypatch.setattr("sys.executable", str(program.with_name("python")))
     monkeypatch.setenv("PATH", str(link.parent))
-    assert _program_off_path() == program
+    assert program_off_path() == program
 
     link.symlink_to(program)
 
-    assert _program_off_path() is None
+    assert program_off_path() is None
 
 
 PAUSED, ISOLATED = ["paused"], ["isolated"]
