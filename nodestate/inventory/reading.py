@@ -116,6 +116,8 @@ def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
 def _read_hosts_file(hosts: HostsFile, chosen: Chosen, told: MachineList) -> None:
     hosts.leave_out_stock_lines(told)
     rows = all_rows_of(hosts.lines, SPACES)
+    if chosen == _HOSTS_COLUMNS:  # aliases are no columns to warn of
+        rows = [row._replace(cells=row.cells[:2]) for row in rows]
     if chosen:
         read_table(rows, chosen, told)
     else:

@@ -130,6 +130,12 @@ async def test_a_host_name_is_judged_by_the_addresses_that_can_be_tried(
     assert (await dialer.probe("a.test", [22])).status == status
 
 
+async def test_an_invalid_argument_is_told_with_its_usual_causes(dialer, errors):
+    errors[22] = errno.EINVAL
+
+    assert "blackhole route" in (await dialer.probe("127.0.0.1", [22])).cause
+
+
 async def test_a_forbidden_ping_is_no_verdict_on_a_host_with_only_ipv6(dialer, errors):
     errors.update({"ping": errno.EPERM, 22: REFUSED})
 

@@ -168,6 +168,7 @@ def test_a_hosts_file_is_read_as_it_stands(text, flags):
     assert addresses(listed) == BOTH
     assert listed.confirming_flags == ("" if flags else BY_NUMBER)
     assert ("stock lines" in listed.remarks[0]) == ("localhost" in text)
+    assert "has no heading," not in str(listed.remarks)  # aliases are no lost columns
 
 
 def test_other_names_on_loopback_are_machines():

@@ -261,7 +261,8 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
     if not ids:
         raise CommandError(
             f'No {kind} with prefix or name "{named}" found, nor in the history',
-            hint=f"'nodestate history -kind {kind}' lists the changes of all",
+            hint="give a whole name, or the beginning of an id; "
+            f"'nodestate history -kind {kind}' lists the changes of all",
         )
     if len(ids) > 1:
         listed = "\n".join(ids)

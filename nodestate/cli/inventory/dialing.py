@@ -154,6 +154,10 @@ def _of_error(ip: str, asked: str, code: int) -> ProbeResult:
         is_silent = code == errno.ETIMEDOUT
         return ProbeResult(NodeStatus.DOWN, f"{asked}: {text}", is_silent=is_silent)
     cause = f"{text} ({errno.errorcode.get(code, code)})"
+    if code == errno.EINVAL:
+        cause += (
+            ", as for a blackhole route, or a link-local address without its interface"
+        )
     return ProbeResult(None, cause, lacks_ipv6=":" in ip and code in _WITHOUT_IPV6)
 
 

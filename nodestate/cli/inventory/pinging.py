@@ -47,7 +47,8 @@ def reason_against_pings() -> str:
     except PermissionError:
         return (
             "the system forbids pings: the sysctl net.ipv4.ping_group_range "
-            f"must include the group {os.getegid()}"
+            f"must include the group {os.getegid()}; "
+            "sysctl -w net.ipv4.ping_group_range='0 2147483647' allows all groups"
         )
     except OSError as error:
         return f"no socket for pings: {error.strerror}"

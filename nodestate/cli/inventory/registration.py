@@ -54,8 +54,8 @@ def _allow_for_rate_limits(session: Session) -> None:
         Flag(
             "file",
             "<path>",
-            "nodes in JSON; with -external also CSV, .xlsx, host names, or the output of "
-            "'ansible-inventory --list'; - reads standard input",
+            "nodes in JSON; with -external also CSV, .xlsx, host names, a hosts file, or the "
+            "output of 'ansible-inventory --list'; - reads standard input",
         ),
         switch(
             "external",
