@@ -6,6 +6,7 @@ import gc
 import os
 import sys
 from collections.abc import Coroutine, Iterator, Sequence
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -15,7 +16,7 @@ from nodestate.cli import completion
 from nodestate.cli.catalog import all_commands, find
 from nodestate.cli.flags import HelpWantedError, UsageError
 from nodestate.cli.hints import explain
-from nodestate.cli.nomad_commands import ABSENT, SHORT_FORMS, why_absent
+from nodestate.cli.nomad_commands import ABSENT, ALIASES, SHORT_FORMS, why_absent
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -74,6 +75,8 @@ LINES_BELOW_ERROR_MAX: Final = 20
 WORDS_MAX: Final = 4
 """Most words that are quoted of an unknown command."""
 _SLIP_RATIO_MIN: Final = 0.75
+_UNQUOTED: Final = "…"
+"""Stands for an unknown word behind a flag: a misspelt command, or more of the flag's value."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -191,6 +194,8 @@ def _unknown_command(words: Sequence[str]) -> str:
     command, _ = find(words)
     if command is not None:
         return f"Flags go behind the command: nodestate {command.words} [options]"
+    if _UNQUOTED in words:
+        return "No command has that name, and flags go behind the command"
     named = " ".join(words[:WORDS_MAX])
     offered = [
         one.words for one in all_commands().values() if _may_be_meant(one, words)
@@ -221,17 +226,18 @@ def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
 def _words_of_command(arguments: Sequence[str]) -> list[str]:
     """Leave out flags, and what may be their values: an error must not repeat a token."""
     known = {
-        word
-        for name in (*all_commands(), *SHORT_FORMS, *ABSENT)
-        for word in name.split()
+        word for name in (*all_commands(), *ALIASES, *ABSENT) for word in name.split()
     }
     words = []
     is_behind_flag = False
-    for word in arguments:
+    for previous, word in pairwise(["", *arguments]):
+        is_value = previous.startswith("-") and not previous.partition("=")[2]
         if word.startswith("-"):
             is_behind_flag = True
         elif word in known or not is_behind_flag:
             words.append(word)
+        elif not is_value:
+            words.append(_UNQUOTED)
     return words
 
 

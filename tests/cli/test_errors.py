@@ -58,7 +58,7 @@ WRONG_USAGE = {
     "node eligibility -enable": NO_NODE,
     "node eligibility -enable -self a": NO_NODE,
     "node evaluate": f"{ONE}<node>\n",
-    "node heartbeat f7": "The node's secret must be given by NODESTATE_SECRET_ID or -secret-id-file\n",
+    "node heartbeat f7": "The node's secret must be given by NODESTATE_SECRET_ID or -secret-id-file;",
     "node heartbeat -secret-id s": f"{ONE}<node>\n",
     **{
         f"node pool {verb}": ONE

@@ -132,7 +132,13 @@ def test_without_a_command_the_commands_are_listed(words, first):
         ("-token hunter2 node status", "Flags go behind the command: nodestate node status"),
         ("node --token= hunter2 status", "Flags go behind the command: nodestate node status"),
         ("node zzz -token hunter2", "No command is called 'node zzz'"),
+        ("-token hunter2 node staus", "No command has that name, and flags go behind"),
+        ("-token hunter2 zzz", "No command has that name"),
+        ("-token=hunter2 aloc stop", "No command has that name"),
+        ("-token Bearer hunter2 node status", "flags go behind the command"),
+        ("-token hunter2 node-status web1", "Flags go behind the command: nodestate node status"),
         ("node register a.csv", "-external -file"),
+        ("node heartbeat -status down web1", "an external node needs -external"),
     ],
 )  # fmt: skip
 def test_a_slip_gets_its_remedy_in_two_lines_and_no_value_of_a_flag(line, first):
@@ -141,6 +147,14 @@ def test_a_slip_gets_its_remedy_in_two_lines_and_no_value_of_a_flag(line, first)
     error, _ = ran.err.splitlines()
     assert first in error
     assert "hunter2" not in ran.err
+
+
+def test_a_long_list_of_commands_is_offered_in_place_of_being_shown():
+    ran = run_command(["node", "zzz"])
+
+    assert ran.err.splitlines()[1:] == [
+        "For a list of commands try 'nodestate node -help'"
+    ]
 
 
 def test_a_word_that_begins_no_command_is_not_lost_above_a_list_of_all():

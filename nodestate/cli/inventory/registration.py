@@ -240,7 +240,8 @@ async def _heartbeat(session: Session, client: Client, *nodes: NodeName) -> None
     secret_id = _given_secret_id(session)
     if not secret_id:
         raise session.refuse(
-            f"The node's secret must be given by {SECRET_ID_VARIABLE} or -secret-id-file"
+            f"The node's secret must be given by {SECRET_ID_VARIABLE} or -secret-id-file; "
+            "an external node needs -external"
         )
     written = await client.agents.heartbeat(node, secret_id, session.args.status)
     if not session.wrote_json(written):
