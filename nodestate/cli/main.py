@@ -75,6 +75,8 @@ LINES_BELOW_ERROR_MAX: Final = 20
 WORDS_MAX: Final = 4
 """Most words that are quoted of an unknown command."""
 _SLIP_RATIO_MIN: Final = 0.75
+_DASHES: Final = ("-", "\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}")
+"""How a flag begins, also if it was copied from a word processor."""
 _UNQUOTED: Final = "…"
 """Stands for an unknown word behind a flag: a misspelt command, or more of the flag's value."""
 
@@ -231,8 +233,8 @@ def _words_of_command(arguments: Sequence[str]) -> list[str]:
     words = []
     is_behind_flag = False
     for previous, word in pairwise(["", *arguments]):
-        is_value = previous.startswith("-") and not previous.partition("=")[2]
-        if word.startswith("-"):
+        is_value = previous.startswith(_DASHES) and not previous.partition("=")[2]
+        if word.startswith(_DASHES):
             is_behind_flag = True
         elif word in known or not is_behind_flag:
             words.append(word)

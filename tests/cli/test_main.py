@@ -133,6 +133,8 @@ def test_without_a_command_the_commands_are_listed(words, first):
         ("node --token= hunter2 status", "Flags go behind the command: nodestate node status"),
         ("node zzz -token hunter2", "No command is called 'node zzz'"),
         ("-token hunter2 node staus", "No command has that name, and flags go behind"),
+        ("\N{EN DASH}token hunter2 node status", "Flags go behind the command"),
+        ("\N{EM DASH}token=hunter2 node status", "Flags go behind the command"),
         ("-token hunter2 zzz", "No command has that name"),
         ("-token=hunter2 aloc stop", "No command has that name"),
         ("-token Bearer hunter2 node status", "flags go behind the command"),
