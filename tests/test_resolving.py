@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 import threading
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -109,6 +109,15 @@ async def test_a_look_up_without_a_thread_fails_and_can_be_repeated(monkeypatch)
         patch("_thread.start_new_thread", side_effect=RuntimeError("no thread")),
         pytest.raises(socket.gaierror, match="no thread"),
     ):
+        await resolver.look_up("srv1.test", 1)
+
+    assert await resolver.look_up("srv1.test", 1)
+
+
+async def test_a_failed_look_up_is_not_remembered(monkeypatch):
+    answer_after(monkeypatch, Mock(side_effect=[socket.gaierror, None]))
+    resolver = NameResolver()
+    with pytest.raises(socket.gaierror):
         await resolver.look_up("srv1.test", 1)
 
     assert await resolver.look_up("srv1.test", 1)

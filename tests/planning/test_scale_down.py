@@ -126,3 +126,15 @@ def test_replace_false_and_batch_work_are_scaled_down_by_number(fields):
     cluster.register(job(Count=1, **fields)).settle()
 
     assert numbers(cluster) == [0]
+
+
+def test_a_disconnected_canary_with_a_number_beyond_the_count_is_stopped():
+    fields = {"Update": {"Canary": 1, "MaxParallel": 1}, **STICKY, **PATIENT}
+    cluster = scale(spread_over(1, 1, **fields).lose(1).rest(), 1).add(roomy(3))
+    cluster.register(job(user="new", **fields)).rest()
+    (canary,) = cluster.on(3)
+    assert canary.index == 1
+
+    cluster.lose(3).rest()
+
+    assert canary.id not in live_ids(cluster)

@@ -1,12 +1,13 @@
 """No change of the members leaves a majority that the leader cannot reach."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.ports import ServerAddress
-from tests.replication.clusters import register, with_cluster
+from tests.replication.clusters import isolate, register, with_cluster
 
 NOWHERE = "127.0.0.1:4999"
 
@@ -143,3 +144,35 @@ async def test_a_follower_that_is_cut_off_by_its_own_move_reports_no_failure(
 
     members = leader.replica.engine.configuration()
     assert members.member(follower.server_id).peer_address == NOWHERE
+
+
+@with_cluster()
+async def test_a_lagging_follower_confirms_no_address_that_the_server_has_left(
+    cluster, leader, follower
+):
+    member = follower.replica.engine.configuration().member(leader.server_id)
+    old = ServerAddress(member.server_id, member.peer_address, member.http_address)
+    new = ServerAddress(member.server_id, member.peer_address, NOWHERE)
+    isolate(cluster, follower)
+    await leader.administration.add_server(new, deadline_s=3.0)
+    moving_back = asyncio.create_task(
+        follower.administration.add_server(old, deadline_s=3.0)
+    )
+    await asyncio.sleep(0.01)
+
+    cluster.network.break_connections(follower.server_id, leader.server_id)
+
+    with pytest.raises(OutcomeUnknownError):
+        await moving_back
+
+
+@with_cluster(propose_timeout_s=1.0)
+async def test_a_member_that_is_not_committed_is_not_confirmed(cluster, leader):
+    # A majority may confirm a read before it has stored the new members.
+    leader.replica.wait_until_linearizable = AsyncMock()
+    isolate(cluster, leader)
+
+    with pytest.raises(OutcomeUnknownError):
+        await move(leader, "newcomer")
+
+    assert leader.replica.engine.configuration().member("newcomer")

@@ -11,7 +11,9 @@ import uvloop
 from structlog.testing import capture_logs
 
 from nodestate.replication.network import SystemNetwork
+from nodestate.resolving import NameResolver
 from tests.name_server import LOOPBACK, WAIT_S_MAX, answer_after
+from tests.replication.clusters import in_virtual_time
 
 
 def test_five_servers_look_up_all_their_peers_at_once_and_connect(monkeypatch):
@@ -66,3 +68,24 @@ def test_a_failed_look_up_is_named(monkeypatch):
 
     with pytest.raises(OSError, match=r"cannot look up the name srv1\.test: Unknown"):
         uvloop.run(SystemNetwork().connect("srv1.test", 1, Mock(), deadline_s=1))
+
+
+@in_virtual_time
+async def test_a_slow_name_is_logged_again_only_after_a_quick_look_up(monkeypatch):
+    waits_s = [1, 3, 3, 1, 3]
+
+    async def look_up(*_, **__):
+        await asyncio.sleep(waits_s.pop(0))
+        raise socket.gaierror
+
+    monkeypatch.setattr(NameResolver, "look_up", look_up)
+    network = SystemNetwork()
+    counts = []
+    while waits_s:
+        with capture_logs() as logs:
+            with pytest.raises(OSError, match="cannot look up"):
+                await network.connect("srv1.test", 1, Mock(), deadline_s=1)
+            await asyncio.sleep(10)
+        counts.append(len(logs))
+
+    assert counts == [0, 1, 0, 0, 1]
