@@ -10,7 +10,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Barrier
 from typing import BinaryIO, Final
@@ -175,3 +175,10 @@ def started_pool(thread_count: int, name: str) -> ThreadPoolExecutor:
         pool.shutdown()
         raise
     return pool
+
+
+def acknowledge_now(connection: socket.socket) -> None:
+    """Send the acknowledgement that TCP is delaying. Only Linux can."""
+    if option := getattr(socket, "TCP_QUICKACK", None):
+        with suppress(OSError):  # the connection has ended
+            connection.setsockopt(socket.IPPROTO_TCP, option, 1)

@@ -34,6 +34,7 @@ from nodestate.calls.sockets import (
 from nodestate.clock import Timer
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import drop_tracebacks
+from nodestate.portable import acknowledge_now
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
 """Returns the reply to a request that the parser refused, and the time in Unix seconds."""
@@ -217,8 +218,12 @@ class Connection(RequestHandler):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept the connection, unless it is over a limit."""
         self.address = address_of(transport)
-        descriptor = transport.get_extra_info("socket").fileno()
-        refusal = self._server.refusal_of(self.address, descriptor)
+        accepted = transport.get_extra_info("socket")
+        if transport.get_extra_info("sslcontext"):
+            # No session ticket acknowledges the handshake's last message, so a client without
+            # TCP_NODELAY would hold its request back for 40 ms.
+            acknowledge_now(accepted)
+        refusal = self._server.refusal_of(self.address, accepted.fileno())
         if refusal is not None:
             # Refuse before aiohttp registers the connection, so nothing needs cleaning up.
             cast(asyncio.Transport, transport).set_protocol(refusal)

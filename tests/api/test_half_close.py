@@ -428,3 +428,14 @@ def test_with_tls_a_reset_counts_at_once_too(tmp_path):
         assert await status_after_release(api) == "ready"
 
     run_with_tls(tmp_path, test)
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_QUICKACK"), reason="needs TCP_QUICKACK")
+def test_a_handshake_without_tickets_is_acknowledged_at_once(tmp_path):
+    async def test(api, _client):
+        (connection,) = api.server.connections
+        accepted = connection.transport.get_extra_info("socket")
+
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK)
+
+    run_with_tls(tmp_path, test)
