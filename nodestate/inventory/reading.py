@@ -103,7 +103,7 @@ def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
         is_by_domain = chosen in ({}, _HOSTS_COLUMNS) and hosts.has_common_domain()
         is_table = separator == "\t" and hosts.may_have_cells()
         if hosts.has_stock_line or (is_by_domain and not is_table):
-            _read_hosts_file(hosts, chosen, told)
+            _read_hosts_file(hosts, lines, chosen, told)
             return
         if separator != "\t":  # between tabs, a cell may have a `#`
             lines = hosts.lines
@@ -113,10 +113,13 @@ def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
     read_table(all_rows_of(lines, separator), chosen, told)
 
 
-def _read_hosts_file(hosts: HostsFile, chosen: Chosen, told: MachineList) -> None:
+def _read_hosts_file(
+    hosts: HostsFile, commented: list[str], chosen: Chosen, told: MachineList
+) -> None:
     hosts.leave_out_stock_lines(told)
     rows = all_rows_of(hosts.lines, SPACES)
-    if chosen == _HOSTS_COLUMNS:  # aliases are no columns to warn of
+    # Aliases are no columns to warn of, but what stands under `#ip name rack` may be.
+    if chosen == _HOSTS_COLUMNS and not _has_headings(commented, SPACES, chosen):
         rows = [row._replace(cells=row.cells[:2]) for row in rows]
     if chosen:
         read_table(rows, chosen, told)

@@ -171,6 +171,12 @@ def test_a_hosts_file_is_read_as_it_stands(text, flags):
     assert "has no heading," not in str(listed.remarks)  # aliases are no lost columns
 
 
+def test_a_hosts_file_warns_of_a_column_that_a_comment_names():
+    listed = read("#ip name rack\n127.0.0.1 localhost r0\n192.0.2.1 kiln r1", BY_NUMBER)
+
+    assert "column 3 has no heading, and is left out" in str(listed.remarks)
+
+
 def test_other_names_on_loopback_are_machines():
     listed = read("127.0.0.1 localhost\n127.0.1.1 Kiln\n127.0.0.1 localhost-db")
 
