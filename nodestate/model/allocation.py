@@ -57,6 +57,8 @@ AWAITS_NODE: Final = "Its node has shut down, and is awaited until"
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""
+TASK_LOST: Final = "Lost"
+"""The event with which our agent fails an unfinished batch task of a lost allocation."""
 FAILED_CHECK: Final = "healthcheck: "
 """How the reason of a restart by `check_restart` begins."""
 _ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})

@@ -12,7 +12,15 @@ from typing_extensions import override
 from nodestate.fsm.nodes import CLUSTER, HEARTBEAT_MISSED
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.fsm.tables import Change
-from nodestate.model.allocation import COMPLETE, FAILED, RUNNING, Allocation
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    RUNNING,
+    TASK_LOST,
+    Allocation,
+    TaskState,
+    was_cut_short,
+)
 from nodestate.model.batch import DISPATCH_INFIX, PERIODIC_INFIX
 from nodestate.model.command import ConditionReport
 from nodestate.model.conditions import SERVERS_SOURCE
@@ -241,12 +249,21 @@ class _Examination:
 
 
 def _unstarted(allocation: Allocation) -> str:
-    """Return a task that has failed the allocation without ever running; "" if none has."""
-    if allocation.client_status != FAILED:
+    """Return a task that has failed the allocation without ever running; "" if none has.
+
+    Batch work also fails if a drain or the loss of its node stops it early. That is no failed start.
+    """
+    if allocation.client_status != FAILED or was_cut_short(allocation):
         return ""
     tasks = (allocation.task_states or {}).items()
-    names = (name for name, one in tasks if one.failed and one.started_at == NO_TIME)
+    names = (name for name, one in tasks if _has_failed_to_start(one))
     return min(names, default="")
+
+
+def _has_failed_to_start(task: TaskState) -> bool:
+    if not task.failed or task.started_at != NO_TIME:
+        return False
+    return all(event.type != TASK_LOST for event in task.events or ())
 
 
 def _has_started(allocation: Allocation, task: str) -> bool:

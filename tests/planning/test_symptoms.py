@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import TaskState
+from nodestate.model.allocation import CUT_SHORT, TASK_LOST, TaskEvent, TaskState
 from nodestate.model.command import MissHeartbeats, SetConditions
 from nodestate.model.conditions import SERVERS_SOURCE
 from nodestate.model.node import (
@@ -249,6 +249,28 @@ def test_tasks_that_fail_after_their_start_mark_no_node(fleet):
     fleet.place(2, JOBS, "running")
 
     assert fleet.found() == {}
+
+
+def test_batch_work_that_a_drain_kills_before_its_start_marks_no_node(fleet):
+    fleet.place(1, JOBS, "failed", client_description=CUT_SHORT)
+    fleet.place(2, JOBS, "running")
+
+    assert fleet.found() == {}
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_marked"), [(TASK_LOST, False), ("Driver Failure", True)]
+)
+def test_batch_work_that_is_lost_before_its_start_marks_no_node(fleet, kind, is_marked):
+    fleet.place(1, JOBS, "failed")
+    task = TaskState(
+        failed=True, events=(TaskEvent(type=kind), TaskEvent(type="Killed"))
+    )
+    for one in list(fleet.state.allocations.values()):
+        fleet.state.put(State.allocations, replace(one, task_states={"t": task}))
+    fleet.place(2, JOBS, "running")
+
+    assert bool(fleet.examine()) is is_marked
 
 
 def test_a_task_that_only_waited_for_a_failed_one_marks_no_node(fleet):

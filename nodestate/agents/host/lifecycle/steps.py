@@ -28,7 +28,7 @@ from nodestate.agents.host.lifecycle.record import (
     runs_once,
 )
 from nodestate.agents.services import GROUP
-from nodestate.model.allocation import PENDING, RUNNING, TaskState
+from nodestate.model.allocation import PENDING, RUNNING, TASK_LOST, TaskState
 from nodestate.model.job import POSTSTOP, Task
 
 KILL_TIMEOUT_S: Final = 5.0
@@ -278,7 +278,7 @@ class _Turn:
                     state = tasks.restart_signaled(state, at_ns, inputs.BY_USER)
             if is_idle:
                 if is_cut_short and not is_sidecar(spec):
-                    state = tasks.noted(state, at_ns, "Lost", _LOST, fails=True)
+                    state = tasks.noted(state, at_ns, TASK_LOST, _LOST, fails=True)
                 self._set(spec, tasks.killed(state, at_ns), None)
             elif task.stop is None:
                 self._set(
