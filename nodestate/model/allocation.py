@@ -57,8 +57,9 @@ AWAITS_NODE: Final = "Its node has shut down, and is awaited until"
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""
-TASK_LOST: Final = "Lost"
-"""The event with which our agent fails an unfinished batch task of a lost allocation."""
+TASK_CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
+TASK_LOST: Final = "The allocation was lost before the task was done"
+"""With these two messages our agent fails healthy tasks, so that the servers replace the tasks."""
 FAILED_CHECK: Final = "healthcheck: "
 """How the reason of a restart by `check_restart` begins."""
 _ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})

@@ -16,6 +16,7 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     RUNNING,
+    TASK_CUT_OFF,
     TASK_LOST,
     Allocation,
     TaskState,
@@ -251,7 +252,7 @@ class _Examination:
 def _unstarted(allocation: Allocation) -> str:
     """Return a task that has failed the allocation without ever running; "" if none has.
 
-    Batch work also fails if a drain or the loss of its node stops it early. That is no failed start.
+    Work can also fail because a drain or a partition stops it early. That is no failed start.
     """
     if allocation.client_status != FAILED or was_cut_short(allocation):
         return ""
@@ -263,7 +264,8 @@ def _unstarted(allocation: Allocation) -> str:
 def _has_failed_to_start(task: TaskState) -> bool:
     if not task.failed or task.started_at != NO_TIME:
         return False
-    return all(event.type != TASK_LOST for event in task.events or ())
+    messages = {event.message for event in task.events or ()}
+    return messages.isdisjoint({TASK_CUT_OFF, TASK_LOST})
 
 
 def _has_started(allocation: Allocation, task: str) -> bool:

@@ -4,7 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.model.allocation import CUT_SHORT, TASK_LOST, TaskEvent, TaskState
+from nodestate.model.allocation import (
+    CUT_SHORT,
+    TASK_CUT_OFF,
+    TASK_LOST,
+    TaskEvent,
+    TaskState,
+)
 from nodestate.model.command import MissHeartbeats, SetConditions
 from nodestate.model.conditions import SERVERS_SOURCE
 from nodestate.model.node import (
@@ -259,12 +265,16 @@ def test_batch_work_that_a_drain_kills_before_its_start_marks_no_node(fleet):
 
 
 @pytest.mark.parametrize(
-    ("kind", "is_marked"), [(TASK_LOST, False), ("Driver Failure", True)]
+    ("text", "is_marked"),
+    [(TASK_LOST, False), (TASK_CUT_OFF, False), ("Template failed", True)],
 )
-def test_batch_work_that_is_lost_before_its_start_marks_no_node(fleet, kind, is_marked):
+def test_work_that_is_lost_or_cut_off_before_its_start_marks_no_node(
+    fleet, text, is_marked
+):
     fleet.place(1, JOBS, "failed")
     task = TaskState(
-        failed=True, events=(TaskEvent(type=kind), TaskEvent(type="Killed"))
+        failed=True,
+        events=(TaskEvent(type="Killing", message=text), TaskEvent(type="Killed")),
     )
     for one in list(fleet.state.allocations.values()):
         fleet.state.put(State.allocations, replace(one, task_states={"t": task}))

@@ -28,7 +28,13 @@ from nodestate.agents.host.lifecycle.record import (
     runs_once,
 )
 from nodestate.agents.services import GROUP
-from nodestate.model.allocation import PENDING, RUNNING, TASK_LOST, TaskState
+from nodestate.model.allocation import (
+    PENDING,
+    RUNNING,
+    TASK_CUT_OFF,
+    TASK_LOST,
+    TaskState,
+)
 from nodestate.model.job import POSTSTOP, Task
 
 KILL_TIMEOUT_S: Final = 5.0
@@ -42,8 +48,6 @@ CONTACT_S_MAX: Final = 3.0
 """How long a new agent may try the servers when `stop_on_client_after` has run out."""
 
 _BEGUN: Final = frozenset({"Task Setup", tasks.STARTED})
-_CUT_OFF: Final = "No server was reached for stop_after_client_disconnect"
-_LOST: Final = "The allocation was lost before the task was done"
 
 
 class Surroundings(NamedTuple):
@@ -199,7 +203,7 @@ class _Turn:
         if (end_s := self.record.ttl_end_s) is None:
             self.record, end_s = inputs.heard(self.record, own_s), own_s
         if self._has_come(max(end_s + after_s, own_s + min(after_s, CONTACT_S_MAX))):
-            self.record = inputs.failing(self.record, _CUT_OFF, self._now)
+            self.record = inputs.failing(self.record, TASK_CUT_OFF, self._now)
 
     # Stops
 
@@ -278,7 +282,7 @@ class _Turn:
                     state = tasks.restart_signaled(state, at_ns, inputs.BY_USER)
             if is_idle:
                 if is_cut_short and not is_sidecar(spec):
-                    state = tasks.noted(state, at_ns, TASK_LOST, _LOST, fails=True)
+                    state = tasks.noted(state, at_ns, "Lost", TASK_LOST, fails=True)
                 self._set(spec, tasks.killed(state, at_ns), None)
             elif task.stop is None:
                 self._set(
