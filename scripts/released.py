@@ -43,6 +43,9 @@ NOT_OFFERED: Final = {
     "nodestate.model.node.OWN_BUILD",
     # The servers word their own errors with this.
     "nodestate.errors.listening_reason",
+    # The servers and the command line share these.
+    "nodestate.errors.drop_tracebacks",
+    "nodestate.wire.nodes.APPLIED_KEYS",
 }
 """Names without an underscore that the manual does not offer, and that are not recorded."""
 NODE_PROPERTIES: Final = {
@@ -66,6 +69,8 @@ WORDS_NOT_OFFERED: Final = {
     "test_agents": {".secrets"},
     # `nodestate test` and the fixtures pass these; they may change with its faults.
     "nodestate.testing.running_cluster": {"hides_addresses=", "purged_nodes_rejoin="},
+    "nodestate.testing.FaultProxy": {".own_node"},
+    "test_cluster": {".own_node"},
     "nodestate.agents.fates.Behaviour": {
         *(".delays_drain", "delays_drain="),
         *(".rejoins", "rejoins="),
