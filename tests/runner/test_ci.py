@@ -44,9 +44,9 @@ def run_ci(pytestconfig, tmp_path):
         path.write_text(f"#!/bin/sh\n{line}\n")
         path.chmod(0o755)
 
-    def run(*arguments, tests=PASSING, failing=None):
+    def run(*arguments, tests=PASSING, failing=None, saying="echo the cause"):
         if failing:
-            write_script(failing, "echo the cause; exit 1")
+            write_script(failing, f"{saying}; exit 1")
         (tmp_path / "test_it.py").write_text(tests)
         return subprocess.run(
             [tmp_path / ".ci/run", *arguments],
@@ -99,6 +99,19 @@ def test_a_failed_kit_leaves_the_run_red_and_is_told_last(run_ci):
 
     assert (ran.returncode, closing_lines(ran)) == (1, ["1 passed, 1 deselected"])
     assert ran.stdout.endswith("the step releases, which printed:\nthe cause\n")
+
+
+def test_the_summary_has_the_evidence_of_a_kit_that_others_followed(run_ci):
+    lines = "release one:", "DIFFERENCE  no list", "EVIDENCE  503", "release two:"
+    saying = "".join(f"echo '{line}'; " for line in lines) + "seq 100"
+
+    ran = run_ci(failing=".ci/releases", saying=saying)
+
+    assert ran.stdout.splitlines()[-3:] == [
+        "100",
+        "release one: DIFFERENCE  no list",
+        "release one: EVIDENCE  503",
+    ]
 
 
 def test_a_test_that_passes_on_a_second_try_is_named_and_leaves_the_run_red(run_ci):
