@@ -7,6 +7,7 @@ concern it, all of those parts are dropped, and the scheduler plans them again.
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import Final, TypeVar, assert_never
 
 from msgspec.structs import replace
@@ -68,6 +69,7 @@ from nodestate.model.versions import (
     DEVICES_VERSION,
     HELD_PORTS_VERSION,
     RAISED_PLANS_VERSION,
+    SUCCESSORS_VERSION,
 )
 
 NO_NODE: Final = "node does not exist"
@@ -287,7 +289,7 @@ class _Check:
         Dropping a placement also drops the stop that is paired with it, so another node may
         have less room than before. That is why the check repeats.
         """
-        self._drop_unpaired()
+        self._drop_dependents()
         is_settled = False
         while not is_settled:
             is_settled = True
@@ -296,7 +298,7 @@ class _Check:
                 if reason:
                     self.rejected[key] = reason
                     self.dropped.update(dict.fromkeys(part.id for part in parts))
-                    self._drop_unpaired()
+                    self._drop_dependents()
                     is_settled = False
 
     def _by_node(self) -> Iterable[tuple[NodeKey, list[Part]]]:
@@ -311,6 +313,44 @@ class _Check:
     def left(self, parts: Iterable[P]) -> list[P]:
         """Return those of the parts that are not dropped."""
         return [part for part in parts if part.id not in self.dropped]
+
+    def _drop_dependents(self) -> None:
+        """Drop the parts that must not be applied without a part that is dropped.
+
+        A successor waits only for a predecessor that was told to stop, so without the stop both
+        would run. The reverse does not hold: a migration stops even if its successor has no place.
+        """
+        self._drop_unpaired()
+        if self._state.version < SUCCESSORS_VERSION:
+            return
+        dropped_count = 0
+        while dropped_count < len(self.dropped):
+            dropped_count = len(self.dropped)
+            for stop_id, placement_id in self._successions:
+                if stop_id in self.dropped:
+                    self.dropped[placement_id] = None
+            self._drop_unpaired()
+
+    @cached_property
+    def _successions(self) -> list[tuple[str, str]]:
+        """Return the id of each needed stop, paired with the id of each of its successors.
+
+        A successor names the stopped allocation, or is the same instance of the job. A system job
+        has the same name on each node, where the stop and the placement are dropped together.
+        """
+        by_predecessor: defaultdict[str, list[str]] = defaultdict(list)
+        by_name: defaultdict[str, list[str]] = defaultdict(list)
+        for placement in self.placements:
+            by_predecessor[placement.previous_allocation].append(placement.id)
+            by_name[placement.name].append(placement.id)
+        pairs: list[tuple[str, str]] = []
+        for stop in self.stops:
+            stopped = self._state.allocations[stop.id]
+            ids = by_predecessor[stop.id]
+            if not stopped.job_type.runs_on_every_node:
+                ids = ids + by_name[stopped.name]
+            pairs += [(stop.id, id_) for id_ in ids]
+        return pairs
 
     def _drop_unpaired(self) -> None:
         """Where a stop and a placement are paired by `only_with`, drop both if one is dropped."""

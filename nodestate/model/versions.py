@@ -10,8 +10,9 @@ Until the state has that version, the field has its default in the log and in th
 is left out of snapshots and digests. The default must mean what older entries meant.
 
 Releases and their versions: 0.1.0 has 3 (commit ed888dc) or 4 (commit 1855ed5), 0.2.0 has 5,
-0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, and 0.7.0 has 10. `/v1/agent/self` shows the
-cluster's version as `state_version`, and the newest that the server knows as `state_version_max`.
+0.3.0 has 6, 0.4.0 has 7, 0.5.0 has 8, 0.6.0 has 9, 0.7.0 and 0.8.0 have 10, and 0.9.0 has 11.
+`/v1/agent/self` shows the cluster's version as `state_version`, and the newest that the server
+knows as `state_version_max`.
 """
 
 from collections.abc import Iterable
@@ -164,7 +165,9 @@ HARMLESS_RETURNS_VERSION: Final = 10
 """A node takes back no more instances than a service lacks, and no ports on an address that is
 gone. The replacement of its lost batch work waits for its report. A node rule that lacks room
 repairs a node that is down without a drain."""
-LATEST_VERSION: Final = 10
+SUCCESSORS_VERSION: Final = 11
+"""If a plan's stop is dropped, so is the placement of the stopped allocation's successor."""
+LATEST_VERSION: Final = 11
 """The newest version of the state that this code knows."""
 
 LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION

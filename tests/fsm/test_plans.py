@@ -22,9 +22,10 @@ from nodestate.model.evaluation import (
     RejectedNode,
 )
 from nodestate.model.event import EvaluationUpdated
-from nodestate.model.job import version_key
+from nodestate.model.job import JobType, version_key
 from nodestate.model.node import NetworkResource, NodeResources, NodeStatus, Port
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode
+from nodestate.model.versions import SUCCESSORS_VERSION
 from tests.build import group, id_of, job, key, set_version
 from tests.fsm.entries import (
     N1,
@@ -627,6 +628,73 @@ def test_a_migration_stops_whether_or_not_there_is_a_place(log):
     log.carry_out(stop("a-1"), placement("a-2", key(9), previous_allocation="a-1"))
 
     assert log.alloc("a-1").desired_status == "stop"
+
+
+TOO_BIG_FOR_N1 = placement("a-9", resources=resources(1001))
+"""Makes N1 refuse all its parts of a plan."""
+SUCCESSORS = {
+    "named": placement("a-2", N2, previous_allocation="a-1"),
+    "of the same name": placement("a-2", N2, name="web.g[1]"),
+}
+
+
+@pytest.mark.parametrize("kind", SUCCESSORS)
+def test_a_successor_is_dropped_with_the_stop_of_its_predecessor(log, kind):
+    place_one(log)
+
+    result = log.carry_out(
+        stop("a-1"), TOO_BIG_FOR_N1, SUCCESSORS[kind], placement("a-3", N2)
+    )
+
+    assert result.dropped == ("a-1", "a-2", "a-9")
+    assert result.refresh_index == log.index
+    assert [node.key for node in result.rejected] == [N1]
+    assert list(log.state.allocations) == ["a-1", "a-3"]
+    assert log.alloc("a-1").next_allocation == ""
+
+
+@pytest.mark.parametrize("kind", SUCCESSORS)
+def test_an_older_state_places_a_successor_without_the_stop(log, kind):
+    place_one(log)
+    set_version(log.state, SUCCESSORS_VERSION - 1)
+
+    result = log.carry_out(stop("a-1"), TOO_BIG_FOR_N1, SUCCESSORS[kind])
+
+    assert result.dropped == ("a-1", "a-9")
+
+
+@pytest.mark.parametrize("kind", SUCCESSORS)
+def test_a_stop_that_is_no_longer_needed_drops_no_successor(log, kind):
+    place_one(log)
+    log.carry_out(stop("a-1"))
+
+    result = log.carry_out(stop("a-1"), TOO_BIG_FOR_N1, SUCCESSORS[kind])
+
+    assert result.dropped == ("a-9",)
+
+
+def test_a_dropped_successor_takes_its_paired_stop_and_that_stops_successor_along(log):
+    log.place(placement("a-1"), placement("a-3", N2))
+    log.accept(evaluate_job())
+
+    result = log.carry_out(
+        stop("a-3", N2, only_with="a-2"),
+        stop("a-1"),
+        TOO_BIG_FOR_N1,
+        placement("a-2", N2, name="web.g[1]", previous_allocation="a-3"),
+        placement("a-4", N2, name="web.g[3]"),
+    )
+
+    assert result.dropped == ("a-1", "a-2", "a-3", "a-4", "a-9")
+
+
+def test_a_system_jobs_allocation_on_another_node_is_no_successor():
+    log = WorkLog(register_job(job("web", group(), type=JobType.SYSTEM)))
+    place_one(log)
+
+    result = log.carry_out(stop("a-1"), TOO_BIG_FOR_N1, SUCCESSORS["of the same name"])
+
+    assert result.dropped == ("a-1", "a-9")
 
 
 def test_allocations_are_found_by_what_they_belong_to(log):
