@@ -2,6 +2,7 @@
 
 import compileall
 import json
+import shutil
 import subprocess
 import threading
 import urllib.request
@@ -50,6 +51,7 @@ RELEASES = (
     Release("a66e279", "0.5.0", 8),
     Release("2a48d51", "0.6.0", 9),
     Release("93be210", "0.7.0", 10),
+    Release("ccd4e69", "0.8.0", 10),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {
@@ -198,6 +200,23 @@ class Upgrade:
         until(lambda: process.log_text().count("snapshot installed") > installs)
         self.work()
 
+    def put_back_old_copy(self, process, leader):
+        """Restart an old follower on a data directory that lacks what it has acknowledged."""
+        data_dir = process.files.data_dir
+        process.stop()
+        copy = shutil.copytree(data_dir, data_dir.with_name("copy"))
+        process.start(self.old_environment)
+        self.cluster.start()
+        self.work()
+        term = raft_stats(leader)["term"]
+        process.stop()
+        shutil.rmtree(data_dir)
+        copy.rename(data_dir)
+        process.start(self.old_environment)
+        self.cluster.start()
+        self.work()
+        assert raft_stats(leader)["term"] == term
+
 
 def unpack_release(commit, code):
     code.mkdir()
@@ -287,6 +306,7 @@ def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
     upgrade.replace(first)
     upgrade.change_members()
     upgrade.send_snapshot_to(third)
+    upgrade.put_back_old_copy(third, leader=first)
     check_while_mixed(upgrade, first)
     upgrade.replace(second)
     check_while_mixed(upgrade, second)

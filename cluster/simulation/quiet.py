@@ -4,11 +4,16 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from cluster.checkers.raft import MEMORY, Judge
 from nodestate.leader.guard import SERVICE_FAILED
+from nodestate.raft.core import ENTRIES_LOST
 
 
 class QuietLogger:
-    """A logger that writes nothing, but makes a failure of a leader service fatal."""
+    """A logger that writes nothing, but fails the run at a line that no fault excuses."""
+
+    def __init__(self, judge: Judge) -> None:
+        self._judge = judge
 
     def info(self, event: str, **_: object) -> None:
         """Do nothing."""
@@ -16,7 +21,13 @@ class QuietLogger:
     def bind(self, **_: object) -> "QuietLogger":
         return self
 
-    debug = warning = error = critical = info
+    debug = warning = critical = info
+
+    def error(self, event: str, **fields: object) -> None:
+        """Blame a follower that has lost entries: no fault of the lab puts a disk back."""
+        if event == ENTRIES_LOST:
+            text = f"{fields['peer']} had acknowledged {fields['index']}, and lacks it"
+            self._judge.blame(MEMORY, text)
 
     def exception(self, event: str, **_: object) -> None:
         """Stop the server when a leader service logs an exception."""

@@ -211,7 +211,7 @@ class SimulatedServer:
         self.is_running = False
         self.ids = SeededIds(rng)
         metrics: Any = UnreadMetrics()
-        logger: Any = QuietLogger()
+        logger: Any = QuietLogger(cluster.judge)
         history = None
         if config.history_enabled:
             file = cluster.history_files[name]

@@ -50,6 +50,7 @@ from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
 
 NO_LEADER: Final = "No cluster leader"
+ENTRIES_LOST: Final = "follower has lost entries that it had acknowledged"
 UNCOMMITTED_BYTES_MAX: Final = 128 << 20
 """Proposals are refused while this many bytes are appended and not committed. Without a limit
 the log would grow for as long as the disks of a majority hang."""
@@ -210,6 +211,7 @@ class Engine(SyncObjBase):
             ports.send,
             ports.is_connected,
             ports.installs.need_snapshot,
+            self._on_entries_lost,
         )
         self._heartbeat_due_at_s = 0.0
         self._majority_check_due_at_s = -math.inf
@@ -723,6 +725,14 @@ class Engine(SyncObjBase):
             now = self._clock.monotonic_s()
             if not self._followers.on_reply(peer_id, message, now):
                 self._logger.error("acknowledgement out of bounds", peer=peer_id)
+
+    def _on_entries_lost(self, peer_id: str, acknowledged_index: int) -> None:
+        self._logger.error(
+            ENTRIES_LOST,
+            peer=peer_id,
+            index=acknowledged_index,
+            hint="the entries are sent again; never put back an old copy of a server's data",
+        )
 
     def _advance_commit(self) -> None:
         """Commit up to the last entry that a majority has durably, if it is of this term (F3).

@@ -80,6 +80,7 @@ class Progress:
         "is_probing",
         "match_index",
         "next_index",
+        "reset_sequence",
         "sent_commit_index",
     )
 
@@ -94,7 +95,9 @@ class Progress:
         self.sent_commit_index = 0
         self.awaited_index = 0
         """The last entry that this follower proposed: a client waits there for its commit."""
-        # The first message of the current probe. Rejections of earlier messages are ignored.
+        self.reset_sequence = 0
+        """Replies up to this message may acknowledge entries that the follower has lost since."""
+        # The first message since the latest `probe`. Rejections of earlier messages are ignored.
         self._floor_sequence: int | None = None
         self._is_answer_due = False
         # The last index and the bytes of each batch in flight, oldest first.
@@ -172,10 +175,11 @@ class Progress:
         A probe leaves `next_index` as it is, and no more entries are sent until it is answered.
         """
         self.sent_commit_index = commit_index
+        # Answers to messages before this one are about another place in the log. This message
+        # need not be a probe: a late reply can end the probing before a probe is sent.
+        if self._floor_sequence is None:
+            self._floor_sequence = sequence
         if self.is_probing:
-            # Answers to messages before this one are about another place in the log.
-            if self._floor_sequence is None:
-                self._floor_sequence = sequence
             self._is_answer_due = True
             return
         self.next_index = last_sent_index + 1
@@ -213,13 +217,20 @@ class Progress:
 
         A follower that is being probed goes back as `next_probe_index` says. Any other goes back
         to the entry after `match_index`, whatever the hint.
+
+        A follower that rejects a probe at `match_index` has lost entries that it had acknowledged,
+        as when its disk is put back to an older copy. `match_index` is then reset to 0, with which
+        each new leader begins too. Otherwise the same probe would be rejected for ever.
         """
         if self._floor_sequence is None or sequence < self._floor_sequence:
             return
         if self.is_probing:
+            prev_index = self.next_index - 1
+            if prev_index == self.match_index:
+                self.match_index = 0
             self.next_index = rules.next_probe_index(
                 hint,
-                prev_index=self.next_index - 1,
+                prev_index=prev_index,
                 match_index=self.match_index,
                 term_at=term_at,
                 base_index=base_index,
@@ -232,10 +243,13 @@ class Progress:
         self.is_installing = True
 
     def on_installed(self, index: int) -> None:
-        """Resume with a probe after entry `index`, up to which the follower has a snapshot."""
-        self.match_index = max(self.match_index, index)
-        self.next_index = self.match_index + 1
+        """Resume with a probe after entry `index`, up to which the follower has a snapshot.
+
+        Only the probe's reply raises `match_index`. A follower also says "installed" if its log
+        has those entries, though they may not be durable there yet.
+        """
         self.probe()
+        self.next_index = max(self.match_index, index) + 1
         self.is_installing = False
 
     def probe(self) -> None:
@@ -277,11 +291,14 @@ class Followers:
         send: Send,
         is_connected: Callable[[str], bool],
         need_snapshot: Callable[[str], None],
+        on_entries_lost: Callable[[str, int], None] = lambda *_: None,
     ) -> None:
+        """`on_entries_lost` gets a follower's id, and the acknowledged index that it now lacks."""
         self._journal = journal
         self._send = send
         self._is_connected = is_connected
         self._need_snapshot = need_snapshot
+        self._on_entries_lost = on_entries_lost
         self._progress: dict[str, Progress] = {}
         self._incarnations: dict[str, str] = {}
         self._last_sequence = 0
@@ -482,14 +499,20 @@ class Followers:
         if not is_ack_within_bounds(reply.match_index, last_index=last_index):
             return False
         progress.on_answer(reply.sequence, now_s)
-        if reply.is_success:
+        if not reply.is_success:
+            self._on_rejection(peer_id, progress, reply)
+        elif reply.sequence > progress.reset_sequence:
             progress.on_match(reply.match_index)
-        else:
-            hint = ConflictHint(reply.conflict_index, reply.conflict_term)
-            progress.on_rejection(
-                reply.sequence,
-                hint,
-                self._journal.term_at,
-                self._journal.base_index(),
-            )
         return True
+
+    def _on_rejection(
+        self, peer_id: str, progress: Progress, reply: AppendReply
+    ) -> None:
+        acknowledged_index = progress.match_index
+        hint = ConflictHint(reply.conflict_index, reply.conflict_term)
+        progress.on_rejection(
+            reply.sequence, hint, self._journal.term_at, self._journal.base_index()
+        )
+        if progress.match_index < acknowledged_index:
+            progress.reset_sequence = self._last_sequence
+            self._on_entries_lost(peer_id, acknowledged_index)

@@ -21,8 +21,13 @@ class Sent:
         self.messages = []
         self.needed = []
         self.down = set()
+        self.losses = []
         self.followers = Followers(
-            journal, self._send, lambda peer: peer not in self.down, self.needed.append
+            journal,
+            self._send,
+            lambda peer: peer not in self.down,
+            self.needed.append,
+            lambda *loss: self.losses.append(loss),
         )
 
     def _send(self, peer, message):
@@ -156,6 +161,82 @@ def test_an_acknowledgement_of_an_unsent_index_or_sequence_is_rejected():
     assert not sent.followers.on_reply("B", ack(99, 4), 0.0)
     assert sent.followers.on_reply("nobody", ack(99, 99), 0.0)
     assert progress_of(sent, "B").match_index == 0
+
+
+# A follower that was put back to an older copy of its disk
+
+
+def having_acknowledged(index):
+    sent = Sent(journal_of(index))
+    sent.followers.set_members({"B": "b"}, 0.0)
+    sent.send()
+    sent.followers.on_reply("B", ack(1, index), 0.0)
+    return sent
+
+
+def reject(sent, message, *, log_end):
+    reply = AppendReply(3, message.sequence, False, 0, log_end + 1, 0)
+    sent.followers.on_reply("B", reply, 0.0)
+
+
+def heartbeat(sent):
+    _, message = sent.send(is_heartbeat_due=True)[-1]
+    return message
+
+
+def test_only_a_rejected_probe_at_match_index_resets_it():
+    sent = having_acknowledged(9)
+    first = heartbeat(sent)
+    second = heartbeat(sent)
+    reject(sent, first, log_end=4)
+    probe = heartbeat(sent)
+    reject(sent, second, log_end=4)
+    assert (progress_of(sent, "B").match_index, sent.losses) == (9, [])
+
+    reject(sent, probe, log_end=4)
+
+    assert (progress_of(sent, "B").match_index, sent.losses) == (0, [("B", 9)])
+    assert heartbeat(sent).prev_index == 4
+
+
+def test_after_a_reset_only_replies_to_later_messages_raise_match_index():
+    sent = having_acknowledged(9)
+    progress_of(sent, "B").probe()
+    probe = heartbeat(sent)
+    earlier = heartbeat(sent)
+    reject(sent, probe, log_end=4)
+    ((_, later),) = sent.send()
+
+    sent.followers.on_reply("B", ack(earlier.sequence, 9), 0.0)
+    reject(sent, earlier, log_end=4)
+    assert (progress_of(sent, "B").match_index, len(sent.losses)) == (0, 1)
+
+    sent.followers.on_reply("B", ack(later.sequence, 9), 0.0)
+    assert progress_of(sent, "B").match_index == 9
+
+
+def test_a_loss_is_noticed_though_the_last_reply_was_read_after_the_disconnect():
+    sent = having_acknowledged(9)
+    last = heartbeat(sent)
+    progress_of(sent, "B").probe()
+    sent.followers.on_reply("B", ack(last.sequence, 9), 0.0)
+
+    reject(sent, heartbeat(sent), log_end=4)
+    reject(sent, heartbeat(sent), log_end=4)
+
+    assert sent.losses == [("B", 9)]
+
+
+def test_a_follower_that_said_installed_before_a_power_cut_has_lost_nothing():
+    sent = Sent(journal_of(9))
+    sent.followers.set_members({"B": "b"}, 0.0)
+    progress_of(sent, "B").on_match(2)
+    progress_of(sent, "B").on_installed(7)
+
+    reject(sent, heartbeat(sent), log_end=4)
+
+    assert (progress_of(sent, "B").match_index, sent.losses) == (2, [])
+    assert heartbeat(sent).prev_index == 4
 
 
 # What a leader knows of one follower's log, and when it sends

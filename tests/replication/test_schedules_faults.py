@@ -353,7 +353,7 @@ def test_a_snapshot_reply_does_not_advance_match_index(cluster):
 
     assert a.match_index("C") == 0  # whoever sent it says what it was
     a.engine.on_installed("C", snapshot_index)
-    assert a.match_index("C") == snapshot_index
+    assert a.match_index("C") == 0  # only the reply to the next probe proves a match
 
 
 async def save_no_events(_):
