@@ -22,7 +22,7 @@ import psutil
 from nodestate.clock import SystemClock
 from nodestate.errors import TextError
 from nodestate.local import switches
-from nodestate.local.ending import ClusterError
+from nodestate.local.ending import ClusterError, outliving_reader
 from nodestate.local.probe import (
     DOWN,
     LEADERLESS,
@@ -137,7 +137,10 @@ class LocalCluster:
             raise ClusterError(
                 f"cannot read the servers' settings: {error!r}"
             ) from error
-        self.say = say
+        self.say = outliving_reader(say)
+        """Tells what is being done; the work goes on if nobody reads it."""
+        self.show = say
+        """Prints what was asked for, and fails at a closed pipe."""
         self.wording = wording
         self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
         self.cuts_path = self._lock.with_name("links.json")

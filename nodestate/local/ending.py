@@ -5,6 +5,7 @@ Each signal leads to the command's own cleanup, so that it stops its servers in 
 
 import asyncio
 import io
+import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -61,6 +62,31 @@ def interrupted_at_end() -> Iterator[None]:
     finally:
         for number in numbers:
             signal.signal(number, signal.SIG_DFL)
+
+
+def outliving_reader(say: Callable[[str], None]) -> Callable[[str], None]:
+    """Wrap `say` to drop a line that cannot be written: for commands that do more than print."""
+
+    def say_or_drop(text: str) -> None:
+        try:
+            say(text)
+        except OSError:
+            _discard_closed_pipes()
+
+    return say_or_drop
+
+
+def _discard_closed_pipes() -> None:
+    """Let go of buffered lines, or Python's last flush would fail and set the exit code."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except ConnectionError:
+            nowhere = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(nowhere, stream.fileno())
+            os.close(nowhere)
+        except OSError:
+            continue  # a full disk may have room again later
 
 
 def _terminals() -> Sequence[str]:

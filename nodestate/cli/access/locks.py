@@ -17,6 +17,7 @@ from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.client import Client
 from nodestate.client.locks import DEFAULT_S, POLL_S, Lock, LockBusyError
 from nodestate.errors import NodestateError, is_temporary
+from nodestate.local.ending import outliving_reader
 from nodestate.model.text import NANOSECONDS, parse_duration_ns
 from nodestate.wire.variables import LockShown, VariableShown
 
@@ -116,11 +117,13 @@ async def _lock(
         return EXIT_OK
     try:
         if args.verbose:
-            session.console.error(f"Acquired the lock with the index {lock.index}")
+            outliving_reader(session.console.error)(
+                f"Acquired the lock with the index {lock.index}"
+            )
         return await _run(session, lock, words)
     finally:
         if args.verbose and lock.is_held:
-            session.console.error("Releasing the lock")
+            outliving_reader(session.console.error)("Releasing the lock")
         await lock.release()
 
 
@@ -231,7 +234,7 @@ class _GuardedCommand:
         if self._first_ended_s is None:
             self._first_ended_s = now_s
             if signal.SIGINT in self._sent:
-                self._session.console.error(
+                outliving_reader(self._session.console.error)(
                     "Waiting for the command's other processes; Ctrl-C again kills them"
                 )
         return now_s - self._first_ended_s < ORDERLY_END_S_MAX
@@ -239,7 +242,7 @@ class _GuardedCommand:
     async def kill(self) -> int:
         """Kill what is left, and return the first process's exit code."""
         if not await asyncio.to_thread(self._processes.kill):
-            self._session.console.error(
+            outliving_reader(self._session.console.error)(
                 "Warning: some of the command's processes could not be killed"
             )
         self.tell_guard(self.deadline_s)

@@ -37,7 +37,7 @@ from nodestate.local.cluster import (
     write_configs,
 )
 from nodestate.local.demo import demo_fleet
-from nodestate.local.ending import ClusterError
+from nodestate.local.ending import ClusterError, outliving_reader
 from nodestate.local.keeper import Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.probe import Standing
@@ -207,13 +207,13 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
         )
     console.progress("")
     state, report = rehearsal.imported.state, rehearsal.imported.report
-    console.output(
+    outliving_reader(console.output)(
         f"read a snapshot of {report.source}: {counted(len(state.nodes), 'node')}, "
         f"{counted(len(state.jobs), 'job')}, "
         f"{counted(len(state.allocations), 'allocation')}"
     )
     if not report.is_safe:
-        console.error(
+        outliving_reader(console.error)(
             "Warning: not all of it would work with nodestate; 'nodestate operator "
             f"import -check {shell_quoted(snapshot)}' says what would not"
         )
@@ -278,7 +278,7 @@ def show_status(cluster: LocalCluster, *, live: bool = False) -> int:
             table = to_table(cluster.servers, standings, cluster.pids())
             if live and sys.stdout.isatty():
                 print(_CLEAR, end="")
-            cluster.say("\n".join([table, *problems]))
+            cluster.show("\n".join([table, *problems]))
             if not live:
                 return EXIT_FAILED if problems else EXIT_OK
             time.sleep(LIVE_S)  # until the table is drawn again

@@ -15,7 +15,6 @@ import msgspec
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
 from nodestate.cli.inventory.dialing import Dialer, ProbeResult, family_of
-from nodestate.cli.inventory.notices import log_line
 from nodestate.cli.inventory.pinging import reason_against_pings
 from nodestate.cli.node.node_lists import node_entries
 from nodestate.cli.session import (
@@ -41,6 +40,7 @@ from nodestate.inventory.targets import (
     parse_ports,
     probe_target,
 )
+from nodestate.local.ending import outliving_reader
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.wire.nodes import ExternalHeard
@@ -357,6 +357,6 @@ class _Prober:
     def _print(self, write: Callable[[str], None], text: str) -> None:
         line = f"{self._session.now()} {text}"
         if self._every_s:
-            log_line(write, line)
+            outliving_reader(write)(line)
         else:
             write(line)

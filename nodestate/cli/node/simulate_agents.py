@@ -30,6 +30,7 @@ from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.jobspec.agent_support import is_simulated
+from nodestate.local.ending import outliving_reader
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import ADOPTED, DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
@@ -185,7 +186,7 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
             if args.purge:
                 await fleet.purge()
     if not args.purge:
-        session.console.error(
+        outliving_reader(session.console.error)(
             f"The nodes stay registered. To remove them: {_purge_command(session)}"
         )
     _line(session, counts)
@@ -204,7 +205,9 @@ async def _report_registration_errors(session: Session, fleet: AgentFleet) -> No
         reason = fleet.counts().last_error
         if reason != said:
             said = reason
-            session.console.error(f"Nodes not registered yet: {reason}")
+            outliving_reader(session.console.error)(
+                f"Nodes not registered yet: {reason}"
+            )
 
 
 async def _warn_of_real_nodes(session: Session) -> None:
@@ -229,7 +232,7 @@ async def _warn_of_real_nodes(session: Session) -> None:
     )
     if names:
         more = f" and {len(names) - 1} more" if names[1:] else ""
-        session.console.error(
+        outliving_reader(session.console.error)(
             f'Warning: pool "{pool}" has real nodes ({names[0]}{more}). Work that is '
             'placed on a simulated node is "running" without a process. '
             "-node-pool with another name keeps the two apart."
@@ -255,7 +258,7 @@ async def _show(session: Session, fleet: AgentFleet) -> None:
         _line(session, counts)
         if counts.errors > error_count:
             error_count = counts.errors
-            session.console.error(f"Last error: {counts.last_error}")
+            outliving_reader(session.console.error)(f"Last error: {counts.last_error}")
 
 
 async def _lose(session: Session, fleet: AgentFleet) -> None:
@@ -311,7 +314,7 @@ def _line(session: Session, counts: FleetCounts) -> None:
 
 def _say(session: Session, text: str) -> None:
     console = session.console
-    (console.error if session.args.json else console.output)(text)
+    outliving_reader(console.error if session.args.json else console.output)(text)
 
 
 # From flags to a fleet
