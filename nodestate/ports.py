@@ -8,7 +8,7 @@ from collections.abc import (
     Sequence,
 )
 from enum import Enum, StrEnum, auto
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -432,11 +432,21 @@ class Spawner(Protocol):
         """Run it; an exception out of it stops the server."""
 
 
+class FileStamp(NamedTuple):
+    """What tells a preallocated file from a copy of it, and from a part of it."""
+
+    inode: int
+    byte_count: int
+
+
 class DiskFile(Protocol):
     """One preallocated file that is written in place and synced."""
 
     def size(self) -> int:
         """Return how long the file is."""
+
+    def stamp(self) -> FileStamp:
+        """Return the stamp of the open file, whatever has its name now."""
 
     def read(self, offset: int, length: int) -> bytes:
         """Return that part of the file, shorter where the file ends."""
@@ -507,6 +517,12 @@ class Disk(Protocol):
 
     def lock(self) -> None:
         """Keep every other server out of the directory; harmless if already done."""
+
+    def reclaim(self) -> None:
+        """Create and lock the directory again, if it was removed or replaced."""
+
+    async def stamp_of(self, name: str) -> FileStamp | None:
+        """Return the stamp of the file that has this name, or `None` if there is none."""
 
     def names(self) -> list[str]:
         """Return the names of the files, sorted, without what was left half made."""

@@ -28,7 +28,7 @@ from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
-from nodestate.errors import ConfigError, NodestateError
+from nodestate.errors import ConfigError, CorruptRecordError, NodestateError
 from nodestate.fsm.erasures import last_erasure_index
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
@@ -46,6 +46,7 @@ from nodestate.replication.leader_calls import CHECKUP, METRICS, TUNNELS
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
+from nodestate.replication.rescue_advice import import_advice
 from nodestate.rpc.connection import MemoryBudget
 from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
@@ -132,6 +133,7 @@ class Server:
         parts: Parts = SYSTEM_PARTS,
     ) -> None:
         self._config = config
+        self._has_retired = False
         self._spawner = spawner
         self._logger = structlog.get_logger().bind(server_id=config.name)
         self._clock = clock = ClusterClock(parts.clock)
@@ -272,9 +274,14 @@ class Server:
                 peer_id, b"", deadline_s=deadline_s, kind=CHECKUP
             ),
             backup_error=self._backups.error,
+            journal_loss=self._journal_loss,
         )
         questions.answer_with(checkups.answer, kind=CHECKUP)
         return checkups
+
+    def _journal_loss(self) -> str:
+        guard = self.replica.journal_guard
+        return "" if guard is None else guard.loss
 
     def _route_to_agents(self, ids: IdSource) -> Router:
         replica, questions = self.replica, self.replica.peer_requests
@@ -318,6 +325,7 @@ class Server:
     async def retire(self) -> None:
         """Hand leadership to another server; call this while all tasks still run."""
         await self._administration.retire()
+        self._has_retired = True
 
     async def stop(self) -> None:
         """Stop listening, end requests and tasks, and close the files."""
@@ -326,6 +334,9 @@ class Server:
         await self._http.shutdown(timeout=SHUTDOWN_S)
         # Before the disk is closed: a snapshot may be under way, and has to be given up.
         await self._spawner.end_all()
+        # Not after a failure, which may have left the state wrong.
+        if self._has_retired and self.replica.journal_guard is not None:
+            await self.replica.journal_guard.check_at_stop()
         await self.replica.stop()
         self._history_file.close()
         self._disk.close()
@@ -446,7 +457,9 @@ def run(
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet, parts))
     except Exception as error:  # noqa: BLE001  the process's top: report, then end
-        _report(error, logger)
+        _report(
+            error, logger, lambda: import_advice(_data_dirs(config, parts), settings)
+        )
         return EXIT_FAILED
     return EXIT_OK
 
@@ -487,14 +500,27 @@ async def _serve_until_signalled(
     logger.info("server stopped")
 
 
-def _report(error: BaseException, logger: structlog.stdlib.BoundLogger) -> None:
+def _data_dirs(config: ServerConfig, parts: Parts) -> list[Path]:
+    """Return the cluster's data directories, as far as this server can see them."""
+    own = Path(config.data_dir)
+    peers = config.servers if parts.is_local else ()
+    return [own, *(own.with_name(one.name) for one in peers)]
+
+
+def _report(
+    error: BaseException,
+    logger: structlog.stdlib.BoundLogger,
+    rescue: Callable[[], str],
+) -> None:
     """Log what ended the server: a line for what we foresaw, a traceback for the rest."""
     if isinstance(error, BaseExceptionGroup):
         for part in error.exceptions:
-            _report(part, logger)
+            _report(part, logger, rescue)
     elif isinstance(error, NodestateError):
         if getattr(error.__cause__, "errno", None) == errno.EADDRINUSE:
             logger = logger.bind(advice=PORT_IN_USE)
+        elif isinstance(error, CorruptRecordError):
+            logger = logger.bind(advice=rescue())
         logger.error("server failed", kind=type(error).__name__, error=str(error))
         systemd.failed(str(error))
     else:

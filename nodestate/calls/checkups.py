@@ -34,6 +34,7 @@ class Checkup(msgspec.Struct, frozen=True, kw_only=True):
     warning_about_agents: str = ""
     backup_error: str = ""
     seals_keys: bool = False
+    journal_loss: str = ""
 
 
 class Checkups:
@@ -46,11 +47,13 @@ class Checkups:
         disk: Disk,
         ask_peer: Callable[[str, float], Awaitable[bytes]],
         backup_error: Callable[[], str],
+        journal_loss: Callable[[], str] = lambda: "",
     ) -> None:
         self._config = config
         self._disk = disk
         self._ask_peer = ask_peer
         self._backup_error = backup_error
+        self._journal_loss = journal_loss
         self._measuring: asyncio.Task[int | None] | None = None
         self.read_certificates()
 
@@ -93,6 +96,7 @@ class Checkups:
             warning_about_agents=warning_about_agents(config) if is_rpc_public else "",
             backup_error=self._backup_error(),
             seals_keys=bool(config.backup_public_keys),
+            journal_loss=self._journal_loss(),
         )
 
     def _free_bytes(self) -> int | None:

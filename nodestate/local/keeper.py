@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import aiohttp
 
 from nodestate.clock import SystemClock
+from nodestate.local.alarms import LogAlarms
 from nodestate.local.cluster import (
     SERVING_S,
     LocalCluster,
@@ -75,6 +76,7 @@ class Keeper:
             )
             for files in cluster.servers
         ]
+        self._alarms: dict[ServerProcess, LogAlarms] = {}
         self._is_stopping = False
 
     def run(self, *, fresh: bool = False) -> None:
@@ -95,6 +97,9 @@ class Keeper:
         finally:
             self._begin_to_stop()
             stop_all(self._processes)
+            self._tell_alarms()
+            for alarms in self._alarms.values():
+                alarms.close()
 
     async def keep(self) -> None:
         """Start everything, and watch it until cancelled."""
@@ -103,7 +108,7 @@ class Keeper:
             for process in self._processes:
                 files = process.files
                 self._say(f"starting {files.name}, log {shown(files.log_path)}")
-                self.start(process)
+                self._start_and_follow(process)
             try:
                 leader = await wait_for_leader(
                     session,
@@ -128,12 +133,24 @@ class Keeper:
         """Start one server; the lab starts them behind relays."""
         process.start()
 
+    def _start_and_follow(self, process: ServerProcess) -> None:
+        """Open the log anew at each start: the last one may have been deleted."""
+        self._tell_alarms()
+        if earlier := self._alarms.pop(process, None):
+            earlier.close()
+        self._alarms[process] = LogAlarms(process.files)
+        self.start(process)
+
+    def _tell_alarms(self) -> None:
+        for alarms in self._alarms.values():
+            for line in alarms.take():
+                self._say(line)
+
     def _begin_to_stop(self) -> None:
         if self._is_stopping:
             return
         self._is_stopping = True
-        with suppress(OSError):  # the reader of our output may be gone
-            self._say("stopping")
+        self._say("stopping")
         for process in self._processes:
             if process.is_running:
                 process.thaw()  # or it would get neither farewells nor SIGTERM
@@ -149,6 +166,7 @@ class Keeper:
         """Do what other terminals ask for, and report what happens to the servers."""
         running = set(self._processes)
         while running or self._outlives_servers:
+            self._tell_alarms()
             for process in self._processes:
                 files = process.files
                 if process.is_running:
@@ -156,7 +174,7 @@ class Keeper:
                 if start_request(files).exists() and is_port_free(files.http):
                     self._say(f"starting {files.name} again")
                     start_request(files).unlink()
-                    self.start(process)
+                    self._start_and_follow(process)
                     running.add(process)
                 elif process in running:
                     running.remove(process)

@@ -3,7 +3,7 @@
 `replica` owns the journal, the connections, the engine of `raft`, and the state that committed
 entries are applied to. `proposer` appends commands; `leader_calls` carries the requests between
 servers that never enter the log. `cluster_time` keeps the time that commands are stamped with.
-`backups` saves snapshots on a schedule.
+`backups` saves snapshots on a schedule, and `rescue` when the journal's files are lost.
 
 What holds here:
 
@@ -21,11 +21,12 @@ What holds here:
 - No member gets a vote without the root keys, and no member is removed unless a majority of the
   remaining voters has those keys (`administration`).
 - Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
-  `storage.disk`, `storage.backups` and `network` touch the system.
+  `storage.disk`, `storage.backups` and `network` touch the system, and `rescue_advice` after a
+  refused start.
 
 Tasks: the journal's writer, the replica's tick, the timekeeper, the keyring's task, one dialler
-per peer, and one task for each clock that is being read and each request that is being answered.
-All run on one event loop, without locks.
+per peer, the checks of journal and snapshot, and one task for each clock that is being read and
+each request that is being answered. All run on one event loop, without locks.
 
 This package does not know what a command means, who may propose it, or HTTP.
 """

@@ -79,6 +79,7 @@ from nodestate.replication.outages import LastOutage
 from nodestate.replication.peers import Peers
 from nodestate.replication.preparation import Preparation
 from nodestate.replication.recovery import RecoveryTracker
+from nodestate.replication.rescue import JournalGuard
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
 from nodestate.storage.applied import AppliedFile
 from nodestate.storage.journal import Journal
@@ -275,6 +276,7 @@ class Replica:
         self._journal: Journal | None = None
         self._forming: Formation | None = None
         self.engine: Engine | None = None
+        self.journal_guard: JournalGuard | None = None
         self.cluster_id = ""
         self.peers = Peers(
             config,
@@ -892,6 +894,14 @@ class Replica:
         self.snapshots.attach(
             SnapshotOwner(formation, engine, lambda: self._state, self._adopt)
         )
+        self.journal_guard = JournalGuard(
+            self._journal,
+            self.snapshots,
+            disk=self._disk,
+            metrics=metrics,
+            logger=logger,
+        )
+        spawner.spawn(self.journal_guard.run(clock), name="journal check")
         self._agreement = Agreement(
             Electorate(
                 own.server_id,

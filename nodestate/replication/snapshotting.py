@@ -489,6 +489,16 @@ class Snapshotting:
             index=info.index, term=info.term, name=info.name, byte_count=info.byte_count
         )
 
+    async def save_at_stop(self) -> str:
+        """Like `save`, but after the server's tasks have ended; return the file's name."""
+        await self._check()
+        if captured := self._capture():
+            await self._store.write(captured.meta, captured.state)
+        info = self._covering(self._owner.engine.applied_index())
+        if info is None:
+            raise SnapshotError(NOT_NOW)
+        return info.name
+
     def _covering(self, index: int) -> SnapshotInfo | None:
         """Return the newest snapshot if it covers `index` and is not known to be damaged."""
         newest = self._store.newest()

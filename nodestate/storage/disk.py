@@ -28,7 +28,7 @@ from nodestate.portable import (
     sync_data,
     sync_directory,
 )
-from nodestate.ports import DiskFile
+from nodestate.ports import DiskFile, FileStamp
 from nodestate.storage.writer import WriterThread
 
 log = structlog.get_logger(__name__)
@@ -60,6 +60,7 @@ class SystemDisk:
 
     def __init__(self, path: Path, make_room: MakeRoom = lambda: None) -> None:
         self._path = path
+        self._absolute_path = path
         self._make_room = make_room
         self._lock: int | None = None
         self._writer = WriterThread()
@@ -73,6 +74,7 @@ class SystemDisk:
             return
         with _as_journal_error("lock", self._path):
             self._path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+            self._absolute_path = self._path.absolute()
             lock = os.open(
                 self._path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE
             )
@@ -85,9 +87,27 @@ class SystemDisk:
                 ) from error
             self._lock = lock
             _close_to_others(self._path)
-            sync_directory(self._path)
+            with _as_journal_error("sync", self._path):
+                sync_directory(self._path)
             for leftover in self._path.glob(f"*{UNFINISHED_SUFFIX}"):
                 leftover.unlink()
+
+    def reclaim(self) -> None:
+        """Create and lock the directory again, if it was removed or replaced."""
+        try:
+            Path.cwd()
+        except FileNotFoundError:
+            # Nothing can be created below a working directory that was removed.
+            self._path = self._absolute_path
+        if self._lock is not None:
+            with suppress(OSError):
+                if os.path.samestat(
+                    os.fstat(self._lock), (self._path / LOCK_NAME).stat()
+                ):
+                    return
+            os.close(self._lock)
+            self._lock = None
+        self.lock()
 
     def lock_to_read(self) -> None:
         """Lock a directory against servers, to read it; changes nothing in it."""
@@ -116,6 +136,16 @@ class SystemDisk:
                 for file in self._path.iterdir()
                 if file.name != LOCK_NAME and file.suffix != UNFINISHED_SUFFIX
             )
+
+    async def stamp_of(self, name: str) -> FileStamp | None:
+        """Look a name up without blocking the event loop."""
+        path = self._path_of(name)
+        with _as_journal_error("find", path):
+            try:
+                status = await asyncio.wrap_future(self._maker.submit(path.stat))
+            except FileNotFoundError:
+                return None
+        return FileStamp(status.st_ino, status.st_size)
 
     def read_file(self, name: str) -> bytes | None:
         """Return the whole file, or `None` if there is none."""
@@ -234,8 +264,12 @@ class SystemFile:
         self._is_closed = False
 
     def size(self) -> int:
+        return self.stamp().byte_count
+
+    def stamp(self) -> FileStamp:
         with _as_journal_error("measure", self._path):
-            return os.fstat(self._descriptor).st_size
+            status = os.fstat(self._descriptor)
+        return FileStamp(status.st_ino, status.st_size)
 
     def read(self, offset: int, length: int) -> bytes:
         """Return as many of these bytes as there are."""

@@ -25,7 +25,7 @@ import structlog
 
 from nodestate.clock import Clock, Timer, Wakeup
 from nodestate.errors import CorruptRecordError, JournalError
-from nodestate.ports import Disk, DiskFile, Metrics
+from nodestate.ports import Disk, DiskFile, FileStamp, Metrics
 from nodestate.storage.records import (
     ENTRY_OVERHEAD_BYTES,
     PAYLOAD_BYTES_MAX,
@@ -65,6 +65,7 @@ _UNKNOWN: Final = -1
 _SEGMENT_NAME: Final = re.compile(r"^journal-(\d{8})\.log$")
 _ADVICE: Final = (
     "the journal is left as it is and must not be edited: "
+    "if a majority of the servers is sound, "
     "replace this server (remove it, and add one with an empty data directory)"
 )
 
@@ -79,13 +80,13 @@ def present_segments(names: Sequence[str]) -> list[int]:
 
 
 class SegmentUse(msgspec.Struct, gc=False):
-    """A segment's file: its number, its size, and the highest index in it.
+    """A segment's file: its number, its stamp, and the highest index in it.
 
     Truncated entries and snapshot marks count; it is 0 if there are none.
     """
 
     number: int
-    segment_bytes: int
+    stamp: FileStamp
     highest_index: int
 
 
@@ -139,14 +140,14 @@ class Recovered:
         return True
 
     def replay(
-        self, number: int, segment_bytes: int, records: Sequence[JournalRecord]
+        self, number: int, stamp: FileStamp, records: Sequence[JournalRecord]
     ) -> None:
         """Replay one segment's records in order."""
         highest_index = 0
         for record in records:
             highest_index = max(highest_index, self._replay_record(record))
         self.number = number
-        self.segments.append(SegmentUse(number, segment_bytes, highest_index))
+        self.segments.append(SegmentUse(number, stamp, highest_index))
 
     def settle_base(self, snapshot: LogBase | None) -> str:
         """Fix the base of the log, or return what the snapshot fails to cover.
@@ -342,7 +343,7 @@ def _read_segment(
     if recovered.file is not None:
         recovered.file.close()
     recovered.file, recovered.offset = file, scan.end
-    recovered.replay(number, len(data), scan.records)
+    recovered.replay(number, file.stamp(), scan.records)
     return segment
 
 
@@ -525,6 +526,7 @@ class Journal:
         # Older segments can be deleted once this one's header is durable.
         self._sparing_number = 0 if recovered.is_old_format else recovered.number
         self._discarding = asyncio.Lock()
+        self._discarded_number = 0  # of the last segment whose removal has begun
         self._number = recovered.number
         self._file = recovered.file
         self._file_bytes = recovered.file.size() if recovered.file else 0
@@ -700,8 +702,45 @@ class Journal:
         async with self._discarding:
             while self._can_spare_first(keep_from):
                 self._check_usable()
-                await self._disk.discard_file(segment_name(self._segments[0].number))
+                self._discarded_number = self._segments[0].number
+                await self._disk.discard_file(segment_name(self._discarded_number))
                 self._segments.popleft()
+
+    async def find_loss(self) -> str:
+        """Describe the first needed segment that is not in its place, or return ""."""
+        for segment in tuple(self._segments):
+            loss = await self._loss_of(segment_name(segment.number), segment.stamp)
+            # Judged after the wait, during which a compaction may have begun.
+            if loss and segment.number > self._discarded_number:
+                return loss
+        return ""
+
+    async def mend_durable_file(self) -> None:
+        """Write the file `durable` again, if it is not in its place.
+
+        If the whole directory was replaced by a copy, the copy's journal and `durable` agree.
+        The next start would then succeed without the later entries and votes.
+        """
+        displaced = self._durable_file
+        if await self._loss_of(DURABLE_FILE, displaced.stamp()):
+            self._disk.replace_file(
+                DURABLE_FILE, encode_durable(self._durable_position)
+            )
+            self._durable_file = self._disk.open_file(DURABLE_FILE)
+            displaced.close()
+
+    async def _loss_of(self, name: str, expected: FileStamp) -> str:
+        try:
+            found = await self._disk.stamp_of(name)
+        except JournalError as error:
+            return str(error)
+        if found is None:
+            return f"{name} is gone"
+        if found.inode != expected.inode:
+            return f"{name} was replaced by another file"
+        if found.byte_count != expected.byte_count:
+            return f"{name} no longer has {expected.byte_count} bytes"
+        return ""
 
     def set_hard_state(self, term: int, voted_for: str | None) -> None:
         """Change term and vote together."""
@@ -740,7 +779,7 @@ class Journal:
 
     def disk_bytes(self) -> int:
         """Return the size of these files."""
-        total_bytes = sum(segment.segment_bytes for segment in self._segments)
+        total_bytes = sum(segment.stamp.byte_count for segment in self._segments)
         return total_bytes + self._ahead_bytes()
 
     async def run(self, on_durable: Callable[[], None]) -> None:
@@ -985,10 +1024,14 @@ class Journal:
             if _has_result(self._making_ahead):
                 self._ahead = self._making_ahead.result()
             self._making_ahead = None
+        name = segment_name(self._number + 1)
+        if self._ahead is not None and await self._loss_of(name, self._ahead.stamp()):
+            # The file is still blank, so nothing is lost with it.
+            self._ahead.close()
+            self._ahead = None
         file = self._take_ahead(bytes_min)
         if file is None:
             bytes_allocated = max(self._segment_bytes, bytes_min)
-            name = segment_name(self._number + 1)
             file = await self._disk.prepare_file(name, bytes_allocated)
         self._use_segment(file)
 
@@ -1014,7 +1057,7 @@ class Journal:
             self._file.close()
         self._file, self._file_bytes, self._offset = file, file.size(), 0
         self._number += 1
-        self._segments.append(SegmentUse(self._number, file.size(), 0))
+        self._segments.append(SegmentUse(self._number, file.stamp(), 0))
 
     def _make_segment_ahead(self) -> None:
         """Preallocate the next segment once this one is half full."""

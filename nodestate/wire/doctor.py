@@ -17,7 +17,7 @@ CHECKS: Final = frozenset({
     "address", "agents-without-tls", "audit-log", "backup-failing", "backup-old",
     "backups-off", "backups-unsealed", "ca-expiry", "certificate-expiry",
     "certificate-names", "clock", "dead-nodes", "digests", "disk", "duplicate-agent",
-    "history", "jobs-ignored", "jobs-short", "leader-service", "memory-limits",
+    "history", "jobs-ignored", "jobs-short", "journal", "leader-service", "memory-limits",
     "no-leader", "no-member", "no-spare", "no-vote", "open-access", "releases",
     "root-keys", "rule-budget", "rule-person", "rule-room", "rule-suspended",
     "scheduler-paused", "server-away", "server-behind", "set-aside", "token", "unchecked",
@@ -25,6 +25,15 @@ CHECKS: Final = frozenset({
 })  # fmt: skip
 """The values of `Finding.check` in this release."""
 HEAL_ADVICE: Final = "The cluster is one of 'nodestate up'. To end all its faults:"
+JOURNAL_LOST: Final = "journal is not in its place"
+"""How a server's log lines about that begin; `nodestate up` prints them."""
+RESCUE_ADVICE: Final = (
+    "Do not kill this server: it tries to save its state now, and when it is stopped."
+    " If a majority of the servers is sound, replace this server: stop it, and start it"
+    " with an empty data directory. Otherwise wait until its log says that the state is"
+    " saved, stop all servers, and give their newest snapshot and the keyring to"
+    " 'nodestate operator import'. A refused start prints that command."
+)
 
 
 class Finding(Record, frozen=True, kw_only=True):

@@ -707,3 +707,23 @@ def test_a_command_that_cannot_begin_is_unknown_and_no_warning(words):
     ran = run_command(["doctor", *words])
 
     assert (ran.code, ran.out) == (UNKNOWN, "")
+
+
+@pytest.mark.slow
+async def test_a_deleted_journal_is_critical_and_the_stop_saves_the_state(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("nodestate.replication.rescue.CHECK_S", 0.05)
+    running = RunningServer(quick_config(tmp_path))
+    url = await running.url()
+    await doctor_until(lambda said: "no-leader" not in said.checks, url)
+    (tmp_path / "data/journal-00000001.log").unlink()
+
+    said = await doctor_until(lambda said: "journal" in said.checks, url)
+    (tmp_path / "data").rename(tmp_path / "moved")
+    await running.end()
+
+    assert said.code == CRITICAL
+    assert "journal-00000001.log is gone" in said["journal"]["Title"]
+    assert "operator import" in said["journal"]["Advice"]
+    assert list(tmp_path.glob("data/snapshot-*.snap"))

@@ -2,8 +2,10 @@ import asyncio
 import errno
 import os
 import random
+import shutil
 import stat
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -580,3 +582,40 @@ def test_a_simulated_bit_flip_survives_a_crash():
     disk.crash(random.Random(1))
 
     assert disk.read_file("segment") == b"\0\2\0\0"
+
+
+def test_a_folder_that_cannot_be_synced_is_not_blamed_on_the_lock(
+    tmp_path, monkeypatch
+):
+    def refuse(_):
+        raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
+
+    monkeypatch.setattr("nodestate.storage.disk.sync_directory", refuse)
+    with (
+        closing(SystemDisk(tmp_path)) as disk,
+        pytest.raises(JournalError, match=r"^cannot sync "),
+    ):
+        disk.lock()
+
+
+def test_a_directory_is_reclaimed_below_a_removed_working_directory(
+    tmp_path, monkeypatch
+):
+    (tmp_path / "cluster").mkdir()
+    monkeypatch.chdir(tmp_path / "cluster")
+    with closing(SystemDisk(Path("data"))) as disk:
+        disk.lock()
+        shutil.rmtree(tmp_path / "cluster")
+        disk.reclaim()
+        disk.replace_file("saved", b"state")
+    assert (tmp_path / "cluster/data/saved").read_bytes() == b"state"
+
+
+def test_a_directory_that_another_server_has_taken_is_not_reclaimed(
+    system_disk, tmp_path
+):
+    shutil.rmtree(tmp_path / "data")
+    with closing(SystemDisk(tmp_path / "data/server1")) as other:
+        other.lock()
+        with pytest.raises(JournalError, match="in use by another server"):
+            system_disk.reclaim()

@@ -6,18 +6,20 @@ old and new. The disk can also be made to fail, fill up and flip bits.
 
 import asyncio
 import errno
+import itertools
 import os
 import random  # noqa: TID251  seeded
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from nodestate.errors import JournalError
-from nodestate.ports import DiskFile
+from nodestate.ports import DiskFile, FileStamp
 
 T = TypeVar("T")
 
 PAGE_BYTES: Final = 512
 MAPPED_VERSIONS_MAX: Final = 8
+_INODES: Final = itertools.count(1)
 
 
 async def _no_delay() -> None:
@@ -61,6 +63,13 @@ class MemoryDisk:
         self.free(self.staged_bytes)
         self.staged_bytes = 0
         self._replaced.clear()
+
+    def reclaim(self) -> None:
+        """Do nothing: only files can be removed here, not the directory."""
+
+    async def stamp_of(self, name: str) -> FileStamp | None:
+        """Answer without a delay, as from the system's cache of names."""
+        return self.open_file(name).stamp() if name in self._contents else None
 
     def names(self) -> list[str]:
         return sorted(self._contents)
@@ -225,6 +234,9 @@ class MemoryFile:
     def size(self) -> int:
         return len(self._content.seen)
 
+    def stamp(self) -> FileStamp:
+        return FileStamp(self._content.inode, self.size())
+
     def read(self, offset: int, length: int) -> bytes:
         """Return a range of the file, including unsynced writes."""
         self._disk.check("read", self._name)
@@ -370,6 +382,7 @@ class _Content:
     """A file's bytes: as read (`seen`), on disk (`durable`), and unsynced pages."""
 
     def __init__(self, durable: bytearray) -> None:
+        self.inode = next(_INODES)
         self.durable = durable
         self.seen = bytearray(durable)
         self.unsynced: dict[int, list[bytes]] = {}

@@ -18,6 +18,7 @@ from nodestate.wire.doctor import (
     CRITICAL,
     HEAL_ADVICE,
     NOTE,
+    RESCUE_ADVICE,
     SEVERITIES,
     UNKNOWN,
     WARNING,
@@ -134,7 +135,16 @@ def diagnose(facts: Facts) -> Diagnosis:
     ]
     findings += (
         msgspec.structs.replace(finding, server=server.name)
-        for rule in (_disk, _certificates, _clock, _root_keys, _backup, _ports, _files)
+        for rule in (
+            _journal,
+            _disk,
+            _certificates,
+            _clock,
+            _root_keys,
+            _backup,
+            _ports,
+            _files,
+        )
         for server in facts.servers
         for finding in rule(server, facts)
     )
@@ -468,6 +478,19 @@ def _unchecked(facts: Facts) -> Iterator[Finding]:
 
 
 # Each server
+
+
+def _journal(server: ServerFacts, _: Facts) -> Iterator[Finding]:
+    if server.gauge("replication_journal_lost"):
+        title = f"The journal of {server.name} is not in its place"
+        loss = server.checkup.journal_loss if server.checkup else ""
+        yield Finding(
+            check="journal",
+            severity=CRITICAL,
+            title=f"{title}: {loss}" if loss else title,
+            advice=f"{RESCUE_ADVICE} First of all, save a copy elsewhere:",
+            command="nodestate operator snapshot save -keyring backup.keyring backup.snap",
+        )
 
 
 def _disk(server: ServerFacts, _: Facts) -> Iterator[Finding]:

@@ -1,0 +1,47 @@
+"""Finds the lines of a server's log that the user of `up` must see at once."""
+
+import os
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from nodestate.local.processes import ServerFiles
+from nodestate.wire.doctor import JOURNAL_LOST
+
+_SHOWN_FIELDS: Final = ("event", "error", "file")
+
+
+class LogAlarms:
+    """Follows a log from its present end.
+
+    The file stays open, since whoever deletes `*.log` takes the log along with the journal.
+    """
+
+    def __init__(self, files: ServerFiles) -> None:
+        self._name = files.name
+        files.log_path.parent.mkdir(parents=True, exist_ok=True)
+        self._log = files.log_path.open("a+b")
+
+    def take(self) -> Iterator[str]:
+        """Yield the alarms that were logged since the last call."""
+        if os.fstat(self._log.fileno()).st_size < self._log.tell():
+            self._log.seek(0)  # somebody has emptied the log
+        for line in self._log:
+            if not line.endswith(b"\n"):
+                self._log.seek(-len(line), os.SEEK_CUR)
+                return
+            if JOURNAL_LOST.encode() in line:
+                yield f"Error: {self._name}: {_for_people(line)}"
+
+    def close(self) -> None:
+        self._log.close()
+
+
+def _for_people(line: bytes) -> str:
+    try:
+        fields = msgspec.json.decode(line, type=dict[str, str])
+    except msgspec.DecodeError:  # `log_format` is `human`
+        return line.decode(errors="replace").strip()
+    text = ": ".join(fields[name] for name in _SHOWN_FIELDS if name in fields)
+    return f"{text}. {fields['advice']}" if "advice" in fields else text

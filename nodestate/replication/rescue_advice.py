@@ -1,0 +1,37 @@
+"""The import that rescues a cluster whose servers refuse their journals."""
+
+import shlex
+from collections.abc import Iterable
+from pathlib import Path
+
+from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.storage.snapshot_format import parse_name
+
+
+def import_advice(data_dirs: Iterable[Path], settings: Path | None) -> str:
+    """Say how to build a new cluster from the newest snapshot in these directories."""
+    found = [
+        (position, path.absolute())
+        for directory in data_dirs
+        for path in directory.glob("*")
+        if (position := parse_name(path.name))
+    ]
+    if not found:
+        return (
+            "If no majority is sound, give a backup or another server's newest snapshot"
+            " to 'nodestate operator import'. This server has no snapshot."
+        )
+    _, snapshot = max(found)
+    aside = f"{snapshot.parent}.old"
+    words = ["nodestate", "operator", "import", "-config", str(settings or "SETTINGS")]
+    if snapshot.with_name(KEYRING_FILE).exists():
+        words += ["-keyring", f"{aside}/{KEYRING_FILE}"]
+    words.append(f"{aside}/{snapshot.name}")
+    # The settings' `data_dir` may be relative.
+    command = f"(cd {shlex.quote(str(Path.cwd()))} && {shlex.join(words)})"
+    return (
+        "If no majority is sound: stop all servers, add .old to the name of each data"
+        f" directory, run `{command}` for one server only, and start all servers."
+        " Writes after that snapshot are lost, so if another server has a snapshot or a"
+        " backup with a higher index, import that one."
+    )

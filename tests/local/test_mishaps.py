@@ -1,0 +1,116 @@
+"""What a person may do to `nodestate up`: delete its journals, or stop reading its output."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from nodestate.local.processes import tied_group
+from tests.cli.conftest import run_command
+from tests.local.running import DONE_S, NODESTATE, running_up
+from tests.waiting import WORK_DEADLINE_S, until
+
+pytestmark = [pytest.mark.release, pytest.mark.unforked]
+
+
+def ask(addresses, command, *arguments):
+    ran = run_command([*command.split(), f"-address={addresses}", *arguments])
+    assert ran.code == 0, ran
+    return ran.out
+
+
+def delete_logs(directory):
+    for path in directory.rglob("*.log"):
+        path.unlink()
+
+
+def delete_data(directory):
+    # Renamed first: a server may make a file while the folder is being emptied.
+    shutil.rmtree((directory / "data").rename(directory / "gone"))
+
+
+@pytest.mark.parametrize(
+    ("count", "harm", "waits"),
+    [(3, delete_logs, False), (3, delete_data, True), (1, delete_logs, True)],
+)
+def test_the_refused_start_says_how_to_get_every_write_back(
+    tmp_path, count, harm, waits
+):
+    with running_up(tmp_path, "-data-dir=u", f"-servers={count}") as up:
+        harm(tmp_path / "u")
+        if waits:
+            until(lambda: up.output().count(".snap") >= count, WORK_DEADLINE_S)
+            said = run_command(["doctor", f"-address={up.addresses}"])
+            assert said.code == 2
+            assert "journal-00000001.log is gone" in said.out
+        ask(up.addresses, "node register", "-external", "-name=kiln")
+        ask(up.addresses, "var put", "oven", "heat=high")
+        up.process.send_signal(signal.SIGINT)
+        assert up.process.wait(DONE_S) == 0
+    assert up.output().count("journal-00000001.log is gone") == count
+
+    refused = subprocess.run(
+        [*NODESTATE, "up", "-data-dir=u"],
+        cwd=tmp_path, capture_output=True, text=True, timeout=DONE_S, check=False,
+    )  # fmt: skip
+    advice = json.loads(refused.stderr.splitlines()[-1])["advice"]
+    assert "add .old to the name of each data directory" in advice
+    for folder in list(tmp_path.glob("u/data/server?")):
+        folder.rename(f"{folder}.old")
+    subprocess.run(
+        ["/bin/sh", "-c", re.search("`(.*)`", advice)[1]],
+        env={"PATH": str(Path(sys.executable).parent)}, timeout=DONE_S, check=True,
+    )  # fmt: skip
+
+    with running_up(tmp_path, "-data-dir=u") as up:
+        assert "kiln" in ask(up.addresses, "node status")
+        assert "high" in ask(up.addresses, "var get", "oven")
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        ("simulate-agents -nodes=1 -every=100ms -for=1s -purge", 0),
+        ("var lock -verbose door true", 0),
+        ("server members", 1),
+    ],
+)
+def test_only_a_command_that_just_prints_ends_at_a_closed_pipe(tmp_path, words, code):
+    reading, writing = os.pipe()
+    os.close(reading)
+    with os.fdopen(writing, "wb") as pipe, running_up(tmp_path, "-servers=1") as up:
+        ran = subprocess.run(
+            [*NODESTATE, *words.split()],
+            env={**os.environ, "NODESTATE_ADDR": up.addresses},
+            stdout=pipe, stderr=pipe, timeout=DONE_S, check=False,
+        )  # fmt: skip
+    assert ran.returncode == code
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_up_outlives_the_reader_of_its_output(unbuffered):
+    with subprocess.Popen(
+        [*NODESTATE, "up", "-port=0", "-nodes=2"],
+        env={**os.environ, "PYTHONUNBUFFERED": unbuffered},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        process_group=tied_group(),
+    ) as up:
+        try:
+            line = next(one for one in up.stdout if "NODESTATE_ADDR=" in one)
+            addresses = line.strip().partition("=")[2]
+            up.stdout.close()
+
+            ask(addresses, "local kill", "leader")
+            ask(addresses, "local heal")
+            ask(addresses, "node register", "-external", "-name=kiln")
+        finally:
+            up.terminate()
+        assert up.wait(DONE_S) == 0

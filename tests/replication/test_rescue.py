@@ -1,0 +1,137 @@
+"""A journal whose files are deleted, replaced or cut under a running server."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from nodestate.errors import CorruptRecordError
+from nodestate.replication.rescue import CHECK_S
+from nodestate.storage.disk import SystemDisk
+from nodestate.storage.journal import segment_name
+from nodestate.storage.snapshot_format import parse_name
+from nodestate.testing.simulated.disk import MemoryDisk
+from tests.replication.clusters import register, servers, with_cluster
+from tests.replication.journals import append_all, entries, flush, open_journal, writing
+
+FIRST = segment_name(1)
+SLOW = {"raft_heartbeat_s": 1, "election_timeout_s_min": 4, "election_timeout_s_max": 8}
+
+
+def saved_indexes(disk):
+    return [index for index, _ in filter(None, map(parse_name, disk.names()))]
+
+
+@with_cluster(**SLOW)
+async def test_a_server_saves_its_state_at_once_and_at_the_stop(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    disk.remove_file(FIRST)
+    await asyncio.sleep(CHECK_S + 1)
+    at_once = leader.replica.applied_index()
+    assert [one for one in servers(cluster) if one.replica.journal_guard.loss] == [
+        leader
+    ]
+
+    await register(leader)
+    await asyncio.sleep(CHECK_S)
+    assert saved_indexes(disk) == [at_once]
+
+    await leader.replica.journal_guard.check_at_stop()
+    assert saved_indexes(disk) == [at_once, leader.replica.applied_index()]
+
+
+@with_cluster(1, **SLOW)
+async def test_the_state_is_saved_once_a_full_disk_has_room(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    disk.remove_file(FIRST)
+    disk.bytes_free = 0
+    await asyncio.sleep(CHECK_S + 1)
+    await register(leader)
+    assert not saved_indexes(disk)
+
+    disk.bytes_free = None
+    await asyncio.sleep(CHECK_S)
+    assert saved_indexes(disk) == [leader.replica.applied_index()]
+
+
+async def write(journal, count):
+    append_all(journal, entries(journal.last_index() + 1, count, body=bytes(200)))
+    await flush(journal)
+
+
+async def test_a_compaction_raises_no_alarm():
+    disk = MemoryDisk()
+    journal = open_journal(disk)
+    async with writing(journal):
+        await write(journal, 30)
+        compaction = asyncio.create_task(journal.compact(30))
+        while not compaction.done():
+            assert await journal.find_loss() == ""
+            await asyncio.sleep(0)
+    assert FIRST not in disk.names()
+
+
+async def test_a_segment_that_is_deleted_before_its_use_is_made_again():
+    disk = MemoryDisk()
+    journal = open_journal(disk)
+    async with writing(journal):
+        while segment_name(2) not in disk.names():
+            await write(journal, 1)
+        disk.remove_file(segment_name(2))
+        await write(journal, 10)
+    assert open_journal(disk).last_index() == journal.last_index()
+
+
+@pytest.fixture
+async def on_files(tmp_path):
+    """A disk, its journal of several segments, and a function that writes more."""
+    disk = SystemDisk(tmp_path / "data")
+    journal = open_journal(disk)
+    synced = asyncio.Event()
+    task = asyncio.create_task(journal.run(synced.set))
+
+    async def write_one(byte_count):
+        synced.clear()
+        append_all(
+            journal, entries(journal.last_index() + 1, 1, body=bytes(byte_count))
+        )
+        await synced.wait()
+
+    # The second segment stays under half full, so no third is made in the background.
+    for byte_count in (800, 800, 400):
+        await write_one(byte_count)
+    yield disk, journal, write_one
+    task.cancel()
+    await asyncio.wait([task])
+    journal.close()
+    disk.close()
+
+
+@pytest.mark.parametrize("number", [1, 2])
+@pytest.mark.parametrize(
+    ("harm", "told"),
+    [
+        (lambda path: path.unlink(), "is gone"),
+        (lambda path: path.rename(f"{path}.1"), "is gone"),
+        (lambda path: shutil.copy(path.rename(f"{path}.1"), path), "was replaced"),
+        (lambda path: path.write_bytes(b""), "no longer has"),
+    ],
+)
+async def test_each_needed_segment_is_checked(on_files, tmp_path, number, harm, told):
+    _, journal, _ = on_files
+    assert await journal.find_loss() == ""
+
+    harm(tmp_path / "data" / segment_name(number))
+
+    assert f"{segment_name(number)} {told}" in await journal.find_loss()
+
+
+async def test_a_copy_that_took_the_directorys_place_does_not_start(on_files, tmp_path):
+    disk, journal, write_one = on_files
+    shutil.copytree((tmp_path / "data").rename(tmp_path / "moved"), tmp_path / "data")
+    disk.reclaim()
+    await journal.mend_durable_file()
+    await write_one(1)
+
+    with pytest.raises(CorruptRecordError, match="but was durable"):
+        open_journal(disk)
