@@ -25,6 +25,7 @@ from nodestate.model.event import EvaluationUpdated
 from nodestate.model.job import JobType, version_key
 from nodestate.model.node import NetworkResource, NodeResources, NodeStatus, Port
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode
+from nodestate.model.silence import Silence
 from nodestate.model.versions import SUCCESSORS_VERSION
 from tests.build import group, id_of, job, key, set_version
 from tests.fsm.entries import (
@@ -583,8 +584,10 @@ def test_all_at_once_is_all_or_nothing(log):
     assert log.alloc("a-1").desired_status == "run"
 
 
-def test_a_replaced_one_goes_on_when_its_replacement_has_no_place(log):
+@pytest.mark.parametrize("version", [SUCCESSORS_VERSION - 1, SUCCESSORS_VERSION])
+def test_a_replaced_one_goes_on_when_its_replacement_has_no_place(log, version):
     place_one(log)
+    set_version(log.state, version)
 
     result = log.carry_out(
         stop("a-1", only_with="a-2"),
@@ -671,6 +674,16 @@ def test_a_stop_that_is_no_longer_needed_drops_no_successor(log, kind):
     result = log.carry_out(stop("a-1"), TOO_BIG_FOR_N1, SUCCESSORS[kind])
 
     assert result.dropped == ("a-9",)
+
+
+@pytest.mark.parametrize("kind", SUCCESSORS)
+def test_a_successor_is_dropped_if_the_lost_predecessors_node_has_returned(log, kind):
+    place_one(log)
+    log.state.put_at(State.silences, N1, Silence(returned_ns=1))
+
+    result = log.carry_out(stop("a-1", is_lost=True), SUCCESSORS[kind])
+
+    assert (result.dropped, result.rejected) == (("a-1", "a-2"), ())
 
 
 def test_a_dropped_successor_takes_its_paired_stop_and_that_stops_successor_along(log):
