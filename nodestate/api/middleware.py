@@ -31,7 +31,7 @@ from nodestate.api.ignored import (
 )
 from nodestate.api.origins import OriginCheck
 from nodestate.api.overload.gates import Gate
-from nodestate.api.overload.request_kinds import OTHERS, RequestKind, kind_of
+from nodestate.api.overload.request_kinds import OTHERS, RequestKind, kind_of, places_of
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import REPLAYED, parse_query
@@ -223,9 +223,8 @@ class Middleware:
         return kind_of(resource.by_method.get(method), parse_query(query_text))
 
     def _new_gate(self, kind: RequestKind) -> Gate:
-        self._gates[kind] = Gate(
-            self._services, kind.places, has_deadline=kind.has_deadline
-        )
+        places = places_of(kind, self._services.config.proposals_max)
+        self._gates[kind] = Gate(self._services, places, has_deadline=kind.has_deadline)
         return self._gates[kind]
 
     async def _wait(self, kind: RequestKind, call: HttpCall) -> Problem | None:

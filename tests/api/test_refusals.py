@@ -14,6 +14,7 @@ from nodestate.calls.problems import (
     refused,
 )
 from nodestate.model.outcome import RefusalCode, Refused
+from tests import build
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
 from tests.api.guarding import KINDS, told
 from tests.api.working import run_job
@@ -198,6 +199,29 @@ async def test_a_write_waits_for_a_leader_that_comes(api):
     assert (await writing).status == 200
 
 
+@pytest.mark.parametrize(("limit", "kind_count"), [(1, 1), (4, 1), (4, 3)])
+async def test_a_burst_above_proposals_max_waits(make_api, limit, kind_count):
+    api = await make_api(proposals_max=limit)
+    await api.register()
+    kinds = [
+        ("/v1/nodes", {"Node": build.node_body(build.id_of(2))}),
+        (f"{NODE_PATH}/eligibility", CLOSED),
+        (f"{NODE_PATH}/condition/disk", {"Healthy": False}),
+    ]
+    api.proposer.gate.clear()
+    writes = [asyncio.create_task(api.put(*one)) for one in kinds[:kind_count] * 6]
+
+    def have_all_arrived():
+        queued_count = api.gauge("nodestate_api_queued_requests")
+        unanswered = [one for one in writes if not one.done()]
+        return queued_count + api.services.writing_count == len(unanswered)
+
+    await api.until(have_all_arrived)
+    api.proposer.gate.set()
+
+    assert {one.status for one in await asyncio.gather(*writes)} == {200}
+
+
 async def test_one_write_too_many_is_told_so(make_api):
     api = await make_api(proposals_max=1)
     await api.register()
@@ -205,7 +229,8 @@ async def test_one_write_too_many_is_told_so(make_api):
     writing = asyncio.create_task(api.put(f"{NODE_PATH}/eligibility", CLOSED))
     await api.until(lambda: len(api.proposer.gate._waiters) == 1)
 
-    refused = await api.put(f"{NODE_PATH}/evaluate")
+    # A write of the same kind would wait at its gate.
+    refused = await api.put("/v1/nodes", {"Node": build.node_body(build.id_of(2))})
 
     assert (refused.status, refused.headers["retry-after"]) == (429, "1")
     assert "proposals_max" in refused.text

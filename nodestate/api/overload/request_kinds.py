@@ -11,6 +11,9 @@ from nodestate.query.filters import records_per_step
 
 WRITES_AT_ONCE_MAX: Final = 256
 """Enough to fill the log's batches, and few enough to be applied within a fraction of a second."""
+PROPOSAL_SHARES: Final = 4
+"""`proposals_max` has a share for each of the three kinds of writes, and one for the writes that
+wait for no place, such as the leader's own."""
 LISTS_AT_ONCE_MAX: Final = 8
 
 
@@ -48,6 +51,14 @@ _BY_ROUTE: Final = {
     "operator.remove_peer": OTHERS,
     "operator.add_peer": OTHERS,
 }
+
+
+def places_of(kind: RequestKind, proposals_max: int) -> int | None:
+    """Return the places of a kind's gate. A write beyond `proposals_max` would get a 429."""
+    if kind.places is None or kind not in {WRITES, REPORTS, REGISTRATIONS}:
+        return kind.places
+    share = max(proposals_max // PROPOSAL_SHARES, 1)
+    return min(share, kind.places)
 
 
 def kind_of(route: Route | None, query: Query | None) -> RequestKind:
