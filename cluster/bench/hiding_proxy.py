@@ -1,7 +1,8 @@
 """nginx as a proxy that hides hang-ups: a request stays open at the server when its caller leaves.
 
 As in the manual's configuration, each request has a new connection to the server. All callers have
-the proxy's address, so the server takes them for one client.
+the proxy's address, so the server takes them for one client. Unlike the manual's configuration, this
+one also hides the hang-ups of writes and filtered lists, to measure the worst case.
 """
 
 import socket

@@ -6,12 +6,13 @@ import os
 import re
 import socket
 import subprocess
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 import aiohttp
 import pytest
+from yarl import URL
 
 from nodestate.client import Client, Query
 from nodestate.config.settings import ServerConfig
@@ -297,12 +298,21 @@ async def test_nginx_leaves_a_frozen_server_although_its_clients_hang_up(
 
 
 @pytest.mark.parametrize("program", ["nginx", "haproxy"])
-async def test_a_server_learns_that_a_writer_has_hung_up(program, tmp_path):
+@pytest.mark.parametrize(
+    "line",
+    [
+        "PUT /v1/system/gc",
+        "PUT /v1/nodes/heartbeat",
+        "GET /v1/nodes?filter=Drain",
+        "HEAD /v1/jobs?stale&filter=Stop",
+    ],
+)
+async def test_a_server_learns_that_a_caller_has_hung_up(program, line, tmp_path):
     arrived = asyncio.Event()
     hung_up = asyncio.Event()
 
     async def serve(reader, writer):
-        if (await reader.read(3)) != b"PUT":  # a health check
+        if line.encode() not in await reader.readline():  # a health check
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
             await reader.read()
             return
@@ -315,7 +325,126 @@ async def test_a_server_learns_that_a_writer_has_hung_up(program, tmp_path):
         with proxy(program, block_in_manual(program), [busy] * 3, tmp_path) as url:
             port = int(url.rpartition(":")[2])
             with socket.create_connection(("127.0.0.1", port)) as client:
-                client.sendall(b"PUT /v1/system/gc HTTP/1.1\r\nHost: proxy\r\n\r\n")
+                client.sendall(f"{line} HTTP/1.1\r\nHost: proxy\r\n\r\n".encode())
                 await soon(arrived.is_set)
 
             await soon(hung_up.is_set)
+
+
+@asynccontextmanager
+async def nginx_before_failures(folder, *, dead_count=0, loses_answer=False):
+    """Yield the proxy's URL, and the line, body and key of each request that a server has read.
+
+    The first `dead_count` servers refuse connections. With `loses_answer`, the first server that
+    reads a request hangs up.
+    """
+    arrived = []
+
+    async def serve(reader, writer):
+        line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().splitlines()
+        headers = dict(one.split(": ", 1) for one in lines if one)
+        body = await reader.readexactly(int(headers.get("Content-Length", 0)))
+        key = headers.get("Idempotency-Key")
+        arrived.append((line.removesuffix(" HTTP/1.1"), body, key))
+        if len(arrived) > 1 or not loses_answer:
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+
+    dead = [f"127.0.0.1:{port}" for port in take_free_ports(dead_count)]
+    async with raw_server(serve) as living:
+        addresses = dead + [living] * (3 - dead_count)
+        with proxy("nginx", block_in_manual("nginx"), addresses, folder) as url:
+            yield url, arrived
+
+
+async def status_of(url, line, **options):
+    method, target = line.split()
+    whole = URL(url + target, encoded=True)
+    async with aiohttp.request(method, whole, **options) as answer:
+        return answer.status
+
+
+@pytest.mark.parametrize("dead_count", [0, 1])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "PUT /v1/job/a/dispatch",
+        "POST /v1/job/a/dispatch",
+        "DELETE /v1/job/a",
+        "PUT /v1/var/a?lock-acquire",
+        # These only look like heartbeats, renewals and lists.
+        "PUT /v1/node/pool/heartbeat",
+        "PUT /v1/var/v1/nodes/heartbeat",
+        "PUT /v1/var/a&lock-renew?namespace=lock-renew",
+        "PUT /v1/job/a/dispatch?lock-renew",
+        "DELETE /v1/var/a?lock-renew",
+        "DELETE /v1/evaluations?filter=a",
+    ],
+)
+async def test_nginx_repeats_no_write_that_it_has_sent(line, dead_count, tmp_path):
+    failing = nginx_before_failures(tmp_path, dead_count=dead_count, loses_answer=True)
+    async with failing as (url, arrived):
+        status = await status_of(url, line)
+
+    assert (status, arrived) == (502, [(line, b"", None)])
+
+
+async def test_nginx_repeats_no_websocket_since_it_may_run_a_command(tmp_path):
+    line = "GET /v1/client/allocation/a/exec"
+    async with nginx_before_failures(tmp_path, loses_answer=True) as (url, arrived):
+        status = await status_of(url, line, headers={"Upgrade": "WebSocket"})
+
+    assert (status, len(arrived)) == (502, 1)
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST", "DELETE"])
+@pytest.mark.parametrize("size", [2, 500_000], ids=["in memory", "in a file"])
+async def test_nginx_takes_an_unsent_write_past_dead_servers(method, size, tmp_path):
+    line = f"{method} /v1/job/a%2Fb?namespace=c"
+    body = b"x" * size
+    async with nginx_before_failures(tmp_path, dead_count=2) as (url, arrived):
+        statuses = [await status_of(url, line, data=body) for _ in range(3)]
+
+    assert statuses == [200] * 3
+    assert arrived == [(line, body, None)] * 3
+    assert (tmp_path / "errors").read_text().count("Connection refused") == 2
+
+
+async def test_nginx_answers_a_write_with_502_if_all_servers_are_dead(tmp_path):
+    async with nginx_before_failures(tmp_path, dead_count=3) as (url, _):
+        statuses = [await status_of(url, "PUT /v1/jobs") for _ in range(2)]
+
+    assert statuses == [502, 502]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "GET /v1/nodes",
+        "HEAD /v1/event/stream",
+        "GET /v1/nodes?filter=Drain",
+        f"PUT /v1/node/{build.id_of(1)}/heartbeat",
+        f"POST /v1/node/{build.id_of(1)}/heartbeat?region=global",
+        "PUT /v1/nodes/heartbeat",
+        "POST /v1/nodes/heartbeat",
+        "PUT /v1/var/a/b?lock-renew",
+        "POST /v1/var/a?namespace=b&lock-renew=&region=global",
+    ],
+)
+async def test_nginx_repeats_reads_heartbeats_and_lock_renewals(line, tmp_path):
+    async with nginx_before_failures(tmp_path, loses_answer=True) as (url, arrived):
+        # Java's client offers this upgrade with each request.
+        status = await status_of(url, line, data=b"{}", headers={"Upgrade": "h2c"})
+
+    assert (status, arrived) == (200, [(line, b"{}", None)] * 2)
+
+
+async def test_our_client_repeats_a_write_under_its_key_after_a_502(tmp_path):
+    async with (
+        nginx_before_failures(tmp_path, loses_answer=True) as (url, arrived),
+        Client(url) as client,
+    ):
+        await client.jobs.stop("a")
+
+    first_key, second_key = (key for _, _, key in arrived)
+    assert first_key
+    assert second_key == first_key
