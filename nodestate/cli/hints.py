@@ -44,6 +44,10 @@ NO_LEADER: Final = (
 BAD_TOKEN: Final = "-token or NODESTATE_TOKEN gives the Secret ID of one that is valid"  # noqa: S105  a text
 NEW_JOIN_TOKEN: Final = "'nodestate node join-token create' makes a new join token"  # noqa: S105  a text
 NO_JOIN_TOKEN: Final = f"-join gives the agent a join token; {NEW_JOIN_TOKEN}"
+NO_BASIC_AUTH: Final = (
+    "no password was sent: nodestate ignores one in the address or in NOMAD_HTTP_AUTH; "
+    "give an address at which no proxy asks for a password"
+)
 NO_ACLS: Final = (
     "acl_enabled = true in the settings of every server turns ACLs on; "
     "until then no token is needed"
@@ -117,6 +121,8 @@ def advice(error: BaseException | None, command: str) -> str:
             return _connection_hint(str(error))
         case OutcomeUnknownError():
             return _unknown_outcome_hint(command)
+        case ResponseError(status=401):  # only a proxy answers so
+            return NO_BASIC_AUTH
         case ResponseError():
             return _response_hint(error, command)
         case NodestateError() | _:

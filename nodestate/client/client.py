@@ -10,6 +10,7 @@ from urllib.parse import quote
 from nodestate.client.acl import Acl
 from nodestate.client.connections import (
     CONNECTIONS_MAX,
+    DEFAULT_ADDRESS,
     Connections,
     base_address,
     log_warning,
@@ -195,4 +196,12 @@ def split_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
     texts = addresses.split(",") if isinstance(addresses, str) else addresses
     if not texts:
         raise ConfigError("addresses: there must be at least one")
-    return tuple(base_address(text.strip()) for text in texts)
+    try:
+        return tuple(base_address(text.strip()) for text in texts)
+    except ConfigError:
+        if not any("@" in text for text in texts):
+            raise
+    # Quote no part: a comma or a slash in a password makes it look like a port.
+    raise ConfigError(
+        f"address: must be like {DEFAULT_ADDRESS}, without a user or password"
+    )

@@ -4,6 +4,8 @@ import pytest
 
 from nodestate.cli.hints import NO_SERVER, advice
 from nodestate.errors import ResponseError, UnreachableError
+from tests.cli.conftest import run_at
+from tests.scripted_server import Answer
 
 
 @pytest.mark.parametrize(("word", "bound"), [("more", "max"), ("less", "min")])
@@ -34,3 +36,34 @@ def test_only_a_local_address_is_told_to_start_servers_here(address, is_local):
     assert (hint == NO_SERVER) == is_local
     assert ("nodestate local heal" in hint) == is_local
     assert ("systemctl status nodestate" in hint) != is_local
+
+
+@pytest.mark.parametrize(
+    ("user", "environment"),
+    [("ops:made-up@", {}), ("", {"NOMAD_HTTP_AUTH": "ops:made-up"})],
+)
+async def test_a_401_says_that_no_password_was_sent(scripted, user, environment):
+    scripted.on("/v1/nodes", Answer("Authorization Required", 401))
+    address = scripted.address.replace("//", f"//{user}")
+
+    ran = await run_at(address, "node status", environment=environment)
+
+    assert "no password was sent" in ran.hint
+    assert "made-up" not in ran.out + ran.err + ran.hint
+    assert "Authorization" not in scripted.asked[0].headers
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "http://ops:made-up@127.0.0.1:port",
+        "ftp://ops:made-up@127.0.0.1",
+        "http://ops:made-up/too@127.0.0.1",
+        "ops:made-up,too@127.0.0.1",
+    ],
+)
+async def test_an_invalid_address_is_refused_without_its_password(address):
+    ran = await run_at(address, "node status")
+
+    assert "address" in ran.err
+    assert "made-up" not in ran.out + ran.err + ran.hint
