@@ -804,6 +804,16 @@ async def test_a_write_waits_out_a_proxys_429_under_one_key(scripted, patient):
     assert keys == 3 * keys[:1]
 
 
+async def test_a_write_without_a_key_is_not_repeated_after_a_429(scripted, patient):
+    scripted.on("/v1/client/allocation/a/restart", of_proxy(429), Answer({}))
+
+    async with Client(scripted.address, retries=patient) as client:
+        with pytest.raises(OutcomeUnknownError):
+            await client.tasks.restart("a")
+
+    assert len(scripted.asked) == 1
+
+
 @pytest.mark.parametrize("statuses", [[429, 429, 429], [429, 502]])
 async def test_a_write_stays_in_doubt_when_the_wait_ends(scripted, patient, statuses):
     scripted.on("/v1/job/a/evaluate", *map(of_proxy, statuses))
