@@ -1,4 +1,4 @@
-"""All of nodestate's exceptions.
+"""The exceptions that are shared among nodestate's packages.
 
 A refusal by the state machine is not one: it is a value, `model.outcome.Refused`.
 """
