@@ -121,3 +121,12 @@ def test_a_local_cluster_is_told_only_its_faults_and_how_to_heal_them(changes, t
 
     assert [one.title for one in findings] == titles
     assert all(one.command.startswith("nodestate local heal ") for one in findings)
+
+
+@pytest.mark.parametrize("lost_count", [1, 3])
+def test_no_survival_is_promised_while_a_journal_is_lost(lost_count):
+    lost = [{"replication_journal_lost": 1}] * lost_count
+
+    assert diagnosis(*lost).summary == (
+        f"s2 leads. {lost_count} of 3 servers would fail at a restart."
+    )

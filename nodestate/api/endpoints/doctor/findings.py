@@ -64,6 +64,10 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     def is_away(self) -> bool:
         return bool(self.fault) or not self.answers
 
+    @property
+    def has_lost_journal(self) -> bool:
+        return bool(self.gauge("replication_journal_lost"))
+
     def gauge(self, name: str) -> float:
         return self.gauges.get(f"nodestate_{name}", 0.0)
 
@@ -207,6 +211,9 @@ def _leadership(facts: Facts) -> str:
         return text
     if len(facts.servers) == 1:
         return f"{facts.leader} leads, and has no peers."
+    if lost := [one for one in facts.servers if one.has_lost_journal]:
+        share = f"{len(lost)} of {len(facts.servers)} servers"
+        return f"{facts.leader} leads. {share} would fail at a restart."
     if facts.spare_count <= 0:
         return f"{facts.leader} leads. The cluster needs every server that still works."
     spare = _counted(facts.spare_count, "server")
@@ -481,7 +488,7 @@ def _unchecked(facts: Facts) -> Iterator[Finding]:
 
 
 def _journal(server: ServerFacts, _: Facts) -> Iterator[Finding]:
-    if server.gauge("replication_journal_lost"):
+    if server.has_lost_journal:
         title = f"The journal of {server.name} is not in its place"
         loss = server.checkup.journal_loss if server.checkup else ""
         yield Finding(
