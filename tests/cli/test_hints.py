@@ -3,7 +3,9 @@
 import pytest
 
 from nodestate.cli.hints import NO_SERVER, advice
+from nodestate.clock import SystemClock
 from nodestate.errors import ResponseError, UnreachableError
+from tests import build
 from tests.cli.conftest import run_at
 from tests.scripted_server import Answer
 
@@ -67,3 +69,23 @@ async def test_an_invalid_address_is_refused_without_its_password(address):
 
     assert "address" in ran.err
     assert "made-up" not in ran.out + ran.err + ran.hint
+
+
+@pytest.mark.parametrize("password", ["made-up", "made-up,too", "made-up/too"])
+@pytest.mark.parametrize("words", ["local status", "simulate-agents -nodes=1 -for=0s"])
+async def test_a_command_that_reads_the_address_itself_shows_no_password(
+    scripted, words, password
+):
+    scripted.on("/v1/nodes", Answer({"Results": [{"ID": build.id_of(1)}]}))
+    address = scripted.address.replace("//", f"//ops:{password}@")
+
+    ran = await run_at(address, f"{words} -address={address}", clock=SystemClock())
+
+    assert "-address" in ran.err + ran.hint or "without a user or password" in ran.err
+    assert "made-up" not in ran.out + ran.err + ran.hint
+
+
+async def test_an_invalid_address_without_a_password_is_quoted():
+    ran = await run_at("ftp://127.0.0.1", "node status")
+
+    assert "'ftp://127.0.0.1'" in ran.err

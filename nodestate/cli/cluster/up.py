@@ -25,6 +25,7 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import bar, columns, counted, shell_quoted
 from nodestate.client import DEFAULT_ADDRESS
+from nodestate.client.client import split_addresses
 from nodestate.local.cluster import (
     CONFIGS,
     FOLLOWER,
@@ -257,7 +258,11 @@ _FILTER_FLAGS: Final = [
 
 @contextmanager
 def _running(session: Session) -> Iterator[LocalCluster]:
-    hosts = hosts_in(session.setting("address", "ADDR", DEFAULT_ADDRESS))
+    address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
+    if "@" in address:  # the error below must not quote a password
+        with failing("Error"):
+            address = ",".join(split_addresses(address))
+    hosts = hosts_in(address)
     cluster = find_running(hosts, session.console.output)
     if cluster is None:
         raise CommandError(

@@ -28,6 +28,7 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import shell_quoted
 from nodestate.cli.times import days_as_hours
 from nodestate.client import DEFAULT_ADDRESS, Client
+from nodestate.client.client import split_addresses
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.jobspec.agent_support import is_simulated
 from nodestate.local.ending import outliving_reader
@@ -241,7 +242,8 @@ async def _warn_of_real_nodes(session: Session) -> None:
 
 def _purge_command(session: Session) -> str:
     args = session.args
-    kept = {"address": args.address, "node-pool": args.node_pool}
+    address = args.address and ",".join(_addresses(session))
+    kept = {"address": address, "node-pool": args.node_pool}
     flags = [f"-{name}={shell_quoted(text)}" for name, text in kept.items() if text]
     flags.append(f"-seed={shell_quoted(args.seed)}")
     return f"nodestate simulate-agents {' '.join(flags)} -nodes={args.nodes} -for=0s -purge"
@@ -322,9 +324,14 @@ def _say(session: Session, text: str) -> None:
 
 def client_for_each_server(session: Session) -> list[Client]:
     """Return one client for each of the comma-separated addresses."""
+    return [session.with_args(address=one).client() for one in _addresses(session)]
+
+
+def _addresses(session: Session) -> tuple[str, ...]:
+    """Return the servers' addresses, without a user or password."""
     text = session.setting("address", "ADDR", DEFAULT_ADDRESS)
-    addresses = _names(text) or (text,)
-    return [session.with_args(address=one).client() for one in addresses]
+    with failing("Error initializing client"):
+        return split_addresses(_names(text) or (text,))
 
 
 def _rpc_links(session: Session) -> list[RpcLink]:
