@@ -84,6 +84,8 @@ class Parts(NamedTuple):
     node_order: NodeOrder = shuffled
     is_local: bool = False
     """Whether `nodestate up` keeps this server."""
+    is_thrown_away: Callable[[], bool] = lambda: False
+    """Says whether both the data directory and the file of settings are gone."""
 
 
 SYSTEM_PARTS: Final = Parts()
@@ -134,6 +136,7 @@ class Server:
     ) -> None:
         self._config = config
         self._has_retired = False
+        self._is_thrown_away = parts.is_thrown_away
         self._spawner = spawner
         self._logger = structlog.get_logger().bind(server_id=config.name)
         self._clock = clock = ClusterClock(parts.clock)
@@ -324,6 +327,8 @@ class Server:
 
     async def retire(self) -> None:
         """Hand leadership to another server; call this while all tasks still run."""
+        if self.replica.journal_guard is not None:
+            self.replica.journal_guard.is_stopping = True
         await self._administration.retire()
         self._has_retired = True
 
@@ -336,7 +341,7 @@ class Server:
         await self._spawner.end_all()
         # Not after a failure, which may have left the state wrong.
         if self._has_retired and self.replica.journal_guard is not None:
-            await self.replica.journal_guard.check_at_stop()
+            await self.replica.journal_guard.check_at_stop(self._is_thrown_away)
         await self.replica.stop()
         self._history_file.close()
         self._disk.close()
@@ -453,6 +458,9 @@ def run(
         logger.warning("name resolves to loopback", advice=warning)
     for warning in warnings_about_backup_keys(config, settings):
         logger.warning("check the keys for backups", advice=warning)
+    if settings is not None:
+        paths = (settings, Path(config.data_dir))
+        parts = parts._replace(is_thrown_away=lambda: not any(map(Path.exists, paths)))
     gc.set_threshold(*GC_THRESHOLDS)
     try:
         uvloop.run(_serve_until_signalled(config, logger, logs, greet, parts))

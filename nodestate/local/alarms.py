@@ -38,6 +38,14 @@ class LogAlarms:
         self._log.close()
 
 
+def with_plain_advice(log_tail: str) -> str:
+    """Repeat the last line's advice as text: JSON's escapes would spoil a command in it."""
+    last_line = log_tail.rpartition("\n")[2]
+    if '"advice":' not in last_line:
+        return log_tail
+    return f"{log_tail}\n{_for_people(last_line.encode())}"
+
+
 def _for_people(line: bytes) -> str:
     try:
         fields = msgspec.json.decode(line, type=dict[str, str])

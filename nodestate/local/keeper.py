@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import aiohttp
 
 from nodestate.clock import SystemClock
-from nodestate.local.alarms import LogAlarms
+from nodestate.local.alarms import LogAlarms, with_plain_advice
 from nodestate.local.cluster import (
     SERVING_S,
     LocalCluster,
@@ -270,7 +270,8 @@ def describe_exit(process: ServerProcess) -> str:
     if code == -signal.SIGKILL:
         return f"{process.files.name} {how}"  # SIGKILL leaves no reason in the log
     log = shown(process.files.log_path)
-    return f"{process.files.name} {how}; the last lines of {log}:\n{process.log_tail()}"
+    tail = with_plain_advice(process.log_tail())
+    return f"{process.files.name} {how}; the last lines of {log}:\n{tail}"
 
 
 def shown(path: Path) -> str:

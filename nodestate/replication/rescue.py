@@ -22,6 +22,7 @@ CHECK_S: Final = 10.0
 SAVE_S_MAX: Final = 300.0
 SAVED: Final = f"{JOURNAL_LOST}, but the state is saved"
 NOT_SAVED: Final = f"{JOURNAL_LOST}, and the state is not saved"
+THROWN_AWAY: Final = "the data directory and the settings were both removed"
 
 
 class JournalGuard:
@@ -42,6 +43,8 @@ class JournalGuard:
         self._logger = logger
         self._is_saved = False
         self.loss = ""
+        self.is_stopping = False
+        """Once this is set, only `check_at_stop` saves the state."""
         metrics.gauge(
             "nodestate_replication_journal_lost",
             "1 if a file of the journal was deleted, replaced or cut under the server.",
@@ -53,13 +56,21 @@ class JournalGuard:
         while True:
             await clock.sleep(CHECK_S)
             await self._check()
-            if self.loss and not self._is_saved:
+            if self.loss and not (self._is_saved or self.is_stopping):
                 await self._save(self._write_while_serving)
 
-    async def check_at_stop(self) -> None:
+    async def check_at_stop(
+        self, is_thrown_away: Callable[[], bool] = lambda: False
+    ) -> None:
         """Call once the server's tasks have ended, so that no write follows the snapshot."""
         await self._check()
-        if self.loss:
+        if not self.loss:
+            return
+        if is_thrown_away():
+            # After `kill $pid; rm -r folder`, a snapshot would bring the folder back, with
+            # the keyring in it, and the next cluster there would not start.
+            self._logger.error(NOT_SAVED, error=THROWN_AWAY)
+        else:
             await self._save(self._snapshots.save_at_stop)
 
     async def _check(self) -> None:

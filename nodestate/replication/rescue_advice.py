@@ -1,14 +1,15 @@
 """The import that rescues a cluster whose servers refuse their journals."""
 
 import shlex
-from collections.abc import Iterable
+import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from nodestate.calls.keyring import KEYRING_FILE
 from nodestate.storage.snapshot_format import parse_name
 
 
-def import_advice(data_dirs: Iterable[Path], settings: Path | None) -> str:
+def import_advice(data_dirs: Sequence[Path], settings: Path | None) -> str:
     """Say how to build a new cluster from the newest snapshot in these directories."""
     found = [
         (position, path.absolute())
@@ -22,15 +23,20 @@ def import_advice(data_dirs: Iterable[Path], settings: Path | None) -> str:
             " to 'nodestate operator import'. This server has no snapshot."
         )
     _, snapshot = max(found)
-    aside = f"{snapshot.parent}.old"
-    words = ["nodestate", "operator", "import", "-config", str(settings or "SETTINGS")]
+    suffix = ".old"
+    while any(Path(f"{one}{suffix}").exists() for one in data_dirs):
+        suffix += ".old"  # or `mv` would move the data into that of an earlier rescue
+    aside = f"{snapshot.parent}{suffix}"
+    # Under `scripts/run`, the program is not on the path.
+    words = [sys.executable, "-m", "nodestate"]
+    words += ["operator", "import", "-config", str(settings or "SETTINGS")]
     if snapshot.with_name(KEYRING_FILE).exists():
         words += ["-keyring", f"{aside}/{KEYRING_FILE}"]
     words.append(f"{aside}/{snapshot.name}")
     # The settings' `data_dir` may be relative.
     command = f"(cd {shlex.quote(str(Path.cwd()))} && {shlex.join(words)})"
     return (
-        "If no majority is sound: stop all servers, add .old to the name of each data"
+        f"If no majority is sound: stop all servers, add {suffix} to the name of each data"
         f" directory, run `{command}` for one server only, and start all servers."
         " Writes after that snapshot are lost, so if another server has a snapshot or a"
         " backup with a higher index, import that one."

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from nodestate.local.ending import outliving_reader
+
 ROOT = Path(__file__).parent.parent.parent
 END_S = 30.0
 IN_A_LOOP = """
@@ -72,3 +74,15 @@ def test_a_command_cleans_up_when_its_terminal_is_closed(tmp_path, program, numb
     assert (tmp_path / "done").exists()
     if number != signal.SIGHUP:
         os.close(terminal)
+
+
+def test_a_line_for_a_closed_pipe_does_not_fail_the_last_flush(monkeypatch):
+    reading, writing = os.pipe()
+    os.close(reading)
+    with os.fdopen(writing, "w", buffering=1) as pipe, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", pipe)
+
+        outliving_reader(pipe.write)("unread\n")
+
+        pipe.flush()
+        assert os.path.samestat(os.fstat(writing), Path(os.devnull).stat())

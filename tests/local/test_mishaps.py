@@ -1,13 +1,10 @@
 """What a person may do to `nodestate up`: delete its journals, or stop reading its output."""
 
-import json
 import os
 import re
 import shutil
 import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -16,7 +13,8 @@ from tests.cli.conftest import run_command
 from tests.local.running import DONE_S, NODESTATE, running_up
 from tests.waiting import WORK_DEADLINE_S, until
 
-pytestmark = [pytest.mark.release, pytest.mark.unforked]
+pytestmark = [pytest.mark.slow, pytest.mark.unforked]
+FOLDER = "Jo's cluster"
 
 
 def ask(addresses, command, *arguments):
@@ -37,13 +35,17 @@ def delete_data(directory):
 
 @pytest.mark.parametrize(
     ("count", "harm", "waits"),
-    [(3, delete_logs, False), (3, delete_data, True), (1, delete_logs, True)],
+    [
+        (3, delete_logs, False),
+        pytest.param(3, delete_data, True, marks=pytest.mark.release),
+        pytest.param(1, delete_logs, True, marks=pytest.mark.release),
+    ],
 )
 def test_the_refused_start_says_how_to_get_every_write_back(
     tmp_path, count, harm, waits
 ):
-    with running_up(tmp_path, "-data-dir=u", f"-servers={count}") as up:
-        harm(tmp_path / "u")
+    with running_up(tmp_path, f"-data-dir={FOLDER}", f"-servers={count}") as up:
+        harm(tmp_path / FOLDER)
         if waits:
             until(lambda: up.output().count(".snap") >= count, WORK_DEADLINE_S)
             said = run_command(["doctor", f"-address={up.addresses}"])
@@ -56,23 +58,38 @@ def test_the_refused_start_says_how_to_get_every_write_back(
     assert up.output().count("journal-00000001.log is gone") == count
 
     refused = subprocess.run(
-        [*NODESTATE, "up", "-data-dir=u"],
+        [*NODESTATE, "up", f"-data-dir={FOLDER}"],
         cwd=tmp_path, capture_output=True, text=True, timeout=DONE_S, check=False,
     )  # fmt: skip
-    advice = json.loads(refused.stderr.splitlines()[-1])["advice"]
+    advice = refused.stderr.splitlines()[-1]
     assert "add .old to the name of each data directory" in advice
-    for folder in list(tmp_path.glob("u/data/server?")):
+    for folder in list(tmp_path.glob(f"{FOLDER}/data/server?")):
         folder.rename(f"{folder}.old")
     subprocess.run(
         ["/bin/sh", "-c", re.search("`(.*)`", advice)[1]],
-        env={"PATH": str(Path(sys.executable).parent)}, timeout=DONE_S, check=True,
+        env={"PATH": ""}, timeout=DONE_S, check=True,
     )  # fmt: skip
 
-    with running_up(tmp_path, "-data-dir=u") as up:
+    with running_up(tmp_path, f"-data-dir={FOLDER}") as up:
         assert "kiln" in ask(up.addresses, "node status")
         assert "high" in ask(up.addresses, "var get", "oven")
 
 
+@pytest.mark.release
+def test_a_cluster_that_is_thrown_away_as_it_stops_does_not_come_back(tmp_path):
+    with running_up(tmp_path, "-data-dir=u", "-servers=1") as up:
+        # Frozen until `up` stops it, the server cannot notice the removal earlier.
+        paused = ask(up.addresses, "local pause", "server1")
+        shutil.rmtree(tmp_path / "u")
+        os.kill(int(re.search(r"process (\d+)", paused)[1]), signal.SIGTERM)
+        up.process.terminate()
+        assert up.process.wait(DONE_S) == 0
+
+    assert not (tmp_path / "u").exists()
+    assert "the state is not saved" in up.output()
+
+
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("words", "code"),
     [
@@ -93,6 +110,7 @@ def test_only_a_command_that_just_prints_ends_at_a_closed_pipe(tmp_path, words, 
     assert ran.returncode == code
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_up_outlives_the_reader_of_its_output(unbuffered):
     with subprocess.Popen(

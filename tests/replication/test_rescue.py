@@ -4,9 +4,10 @@ import asyncio
 import shutil
 
 import pytest
+from structlog.testing import CapturingLogger
 
 from nodestate.errors import CorruptRecordError
-from nodestate.replication.rescue import CHECK_S
+from nodestate.replication.rescue import CHECK_S, NOT_SAVED
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.journal import segment_name
 from nodestate.storage.snapshot_format import parse_name
@@ -52,6 +53,60 @@ async def test_the_state_is_saved_once_a_full_disk_has_room(cluster, leader):
     disk.bytes_free = None
     await asyncio.sleep(CHECK_S)
     assert saved_indexes(disk) == [leader.replica.applied_index()]
+
+
+@with_cluster(1, **SLOW)
+async def test_the_stop_writes_a_deleted_snapshot_again(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    disk.remove_file(FIRST)
+    await asyncio.sleep(CHECK_S + 1)
+    (name,) = filter(parse_name, disk.names())
+    disk.remove_file(name)
+
+    await leader.replica.journal_guard.check_at_stop()
+
+    assert name in disk.names()
+
+
+@with_cluster(1, **SLOW)
+async def test_a_second_loss_saves_the_state_again(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    disk.remove_file(FIRST)
+    await asyncio.sleep(CHECK_S + 1)
+    await register(leader)
+
+    disk.replace_file(FIRST, b"")
+    await asyncio.sleep(CHECK_S)
+
+    assert leader.replica.applied_index() in saved_indexes(disk)
+
+
+@with_cluster(1, **SLOW)
+async def test_a_stop_says_why_the_state_is_not_saved(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    disk.remove_file(FIRST)
+    disk.bytes_free = 0
+
+    guard = leader.replica.journal_guard
+    logger = guard._logger = CapturingLogger()
+
+    await guard.check_at_stop()
+
+    assert logger.calls[-1].args == (NOT_SAVED,)
+    assert "No space left" in logger.calls[-1].kwargs["error"]
+
+
+@with_cluster(1, **SLOW)
+async def test_a_server_that_is_thrown_away_in_its_stop_saves_nothing(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    guard = leader.replica.journal_guard
+    guard.is_stopping = True
+    disk.remove_file(FIRST)
+
+    await asyncio.sleep(CHECK_S + 1)
+    await guard.check_at_stop(is_thrown_away=lambda: True)
+
+    assert not saved_indexes(disk)
 
 
 async def write(journal, count):
