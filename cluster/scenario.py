@@ -27,7 +27,7 @@ from msgspec import Meta
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.history import Part
 from cluster.stage import TARGETS, Engine, names_of
-from cluster.workload.operations import Operation, Workload
+from cluster.workload.operations import Aim, Operation, Workload
 from nodestate.calls.changes import WRITES_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.model.versions import LATEST_VERSION
@@ -124,6 +124,10 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     workload: Workload | None = None
     steps: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     operations: tuple[Operation, ...] = ()
+
+    @property
+    def has_aims(self) -> bool:
+        return any(isinstance(one, Aim) for one in self.operations)
 
     def impossible(self, engine: Engine) -> dict[str, str]:
         """Return the faults that an engine cannot inject, each with the reason."""

@@ -229,6 +229,11 @@ class InstanceJudge:
         )
         if not self._ordered.isdisjoint(moves) or host.cut_off_s > host.shutdown_s:
             return
+        if life.away_since_s <= host.shutdown_s <= life.away_until_s:
+            return
+        cases = self._state.rule_cases.values()
+        if any(case.node_key == one.node_key and case.is_drained for case in cases):
+            return  # a node rule drains as an operator does
         has_data = life.group.ephemeral_disk.sticky and host.runs(one.id)
         if has_data and one.job_type is not JobType.SYSTEM and self._is_wanted(life):
             self._judge.count("sticky disks judged at a shutdown")

@@ -31,9 +31,10 @@ from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import NO_COMMAND, Entry, History, Part, find_gap
 from nodestate.fsm import machine
 from nodestate.fsm.availability import is_canary
+from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
-from nodestate.model.allocation import RUNNING, Allocation
+from nodestate.model.allocation import LOST, RUNNING, Allocation
 from nodestate.model.command import (
     BeginRestore,
     Command,
@@ -211,6 +212,8 @@ def _judge_records(
     before, after = replayed.before.allocations, replayed.after.allocations
     for new in (event.allocation for event in changes):
         old = before.get(new.id, new)
+        if old.client_status == LOST and _has_returned(replayed, new.node_key):
+            continue  # a node takes back its lost work; `silent_work` judges that
         if old.is_server_terminal and not new.is_server_terminal:
             yield FINALITY, f"{new.name} was told to stop and is wanted again"
         if old.is_client_terminal and not new.is_client_terminal:
@@ -234,6 +237,15 @@ def _judge_records(
             originals.get(successor.id),
         ):
             yield RECORDS, f"{successor.name} does not know that it follows {one.name}"
+
+
+def _has_returned(replayed: Replayed, key: NodeKey) -> bool:
+    """Say whether the entry brings back a silent node of our real agent."""
+    before = replayed.before.node(key)
+    after = replayed.after.node(key)
+    if before is None or after is None:
+        return False
+    return before.shows_life and before.is_silent and not after.is_silent
 
 
 # Drains
@@ -294,11 +306,14 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
 
 
 def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:
-    """Return the allocations that keep a node's drain from completing."""
+    """Return the allocations that keep a node's drain from completing.
+
+    The drain of a node's own shutdown leaves work with state where it is.
+    """
     return [
         one
         for one in state.allocations_on(key)
-        if not one.job_type.is_daemon and not one.is_client_terminal
+        if not (one.job_type.is_daemon or one.is_client_terminal or stays(state, one))
     ]
 
 
@@ -325,7 +340,8 @@ def _judge_completions(replayed: Replayed) -> Findings:
             yield DRAINS, f"{ends}, and says {details}"
         for one in before.allocations_on(event.key):
             is_ignored = one.job_type.is_daemon and strategy.ignore_system_jobs
-            if not (one.is_terminal or one.is_migrating or is_ignored):
+            may_stay = is_ignored or stays(before, one)
+            if not (one.is_terminal or one.is_migrating or may_stay):
                 yield DRAINS, f"{ends}, and {one.name} stays"
 
 

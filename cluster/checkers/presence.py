@@ -161,7 +161,7 @@ class Fleet:
                 node.struck_by.add(step.how)
                 if step.changes_address:
                     node.struck_by.add("new_address")
-            elif not isinstance(step, ops.Partition | ops.AddMachine):
+            elif not isinstance(step, ops.Partition | ops.Reconnect | ops.AddMachine):
                 node.struck_by.add(type(step).__name__)
             if isinstance(step, ops.DrainNode) and node.absence:
                 node.absence.is_drained = True

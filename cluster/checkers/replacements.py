@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
 from typing import Final
 
+from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation, StopReason
 from nodestate.model.deployment import (
@@ -115,6 +116,8 @@ def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> 
             or node.scheduling_eligibility != ELIGIBLE
             or not job.is_for(node)
         )
+    if stays(state, ended):
+        return True  # its state is on a node that reboots
     deployment = state.latest_deployment(job.key)
     if deployment is not None and deployment.job_version == job.version:
         if deployment.status in (DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster.checkers.clocks import TIMELY
 from cluster.checkers.handovers import FEW_COPIES, NO_COPY, NO_GAP
+from cluster.checkers.instances import ALONE
 from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT, REST
 from cluster.checkers.leaders import CAUGHT_UP
 from cluster.checkers.linearizability import SOME_ORDER
@@ -15,7 +16,7 @@ from cluster.checkers.raft import STATE_MACHINE_SAFETY
 from cluster.checkers.replacements import REPLACED
 from cluster.checkers.rollouts import ROLLOUTS
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
-from cluster.scenarios.generator import WORK
+from cluster.scenarios.generator import GAPS, WORK
 from cluster.simulation.jobs import BEATS, QUIET
 from nodestate.calls import agents
 from nodestate.clock import in_slices
@@ -351,3 +352,9 @@ async def refuses_long_reports(real: Any, call: Any) -> Any:
     if len(call.body["Alloc"]) > agents.ALLOCATIONS_PER_REPORT_MAX:
         raise RequestError("too many allocations")
     return await real(call)
+
+
+@flaw(ALONE, GAPS, 200)
+def places_a_successor_without_the_stop(patch: Patches) -> None:
+    """A plan's placement is applied, though the stop of its predecessor was dropped."""
+    patch.put(plans, "SUCCESSORS_VERSION", LATEST_VERSION + 1)

@@ -23,7 +23,7 @@ behind within seconds. `SCENARIOS` has the faults of each family. What happens b
   rotate keys and restore snapshots, but revoke no lock. `health-locks` adds them to `health`.
 - `followers`: a scenario of one of `FOLLOWED`, with clients that keep copies of lists.
 - `inventory`: `work` with such clients, and with tools that keep external nodes and tag nodes.
-- `agents`: see `cluster.scenarios.hosts`.
+- `agents`: see `cluster.scenarios.hosts`. `gaps`: see `cluster.scenarios.gaps`.
 
 Only the simulation has drains that start first.
 """
@@ -40,6 +40,7 @@ from typing_extensions import override
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Part, Verb
 from cluster.scenario import Environment, Scenario, Step
+from cluster.scenarios.gaps import draw_gaps
 from cluster.scenarios.hosts import draw_hosts
 from cluster.scenarios.silence import draw_silence
 from cluster.stage import FOLLOWER, LEADER, names_of
@@ -57,6 +58,7 @@ LOCKS: Final = "locks"
 HEALTH_LOCKS: Final = "health-locks"
 AGENTS: Final = "agents"
 SILENCE: Final = "silence"
+GAPS: Final = "gaps"
 FOLLOWERS: Final = "followers"
 INVENTORY: Final = "inventory"
 FOLLOWED: Final = (
@@ -223,6 +225,7 @@ SCENARIOS: Final = {
     "calm": "",
     AGENTS: "",  # `cluster.scenarios.hosts` draws these
     SILENCE: "",  # and `cluster.scenarios.silence` these
+    GAPS: "",  # `cluster.scenarios.gaps` draws aims in place of faults
     FOLLOWERS: "",
     INVENTORY: "",
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
@@ -405,6 +408,8 @@ def draw_scenario(
     """
     if kinds == AGENTS:
         return draw_hosts(seed, server_count)
+    if kinds == GAPS:
+        return draw_gaps(seed, server_count)
     if kinds == SILENCE:
         return draw_silence(seed, server_count)
     if kinds == INVENTORY:

@@ -21,10 +21,13 @@ from cluster.checkers.names import NameJudge
 from cluster.checkers.presence import Fleet, Presence
 from cluster.checkers.raft import Violation
 from cluster.checkers.returns import ReturnJudge
+from cluster.checkers.settled import unsettled
 from cluster.checkers.silent_work import SilentWorkJudge
 from cluster.checkers.suspects import SuspectJudge
 from cluster.scenario import Scenario
 from cluster.simulation.agent_http import HttpPorts, Uplink
+from cluster.simulation.aimed_changes import Changes
+from cluster.simulation.aims import Named
 from cluster.simulation.jobs import SimulatedJobs
 from cluster.simulation.machine import NO_ROOT, SimulatedMachine
 from cluster.simulation.sender import DEADLINE_S
@@ -79,9 +82,15 @@ class SimulatedHosts(SimulatedJobs):
         self._looking = stage.begin(self._look())
         stage.moves_servers = True
         stage.cluster.judge.on_state = self._on_state
+        self._changes = Changes()
+        stage.cluster.aims.strike = self._strike
 
     @override
     def take(self, step: ops.WorkStep) -> None:
+        if isinstance(step, ops.Aim):
+            self._cluster.aims.add(step)
+            return
+        self._changes.on_step(step)
         self._fleet.on_step(step)
         self._silent_work.on_step(step)
         if isinstance(step, ops.AddMachine):
@@ -98,6 +107,13 @@ class SimulatedHosts(SimulatedJobs):
             super().take(step)
         elif step.node in self._hosts:
             self._hosts[step.node].take(step)
+
+    def _strike(self, aim: ops.Aim, named: Named) -> None:
+        self.counts[f"aims at {aim.entry}"] += 1
+        host = self._hosts[named.node(aim.place)]
+        step = self._changes.step_for(aim, named, self._fleet.state, host.machine)
+        host.judge.note(f"before the entry {aim.entry}: {step!r}")
+        self.take(step)
 
     def _on_state(self, index: int, state: State) -> None:
         if index > self._state_index:
@@ -154,6 +170,7 @@ class SimulatedHosts(SimulatedJobs):
     @override
     async def demand_rest(self, quiet_s: float) -> None:
         """End the machines' faults, and check that each node runs what it is assigned."""
+        await self._cluster.aims.end()
         await asyncio.gather(*self._orders)
         hosts, judge = self._hosts.values(), self._cluster.judge
         for host in hosts:
@@ -167,6 +184,10 @@ class SimulatedHosts(SimulatedJobs):
             left += self._instances.unfinished()
             left += self._liveness.unfinished()
             left += self._silent_work.unfinished()
+            if self._scenario.has_aims and not left:
+                left += unsettled(
+                    self._fleet.state, self._state_index, self._clock.now_ns()
+                )
             rested = 0 if left else rested + 1
             if self._cluster.loop.time() > give_up_at_s:
                 judge.violations += left
@@ -364,6 +385,9 @@ class Host:
             case ops.Partition():
                 self._hold(self._uplink.partitions, step)
                 self.judge.on_cut_off()
+            case ops.Reconnect():
+                self._uplink.partitions.clear()
+                self._set_faults()
             case ops.DamageFile():
                 self._damage(step)
             case ops.StepClock():

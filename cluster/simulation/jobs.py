@@ -41,6 +41,7 @@ from nodestate.errors import (
     UnreachableError,
 )
 from nodestate.fsm.snapshot import encode_pieces
+from nodestate.fsm.state import State
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model import command as commands, job as jobs
 from nodestate.model.allocation import LOST
@@ -195,11 +196,7 @@ class SimulatedJobs(Jobs):
     async def _stop_allocation(
         self, server: SimulatedServer, op: str, step: ops.StopAllocation
     ) -> None:
-        ids = sorted(
-            one.id
-            for one in server.replica.state().allocations.values()
-            if one.job_id == step.job and not one.is_terminal
-        )
+        ids = live_allocation_ids(server.replica.state(), step.job)
         if not ids:
             raise ResponseError(404, "the job has no live allocation")
         command = commands.MarkAllocations(
@@ -447,6 +444,15 @@ def _as(kind: type[msgspec.Struct], record: msgspec.Struct, **more: object) -> A
     """Return the fields of a record that `kind` has, as encoding and decoding would."""
     names = (name for name in kind.__struct_fields__ if hasattr(record, name))
     return kind(**{name: getattr(record, name) for name in names}, **more)
+
+
+def live_allocation_ids(state: State, job_id: str) -> list[str]:
+    """Return a job's live allocations, in the order in which a step's `place` counts them."""
+    return sorted(
+        one.id
+        for one in state.allocations.values()
+        if one.job_id == job_id and not one.is_terminal
+    )
 
 
 def _reach(cluster: SimulatedCluster, name: str) -> SimulatedServer:

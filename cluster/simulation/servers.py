@@ -17,6 +17,7 @@ from cluster.checkers.keys import KeyJudge
 from cluster.checkers.leaders import AnswerJudge
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.inside.applying import ApplyDelay
+from cluster.simulation.aims import Aims, HeldProposer
 from cluster.simulation.quiet import QuietLogger, UnreadMetrics
 from cluster.stage import names_of
 from nodestate.api.call import Services
@@ -279,7 +280,7 @@ class SimulatedServer:
         if cluster.has_work:
             self.leader_services = LeaderServices(
                 config=config,
-                proposer=self.proposer,
+                proposer=HeldProposer(self.proposer, self.replica, cluster.aims),
                 view=self.replica,
                 leadership=self.replica,
                 watch=self.watch,
@@ -406,6 +407,7 @@ class SimulatedCluster:
         # The lab's callbacks run in this context, so they outlive a server that they
         # kill.
         self.context = copy_context()
+        self.aims = Aims()
         self._crash_rng = _generator(self.rng.random())
 
     def move_clock(self, name: str, by_ns: int) -> None:

@@ -54,7 +54,7 @@ from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.followers import following
-from cluster.workload.operations import AddMachine, RunTasks
+from cluster.workload.operations import AddMachine, Aim, RunTasks
 from nodestate.api.endpoints import agents as agent_routes
 from nodestate.calls import agents, changes
 from nodestate.errors import NodestateError
@@ -136,7 +136,7 @@ async def _play(
     stage, judge = SimulatedStage(cluster), cluster.judge
     judge.trace = trace
     has_hosts = any(
-        isinstance(one, AddMachine | RunTasks) for one in scenario.operations
+        isinstance(one, AddMachine | RunTasks | Aim) for one in scenario.operations
     )
     jobs = (
         SimulatedHosts(stage, scenario)
@@ -175,13 +175,15 @@ async def _play(
 
     bodies = {index: judge.body_at(index) for index in judge.entries}
     work, followers = WorkJudge(), FollowerJudge(stage.history.listings)
-    observer = work if scenario.has_jobs and not has_hosts else None
+    is_work_judged = scenario.has_aims or (scenario.has_jobs and not has_hosts)
+    observer = work if is_work_judged else None
     reference = Reference(bodies, observer, followers.observe)
     _judge_followers(judge, followers)
     _judge_inventory(judge, bodies, tools)
     _judge_servers(cluster, reference)
     judge.violations += [*consumers.violations(reference.events), *work.violations]
-    judge.violations += _judge_rules(work.rules, jobs, reference.state)
+    if is_work_judged:
+        judge.violations += _judge_rules(work.rules, jobs, reference.state)
     judge.violations += check_locks(contenders.tenures)
     for text in left_behind(reference.state, work.drained, served):
         judge.blame(DRAINS, text)

@@ -84,6 +84,7 @@ class Jobs(ABC):
         if isinstance(step, ops.OrderStep):
             self._orders.append(self._stage.begin(self.order(step)))
             return
+        assert not isinstance(step, ops.Aim), "a scenario with aims has real agents"
         key = node_key(identity_of(step.node).node_id)
         match step, self.agents.get(key):
             case ops.Enlist() as enlist, None if key not in self._lives:
@@ -226,6 +227,21 @@ def identity_of(name: str, cpu: int = 0) -> Identity:
 
 def datacenters_of(step: ops.RunTasks) -> tuple[str, ...]:
     return step.datacenters or (DATACENTER,)
+
+
+def changed_job(job: ops.RunTasks, change: str) -> ops.RunTasks:
+    """Return a job after a change of `ops.JobChange` that registers it; a system job has no count."""
+    match change:
+        case "update":
+            return replace(job, restart_delay_ms=job.restart_delay_ms + 1)
+        case "replace":
+            return replace(job, version=job.version + 1)
+        case "scale_up" if job.kind != "system":
+            return replace(job, count=job.count + 1)
+        case "scale_down" if job.kind != "system":
+            return replace(job, count=max(job.count - 1, 0))
+        case _:
+            return job
 
 
 def _templates_of(plan: ops.TaskPlan) -> list[dict[str, Any]] | None:

@@ -451,6 +451,12 @@ class Partition(_Operation, frozen=True, kw_only=True, tag="partition"):
     """Those that it is cut off from; without any, all."""
 
 
+class Reconnect(_Operation, frozen=True, kw_only=True, tag="reconnect"):
+    """End a machine's partitions early."""
+
+    node: str
+
+
 class RestartTask(_Operation, frozen=True, kw_only=True, tag="restart_task"):
     """Do `alloc restart` for a machine's process number `place`, or for its allocation."""
 
@@ -479,6 +485,71 @@ class SetChecks(_Operation, frozen=True, kw_only=True, tag="set_checks"):
     code: Annotated[int, msgspec.Meta(ge=0, le=2)] = 2
 
 
+Decision = Literal[
+    "plan",
+    "evaluation",
+    "drain",
+    "drain_end",
+    "deployment",
+    "rule",
+    "suspicion",
+    "verdict",
+    "collection",
+]
+"""The kinds of entry that the leader decides on by itself."""
+NodeChange = Literal[
+    "close",
+    "open",
+    "drain",
+    "drain_starting_first",
+    "force_drain",
+    "undrain",
+    "purge_node",
+    "fall_ill",
+    "recover",
+    "release",
+    "give_up",
+]
+JobChange = Literal[
+    "stop_allocation",
+    "stop_job",
+    "purge_job",
+    "rerun",
+    "update",
+    "replace",
+    "scale_up",
+    "scale_down",
+    "collect",
+]
+MachineChange = Literal[
+    "fail_task",
+    "finish_task",
+    "kill_agent",
+    "shutdown",
+    "reboot",
+    "cut_off",
+    "reconnect",
+]
+RULE: Final = "disk"
+"""The name of the node rule, and of the condition, that an aim's changes are about."""
+
+
+class Aim(_Operation, frozen=True, kw_only=True, tag="aim"):
+    """Change a node or job between a decision of the leader and that decision's entry.
+
+    The aim waits for the next `entry` of its kind, after letting `skip` of them pass. Of the nodes
+    or jobs that the entry names, the one with the number `place` gets the `change`. The entry is
+    held back for `hold_ms` meanwhile. Aims that meet the same entry act one after the other.
+    """
+
+    op: int
+    entry: Decision
+    change: NodeChange | JobChange | MachineChange
+    place: Annotated[int, Meta(ge=0)] = 0
+    skip: Annotated[int, Meta(ge=0)] = 0
+    hold_ms: Annotated[int, Meta(ge=1, le=2000)] = 50
+
+
 MachineStep = (
     EndAgent
     | BreakDisk
@@ -486,6 +557,7 @@ MachineStep = (
     | DamageFile
     | StepClock
     | Partition
+    | Reconnect
     | RestartTask
     | EndProcess
     | SetChecks
@@ -513,5 +585,5 @@ OrderStep = (
     | ReportCondition
     | RuleStep
 )
-WorkStep = AgentStep | OrderStep | AddMachine | MachineStep
+WorkStep = AgentStep | OrderStep | AddMachine | MachineStep | Aim
 Operation = ClientStep | WorkStep | Contend

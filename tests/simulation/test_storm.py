@@ -25,6 +25,7 @@ from cluster.scenario import (
 from cluster.scenarios.generator import (
     AGENTS,
     FOLLOWERS,
+    GAPS,
     HEALTH,
     HEALTH_LOCKS,
     INVENTORY,
@@ -66,7 +67,7 @@ for seed in map(int, sys.argv[1:]):
     sorted(
         set(SCENARIOS)
         - {"all", AGENTS, SILENCE, FOLLOWERS, WORK, HEALTH, LOCKS, HEALTH_LOCKS}
-        - {INVENTORY}
+        - {INVENTORY, GAPS}
     ),
 )
 def test_each_kind_of_fault_alone(kinds):

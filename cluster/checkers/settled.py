@@ -1,0 +1,46 @@
+"""Checks that the leader has nothing left to do once the faults are over.
+
+A decision that has gone stale may be dropped, but it must then be made again. Otherwise a job
+lacks an instance, or a drain never ends, until somebody happens to ask for an evaluation.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from cluster.checkers.raft import Violation
+from nodestate.fsm.state import State
+from nodestate.model.allocation import FAILED
+from nodestate.model.evaluation import Evaluation, Plan
+from nodestate.model.job import Job
+from nodestate.planning.scheduling import Scheduling
+
+SETTLED: Final = "no decision of the leader is forgotten"
+
+
+def unsettled(state: State, index: int, now_ns: int) -> Iterator[Violation]:
+    """Yield what the leader has yet to do in the state after the entry `index`."""
+    for key, node in state.nodes.items():
+        is_empty = all(one.is_client_terminal for one in state.allocations_on(key))
+        if node.is_draining and is_empty:
+            yield Violation(SETTLED, f"{node.name} is empty, and still drains")
+    for one in state.evaluations.values():
+        if not (one.is_terminal or one.is_blocked or one.wait_until.ns > now_ns):
+            yield Violation(SETTLED, f"an evaluation of {one.job_id} is {one.status}")
+    for job in state.jobs.values():
+        statuses = {one.client_status for one in state.allocations_of(job.key)}
+        if job.type.runs_on_every_node and FAILED in statuses:
+            continue  # as in Nomad, such work is not rescheduled, and waits for an evaluation
+        plan = _new_plan(state, job, index, now_ns)
+        if plan is not None and (plan.placements or plan.stops):
+            counts = f"place {len(plan.placements)} and stop {len(plan.stops)}"
+            yield Violation(SETTLED, f"a new evaluation of {job.id} would {counts}")
+
+
+def _new_plan(state: State, job: Job, index: int, now_ns: int) -> Plan | None:
+    evaluation = Evaluation(id="new", job_id=job.id, type=job.type)
+    steps = Scheduling(evaluation).plan(state, index, now_ns)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return None if end.value is None else end.value.plan
