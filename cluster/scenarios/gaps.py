@@ -192,7 +192,9 @@ class _Draw:
         later_ms = at_ms + rng.choice(PAUSES_MS)
         match name:
             case "move":
-                for place in range(rng.choice((1, job.count, job.count))):
+                # While this write is synced, the stops gather, and so get into one plan.
+                yield ops.OpenNode(**request, node=node, is_open=True)
+                for place in range(1 if rng.choice(_SELDOM) else job.count):
                     yield ops.StopAllocation(
                         **self._request(at_ms), job=job.job, place=place
                     )
