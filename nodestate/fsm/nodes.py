@@ -491,14 +491,17 @@ def decide_miss_heartbeats(
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)
-        if node is not None and not node.is_silent:
-            status, on_node = decide_silence(state, key, cause, is_doubted=is_doubted)
-            decided += _decide_status(
-                state, key, status, cause, missed, doubted_until=until
-            )
-            decided += on_node
-            if command.keeps_work and state.version >= RETURNS_VERSION:
-                decided += decide_remember_work(state, key)
+        if node is None or node.is_silent:
+            continue
+        if 0 < command.seen_index < node.modify_index:
+            continue  # its agent may have registered it again, and been promised a TTL
+        status, on_node = decide_silence(state, key, cause, is_doubted=is_doubted)
+        decided += _decide_status(
+            state, key, status, cause, missed, doubted_until=until
+        )
+        decided += on_node
+        if command.keeps_work and state.version >= RETURNS_VERSION:
+            decided += decide_remember_work(state, key)
     if state.version >= RETURNS_VERSION:
         return decided
     # In version 8 a node that came back just before this entry is marked too. The mark keeps

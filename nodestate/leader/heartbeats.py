@@ -6,6 +6,7 @@ heartbeat needs a write, and what happens when a heartbeat meets an entry that i
 
 import hmac
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from typing_extensions import override
 from nodestate.clock import give_way
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.buckets import Host, host_of
-from nodestate.fsm.nodes import IN_DOUBT
+from nodestate.fsm.nodes import HEARTBEAT_MISSED, IN_DOUBT
 from nodestate.fsm.state import State
 from nodestate.leader.contacts import TIMERS, Contacts
 from nodestate.leader.doubts import Doubts
@@ -48,6 +49,7 @@ AWAITED_S_MAX: Final = 60.0
 """If the settings let a node be silent for longer, no deployment waits for its heartbeat."""
 MISSED_BATCH_MAX: Final = 512
 """Nodes marked down by one entry of the log."""
+SKIPPED_VERDICTS_MAX: Final = 4
 LOGGED_KEYS_MAX: Final = 10
 
 
@@ -342,10 +344,32 @@ class Heartbeats(LeaderService):
     async def _propose_batch(
         self, keys: Sequence[NodeKey], *, keeps_work: bool = False, doubt_ns: int = 0
     ) -> None:
+        """Write a verdict, which skips the nodes that change before it is applied.
+
+        If the change was a registration, the node is heard in a moment. Any other skipped node is
+        tried again. The last try skips nothing, so that constant writes keep no dead node up.
+        """
+        write = partial(self._write_verdict, keeps_work=keeps_work, doubt_ns=doubt_ns)
+        for _ in range(SKIPPED_VERDICTS_MAX):
+            keys = await write(keys, seen_index=self._term.view.applied_index())
+            if not keys:
+                return
+            await self._term.clock.sleep(TICK_S)
+        await write(keys, seen_index=0)
+
+    async def _write_verdict(
+        self,
+        keys: Sequence[NodeKey],
+        *,
+        keeps_work: bool,
+        doubt_ns: int,
+        seen_index: int,
+    ) -> list[NodeKey]:
+        """Return the nodes that the entry has skipped for `seen_index`; those stay overdue."""
         # A node may have been heard while another part of its batch was written.
         batch = [key for key in keys if self._contacts.is_overdue(key)]
         if not batch:
-            return
+            return []
         command = MissHeartbeats(
             at_ns=self._term.clock.now_ns(),
             asked_by=SERVER,
@@ -353,6 +377,7 @@ class Heartbeats(LeaderService):
             seed=self._term.ids.new_seed(),
             doubt_ns=doubt_ns,
             keeps_work=keeps_work,
+            seen_index=seen_index,
             note=IN_DOUBT if doubt_ns else "",
         )
         self._proposed.update(dict.fromkeys(batch))
@@ -364,22 +389,41 @@ class Heartbeats(LeaderService):
             self._forget_proposed(batch)
             raise
         self._forget_proposed(batch)
-        self._contacts.end_overdue(batch)
         if isinstance(outcome, Refused):
+            self._contacts.end_overdue(batch)
             self._logger.error("missed heartbeats refused", reason=outcome.reason)
-            return
-        self._metrics.missed.add(len(batch))
-        self._logger.warning(
-            "heartbeats missed",
-            index=outcome.index,
-            node_count=len(batch),
-            first_nodes=[hyphenated(key) for key in batch[:LOGGED_KEYS_MAX]],
-            is_network_in_doubt=bool(doubt_ns),
-        )
+            return []
+        state = self._term.view.state()
+        skipped = {key for key in batch if _was_skipped(state.node(key), command)}
+        missed = [key for key in batch if key not in skipped]
+        self._contacts.end_overdue(missed)
+        if missed:
+            self._metrics.missed.add(len(missed))
+            self._logger.warning(
+                "heartbeats missed",
+                index=outcome.index,
+                node_count=len(missed),
+                first_nodes=[hyphenated(key) for key in missed[:LOGGED_KEYS_MAX]],
+                is_network_in_doubt=bool(doubt_ns),
+            )
+        return sorted(skipped)
 
     def _forget_proposed(self, batch: list[NodeKey]) -> None:
         for key in batch:
             self._proposed.pop(key, None)
+
+
+def _was_skipped(node: Node | None, verdict: MissHeartbeats) -> bool:
+    """Say whether an applied verdict has left a node alone that is up.
+
+    A node that was marked, and has returned already, has the verdict's node event.
+    """
+    if node is None or node.is_silent or not verdict.seen_index:
+        return False
+    return not any(
+        one.message == HEARTBEAT_MISSED and one.create_index > verdict.seen_index
+        for one in node.events
+    )
 
 
 def _has_secret(state: State, question: Heartbeat) -> bool:

@@ -209,6 +209,8 @@ class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbe
     """If the network is in doubt: for how long their work is waited for."""
     keeps_work: Annotated[bool, Since(9, is_optional=True)] = False
     """Whether the nodes, when they return, take back the work that was not replaced."""
+    seen_index: Annotated[int, Since(11, is_optional=True)] = 0
+    """If set, the last entry that the leader had applied; a node changed after it is skipped."""
 
 
 class SuspectNodes(_Command, frozen=True, kw_only=True, tag="node.suspect"):

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import State
-from nodestate.leader.heartbeats import MISSED_BATCH_MAX
+from nodestate.leader.heartbeats import MISSED_BATCH_MAX, SKIPPED_VERDICTS_MAX
 from nodestate.leader.periods import HeartbeatRules, base_ttl_s
 from nodestate.leader.suspicion import Suspicion
 from nodestate.leader.timers import STANDSTILL_S_MAX, TICK_S
@@ -456,6 +456,41 @@ class TestTimersFollowTheNodes:
         await world.clock.step(TICK_S)
 
         assert world.metrics.gauges[EXPECTED]() == 1
+
+    async def test_a_node_that_registers_just_ahead_of_its_verdict_stays_up(
+        self, world, services, timer
+    ):
+        world.proposer.gate.clear()
+        await world.clock.step(OWN_S)
+        world.register(1)
+        world.proposer.gate.set()
+        await settle()
+
+        await start_timers(services, 1)
+        await world.clock.step(OWN_S - TICK_S)
+
+        assert (len(world.proposer.commands), world.down()) == (1, set())
+        await world.clock.step(2 * TICK_S)
+        assert world.down() == {1}
+
+    @pytest.mark.parametrize("write_count", [1, SKIPPED_VERDICTS_MAX + 1])
+    async def test_writes_ahead_of_each_verdict_keep_no_dead_node_up(
+        self, world, services, timer, write_count
+    ):
+        await world.clock.step(OWN_S - TICK_S)
+        for _ in range(write_count):
+            assert world.down() == set()
+            world.proposer.gate.clear()
+            await world.clock.step(TICK_S)
+            world.register(1)
+            world.proposer.gate.set()
+            await settle()
+
+        await world.clock.step(TICK_S)
+
+        assert world.down() == {1}
+        tries = min(write_count, SKIPPED_VERDICTS_MAX) + 1
+        assert len(world.proposer.commands) == tries
 
     async def test_a_purge_of_which_nobody_told(self, world, services):
         world.register(1, 2)
