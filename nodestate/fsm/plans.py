@@ -35,6 +35,7 @@ from nodestate.fsm.returns import is_kept_for_node, is_on_returned_node
 from nodestate.fsm.rules import Decision, decides
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import (
+    COMPLETE,
     LOST,
     STOP,
     AllocatedResources,
@@ -67,6 +68,7 @@ from nodestate.model.settings import VERSION
 from nodestate.model.versions import (
     DEVICE_IDS_VERSION,
     DEVICES_VERSION,
+    DONE_WORK_VERSION,
     HELD_PORTS_VERSION,
     RAISED_PLANS_VERSION,
     SUCCESSORS_VERSION,
@@ -249,12 +251,19 @@ class _Check:
         return not stored.is_server_terminal
 
     def _is_to_update(self, update: InPlaceUpdate) -> bool:
+        """Say whether the allocation is still on its node, and live or successfully done.
+
+        Batch work that has finished since the plan gets the new version too. With the old
+        version, the job's next evaluation would run that work again.
+        """
         stored = self._state.allocations.get(update.id)
-        return (
-            stored is not None
-            and not stored.is_terminal
-            and stored.node_key == update.node_key
-        )
+        if stored is None or stored.node_key != update.node_key:
+            return False
+        if not stored.is_terminal:
+            return True
+        if self._state.version < DONE_WORK_VERSION or stored.is_server_terminal:
+            return False
+        return stored.job_type.runs_to_completion and stored.client_status == COMPLETE
 
     def _runs(self, annotation: Annotation) -> bool:
         """Say whether the annotated allocation is still on its node, and not told to stop."""

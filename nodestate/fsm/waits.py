@@ -8,7 +8,8 @@ A change of the wait must not raise `alloc_modify_index`. Nomad's agent would fe
 allocation again just as its tasks start, miss that start, and never report it healthy.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 from msgspec import UNSET
@@ -41,6 +42,7 @@ from nodestate.model.outcome import ALLOCATION_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.start_first import is_exclusive, starts_first
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import (
+    DONE_WORK_VERSION,
     HARMLESS_RETURNS_VERSION,
     WAITS_VERSION,
     WHOLE_STOPS_VERSION,
@@ -51,6 +53,8 @@ OVERDUE_NS: Final = 30 * NANOSECONDS
 
 By then a node that has stopped sending heartbeats is marked as down.
 """
+EARLIER_RUNS_MAX: Final = 32
+"""How many predecessors are searched for one that has finished the work."""
 
 
 def with_waits(
@@ -125,7 +129,7 @@ def _with_updated_wait(
         return None
     if any(
         other.version_key == one.version_key and has_done_its_work(state, other)
-        for other in same_instance.values()
+        for other in chain(same_instance.values(), _earlier_runs(state, one))
     ):
         spared = replace(
             one, desired_status=STOP, desired_description=str(StopReason.DONE_MEANWHILE)
@@ -140,6 +144,22 @@ def _with_updated_wait(
     waits = (_wait_for(state, other, one, at_ns) for other in same_instance.values())
     wait = max(filter(None, waits), key=_length_ns, default=UNSET)
     return None if wait == known else replace(one, waits_for=wait)
+
+
+def _earlier_runs(state: State, one: Allocation) -> Iterator[Allocation]:
+    """Yield the predecessors of batch work, the latest first.
+
+    A lost one may have reported its success only when its replacement was running already. If
+    that replacement is then moved or fails, the work must not run a third time.
+    """
+    if state.version < DONE_WORK_VERSION or not one.job_type.runs_to_completion:
+        return
+    for _ in range(EARLIER_RUNS_MAX):
+        previous = state.allocations.get(one.previous_allocation)
+        if previous is None:
+            return
+        yield previous
+        one = previous
 
 
 def _ends_now(state: State, written: Allocation) -> bool:

@@ -167,6 +167,9 @@ gone. The replacement of its lost batch work waits for its report. A node rule t
 repairs a node that is down without a drain."""
 SUCCESSORS_VERSION: Final = 11
 """If a plan's stop is dropped, so is the placement of the stopped allocation's successor."""
+DONE_WORK_VERSION: Final = 11
+"""Batch work does not start if any of its predecessors has finished, not only the last one.
+Batch work that finishes between a plan and its entry still gets the plan's in-place update."""
 LATEST_VERSION: Final = 11
 """The newest version of the state that this code knows."""
 

@@ -11,7 +11,7 @@ from nodestate.model.allocation import (
     TaskState,
 )
 from nodestate.model.job import JobType, ReschedulePolicy
-from nodestate.model.versions import CUT_SHORT_VERSION
+from nodestate.model.versions import CUT_SHORT_VERSION, DONE_WORK_VERSION
 from tests.build import new_state
 from tests.fsm.versions import around
 from tests.planning.clusters import JOB, roomy
@@ -192,6 +192,32 @@ def test_finished_work_spares_the_last_of_a_chain_of_replacements():
 
     assert site.new.desired_description == StopReason.DONE_MEANWHILE
     assert site.rest().register(site.wanted).lead().job.status == "dead"
+
+
+@around(DONE_WORK_VERSION)
+def test_lost_work_that_reports_its_success_late_spares_a_third_run(version, is_new):
+    site = Site(new_state(version=version)).run(kind=JobType.BATCH).miss(1).rest()
+    site.report(site.old, **ending(FINISHED)).back(1).rest()
+
+    site.drain(2, -1).lead()
+
+    assert len(site.all()) == 3
+    assert site.live() == ([] if is_new else [site.new])
+
+
+@around(DONE_WORK_VERSION)
+def test_work_that_finishes_before_its_in_place_update_is_applied_is_done(
+    version, is_new
+):
+    site = Site(new_state(version=version)).run(kind=JobType.BATCH)
+    updated = replace(site.wanted, priority=60)
+    plans = plan_then_apply(site.register(updated), [])
+    site.report(site.old, **ending(FINISHED))
+
+    plan_then_apply(site, plans)
+
+    assert site.old.job_version == (1 if is_new else 0)
+    assert bool(site.register(updated).lead().live()) is not is_new
 
 
 def test_finished_work_does_not_run_again_for_a_replacement_that_was_lost():
