@@ -564,7 +564,7 @@ class _PlanBuilder:
     def _place(self, selector: NodeSelector, request: PlacementRequest) -> Steps[None]:
         previous = request.previous
         failed = self._failed.get(request.group.name)
-        is_withheld = self._returned.withheld_from(previous)
+        is_withheld = self._returned.withheld_from(previous or request.lost_canary)
         if failed is not None and self._fails_likewise(request, is_withheld):
             self._coalesce(request, failed)
             return

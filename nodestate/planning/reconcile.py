@@ -160,6 +160,8 @@ class PlacementRequest(NamedTuple):
     is_canary: bool = False
     old_job: Job | None = None
     beside: str = ""
+    lost_canary: Allocation | None = None
+    """The canary whose place a new canary takes, without naming it as `previous`."""
 
 
 class InPlace(NamedTuple):

@@ -26,6 +26,7 @@ from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     FAILED,
+    LOST,
     NOT_WORKING,
     PENDING,
     RUNNING,
@@ -148,6 +149,7 @@ class Rollout:
         self._deployment = self._stored = latest
         self._has_work = False
         self._of_canaries = Reconciled()
+        self._lost_canaries: dict[str, Allocation] = {}
         self._inputs = inputs
 
     def _blocks_reschedule(self, allocation: Allocation) -> bool:
@@ -255,6 +257,8 @@ class Rollout:
         unwanted = yield from reconcile_generic(
             inputs._replace(job=None, allocations=earlier)
         )
+        lost = yield from filtered(lambda one: one.client_status == LOST, canaries)
+        self._lost_canaries = {one.name: one for one in sorted(lost, key=BY_CREATION)}
         self._of_canaries = yield from reconcile_generic(
             inputs._replace(
                 job=replace(self._job, task_groups=groups),
@@ -435,7 +439,10 @@ class Rollout:
             name = f"{self._job.id}.{group.name}[{number}]"
             if name not in taken:
                 taken.add(name)
-                requests.append(PlacementRequest(name, group, is_canary=True))
+                lost = self._lost_canaries.get(name)
+                requests.append(
+                    PlacementRequest(name, group, is_canary=True, lost_canary=lost)
+                )
         return requests
 
     def _to_replace(

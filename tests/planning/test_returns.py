@@ -447,6 +447,21 @@ def test_an_evaluation_that_was_blocked_before_the_return_says_why_for_as_long()
     assert not reasons()
 
 
+def test_a_lost_canary_waits_for_its_node_like_other_work():
+    cluster = with_canary()
+    (first,) = cluster.canaries()
+    cluster.add(roomy(3)).lose(3).lose(2).rest()
+
+    assert not cluster.back(3).rest().canaries()
+    assert [one.id for one in cluster.back(2).rest().canaries()] == [first.id]
+
+
+def test_a_lost_canary_is_replaced_if_its_node_does_not_follow():
+    cluster = with_canary().add(roomy(3)).lose(3).lose(2).rest().back(3).rest()
+
+    assert [one.job_version for one in cluster.after(30).on(3)] == [1]
+
+
 def test_other_placements_use_a_node_that_has_just_returned():
     cluster = running(job(), 2).lose(1, 2).rest().back(2).rest()
 
