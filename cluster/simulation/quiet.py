@@ -29,10 +29,11 @@ class QuietLogger:
             text = f"{fields['peer']} had acknowledged {fields['index']}, and lacks it"
             self._judge.blame(MEMORY, text)
 
-    def exception(self, event: str, **_: object) -> None:
-        """Stop the server when a leader service logs an exception."""
+    def exception(self, event: str, **fields: object) -> None:
+        """Stop the server when a leader service logs an exception, also about one record."""
         error = sys.exception()
-        if event == SERVICE_FAILED and error is not None:
+        is_of_service = event == SERVICE_FAILED or "set_aside" in fields
+        if is_of_service and error is not None:
             raise error
 
 
