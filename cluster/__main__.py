@@ -4,6 +4,7 @@ import argparse
 import os
 import secrets
 import sys
+import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -11,7 +12,7 @@ from typing import Final
 from cluster.bench.command import add_bench_arguments, run_bench
 from cluster.commands import by_hand
 from cluster.commands.arguments import above_zero, count
-from cluster.commands.report import add_report_arguments, run_report
+from cluster.commands.report import EXIT_INCONCLUSIVE, add_report_arguments, run_report
 from cluster.commands.run import (
     add_replay_arguments,
     add_run_arguments,
@@ -26,7 +27,7 @@ from cluster.flaws.museum import (
     run_mutants,
 )
 from cluster.foreign.storm import add_foreign_arguments, run_foreign
-from cluster.real.doctor import run_doctor
+from cluster.real.doctor import add_doctor_arguments, run_doctor
 from cluster.real.storm import add_storm_arguments, run_storm
 from nodestate.cli.terminal import open_streams, restart_in_utf8
 from nodestate.local.ending import EXIT_FAILED, ClusterError, interrupted_at_end
@@ -44,8 +45,10 @@ a cluster to play with, and what to do to it from a second terminal:
 clusters that are broken and judged by themselves:
   scripts/lab run --seeds 500         simulated, hundreds in a minute
   scripts/lab museum                  public bugs, and how each would look here
-  scripts/lab doctor                  what can be done to real servers here
-  scripts/lab storm                   all of it, for a minute
+  scripts/lab doctor                  each fault, and whether this machine allows it
+  scripts/lab storm                   real servers, some of those faults, for a minute
+  scripts/lab storm --count 10        ten such storms, each with faults of its own
+  scripts/lab replay mine.toml        your own scenario: see docs/internals/lab.md
 """
 EXIT_INTERRUPTED: Final = 130
 
@@ -62,18 +65,27 @@ def main(
     open_streams()
     options = (parser or _parser()).parse_args(arguments)
     run: Run = options.run
+    is_series = run is run_storm and options.count
+    is_strict = is_series or getattr(options, "strict", False)
+    failure_code = EXIT_INCONCLUSIVE if is_strict else EXIT_FAILED
     try:
         return run(options)
     except ClusterError as error:
         print(f"cluster: {error}", file=sys.stderr)
-        return EXIT_FAILED
+        return failure_code
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except BrokenPipeError:
         # Our output's reader is gone; keep the interpreter from failing on its last
         # flush.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return EXIT_FAILED
+        return failure_code
+    except Exception:
+        if not is_strict:
+            raise
+        # Python would exit with 1, which stands for a violation.
+        traceback.print_exc()
+        return failure_code
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -91,9 +103,13 @@ def _parser() -> argparse.ArgumentParser:
         return command
 
     by_hand.add_commands(add)
-    add_storm_arguments(add("storm", run_storm, "real servers, every fault, a verdict"))
+    add_storm_arguments(
+        add("storm", run_storm, "real servers, drawn faults, a verdict")
+    )
     add_foreign_arguments(add("foreign", run_foreign, "a storm on another system"))
-    add("doctor", lambda _: run_doctor(), "say which faults this machine allows")
+    add_doctor_arguments(
+        add("doctor", run_doctor, "list the faults, and which this machine allows")
+    )
     add_run_arguments(add("run", run_scenarios, "simulated scenarios, each judged"))
     add_replay_arguments(add("replay", replay, "play a scenario's file, simulated"))
     add_museum_arguments(add("museum", run_museum, "see public bugs, broken and whole"))

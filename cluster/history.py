@@ -11,6 +11,7 @@ a `type`:
 - `variable`: a write, deletion or read of a variable, or a restore of all;
 - `replacement`: a member that was replaced by an empty one;
 - `fault`: an injected fault, and its observed effect;
+- `coverage`, once: how much of the scenario was played, and what was skipped;
 - `server`: a server's status: role, term, indexes, digest of its state;
 - `entry`: an entry of the log, and what it does to nodes (`checkers.logs` reads them);
 - `remark`: a violation that the lab saw directly, such as a server that exited.
@@ -279,6 +280,17 @@ class Fault(Record, frozen=True, kw_only=True, tag="fault"):
     skipped: str = ""
 
 
+class Coverage(Record, frozen=True, kw_only=True, tag="coverage"):
+    """How many steps and listed operations were played; `skipped` names the others.
+
+    `has_clients` speaks for agents and operators too, whose requests are in no record.
+    """
+
+    played_count: int = 0
+    skipped: tuple[str, ...] = ()
+    has_clients: bool = False
+
+
 class ServerState(Record, frozen=True, kw_only=True, tag="server"):
     """A server's status at one moment; `role` is `down` if it did not answer.
 
@@ -343,6 +355,7 @@ AnyRecord = (
     | VariableCall
     | Replacement
     | Fault
+    | Coverage
     | ServerState
     | Entry
     | Remark
@@ -362,6 +375,7 @@ class History(msgspec.Struct, kw_only=True, gc=False):
     variables: list[VariableCall] = []
     replacements: list[Replacement] = []
     faults: list[Fault] = []
+    coverage: Coverage | None = None
     servers: list[ServerState] = []
     entries: list[Entry] = []
     remarks: list[Remark] = []
@@ -387,6 +401,8 @@ class History(msgspec.Struct, kw_only=True, gc=False):
                 self.servers.append(record)
             case Remark():
                 self.remarks.append(record)
+            case Coverage():
+                self.coverage = record
             case Run():
                 self.run = record
 
@@ -398,6 +414,8 @@ class History(msgspec.Struct, kw_only=True, gc=False):
         yield from self.variables
         yield from self.replacements
         yield from self.faults
+        if self.coverage is not None:
+            yield self.coverage
         yield from self.servers
         yield from self.entries
         yield from self.remarks

@@ -2,6 +2,8 @@
 
 Faults start at their times, and may overlap. On real servers an `is_lonely` fault waits
 until other faults have ended and the cluster is healthy, and delays all later steps.
+A drawn storm ends on time all the same. Any other scenario ends that much later, and each
+of its steps is played or named as skipped.
 """
 
 import asyncio
@@ -12,15 +14,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.faults.catalogue import CATALOGUE, Act
-from cluster.history import Fault
+from cluster.history import Coverage, Fault, Part
 from cluster.scenario import Scenario, Step
-from cluster.stage import LEADER, Engine, Stage
+from cluster.stage import LEADER, NO_MACHINE, NOBODY, Engine, Stage
 from cluster.workload.clients import is_set
 from cluster.workload.operations import (
+    AddMachine,
     ClientStep,
     Contend,
+    Enlist,
     Follow,
     Operation,
+    OrderStep,
     VariableStep,
     WorkStep,
 )
@@ -31,15 +36,23 @@ UNTIL_S: Final = 30.0
 """How long a fault waits for its condition if it has no `for_ms`."""
 TARGET_S: Final = 10.0
 TOO_FEW: Final = "there are too few servers for it"
-NOBODY: Final = "no such server runs"
 NOT_WHOLE: Final = "the cluster is not whole"
+NOT_REACHED: Final = "the run ended before"
+NO_TIME: Final = "the scenario ended as the fault began: raise duration_ms"
+NO_HARM: Final = "the fault could do nothing at that moment"
+NO_JOBS: Final = "agents and operators need has_jobs = true"
 
 
 class Player:
     """Plays one scenario; `skipped` maps unavailable kinds of fault to the reason."""
 
     def __init__(
-        self, stage: Stage, scenario: Scenario, skipped: Mapping[str, str]
+        self,
+        stage: Stage,
+        scenario: Scenario,
+        skipped: Mapping[str, str],
+        *,
+        is_drawn: bool = False,
     ) -> None:
         self._stage = stage
         self._scenario = scenario
@@ -50,6 +63,17 @@ class Player:
         self._faults: list[tuple[Step, asyncio.Task[None]]] = []
         self._clients: list[tuple[ClientStep, asyncio.Task[None]]] = []
         self._shown: set[str] = set()
+        self._is_drawn = is_drawn
+        self._late_s = 0.0
+        self._listed: list[Step | Operation] = [*scenario.steps, *scenario.operations]
+        self._end_ms = max([scenario.duration_ms, *(one.at_ms for one in self._listed)])
+        # By identity: a file may have two equal steps, of which only one is played.
+        self._unplayed = {id(one): NOT_REACHED for one in self._listed}
+        self._listed_ids = frozenset(self._unplayed)
+        self._machines = {
+            one.node for one in self._listed if isinstance(one, Enlist | AddMachine)
+        }
+        stage.on_skip = self._note_unplayed
 
     def stop(self) -> None:
         """End the scenario early."""
@@ -66,37 +90,96 @@ class Player:
         stage, scenario, loop = self._stage, self._scenario, asyncio.get_running_loop()
         steps: list[Step | Operation] = [*scenario.steps, *operations]
         steps.sort(key=lambda one: one.at_ms)
-        began_s, late_s = loop.time(), 0.0
+        began_s = loop.time()
         end_s = max([scenario.duration_ms, *(one.at_ms for one in steps)]) / 1000
         for step in steps:
-            at_s = step.at_ms / 1000 + late_s
-            if at_s > end_s:
+            at_s = step.at_ms / 1000 + self._late_s
+            if self._is_drawn and at_s > end_s:
                 break
             wait_s = began_s + at_s - loop.time()
             # A plain sleep is cheaper, and most steps of a simulation are close together.
             await (asyncio.sleep(wait_s) if wait_s < 1 else is_set(self._over, wait_s))
             if self.is_stopped:
                 break
+            self._unplayed.pop(id(step), None)
             if isinstance(step, ClientStep):
-                for server in stage.find(step.server)[:1]:
-                    asking = (
-                        stage.variables.take(step, server)
-                        if isinstance(step, VariableStep)
-                        else stage.clients.take(step, server)
-                    )
-                    self._clients.append((step, stage.begin(asking)))
+                self._ask(step)
             elif isinstance(step, Contend):
                 take_contender(step)
             elif not isinstance(step, Step):
                 take_work(step)
+                self._note_if_futile(step)
             elif self._is_lonely(step):
                 await self.perform_alone(step)
-                late_s = loop.time() - began_s - step.at_ms / 1000
+                self._late_s = loop.time() - began_s - step.at_ms / 1000
             else:
                 self._faults.append((step, stage.begin(self._perform(step))))
+        if not self._is_drawn:
+            end_s += self._late_s
         await is_set(self._over, began_s + end_s - loop.time())
         self._over.set()
         await _ended([task for _, task in self._faults])
+
+    def _ask(self, step: ClientStep) -> None:
+        stage = self._stage
+        servers = stage.find(step.server)
+        if not servers:
+            self._note_unplayed(step, NOBODY)
+            return
+        asking = (
+            stage.variables.take(step, servers[0])
+            if isinstance(step, VariableStep)
+            else stage.clients.take(step, servers[0])
+        )
+        self._clients.append((step, stage.begin(asking)))
+
+    def _note_if_futile(self, step: WorkStep) -> None:
+        """Count an operation as skipped if the scenario lacks what it would act on."""
+        node = getattr(step, "node", None)
+        if not self._scenario.has_jobs:
+            self._note_unplayed(step, NO_JOBS)
+        elif isinstance(step, OrderStep) and node and node not in self._machines:
+            self._note_unplayed(step, NO_MACHINE)
+
+    def _note_unplayed(self, step: Step | Operation, reason: str) -> None:
+        # Workloads and repeats make up further steps, which nobody has asked for.
+        if id(step) in self._listed_ids:
+            self._unplayed[id(step)] = reason
+
+    def coverage(self) -> Coverage:
+        """Return how much was played. A drawn storm asks for no step in particular."""
+        scenario, unplayed = self._scenario, self._unplayed
+        skipped = [
+            f"{_name_of(one)} at {one.at_ms} ms: {unplayed[id(one)]}"
+            for one in self._listed
+            if id(one) in unplayed and not self._is_drawn
+        ]
+        has_clients = any(id(one) not in unplayed for one in scenario.operations)
+        if self._stage.engine is Engine.REAL:
+            has_clients |= scenario.has_jobs
+        else:
+            has_clients |= (
+                scenario.has_jobs and scenario.environment.inventory_tools > 0
+            )
+            skipped += [
+                f"the part {one}: only real servers have it"
+                for one in scenario.parts
+                if one is not Part.FOLLOWERS
+            ]
+        return Coverage(
+            played_count=len(self._listed) - len(unplayed),
+            skipped=tuple(skipped),
+            has_clients=has_clients,
+        )
+
+    def as_played(self) -> Scenario:
+        """Return a drawn storm with only the steps that it reached, to be played again."""
+        scenario = self._scenario
+        steps = [one for one in scenario.steps if id(one) not in self._unplayed]
+        # When the file is played, the delays are added to its duration.
+        ends_ms = [0, scenario.duration_ms - round(self._late_s * 1000)]
+        ends_ms += [one.at_ms + one.for_ms for one in steps]
+        return replace(scenario, steps=tuple(steps), duration_ms=max(ends_ms))
 
     async def repeat_unseen(self) -> None:
         """Repeat, one at a time, the kinds of fault that had no observed effect."""
@@ -165,8 +248,13 @@ class Player:
             )
         if act.evidence():
             self._shown.add(step.fault)
+        elif kind.is_lonely and kind.is_brief:
+            self._note_unplayed(step, NO_HARM)
+        elif step.at_ms >= self._end_ms and not kind.is_brief:
+            self._note_unplayed(step, NO_TIME)
 
     def _skip(self, step: Step, reason: str) -> None:
+        self._note_unplayed(step, reason)
         now_ns = self._stage.now()
         self._shown.add(step.fault)
         self._stage.note(Fault(kind=step.fault, began_ns=now_ns, skipped=reason))
@@ -192,6 +280,10 @@ class Player:
         await stage.wait_until(
             lambda: self._over.is_set() or conditions[until](), for_s or UNTIL_S
         )
+
+
+def _name_of(step: Step | Operation) -> str:
+    return step.fault if isinstance(step, Step) else str(step.__struct_config__.tag)
 
 
 async def _ended(tasks: Sequence[asyncio.Task[None]]) -> None:

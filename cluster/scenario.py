@@ -2,11 +2,12 @@
 
     name = "a leader dies while a snapshot is due"
     seed = 7
-    duration_ms = 4000
+    duration_ms = 8000
     settings = { snapshot_entries = 12 }
+    workload = { operations_per_s = 50 }
     steps = [
-      { at_ms = 500, fault = "kill", target = "leader", for_ms = 800 },
-      { at_ms = 900, fault = "isolate", target = "follower", until = "snapshot_needed" },
+      { at_ms = 3000, fault = "kill", target = "leader", for_ms = 800 },
+      { at_ms = 3400, fault = "isolate", target = "follower", until = "snapshot_needed" },
     ]
 
 A step names a fault of the catalogue (`cluster.faults`), its target and its parameters.
@@ -14,6 +15,7 @@ Clients run the operations listed under `operations`, and others drawn from the 
 `workload` says. Parsing is strict: an error names the key that is wrong.
 """
 
+import codecs
 import difflib
 import json
 import tomllib
@@ -137,8 +139,12 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 def read_scenario(path: Path) -> Scenario:
     """Read a file; raises `ScenarioError` with its name, or `OSError`."""
+    content = path.read_bytes()
+    # Editors and shells on Windows begin a file with a byte order mark.
+    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return decode_scenario(path.read_text("utf-8"))
+        text = content.decode("utf-16" if is_wide else "utf-8-sig")
+        return decode_scenario(text.replace("\r\n", "\n").replace("\r", "\n"))
     except (ScenarioError, UnicodeDecodeError) as error:
         raise ScenarioError(f"{path}: {error}") from error
 

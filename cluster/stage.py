@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 from cluster.history import LAB_WORKS, AnyRecord, Remark
 from cluster.inside.orders import DiskOrder
 from cluster.workload.clients import Clients
+from cluster.workload.operations import Operation
 from cluster.workload.variables import VariableClients
 from nodestate.testing.simulated.network import Hindrance
 
@@ -25,6 +26,9 @@ TARGETS: Final = (LEADER, FOLLOWER, "all", "minority", "majority")
 LOOK_S: Final = 0.02
 WHOLE_S: Final = 40.0
 """How long real servers may take to elect a leader and catch up."""
+NOBODY: Final = "no such server runs"
+NO_MACHINE: Final = "no such machine runs"
+NO_TASK: Final = "no task runs there that it could hit"
 
 Count = Callable[[], int]
 """Returns how often a fault has had an effect so far."""
@@ -72,6 +76,8 @@ class Stage(ABC):
     clients: Clients
     variables: VariableClients
     destroying: asyncio.Lock
+    on_skip: Callable[[Operation, str], None] = staticmethod(lambda *_: None)
+    """Is told of an operation that could not be played, and why."""
 
     @abstractmethod
     def now(self) -> int:

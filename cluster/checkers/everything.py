@@ -4,6 +4,7 @@ from cluster.checkers.followers import check_followers
 from cluster.checkers.jobs import check_work
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.log import check_bodies, check_by_log
+from cluster.checkers.played import check_played
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
 from cluster.checkers.servers import (
     check_faults,
@@ -39,6 +40,7 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     verdicts += check_variables(history)
     verdicts += check_replicas(history)
     verdicts += check_replacements(history)
+    verdicts += check_played(history)
     kinds_min = history.run.fault_kinds_min
     if history.faults or kinds_min:
         verdicts += [check_progress(history), check_faults(history.faults, kinds_min)]

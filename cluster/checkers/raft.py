@@ -130,6 +130,8 @@ class Judge:
 
     def __init__(self, server_ids: Sequence[str]) -> None:
         self.violations: list[Violation] = []
+        self.blamed_at_ns: dict[Violation, int] = {}
+        self.now_ns: Callable[[], int] = lambda: 0
         self.durable = {server_id: DurableLog() for server_id in server_ids}
         self.entries: dict[int, Entry] = {}
         self.bodies: dict[int, Body] = {}
@@ -154,7 +156,9 @@ class Judge:
         self._served: dict[str, int] = {}
 
     def blame(self, promise: str, text: str) -> None:
-        self.violations.append(Violation(promise, text))
+        violation = Violation(promise, text)
+        self.violations.append(violation)
+        self.blamed_at_ns.setdefault(violation, self.now_ns())
 
     def _trace(self, server_id: str, template: str, *values: object) -> None:
         if self.trace is not None:

@@ -36,6 +36,12 @@ class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     contradicts: tuple[str, ...] = ()
     at_ns: int = 0
 
+    @property
+    def summary(self) -> str:
+        """The first line; if that introduces a log, also the log's last line."""
+        first, *log = self.what.rstrip().split("\n")
+        return f"{first} {log[-1]}" if log and first.endswith(":") else first
+
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
     """One promise's verdict; made by `judge`, `held`, `violated` or `inconclusive`.
@@ -61,7 +67,7 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
             reason = f": {self.reason}" if self.reason else ""
             return f"{self.result:12}  {self.promise} ({facts}){reason}"
         lines = [f"{self.result:12}  {self.promise} ({self.wrong_count} of {facts})"]
-        lines += [f"  first: {self.first.what.partition(chr(10))[0]}"]
+        lines += [f"  first: {self.first.summary}"]
         lines += [f"  contradicts: {other}" for other in self.first.contradicts]
         return "\n".join(lines)
 

@@ -1,7 +1,18 @@
 """Parsers for the values of the lab's command-line flags."""
 
+import sys
 from argparse import ArgumentTypeError
 from math import isfinite
+from pathlib import Path
+
+
+def input_path(text: str) -> Path:
+    """Return a path in the current directory, or in the checkout if only that has it."""
+    in_checkout = Path(__file__).parents[2] / text
+    if Path(text).exists() or not in_checkout.exists():
+        return Path(text)
+    print(f"there is no {text} here: taking {in_checkout}", file=sys.stderr)
+    return in_checkout
 
 
 def above_zero(text: str) -> float:

@@ -16,9 +16,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.verdicts import Result, Verdict, overall, to_text
+from cluster.checkers.verdicts import Result, Verdict, Wrong, overall, to_text
+from cluster.commands.arguments import input_path
 from cluster.faults.catalogue import CATALOGUE
 from cluster.history import (
     NEVER,
@@ -42,12 +44,24 @@ HEADLINES: Final = {
     Result.INCONCLUSIVE: "Inconclusive",
 }
 MARKS: Final = {Result.HELD: "✓", Result.VIOLATED: "✗", Result.INCONCLUSIVE: "?"}
+EXIT_INCONCLUSIVE: Final = 2
+STRICT_EXIT_CODES: Final = {
+    Result.HELD: EXIT_OK,
+    Result.VIOLATED: EXIT_FAILED,
+    Result.INCONCLUSIVE: EXIT_INCONCLUSIVE,
+}
 _WORST_FIRST: Final = (Result.VIOLATED, Result.INCONCLUSIVE, Result.HELD)
 
 
 def add_report_arguments(command: argparse.ArgumentParser) -> None:
     meaning = "where a run left its history (*.jsonl)"
-    command.add_argument("directory", type=Path, metavar="DIR", help=meaning)
+    command.add_argument("directory", type=input_path, metavar="DIR", help=meaning)
+    add_strict_argument(command)
+
+
+def add_strict_argument(command: argparse.ArgumentParser) -> None:
+    meaning = "exit with 2 if the run is inconclusive, or the lab itself fails"
+    command.add_argument("--strict", action="store_true", help=meaning)
 
 
 def run_report(options: argparse.Namespace) -> int:
@@ -60,20 +74,42 @@ def run_report(options: argparse.Namespace) -> int:
         history = read_history(found[0])
     except (OSError, HistoryError) as error:
         raise ClusterError(f"cannot read the history: {error}") from error
-    return exit_code(report(history, found[0].parent))
+    return exit_code(report(history, found[0].parent), is_strict=options.strict)
 
 
-def exit_code(verdicts: Sequence[Verdict]) -> int:
+def exit_code(verdicts: Sequence[Verdict], *, is_strict: bool) -> int:
+    if is_strict:
+        return STRICT_EXIT_CODES[overall(verdicts)]
     return EXIT_FAILED if overall(verdicts) is Result.VIOLATED else EXIT_OK
 
 
 def report(history: History, directory: Path) -> list[Verdict]:
     """Judge a history, print the verdicts, and write the page into a directory."""
-    verdicts = check_history(history)
+    verdicts = _in_order(check_history(history))
     page = directory / TEMPLATE.name
     page.write_text(to_page(history, verdicts), "utf-8")
     print(f"{to_text(verdicts)}\nreport: {page}")
     return verdicts
+
+
+def _in_order(verdicts: Sequence[Verdict]) -> list[Verdict]:
+    """Put the earliest violation first: later ones are often only its effects."""
+
+    def with_earliest_first(verdict: Verdict) -> Verdict:
+        if verdict.first is None:
+            return verdict
+        first, *others = sorted([verdict.first, *verdict.others], key=_seen_ns)
+        return replace(verdict, first=first, others=tuple(others))
+
+    return sorted(
+        map(with_earliest_first, verdicts),
+        key=lambda one: (_WORST_FIRST.index(one.result), _seen_ns(one.first)),
+    )
+
+
+def _seen_ns(wrong: Wrong | None) -> int:
+    """Return when a violation was seen; `NEVER` for one found in the log afterwards."""
+    return wrong.at_ns if wrong and wrong.at_ns else NEVER
 
 
 def fault_table(
@@ -105,7 +141,7 @@ def fault_table(
 
 def to_page(history: History, verdicts: Sequence[Verdict]) -> str:
     result = overall(verdicts)
-    ordered = sorted(verdicts, key=lambda one: _WORST_FIRST.index(one.result))
+    ordered = _in_order(verdicts)
     first = next((one for one in ordered if one.first is not None), None)
     parts = {
         "title": html.escape(f"{HEADLINES[result]}: {_name_of(history)}"),
@@ -118,7 +154,7 @@ def to_page(history: History, verdicts: Sequence[Verdict]) -> str:
         "verdicts": "".join(map(_verdict_row, ordered)),
         "faults": _fault_rows(history.faults),
         "versions": _versions(history),
-        "data": _embedded(_timeline(history, verdicts)),
+        "data": _embedded(_timeline(history, ordered)),
     }
     # In one pass: a server's log may itself contain something like `{{data}}`.
     return re.sub(
@@ -172,17 +208,19 @@ def _culprit(verdict: Verdict, history: History) -> str:
         f"<li>{html.escape(_explain(one, history))}</li>" for one in first.contradicts
     )
     beside = f"<p>It contradicts</p><ul>{against}</ul>" if against else ""
+    when = f" at {first.at_ns / 1e9:,.3f} s" if _seen_ns(first) < NEVER else ""
     return (
         '<section class="culprit"><h2>What was wrong first</h2>'
-        f"{_words(first.what)}{beside}"
+        f"{_words(first)}{beside}"
         f'<p><button type="button" id="show">Show it in the timeline</button>'
-        f" at {first.at_ns / 1e9 if first.at_ns < NEVER else 0:,.3f} s</p></section>"
+        f"{when}</p></section>"
     )
 
 
-def _words(text: str) -> str:
-    """Return a text as HTML: its first line, with the rest folded away."""
-    first, _, others = html.escape(text).partition("\n")
+def _words(wrong: Wrong) -> str:
+    """Return a violation as HTML: its summary, with the rest folded away."""
+    first = html.escape(wrong.summary)
+    others = html.escape(wrong.what.partition("\n")[2])
     if not others:
         return f"<p>{first}</p>"
     return (
@@ -217,7 +255,7 @@ def _verdict_row(verdict: Verdict) -> str:
     details = html.escape(verdict.reason)
     if verdict.first is not None:
         wrong = [verdict.first, *verdict.others]
-        items = "".join(f"<li>{_words(one.what)}</li>" for one in wrong)
+        items = "".join(f"<li>{_words(one)}</li>" for one in wrong)
         details = f"{verdict.wrong_count:,} times<ol>{items}</ol>"
     return (
         f'<tr class="{verdict.result}"><th scope="row">{html.escape(verdict.promise)}'
@@ -292,7 +330,7 @@ def _timeline(history: History, verdicts: Sequence[Verdict]) -> dict[str, Any]:
         "share": len(shown) / max(1, len(history.operations)),
         "wrong": sorted(wrong),
         "against": sorted(against),
-        "focus": min((_closed(one.at_ns) for one in firsts), default=0) / 1e6,
+        "focus": _closed(min(map(_seen_ns, firsts), default=0)) / 1e6,
         "faults": [
             [
                 one.began_ns / 1e6,

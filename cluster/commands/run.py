@@ -11,6 +11,7 @@ import itertools
 import logging
 import multiprocessing
 import os
+import shlex
 import sys
 import time
 from collections import Counter
@@ -24,13 +25,20 @@ import structlog
 from msgspec.structs import replace
 
 from cluster.checkers import followers, raft
+from cluster.checkers.played import check_played
 from cluster.checkers.raft import Trace, Violation
-from cluster.checkers.verdicts import to_text
-from cluster.commands.arguments import above_zero, count, server_counts
-from cluster.commands.report import fault_table, report
+from cluster.checkers.verdicts import Result, overall, to_text
+from cluster.commands.arguments import above_zero, count, input_path, server_counts
+from cluster.commands.report import (
+    EXIT_INCONCLUSIVE,
+    add_strict_argument,
+    exit_code,
+    fault_table,
+    report,
+)
 from cluster.commands.shrink import PLAYS_MAX, shrink
 from cluster.faults.catalogue import CATALOGUE
-from cluster.history import History, write_history
+from cluster.history import LAB_WORKS, History, write_history
 from cluster.scenario import Scenario, ScenarioError, encode_scenario, read_scenario
 from cluster.scenarios.generator import DURATION_MS, FOLLOWERS, SCENARIOS, draw_scenario
 from cluster.simulation import storm
@@ -46,6 +54,7 @@ FAILURES_MAX: Final = 3
 WORK_PLAYS_MAX: Final = 150
 """The budget of replays for shrinking a scenario with jobs, which takes seconds."""
 PROGRESS_S: Final = 5.0
+ENDS: Final = "the simulation ends"
 LOG_PROMISES: Final = (
     raft.ELECTION_SAFETY,
     raft.LOG_MATCHING,
@@ -182,7 +191,8 @@ def _print_promises(failed: Sequence[Played]) -> None:
 
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:
-    again.add_argument("scenario", type=Path, metavar="FILE")
+    again.add_argument("scenario", type=input_path, metavar="FILE")
+    add_strict_argument(again)
     again.add_argument(
         "--trace", action="store_true", help="every message and entry on standard error"
     )
@@ -209,15 +219,27 @@ def replay(arguments: argparse.Namespace) -> int:
         print(f"{at_s * 1000:10.3f} ms  {server_id:8s} {what[:300]}", file=sys.stderr)
     for violation in verdict.violations:
         print(f"violated: {violation.promise}: {violation.text}")
-    if not verdict.violations:
+    # The simulation checks every message, so a replay needs no least number of cases.
+    played = [one for history in histories for one in check_played(history)]
+    is_kept = not verdict.violations and overall(played) is Result.HELD
+    if is_kept:
         print("all promises were kept")
+    elif not verdict.violations:
+        print(to_text(played))
     if arguments.report is not None and histories:
         (history,) = histories
-        history.run = replace(history.run, replay=f"scripts/lab replay {path}")
+        command = shlex.join(["scripts/lab", "replay", str(path.absolute())])
+        history.run = replace(history.run, replay=command)
         arguments.report.mkdir(parents=True, exist_ok=True)
         write_history(arguments.report / "history.jsonl", history.records())
+        print("\nby its history alone, which needs as many cases as a storm:")
         report(history, arguments.report)
-    return EXIT_FAILED if verdict.violations else 0
+    broken = {one.promise for one in verdict.violations}
+    if not broken:
+        return exit_code(played, is_strict=arguments.strict)
+    if arguments.strict and broken <= {LAB_WORKS, ENDS}:
+        return EXIT_INCONCLUSIVE
+    return EXIT_FAILED
 
 
 def load_scenario(path: Path) -> Scenario:
@@ -243,7 +265,7 @@ def play_one(
     try:
         return storm.play(scenario, trace, keep)
     except Exception as error:  # noqa: BLE001  what stops a simulation is a finding
-        violation = Violation("the simulation ends", repr(error))
+        violation = Violation(ENDS, repr(error))
         return Played(scenario.seed, (violation,), {}, 0, 0)
 
 

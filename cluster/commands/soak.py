@@ -159,7 +159,7 @@ class _Soak:
                 await self._fill_keys()
             sampling = asyncio.create_task(self._sample())
             for piece in self._pieces:
-                player = Player(stage, piece, self._skipped)
+                player = Player(stage, piece, self._skipped, is_drawn=True)
                 call_at_end(player.stop)
                 verdicts += await self._play(piece, player)
                 if player.is_stopped or any(one.first for one in verdicts):

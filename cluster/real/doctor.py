@@ -5,6 +5,7 @@ A rung is a level of requirements: Python alone, strace, or user namespaces.
 fault never counts as withstood.
 """
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -14,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from cluster.commands.vocabulary import describe_faults, describe_operations
 from cluster.faults.catalogue import CATALOGUE, RUNGS
 from cluster.stage import Engine
 
@@ -108,11 +110,12 @@ def _try(program: str, *arguments: str) -> str:
 
 
 def to_text(health: Health) -> str:
-    """Return the findings and the skipped faults as text."""
+    """Return all faults, the findings, and the skipped faults as text."""
     return "\n".join(_lines(health))
 
 
 def _lines(health: Health) -> Iterator[str]:
+    yield from describe_faults()
     for rung, needs in enumerate(RUNGS):
         findings = [one for one in health.findings if one.rung == rung]
         if not findings:
@@ -135,8 +138,16 @@ def _lines(health: Health) -> Iterator[str]:
         yield f"  {name:{width}}  {reason}"
 
 
-def run_doctor() -> int:
+def add_doctor_arguments(doctor: argparse.ArgumentParser) -> None:
+    meaning = "list the operations of clients, agents and operators instead"
+    doctor.add_argument("--operations", action="store_true", help=meaning)
+
+
+def run_doctor(options: argparse.Namespace) -> int:
     """Print what this machine allows; the exit code is 0 if real servers can be tried."""
+    if options.operations:
+        print("\n".join(describe_operations()))
+        return 0
     health = examine()
     print(to_text(health))
     return 1 if health.reason_against(0) else 0

@@ -5,13 +5,15 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
+from nodestate.local.ending import ClusterError
+from nodestate.local.processes import Setting
 
 from cluster.checkers.jobs import state_in
 from cluster.checkers.logs import LogError, read_logs
@@ -42,8 +44,6 @@ from cluster.workload.clients import ATTEMPTS_MAX, Request
 from cluster.workload.followers import following
 from cluster.workload.operations import Workload
 from nodestate import __version__
-from nodestate.local.ending import ClusterError
-from nodestate.local.processes import Setting
 
 HISTORY_NAME: Final = "history.jsonl"
 LINE_LENGTH_MAX: Final = 160
@@ -89,7 +89,7 @@ def stage_for(
 async def play_real(
     stage: RealStage,
     scenario: Scenario,
-    skipped: Mapping[str, str],
+    player: Player,
     on_end: Callable[[Callable[[], None]], None] = lambda _: None,
 ) -> Path:
     """Start the servers, play, stop them, and return the file with the history.
@@ -97,13 +97,13 @@ async def play_real(
     `on_end` receives a function that ends the run early; the cluster is still healed,
     and the history written.
     """
-    player = Player(stage, scenario, skipped)
     on_end(player.stop)
     with ExitStack() as stack:
         async with stage.running():
             await wait_for_cluster(stage)
             path = stack.enter_context(recording(stage))
             await storm_and_calm(stage, scenario, player)
+            stage.note(player.coverage())
         for entry in await log_of(stage):
             stage.note(entry)
     return path

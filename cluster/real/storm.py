@@ -1,4 +1,4 @@
-"""`scripts/lab storm`: real servers, every fault that this machine allows, a verdict."""
+"""`scripts/lab storm`: real servers, faults that this machine allows, a verdict."""
 
 import argparse
 import asyncio
@@ -15,9 +15,10 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from cluster.commands.arguments import above_zero, count
-from cluster.commands.report import exit_code, fault_table, report
+from cluster.commands.arguments import above_zero, count, input_path
+from cluster.commands.report import add_strict_argument, exit_code, fault_table, report
 from cluster.commands.run import load_scenario
+from cluster.commands.series import play_series
 from cluster.flaws import FLAWS
 from cluster.history import (
     Answer,
@@ -29,6 +30,7 @@ from cluster.history import (
     read_history,
 )
 from cluster.inside.orders import FLAW_VARIABLE
+from cluster.play import Player
 from cluster.real.doctor import enter_own_network, examine
 from cluster.real.packets import Packets
 from cluster.real.run import HISTORY_NAME, play_real, stage_for
@@ -70,7 +72,10 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
         "--rate", type=float, default=200.0, metavar="N", help="operations a second"
     )
     storm.add_argument(
-        "--scenario", type=Path, metavar="FILE", help="play this one, and draw none"
+        "--scenario",
+        type=input_path,
+        metavar="FILE",
+        help="play this one, and draw none",
     )
     storm.add_argument(
         "--address",
@@ -88,17 +93,28 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
     storm.add_argument(
         "--out", type=Path, metavar="DIR", help="write history, logs and report there"
     )
+    storm.add_argument(
+        "--count",
+        type=count,
+        metavar="N",
+        help="play N storms, with the seeds from --seed on; keep those that do not hold, "
+        "and exit as with --strict",
+    )
+    add_strict_argument(storm)
 
 
 def run_storm(options: argparse.Namespace) -> int:
     """Play a storm, judge it, and return the exit code."""
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
+    if options.count:
+        return _run_series(range(seed, seed + options.count), options)
     seconds, workload = options.minutes * 60, workload_of(options.clients, options.rate)
     if options.address:
         urls = [one.rstrip("/") for one in options.address]
         directory = _directory(options)
         driving = drive(urls, workload, seed=seed, seconds=seconds, directory=directory)
-        return exit_code(report(read_history(asyncio.run(driving)), directory))
+        verdicts = report(read_history(asyncio.run(driving)), directory)
+        return exit_code(verdicts, is_strict=options.strict)
     health = examine()
     has_packets = not health.reason_against(PACKETS_RUNG)
     if has_packets:
@@ -118,13 +134,35 @@ def run_storm(options: argparse.Namespace) -> int:
     print(f"{scenario.name}: {seconds:g} s, then judged; {directory}", flush=True)
     packets = Packets(scenario.seed) if has_packets else None
     stage = stage_for(scenario, directory, packets)
-    playing = play_real(stage, scenario, health.skipped(), call_at_end)
+    is_drawn = options.scenario is None
+    player = Player(stage, scenario, health.skipped(), is_drawn=is_drawn)
+    playing = play_real(stage, scenario, player, call_at_end)
     history = read_history(asyncio.run(playing))
+    if is_drawn:
+        reached = encode_scenario(player.as_played())
+        (directory / SCENARIO_NAME).write_text(reached, "utf-8")
     print(
         f"judging {len(history.operations):,} operations", file=sys.stderr, flush=True
     )
     print(to_ledger(history.faults, health.skipped()))
-    return exit_code(report(history, directory))
+    return exit_code(report(history, directory), is_strict=options.strict)
+
+
+def _run_series(seeds: range, options: argparse.Namespace) -> int:
+    if options.scenario or options.address:
+        raise ClusterError(
+            "--count draws its storms: leave out --scenario and --address"
+        )
+    flags = [
+        f"--{name}={value}"
+        for name in ("minutes", "servers", "clients", "rate", "flaw")
+        if (value := getattr(options, name)) is not None
+    ]
+    directory = _directory(options)
+    code = play_series(seeds, flags, directory)
+    if options.out is None and not any(directory.iterdir()):
+        directory.rmdir()
+    return code
 
 
 def workload_of(clients: int, rate: float) -> Workload:
@@ -158,8 +196,11 @@ def is_playable(operation: ClientStep | WorkStep | Contend) -> bool:
 def _directory(options: argparse.Namespace) -> Path:
     if options.out is None:
         return Path(tempfile.mkdtemp(prefix="nodestate-storm-"))
-    directory = Path(options.out)
-    directory.mkdir(parents=True, exist_ok=True)
+    directory = Path(options.out).absolute()
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ClusterError(f"cannot make {directory}: {error.strerror}") from error
     if any(directory.iterdir()):
         raise ClusterError(f"{directory} is not empty")
     return directory

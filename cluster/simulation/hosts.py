@@ -32,6 +32,7 @@ from cluster.simulation.jobs import SimulatedJobs
 from cluster.simulation.machine import NO_ROOT, SimulatedMachine
 from cluster.simulation.sender import DEADLINE_S
 from cluster.simulation.stage import SimulatedStage
+from cluster.stage import NO_MACHINE, NO_TASK
 from cluster.workload import operations as ops
 from cluster.workload.jobs import DATACENTER, LOOK_S, LOOKS_AT_REST
 from nodestate.agents.host import known_servers
@@ -107,6 +108,8 @@ class SimulatedHosts(SimulatedJobs):
             super().take(step)
         elif step.node in self._hosts:
             self._hosts[step.node].take(step)
+        else:
+            self._stage.on_skip(step, NO_MACHINE)
 
     def _strike(self, aim: ops.Aim, named: Named) -> None:
         self.counts[f"aims at {aim.entry}"] += 1
@@ -334,6 +337,7 @@ class Host:
         self._keeps_tasks ^= step.switches_keeping
         self._is_address_due |= step.changes_address
         if self._agent is None:
+            self._stage.on_skip(step, "the agent is not running")
             return
         machine.struck[f"agents ended by {step.how}"] += 1
         if step.how in ("stop", "shutdown"):
@@ -394,18 +398,18 @@ class Host:
                 machine.step_clock(step.by_ms / 1000)
                 machine.struck["clocks stepped under tasks"] += bool(alive)
                 self.judge.on_clock_step()
+            case ops.EndProcess() | ops.SetChecks() | ops.RestartTask() if not alive:
+                self._stage.on_skip(step, NO_TASK)
             case ops.EndProcess():
-                if alive:
-                    alive[step.place % len(alive)].end(step.code)
+                alive[step.place % len(alive)].end(step.code)
             case ops.SetChecks():
-                if ids := sorted({one.allocation_id for one in alive}):
-                    machine.check_codes[ids[step.place % len(ids)]] = step.code
+                ids = sorted({one.allocation_id for one in alive})
+                machine.check_codes[ids[step.place % len(ids)]] = step.code
             case ops.RestartTask():
-                if alive:
-                    id_, task = alive[step.place % len(alive)].key
-                    machine.process.spawn(
-                        self._restart(id_, "" if step.all_tasks else task)
-                    )
+                id_, task = alive[step.place % len(alive)].key
+                machine.process.spawn(
+                    self._restart(id_, "" if step.all_tasks else task)
+                )
 
     def _hold(
         self, active: list[Any], step: ops.BreakDisk | ops.Hang | ops.Partition
@@ -439,6 +443,8 @@ class Host:
                     machine.driver.kept.pop(keys[step.place % len(keys)])
                 )
                 machine.struck["files of runs removed"] += 1
+            else:
+                self._stage.on_skip(step, "the machine keeps no run")
         elif names := sorted(machine.store.files):
             name = names[step.place % len(names)]
             machine.store.damage(name, step.how)
@@ -447,6 +453,8 @@ class Host:
             if name == known_servers.FILE:
                 self._kept, self._is_list_damaged = [], True
                 self._heard = self._heard if self._agent else []
+        else:
+            self._stage.on_skip(step, "the agent has no file yet")
 
     async def _restart(self, id_: str, task: str) -> None:
         if self._agent and (allocation := self._agent.allocations.get(id_)):

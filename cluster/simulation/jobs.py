@@ -21,6 +21,7 @@ from cluster.simulation.agent_rpc import NomadLink, RpcPorts
 from cluster.simulation.sender import DEADLINE_S, KEYS_S_MAX, DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
+from cluster.stage import NOBODY
 from cluster.workload import operations as ops
 from cluster.workload.agents import MS, is_broken
 from cluster.workload.jobs import LOOK_S, Jobs, identity_of, job_of, job_with_tasks
@@ -133,6 +134,8 @@ class SimulatedJobs(Jobs):
     @override
     async def send(self, step: ops.OrderStep) -> None:
         server = next(iter(self._stage.find(step.server)), step.server)
+        if server not in self._stage.names:
+            self._stage.on_skip(step, NOBODY)
         asked, op = _reach(self._cluster, server), f"{OP}{step.op}"
         self._has_health |= isinstance(step, ops.ReportCondition | ops.PutRule)
         if isinstance(step, ops.SaveState):
@@ -144,6 +147,8 @@ class SimulatedJobs(Jobs):
                 frozenset(state.root_keys),
             )
         elif isinstance(step, ops.RestoreState):
+            if self._saved is None:
+                self._stage.on_skip(step, "no snapshot was saved")
             await self._restore(asked, op)
         elif isinstance(step, ops.ForceCollection):
             question = CollectNow("admin")  # not `op`: it may take several entries
@@ -198,6 +203,7 @@ class SimulatedJobs(Jobs):
     ) -> None:
         ids = live_allocation_ids(server.replica.state(), step.job)
         if not ids:
+            self._stage.on_skip(step, "the job has no live allocation")
             raise ResponseError(404, "the job has no live allocation")
         command = commands.MarkAllocations(
             ids=(ids[step.place % len(ids)],),

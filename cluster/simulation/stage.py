@@ -65,6 +65,7 @@ class SimulatedStage(Stage):
         self.names = list(cluster.configs)
         self.rng = cluster.rng
         self.history = History()
+        cluster.judge.now_ns = self.now
         self.sender = DirectSender(cluster)
         self.clients = Clients(self.sender, self.names, note=self.note, now=self.now)
         self.variables = VariableClients(

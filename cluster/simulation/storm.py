@@ -13,6 +13,20 @@ from typing import Final
 from unittest import mock
 
 import msgspec
+from nodestate.api.endpoints import agents as agent_routes
+from nodestate.calls import agents, changes
+from nodestate.errors import NodestateError
+from nodestate.fsm import machine
+from nodestate.fsm.snapshot import encode_pieces
+from nodestate.fsm.state import State
+from nodestate.model.command import RaiseVersion
+from nodestate.model.encoding import encode_json
+from nodestate.raft import core, pysyncobj
+from nodestate.raft.entries import Body, Envelope
+from nodestate.replication import snapshot_transfer
+from nodestate.rpc import server as rpc_server
+from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.ports import SimulatedClock
 
 from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
@@ -32,7 +46,7 @@ from cluster.checkers.raft import (
     Violation,
 )
 from cluster.checkers.servers import PROGRESS, RENEWED
-from cluster.history import Answer, History, Run, Verb
+from cluster.history import Answer, History, Remark, Run, Verb
 from cluster.play import Player
 from cluster.scenario import Scenario
 from cluster.scenarios.generator import moves_time_far, operations_of
@@ -55,20 +69,6 @@ from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.followers import following
 from cluster.workload.operations import AddMachine, Aim, RunTasks
-from nodestate.api.endpoints import agents as agent_routes
-from nodestate.calls import agents, changes
-from nodestate.errors import NodestateError
-from nodestate.fsm import machine
-from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
-from nodestate.model.command import RaiseVersion
-from nodestate.model.encoding import encode_json
-from nodestate.raft import core, pysyncobj
-from nodestate.raft.entries import Body, Envelope
-from nodestate.replication import snapshot_transfer
-from nodestate.rpc import server as rpc_server
-from nodestate.testing.simulated import loop
-from nodestate.testing.simulated.ports import SimulatedClock
 
 SEARCH_STEPS_MAX: Final = 20_000
 """Kept low: here the linearizability search is only a second opinion."""
@@ -191,8 +191,22 @@ async def _play(
     for text in untimely(bodies, true_ns, cluster.wrong_clocks, scenario.servers):
         judge.blame(TIMELY, text)
     judge.count(f"ended at state version {reference.state.version}")
+    history = _finish_history(stage, scenario, player, healed_ns)
+    keep(history)
+    return _result(cluster, history, scenario.seed, work.counts + jobs.counts)
+
+
+def _finish_history(
+    stage: SimulatedStage, scenario: Scenario, player: Player, healed_ns: int
+) -> History:
+    """Add the violations, what was not played, and the log to the history."""
+    cluster, judge = stage.cluster, stage.cluster.judge
     for violation in dict.fromkeys(judge.violations):
-        stage.remark(violation.promise, violation.text)
+        at_ns = judge.blamed_at_ns.get(violation, 0)
+        stage.note(Remark(at_ns=at_ns, promise=violation.promise, text=violation.text))
+    for aim in cluster.aims.missed:
+        stage.on_skip(aim, f"its entry, {aim.entry}, never came")
+    stage.note(player.coverage())
     history = stage.history
     history.entries = to_entries(list(_log_of(judge)))
     history.run = Run(
@@ -203,8 +217,7 @@ async def _play(
         duration_ns=healed_ns,
         healed_ns=healed_ns,
     )
-    keep(history)
-    return _result(cluster, history, scenario.seed, work.counts + jobs.counts)
+    return history
 
 
 def _result(

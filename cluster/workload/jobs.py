@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from cluster.stage import Stage
+from cluster.stage import NO_MACHINE, NO_TASK, Stage
 from cluster.workload import operations as ops
 from cluster.workload.agents import BROKEN_COMMAND, MS, Agent, NomadAgent, Task
 from nodestate.agents.agent import NodeAgent, Tally
@@ -78,7 +78,7 @@ class Jobs(ABC):
         """Return the work that is still pending in the leader's state."""
 
     def take(self, step: ops.WorkStep) -> None:
-        """Start a step; a step for an agent that does not exist is ignored."""
+        """Start a step; a step for an agent that does not exist is skipped."""
         if isinstance(step, ops.RunJob) and step.gpus:
             self._spare_gpus = SPARE_GPUS
         if isinstance(step, ops.OrderStep):
@@ -113,8 +113,12 @@ class Jobs(ABC):
                     if isinstance(task, Task) and end(task, self._clock.now_ns()):
                         self.counts[f"{step.__struct_config__.tag} done"] += 1
                         break
+                else:
+                    self._stage.on_skip(step, NO_TASK)
+            case ops.Enlist(), _:
+                self._stage.on_skip(step, "that node was enlisted before")
             case _:
-                pass
+                self._stage.on_skip(step, NO_MACHINE)
 
     async def order(self, step: ops.OrderStep) -> None:
         outcome = "in vain"

@@ -106,3 +106,26 @@ def test_the_table_of_faults_hides_no_kind():
     assert "orphan none: a server never forks" in listed
     assert "cut none: no knife" in listed
     assert "pause" in untried
+
+
+def test_the_page_begins_with_the_earliest_violation():
+    early = [Wrong(what="later", at_ns=9 * 10**9), Wrong(what="cause", at_ns=10**9)]
+    verdicts = [
+        violated("a", [Wrong(what="of no time")], 1),
+        violated("b", [Wrong(what="effect", at_ns=5 * 10**9)], 1),
+        violated("c", early, 2),
+    ]
+
+    text = to_page(History(), verdicts)
+
+    assert "Violated: c, and 2 more" in text
+    assert "What was wrong first</h2><p>cause</p>" in text
+    assert data_of(text)["focus"] == 1000
+    assert "at 0.000 s" not in to_page(History(), verdicts[:1])
+
+
+def test_an_ended_server_is_shown_with_its_reason():
+    verdict = violated("a", [Wrong(what="s3 ended with 1:\nstarting\nno disk\n")], 1)
+
+    assert "s3 ended with 1: no disk" in str(verdict)
+    assert "s3 ended with 1: no disk" in to_page(History(), [verdict])

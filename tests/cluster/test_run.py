@@ -11,6 +11,7 @@ from cluster.commands import run
 from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
+from cluster.workload.operations import Workload
 
 pytestmark = pytest.mark.release
 
@@ -72,7 +73,8 @@ def test_the_ledger_has_every_kind_of_fault(capsys):
 
 def test_a_scenario_is_played_again_with_its_trace(capsys, tmp_path):
     path = tmp_path / "one.toml"
-    path.write_text(encode_scenario(Scenario(name="short", duration_ms=1500)))
+    scenario = Scenario(name="short", duration_ms=1500, workload=Workload())
+    path.write_text(encode_scenario(scenario))
 
     assert main(["replay", str(path), "--trace"]) == 0
 

@@ -1,5 +1,6 @@
 """What a machine allows, and what is skipped where it does not."""
 
+from cluster.__main__ import main
 from cluster.faults.catalogue import CATALOGUE
 from cluster.real.doctor import Finding, Health, examine, to_text
 from cluster.stage import Engine
@@ -21,6 +22,19 @@ def test_what_no_real_server_can_have_is_always_skipped():
     }
 
     assert Health(()).skipped().keys() == absent
+
+
+def test_faults_are_listed_with_meanings_and_arguments():
+    text = " ".join(to_text(Health(())).split())
+
+    assert all(one.meaning in text for one in CATALOGUE.values() if one.engines())
+    assert 'action="sync" (write | sync | create | remove)' in text
+
+
+def test_operations_are_listed_with_their_keys(capsys):
+    assert main(["doctor", "--operations"]) == 0
+
+    assert "at_ms, op, server, job, is_purge=false" in capsys.readouterr().out
 
 
 def test_this_machine_is_examined():

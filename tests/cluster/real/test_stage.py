@@ -10,9 +10,10 @@ from cluster.checkers.jobs import check_work
 from cluster.checkers.verdicts import Result
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.history import LAB_WORKS, Answer, History, VariableVerb, Verb, read_history
-from cluster.play import NOBODY, TOO_FEW
+from cluster.play import TOO_FEW, Player
 from cluster.real.run import play_real, stage_for
 from cluster.scenario import Scenario, Step, decode_scenario
+from cluster.stage import NOBODY
 from cluster.workload.fleet import node_id
 from cluster.workload.operations import Follow, Read, Write
 
@@ -34,7 +35,9 @@ steps = [
 
 async def play(scenario: Scenario, directory) -> History:
     stage = stage_for(scenario, directory)
-    history = read_history(await play_real(stage, scenario, {}))
+    history = read_history(
+        await play_real(stage, scenario, Player(stage, scenario, {}))
+    )
     assert not any(map(stage.is_running, stage.names))
     return history
 

@@ -1,0 +1,33 @@
+"""Checks that the lab did what the scenario asks for: a verdict covers only what was played."""
+
+from typing import Final
+
+from cluster.checkers.verdicts import Verdict, held, inconclusive
+from cluster.history import NEVER, History
+
+PLAYED: Final = "every step was played"
+CLIENTS: Final = "clients ran during the faults"
+
+
+def check_played(history: History) -> list[Verdict]:
+    """Name the steps that were skipped, and a lack of clients; both are inconclusive."""
+    coverage = history.coverage
+    if coverage is None:
+        return []
+    if coverage.skipped:
+        reason = "skipped " + "; ".join(coverage.skipped)
+        verdicts = [inconclusive(PLAYED, reason, coverage.played_count, "steps")]
+    else:
+        verdicts = [held(PLAYED, coverage.played_count, "steps")]
+    if not (coverage.has_clients or _has_requests(history)):
+        reason = "no client ran: give the scenario a `workload` or `operations`"
+        verdicts.append(inconclusive(CLIENTS, reason))
+    return verdicts
+
+
+def _has_requests(history: History) -> bool:
+    # After healing the lab sends requests of its own, even in a run without clients.
+    healed_ns = history.run.healed_ns or NEVER
+    calls_ns = [one.called_ns for one in history.operations]
+    calls_ns += [one.called_ns for one in history.variables]
+    return min(calls_ns, default=NEVER) < healed_ns

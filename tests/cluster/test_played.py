@@ -1,0 +1,187 @@
+"""A verdict covers only what was played, and `--strict` says so in the exit code."""
+
+import asyncio
+import re
+import subprocess
+import textwrap
+from pathlib import Path
+
+import pytest
+import structlog
+
+from cluster import scenario as scenarios
+from cluster.__main__ import main
+from cluster.history import History
+from cluster.play import Player
+from cluster.simulation import storm
+from cluster.simulation.servers import SimulatedCluster
+from cluster.simulation.stage import SimulatedStage
+from cluster.stage import Engine
+from nodestate.testing.simulated import loop
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[2]
+ALONE = 'name = "a"\nservers = 1\nduration_ms = 2500\n'
+CLIENTS = "workload = {}\n"
+JOBS = "has_jobs = true\n"
+MACHINE = 'do = "add_machine", node = "m1"'
+ORDER = 'op = 1, server = "leader"'
+
+
+def listed(*operations: str) -> str:
+    tables = ", ".join(f"{{ at_ms = 2000, {one} }}" for one in operations)
+    return f"operations = [{tables}]\n"
+
+
+@pytest.fixture(autouse=True)
+def _here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    yield
+    structlog.reset_defaults()
+
+
+def replay(text: str, *flags: str) -> int:
+    Path("mine.toml").write_text(text, "utf-8")
+    return main(["replay", "mine.toml", *flags])
+
+
+@pytest.mark.parametrize(
+    ("text", "named"),
+    [
+        ("", "no client ran"),
+        ("workload = { operations_per_s = 0 }", "no client ran"),
+        (
+            CLIENTS + 'steps = [{ at_ms = 9, fault = "ring" }]',
+            "ring at 9 ms: there are too few",
+        ),
+        (
+            CLIENTS + 'steps = [{ at_ms = 9, fault = "kill", target = "follower" }]',
+            "no such server",
+        ),
+        (
+            CLIENTS + 'steps = [{ at_ms = 3000, fault = "slow_disk" }]',
+            "raise duration_ms",
+        ),
+        (CLIENTS + 'parts = ["restore"]', "the part restore"),
+        (
+            listed('do = "read", op = 1, server = "s9", node = "n1"'),
+            "read at 2000 ms: no such server",
+        ),
+        (JOBS + listed('do = "save_state", op = 1, server = "s9"'), "no such server"),
+        (JOBS + listed(f'do = "restore_state", {ORDER}'), "no snapshot was saved"),
+        (
+            JOBS + listed(f'do = "stop_allocation", {ORDER}, job = "j"'),
+            "no live allocation",
+        ),
+        (JOBS + listed(f'do = "purge_node", {ORDER}, node = "m2"'), "no such machine"),
+        (JOBS + listed('do = "perish", node = "n1"'), "no such machine"),
+        (JOBS + listed(MACHINE, 'do = "end_agent", node = "m2"'), "no such machine"),
+        (JOBS + listed(MACHINE, 'do = "end_process", node = "m1"'), "no task runs"),
+        (
+            JOBS
+            + listed(MACHINE, 'do = "aim", op = 1, entry = "drain", change = "open"'),
+            "never came",
+        ),
+        (listed(f'do = "stop_job", {ORDER}, job = "j"'), "has_jobs"),
+    ],
+)
+def test_what_was_not_played_is_named_and_inconclusive(text, named, capsys):
+    assert replay(ALONE + text, "--strict") == 2
+
+    out = capsys.readouterr().out
+    assert named in out
+    assert "all promises were kept" not in out
+
+
+def test_only_strict_changes_the_exit_code_and_the_history_keeps_the_skip(capsys):
+    text = ALONE + CLIENTS + 'steps = [{ at_ms = 9, fault = "ring" }]'
+    assert replay(text, "--report", "run") == 0
+    capsys.readouterr()
+
+    assert main(["report", "run"]) == 0
+    assert main(["report", "run", "--strict"]) == 2
+    assert "ring at 9 ms" in capsys.readouterr().out
+
+
+def test_agents_are_clients_and_a_small_replay_passes():
+    assert replay(ALONE + JOBS + listed(MACHINE), "--strict", "--report", "run") == 0
+
+
+def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
+    monkeypatch.setattr(storm, "play", lambda *_: 1 / 0)
+
+    assert replay(ALONE) == 1
+    assert replay(ALONE, "--strict") == 2
+    assert main(["report", "nowhere"]) == 1
+    assert main(["report", "nowhere", "--strict"]) == 2
+
+
+def test_the_examples_are_played_in_full():
+    manual = (ROOT / "docs/internals/lab.md").read_text("utf-8")
+    examples = re.findall(r"```toml\n(name = .*?)```", manual, re.DOTALL)
+    assert examples
+    examples.append(textwrap.dedent(str(scenarios.__doc__).split("\n\n")[1]))
+
+    for example in examples:
+        assert replay(example, "--strict") == 0
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_from_windows_is_played(encoding):
+    Path("mine.toml").write_text(ALONE + CLIENTS, encoding, newline="\r\n")
+
+    assert main(["replay", "mine.toml", "--strict"]) == 0
+
+
+@pytest.mark.release
+def test_the_script_plays_a_file_of_any_folder():
+    Path("mine.toml").write_text(ALONE + CLIENTS, "utf-8")
+    Path("cluster.py").write_text("raise SystemExit(9)", "utf-8")
+
+    command = [str(ROOT / "scripts/lab"), "replay", "mine.toml", "--report", "run"]
+    subprocess.run(command, check=True)
+
+    assert Path("run/report.html").exists()
+
+
+DELAYED = """
+name = "the wipe delays the kill past the end"
+duration_ms = 3000
+steps = [
+  { at_ms = 1000, fault = "wipe", target = "follower", for_ms = 1500 },
+  { at_ms = 2500, fault = "kill", target = "leader", for_ms = 300 },
+]
+"""
+
+
+async def play_delayed(*, is_drawn: bool, stop_s: float = 99) -> tuple[Player, History]:
+    """Play in virtual time, but by the rules for real servers."""
+    stage = SimulatedStage(SimulatedCluster(1, 3, storm.SETTINGS))
+    stage.engine = Engine.REAL
+    await stage.start_all()
+    player = Player(stage, scenarios.decode_scenario(DELAYED), {}, is_drawn=is_drawn)
+    asyncio.get_running_loop().call_later(stop_s, player.stop)
+    await player.play(())
+    return player, stage.history
+
+
+def test_a_delayed_step_of_a_given_file_is_played_for_its_whole_time():
+    player, history = loop.run(play_delayed(is_drawn=False))
+
+    _, kill = history.faults
+    assert kill.ended_ns - kill.began_ns == pytest.approx(300e6)
+    assert player.coverage().skipped == ()
+
+
+def test_a_drawn_storm_ends_in_time_and_keeps_the_steps_that_it_reached():
+    player, _ = loop.run(play_delayed(is_drawn=True))
+
+    assert [one.fault for one in player.as_played().steps] == ["wipe"]
+    assert player.coverage().skipped == ()
+
+
+def test_a_run_that_is_stopped_names_the_steps_that_are_left():
+    player, _ = loop.run(play_delayed(is_drawn=False, stop_s=1.1))
+
+    assert player.coverage().skipped == ("kill at 2500 ms: the run ended before",)
