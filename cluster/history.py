@@ -48,6 +48,9 @@ NO_COMMAND: Final = msgspec.Raw()
 _COUNT_BITS: Final = 32
 _MARK_BYTES: Final = 8
 
+Span = tuple[int, int]
+"""A period of a run: its first and its last nanosecond."""
+
 
 class HistoryError(Exception):
     """A history that cannot be read: which file, which line, and why."""
@@ -59,8 +62,9 @@ class Verb(StrEnum):
     `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node
     eligible and ineligible. `UNDRAIN` ends a drain and makes the node eligible,
     `CANCEL_DRAIN` leaves it ineligible. `HOLD` and `RELEASE` are those of `OWNER`, without
-    a drain or an end. The servers themselves propose the last four: suspicions and their ends,
-    missed heartbeats, completed drains, and everything else.
+    a drain or an end. `REPORT` sets or clears conditions. The servers themselves propose the last
+    five: expired conditions, suspicions and their ends, missed heartbeats, completed drains, and
+    everything else.
     """
 
     READ = "read"
@@ -79,6 +83,8 @@ class Verb(StrEnum):
     RELEASE = "release"
     WRITE = "write"  # this and the next are for a foreign system's registers
     SWAP = "swap"
+    REPORT = "report"
+    EXPIRE = "expire"
     SUSPECT = "suspect"
     MISS = "miss"
     END_DRAIN = "end drain"
@@ -152,6 +158,8 @@ class Run(Record, frozen=True, kw_only=True, tag="run"):
     began_at: str = ""
     duration_ns: int = 0
     healed_ns: int = 0
+    waited_for_rest: Span | None = None
+    """Set if the lab gave up waiting for the jobs to come to rest."""
     fault_kinds_min: int = 0
     """With fewer kinds of faults that took effect, the run is inconclusive."""
     replacements_min: int = 0
@@ -261,6 +269,8 @@ class Replacement(Record, frozen=True, kw_only=True, tag="replacement"):
     server: str
     at_ns: int
     failure: str = ""
+    waited: Span | None = None
+    """When the lab waited for the step that failed."""
 
 
 class Fault(Record, frozen=True, kw_only=True, tag="fault"):
@@ -312,15 +322,33 @@ class ServerState(Record, frozen=True, kw_only=True, tag="server"):
     """How long the server, or the lab, waited for a processor since the last sample."""
 
 
-class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class Reported(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """What a source says of one condition; without `healthy` the condition is cleared."""
+
+    name: str
+    healthy: bool | None = None
+    message: str = ""
+    source: str = ""
+    ttl: int = 0
+
+
+class Change(
+    msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True
+):
     """What an entry does to one node.
 
-    The end of a drain counts only if the node was last modified at `modify_index`.
+    The end of a drain counts only if the node was last modified at `modify_index`. A missed
+    heartbeat with a `modify_index` counts only if the node was not modified later. The further
+    fields are for conditions; `at_ns` is the entry's own time, not the lab's.
     """
 
     verb: Verb
     node: str
     modify_index: int = 0
+    reports: tuple[Reported, ...] = ()
+    at_ns: int = 0
+    spares_others: bool = False
+    """Whether a report is dropped if its condition is another source's."""
 
 
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):
@@ -345,6 +373,8 @@ class Remark(Record, frozen=True, kw_only=True, tag="remark"):
     at_ns: int
     promise: str
     text: str
+    waited: Span | None = None
+    """Set if only a time limit was missed: when the lab waited."""
 
 
 AnyRecord = (

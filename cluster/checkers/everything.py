@@ -1,11 +1,17 @@
 """Runs every checker on a history, from simulated or real servers."""
 
+from msgspec.structs import replace
+
+from cluster.checkers.blame import check_blame
 from cluster.checkers.followers import check_followers
-from cluster.checkers.jobs import check_work
+from cluster.checkers.jobs import REST, bodies_of, check_work
+from cluster.checkers.launches import GO_ON
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
+from cluster.checkers.load import Load
 from cluster.checkers.log import check_bodies, check_by_log
 from cluster.checkers.played import check_played
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
+from cluster.checkers.registry import REGISTRY
 from cluster.checkers.servers import (
     check_faults,
     check_progress,
@@ -13,9 +19,18 @@ from cluster.checkers.servers import (
     check_replicas,
 )
 from cluster.checkers.variables import check_variables
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, violated
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive
 from cluster.checkers.watches import check_watches
-from cluster.history import LAB_WORKS, History, Operation, Part, Remark, Watch
+from cluster.history import (
+    LAB_WORKS,
+    History,
+    Operation,
+    Part,
+    Remark,
+    Run,
+    Watch,
+    find_gap,
+)
 
 
 def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
@@ -23,8 +38,9 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
 
     Without a log, only the linearizability search checks the operations.
     """
+    load = Load(history.servers)
     if history.run.engine == REGISTERS:
-        return check_registers(history) + _repeat_remarks(history.remarks)
+        return check_registers(history) + _repeat_remarks(history.remarks, load)
     verdicts = check_by_log(history) if history.entries else []
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
@@ -36,7 +52,9 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
         verdicts += check_watches(history)
     if Part.FOLLOWERS in history.run.parts:
         verdicts += check_followers(history)
-    verdicts += check_work(history)
+    verdicts += [_under_load(one, history.run, load) for one in check_work(history)]
+    if not find_gap(history.entries):
+        verdicts += check_blame(bodies_of(history))
     verdicts += check_variables(history)
     verdicts += check_replicas(history)
     verdicts += check_replacements(history)
@@ -44,18 +62,38 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     kinds_min = history.run.fault_kinds_min
     if history.faults or kinds_min:
         verdicts += [check_progress(history), check_faults(history.faults, kinds_min)]
-    return verdicts + _repeat_remarks(history.remarks)
+    return verdicts + _repeat_remarks(history.remarks, load)
 
 
-def _repeat_remarks(remarks: list[Remark]) -> list[Verdict]:
+def _under_load(verdict: Verdict, run: Run, load: Load) -> Verdict:
+    """Make a verdict on jobs inconclusive if the work was only late, on a busy machine.
+
+    These verdicts come from the log, which does not have the lab's times. What is left at the
+    end of the log is listed last: so if the first violation is of that kind, all are.
+    """
+    if verdict.first is None:
+        return verdict
+    waits = {
+        REST: run.waited_for_rest,
+        REGISTRY: run.waited_for_rest,
+        GO_ON: (0, run.duration_ns),
+    }
+    waited = waits.get(verdict.promise, verdict.first.waited)
+    if not load.excuses(waited):
+        return verdict
+    late = replace(verdict.first, waited=waited)
+    return load.judge(verdict.promise, [late], verdict.checked_count, verdict.unit)
+
+
+def _repeat_remarks(remarks: list[Remark], load: Load) -> list[Verdict]:
     """Turn the lab's remarks into verdicts; a failure of the lab is inconclusive."""
     found: dict[str, list[Wrong]] = {}
     for remark in remarks:
-        wrong = Wrong(what=remark.text, at_ns=remark.at_ns)
+        wrong = Wrong(what=remark.text, at_ns=remark.at_ns, waited=remark.waited)
         found.setdefault(remark.promise, []).append(wrong)
     return [
         inconclusive(promise, wrong[0].what, len(wrong), "failures")
         if promise == LAB_WORKS
-        else violated(promise, wrong, len(wrong), "remarks")
+        else load.judge(promise, wrong, len(wrong), "remarks")
         for promise, wrong in found.items()
     ]

@@ -245,7 +245,7 @@ def _has_returned(replayed: Replayed, key: NodeKey) -> bool:
     after = replayed.after.node(key)
     if before is None or after is None:
         return False
-    return before.shows_life and before.is_silent and not after.is_silent
+    return bool(before.shows_life) and before.is_silent and not after.is_silent
 
 
 # Drains
@@ -284,6 +284,8 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
                 yield PACING, f"{marked.name} moves before all others"
         elif marked.is_terminal and before.allocations[marked.id].is_migrating:
             continue  # a handover ends a move, and begins none
+        elif marked.deployment_status and marked.deployment_status.healthy is False:
+            continue  # what was judged unhealthy is not held back: it takes no health away
         elif not (is_forced(strategy, at_ns) or is_canary(marked)):
             paced[marked.job_key, marked.task_group] = None
     for key, name in paced:
@@ -549,7 +551,7 @@ def check_work(history: History) -> list[Verdict]:
         found[violation.promise].append(Wrong(what=violation.text))
     if history.run.healed_ns:
         for text in left_behind(state, observer.drained, state.nodes):
-            found[DRAINS].append(Wrong(what=text))
+            found[DRAINS].append(Wrong(what=text, waited=history.run.waited_for_rest))
     verdicts = [
         judge(promise, found[promise], observer.counts[counted], unit)
         for promise, (counted, unit) in UNITS.items()

@@ -10,10 +10,12 @@ columns would gain nothing.
 """
 
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
+from cluster.checkers.condition_model import Conditions
 from cluster.checkers.node_model import STEPS
 from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
 from cluster.history import (
@@ -21,6 +23,7 @@ from cluster.history import (
     ALL_NODES,
     NEVER,
     Answer,
+    Change,
     Entry,
     History,
     Operation,
@@ -30,6 +33,7 @@ from cluster.history import (
     list_state,
     node_mark,
 )
+from nodestate.model.node import NodeStatus
 
 NO_LOSS: Final = "no acknowledged write lost"
 TRUTH: Final = "answers are what the log says"
@@ -44,6 +48,9 @@ OPERATIONS_MIN: Final = 100
 _READ: Final = Verb.READ
 _OTHER: Final = Verb.OTHER
 _END_DRAIN: Final = Verb.END_DRAIN
+_MISS: Final = Verb.MISS
+_OF_CONDITIONS: Final = frozenset({Verb.SUSPECT, Verb.REPORT, Verb.EXPIRE})
+_DOWN: Final = NodeStatus.DOWN
 _DONE: Final = Answer.DONE
 _UNKNOWN: Final = Answer.UNKNOWN
 _DECIDED: Final = frozenset({Answer.DONE, Answer.ABSENT, Answer.DRAINING})
@@ -89,6 +96,7 @@ class Replay:
         self.nodes = {ALL_NODES: Versions(list_state(0), since=since)}
         self.told: dict[str, tuple[int, int, Answer]] = {}
         self.nameless: dict[int, Entry] = {}
+        self._conditions: dict[str, Conditions] = defaultdict(Conditions)
         nodes, told, table = self.nodes, self.told, self.nodes[ALL_NODES]
         marks: dict[str, int] = {}
         listed = 0
@@ -102,10 +110,7 @@ class Replay:
                     versions = nodes[change.node] = Versions()
                 verb = change.verb
                 after, answer, is_change = STEPS[verb][versions.states[-1]]
-                if is_change and (
-                    verb is not _END_DRAIN
-                    or versions.indexes[-1] == change.modify_index
-                ):
+                if is_change and self._take(change, versions, after):
                     versions.indexes.append(index)
                     versions.states.append(after)
                     mark = node_mark(change.node, after, index)
@@ -119,6 +124,21 @@ class Replay:
                 self.nameless[index] = entry
             elif entry.changes:
                 told[entry.op] = index, told_index, answer
+
+    def _take(self, change: Change, versions: Versions, after: str) -> bool:
+        """Keep the node's conditions up to date, and say whether the change takes effect."""
+        verb = change.verb
+        if verb is _END_DRAIN:
+            return versions.indexes[-1] == change.modify_index
+        if verb is _MISS:
+            return not 0 < change.modify_index < versions.indexes[-1]
+        if verb in _OF_CONDITIONS:
+            return self._conditions[change.node].take(change)
+        if after == ABSENT:
+            self._conditions.pop(change.node, None)
+        elif versions.states[-1].startswith(_DOWN) and not after.startswith(_DOWN):
+            self._conditions[change.node].end_suspicion()
+        return True
 
 
 class _OrderCheck:

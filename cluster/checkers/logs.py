@@ -17,8 +17,17 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from cluster.checkers.condition_model import HEARD, SUSPECTED
 from cluster.checkers.node_model import STEPS
-from cluster.history import ABSENT, NO_COMMAND, Change, Entry, Verb, node_state
+from cluster.history import (
+    ABSENT,
+    NO_COMMAND,
+    Change,
+    Entry,
+    Reported,
+    Verb,
+    node_state,
+)
 from nodestate.model.node import ELIGIBLE, NodeStatus
 
 READ_S: Final = 120.0
@@ -182,11 +191,8 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
         case {"type": "node.status", "key": key, "status": status}:
             return [_change(_STATUS_VERBS.get(status, Verb.OTHER), key)]
         case {"type": "node.miss_heartbeat", "keys": keys}:
-            return [_change(Verb.MISS, key) for key in keys]
-        case {"type": "node.suspect", "keys": keys}:
-            return [
-                _change(Verb.SUSPECT, x) for x in (*keys, *command.get("heard", ()))
-            ]
+            seen_index = command.get("seen_index", 0)
+            return [_change(Verb.MISS, key, seen_index) for key in keys]
         case {"type": "node.events", "key": key}:
             return [_change(Verb.EVENT, key)]
         case {"type": "node.drain", "key": key, "strategy": None}:
@@ -205,6 +211,29 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
             return [_change(Verb.PURGE, key) for key in keys]
         case {"type": "node.hold" | "node.release_hold" as kind, "key": key}:
             return [_change(Verb.HOLD if kind == "node.hold" else Verb.RELEASE, key)]
+        case _:
+            return _changes_of_conditions(command)
+
+
+def _changes_of_conditions(command: Mapping[str, Any]) -> list[Change]:
+    match command:
+        case {"type": "node.suspect", "keys": keys}:
+            verdicts = dict.fromkeys(keys, SUSPECTED)
+            verdicts |= dict.fromkeys(command.get("heard", ()), HEARD)
+            return [
+                replace(_change(Verb.SUSPECT, key), reports=(verdict,))
+                for key, verdict in verdicts.items()
+            ]
+        case {"type": "node.conditions", "key": key, "reports": reports}:
+            change = replace(
+                _change(Verb.REPORT, key),
+                reports=msgspec.convert(reports, tuple[Reported, ...]),
+                at_ns=command["at_ns"],
+                spares_others=command.get("spares_other_sources", False),
+            )
+            return [change]
+        case {"type": "node.expire_conditions", "keys": keys, "at_ns": at_ns}:
+            return [replace(_change(Verb.EXPIRE, key), at_ns=at_ns) for key in keys]
         case _:
             return []
 

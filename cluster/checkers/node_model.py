@@ -59,12 +59,14 @@ def _step(verb: Verb, state: str) -> Step:
         node = node or _Node(NodeStatus.READY, ELIGIBLE, drains=False)
         return Step(node._replace(status=NodeStatus.READY).state, Answer.DONE, True)
     if node is None:
-        is_asked = verb not in {Verb.SUSPECT, Verb.MISS, Verb.END_DRAIN, Verb.OTHER}
+        is_asked = verb not in _UNASKED
         return Step(state, Answer.ABSENT if is_asked else Answer.DONE, False)
     if (verb is Verb.OPEN and node.drains) or (verb in _OPENING and node.owners):
         return Step(state, Answer.DRAINING, False)
     if verb is Verb.SUSPECT:
         return Step(state, Answer.DONE, node.status != NodeStatus.DOWN)
+    if verb in {Verb.REPORT, Verb.EXPIRE}:
+        return Step(state, Answer.DONE, True)  # unless `condition_model` finds no news
     if verb is Verb.PURGE:
         return Step(ABSENT, Answer.DONE, True)
     after = _with_holds(verb, node)._replace(**_CHANGES.get(verb, {})).state
@@ -83,6 +85,7 @@ def _with_holds(verb: Verb, node: _Node) -> _Node:
     return node
 
 
+_UNASKED: Final = {Verb.EXPIRE, Verb.SUSPECT, Verb.MISS, Verb.END_DRAIN, Verb.OTHER}
 _OPENING: Final = {Verb.OPEN, Verb.UNDRAIN, Verb.PURGE}
 _ALWAYS_WRITTEN: Final = {
     Verb.EVENT,

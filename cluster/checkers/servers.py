@@ -4,21 +4,20 @@ Everything is observed from outside: roles and terms, state digests at equal ind
 and whether clients were served after the last fault.
 """
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
+from cluster.checkers.load import Load
 from cluster.checkers.verdicts import (
     Verdict,
     Wrong,
     held,
     inconclusive,
     judge,
-    violated,
 )
-from cluster.history import Answer, Fault, History, Operation, ServerState, Verb
+from cluster.history import Answer, Fault, History, ServerState, Verb
 
 ALIKE: Final = "all servers are in one state"
 ELECTION: Final = "one leader a term"
@@ -29,7 +28,6 @@ EFFECT: Final = "faults took effect"
 SAMPLES_MIN: Final = 10
 SETTLE_NS: Final = 5_000_000_000
 """How long after the last fault clients may still be turned away."""
-ELECTION_NS: Final = 1_000_000_000
 REMEDIES: Final = ("start", "heal")
 LEADER: Final = "leader"
 
@@ -112,30 +110,18 @@ def check_progress(history: History) -> Verdict:
             f" {(one.called_ns - healed_ns) / 1e9:.1f} s before",
             op=one.op,
             at_ns=one.called_ns,
+            waited=(one.called_ns, one.returned_ns),
         )
         for one in failed
-        if not _was_starved(one, history.servers)
     ]
+    load = Load(history.servers)
     if found:
-        return violated(PROGRESS, found, len(after))
-    if failed:
-        reason = (
-            f"{len(failed)} failed while this machine was too busy to run the servers"
-        )
-        return inconclusive(PROGRESS, reason, len(after))
+        return load.judge(PROGRESS, found, len(after))
     healed = [one for one in history.operations if one.called_ns > healed_ns]
     done = [one for one in healed if one.verb is not Verb.READ and one.index]
-    return judge(PROGRESS, [], len(done), "writes")
-
-
-def _was_starved(operation: Operation, servers: Sequence[ServerState]) -> bool:
-    """Say whether a server waited for a processor for most of an operation's time."""
-    since_ns, until_ns = operation.called_ns - ELECTION_NS, operation.returned_ns
-    waited_ns: Counter[str] = Counter()
-    for state in servers:
-        if since_ns < state.at_ns <= until_ns:
-            waited_ns[state.server] += state.starved_ns
-    return 2 * max(waited_ns.values(), default=0) > until_ns - since_ns
+    verdict = judge(PROGRESS, [], len(done), "writes")
+    whole_run = (0, history.run.duration_ns)
+    return replace(verdict, reason=verdict.reason or load.describe(whole_run))
 
 
 def check_replacements(history: History) -> list[Verdict]:
@@ -144,11 +130,17 @@ def check_replacements(history: History) -> list[Verdict]:
     if not (replacements or least):
         return []
     found = [
-        Wrong(what=f"{one.server} {one.failure}", op=one.server, at_ns=one.at_ns)
+        Wrong(
+            what=f"{one.server} {one.failure}",
+            op=one.server,
+            at_ns=one.at_ns,
+            waited=one.waited,
+        )
         for one in replacements
         if one.failure
     ]
-    return [judge(RENEWED, found, len(replacements), "members", least=least)]
+    load = Load(history.servers)
+    return [load.judge(RENEWED, found, len(replacements), "members", least=least)]
 
 
 def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:

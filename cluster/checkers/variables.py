@@ -9,7 +9,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
+from msgspec.structs import replace
+
+from cluster.checkers.load import Load
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive
 from cluster.history import NEVER, Answer, History, Part, VariableCall, VariableVerb
 from cluster.workload.clients import UNANSWERED
 from nodestate.fsm.state import State
@@ -22,6 +25,13 @@ KEY_CHANGES: Final = frozenset(
     {VariableVerb.ROTATE, VariableVerb.ROTATE_FULL, VariableVerb.REMOVE_KEY}
 )
 """A storm that has rotations among its parts needs each of these acknowledged."""
+NOT_SERVED: Final = (
+    "TimeoutError(",
+    "ClientOSError(",
+    "ServerDisconnectedError(",
+    "No cluster leader",
+)
+"""The errors of a server that is slow, or still starts. No load excuses a missing key."""
 
 
 def kept_in(state: State) -> dict[str, int]:
@@ -51,11 +61,7 @@ def check_variables(history: History) -> list[Verdict]:
         for one in reads
         if one.is_last
     }.values()
-    found = [
-        _wrong(one, f"cannot be read after healing: {one.error or one.answer}")
-        for one in last
-        if one.answer in UNANSWERED
-    ]
+    found = [_unread(one) for one in last if one.answer in UNANSWERED]
     for one in reads:
         if one.answer not in UNANSWERED:
             found += _contradictions(one, writes[one.path])
@@ -68,7 +74,14 @@ def check_variables(history: History) -> list[Verdict]:
         reason = f"never acknowledged: {', '.join(sorted(untried))}"
         return [inconclusive(DECRYPTS, reason, count, UNIT)]
     least = READ_BACK_MIN if Part.VARIABLES in parts else 1
-    return [judge(DECRYPTS, found, count, UNIT, least=least)]
+    return [Load(history.servers).judge(DECRYPTS, found, count, UNIT, least=least)]
+
+
+def _unread(read: VariableCall) -> Wrong:
+    wrong = _wrong(read, f"cannot be read after healing: {read.error or read.answer}")
+    if any(text in read.error for text in NOT_SERVED):
+        return replace(wrong, waited=(read.called_ns, read.returned_ns))
+    return wrong
 
 
 def _contradictions(

@@ -12,6 +12,8 @@ from typing import Final
 import msgspec
 from typing_extensions import override
 
+from cluster.history import Span
+
 SHOWN_MAX: Final = 5
 """Further violations of one property that are kept beside the first one."""
 
@@ -42,6 +44,9 @@ class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         first, *log = self.what.rstrip().split("\n")
         return f"{first} {log[-1]}" if log and first.endswith(":") else first
 
+    waited: Span | None = None
+    """Set if only a time limit was missed, which a busy machine may excuse (`checkers.load`)."""
+
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
     """One promise's verdict; made by `judge`, `held`, `violated` or `inconclusive`.
@@ -66,7 +71,11 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.first is None:
             reason = f": {self.reason}" if self.reason else ""
             return f"{self.result:12}  {self.promise} ({facts}){reason}"
-        lines = [f"{self.result:12}  {self.promise} ({self.wrong_count} of {facts})"]
+        # One case can be wrong several times, such as a variable on each server.
+        among = "of" if self.wrong_count <= self.checked_count else "wrong, with"
+        lines = [
+            f"{self.result:12}  {self.promise} ({self.wrong_count} {among} {facts})"
+        ]
         lines += [f"  first: {self.first.summary}"]
         lines += [f"  contradicts: {other}" for other in self.first.contradicts]
         return "\n".join(lines)

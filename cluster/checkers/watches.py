@@ -14,8 +14,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from cluster.checkers.load import Load
 from cluster.checkers.log import Replay, Versions
-from cluster.checkers.verdicts import Verdict, Wrong, inconclusive, judge
+from cluster.checkers.verdicts import Verdict, Wrong, inconclusive
 from cluster.history import (
     ABSENT,
     NEVER,
@@ -56,9 +57,10 @@ def check_watches(history: History) -> list[Verdict]:
         for one in history.watches
         if calm[one.server].holds(one.called_ns, _end_of(one))
     ]
+    load = Load(history.servers)
 
     def verdict(promise: str, found: Iterable[Wrong], among: list[Watch]) -> Verdict:
-        return judge(promise, list(found), len(among), _UNIT, least=WATCHES_MIN)
+        return load.judge(promise, list(found), len(among), _UNIT, least=WATCHES_MIN)
 
     verdicts = [
         verdict(FORWARD, _steps_back(answered), answered),
@@ -66,7 +68,7 @@ def check_watches(history: History) -> list[Verdict]:
     ]
     if cut_off := list(waits_on_cut_off(history.watches, history.faults)):
         verdicts.append(
-            judge(CUT_OFF, list(told_nothing(cut_off)), len(cut_off), _UNIT)
+            load.judge(CUT_OFF, list(told_nothing(cut_off)), len(cut_off), _UNIT)
         )
     if gap := find_gap(history.entries):
         return verdicts + [inconclusive(one, gap, 0, _UNIT) for one in (SHOWN, WOKEN)]
@@ -130,6 +132,11 @@ def _wrong(watch: Watch, what: str, *contradicts: str) -> Wrong:
         contradicts=contradicts,
         at_ns=watch.returned_ns,
     )
+
+
+def _late(watch: Watch, what: str, since_ns: int) -> Wrong:
+    """Return the violation of a time limit that began at `since_ns`."""
+    return replace(_wrong(watch, what), waited=(since_ns, watch.returned_ns))
 
 
 def _steps_back(watches: Sequence[Watch]) -> Iterator[Wrong]:
@@ -199,7 +206,10 @@ def _woken_late(
                 due_ns, why = state.at_ns, f"it had applied {indexes[later]}"
         held_up_ns = _held_up_ns(states[max(first - 1, 0) : last + 1], watch)
         if watch.returned_ns - due_ns > LATE_NS + held_up_ns:
-            yield _wrong(watch, f"had no answer within {LATE_NS / 1e9:g} s after {why}")
+            what = f"had no answer within {LATE_NS / 1e9:g} s after {why}"
+            # A wait also ends late if the server was slow to begin it.
+            since_ns = watch.called_ns if due_ns == _over_ns(watch) else due_ns
+            yield _late(watch, what, since_ns)
 
 
 def _held_up_ns(during: Sequence[ServerState], watch: Watch) -> int:
@@ -262,9 +272,12 @@ def told_nothing(waits: Iterable[CutOff]) -> Iterator[Wrong]:
     for watch, since_ns in waits:
         alone_s = (watch.returned_ns - since_ns) / 1e9
         if watch.returned_ns > _end_alone(watch):
-            yield _wrong(watch, "had no answer, and the server was cut off")
+            yield _late(
+                watch, "had no answer, and the server was cut off", watch.called_ns
+            )
         elif watch.answer is Answer.DONE and watch.knows_leader:
-            yield _wrong(
+            yield _late(
                 watch,
                 f"was told that there is a leader, by a server cut off for {alone_s:.1f} s",
+                since_ns,
             )

@@ -33,7 +33,7 @@ READ_BUFFER_BYTES: Final = 2048
 _STREAMS: Final = "the simulation has streams, as TCP makes them of packets"
 
 
-def _real(act: Act) -> "RealStage":
+def real_stage(act: Act) -> "RealStage":
     return cast("RealStage", act.stage)
 
 
@@ -42,7 +42,7 @@ async def kill_at_call(
     act: Act, *, call: str = "fdatasync", count: int = 3
 ) -> AsyncIterator[None]:
     """Kill a server with strace as it enters a system call."""
-    stage = _real(act)
+    stage = real_stage(act)
     pid = stage.members[act.target].process.pid
     trace = stage.directory / f"{act.name}.strace"
     act.excuse(act.target)
@@ -66,7 +66,7 @@ async def kill_at_call(
 @contextmanager
 def _limited(act: Act, kind: int, limit: int, complaint: str) -> Iterator[None]:
     """Set a resource limit on the target, and look for `complaint` in its log."""
-    member = _real(act).members[act.target]
+    member = real_stage(act).members[act.target]
     pid, logged = member.process.pid, member.follow_log()
     usual = resource.getrlimit(kind)
     act.excuse(act.target)
@@ -92,14 +92,16 @@ async def limit_memory(act: Act, *, mib: int = 300) -> AsyncIterator[None]:
     """Let a server run out of memory."""
     with _limited(act, resource.RLIMIT_AS, mib << 20, "MemoryError"):
         # A body too large for the memory that the process already has.
-        await _real(act).request(act.target, "POST", "/v1/nodes", b" " * LARGE_BYTES)
+        await real_stage(act).request(
+            act.target, "POST", "/v1/nodes", b" " * LARGE_BYTES
+        )
         yield
 
 
 @fault(7, absent="simulated servers have none")
 async def limit_files(act: Act, *, count: int = 64) -> AsyncIterator[None]:
     """Let a server run out of file descriptors."""
-    stage = _real(act)
+    stage = real_stage(act)
     count = min(count, stage.members[act.target].open_file_count())
     with _limited(act, resource.RLIMIT_NOFILE, count, "Too many open files"):
         answer = await stage.request(act.target, "GET", "/v1/status/peers")
@@ -113,7 +115,7 @@ async def double(
 ) -> AsyncIterator[None]:
     """Let packets arrive twice; TCP drops the second."""
     directions, loss = both_ways(outward(act, other)), Loss(doubled=percent / 100)
-    act.keep(_real(act).lossy(directions, loss), "a packet was doubled")
+    act.keep(real_stage(act).lossy(directions, loss), "a packet was doubled")
     yield
 
 
@@ -123,14 +125,14 @@ async def overtake(
 ) -> AsyncIterator[None]:
     """Let packets arrive after later ones; TCP puts them in order."""
     directions, loss = both_ways(outward(act, other)), Loss(overtaken=percent / 100)
-    act.keep(_real(act).lossy(directions, loss), "a packet was overtaken")
+    act.keep(real_stage(act).lossy(directions, loss), "a packet was overtaken")
     yield
 
 
 @fault(22, absent="clients of the simulation have no sockets")
 async def slow_reader(act: Act, *, count: int = 20) -> AsyncIterator[None]:
     """Have clients ask for lists over and over, and never read an answer."""
-    host, port = split_address(_real(act).members[act.target].direct_http)
+    host, port = split_address(real_stage(act).members[act.target].direct_http)
     request = f"GET /v1/nodes?resources=true HTTP/1.1\r\nHost: {host}\r\n\r\n".encode()
     loop = asyncio.get_running_loop()
     ends = [act.enter_context(socket.socket()) for _ in range(count)]
@@ -162,7 +164,7 @@ async def stall_syncs(act: Act, *, by_ms: int = 600) -> AsyncIterator[None]:
     Other clients are blocked, since a write that shares a sync with others might wait
     for it by accident.
     """
-    stage = _real(act)
+    stage = real_stage(act)
     others = Hindrance([(CLIENTS, name) for name in stage.names], is_cut=True)
     stall = slow_syncs(act, by_ms, JOURNAL)
     body = msgspec.json.encode({"Node": make_node(LONE_NODE)})

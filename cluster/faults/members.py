@@ -9,6 +9,7 @@ from cluster.checkers.servers import PROGRESS
 from cluster.faults.catalogue import Act, fault
 from cluster.faults.disks import slow_syncs
 from cluster.faults.links import isolated, reset
+from cluster.faults.machine import real_stage
 from cluster.history import ALL_NODES, Answer, Verb
 from cluster.stage import Engine
 from cluster.workload.clients import Request
@@ -93,8 +94,10 @@ async def damage_snapshot(
     if reader == "peer":
         if stage.engine is Engine.SIM:
             return  # a save would mend the file; the peer has to catch up after healing
+        since_ns = stage.now()
         if not await stage.allow(stage.is_whole):
-            stage.remark(PROGRESS, f"{starved.target} does not catch up with {name}")
+            text = f"{starved.target} does not catch up with {name}"
+            real_stage(act).remark_late(PROGRESS, text, since_ns)
     file = await stage.download_snapshot(name)
     if file and sha256(file[:-SHA256_BYTES]).digest() != file[-SHA256_BYTES:]:
         stage.remark(SOUND, f"{name} has saved a file whose SHA-256 is wrong")

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final, Literal
 
 from cluster.faults.catalogue import Act, fault
+from cluster.faults.machine import real_stage
 from cluster.history import Answer, Replacement, VariableVerb
 from cluster.stage import WHOLE_S, Engine, Errand, Members
 
@@ -15,7 +16,7 @@ ASK_AGAIN_S: Final = 0.25
 
 
 class _StuckError(Exception):
-    """A change of the members did not come about; the arguments are who, and what not."""
+    """A change of the members did not come about; the argument is its `Replacement`."""
 
 
 @fault(36, is_brief=True, is_lonely=True, servers_min=3)
@@ -43,10 +44,20 @@ async def replace(
             # In the simulation other faults go on meanwhile, and may have left a server down.
             is_healthy = all(map(stage.is_running, stage.names)) and stage.is_whole()
             if stage.engine is Engine.REAL or is_healthy:
-                name, what = error.args
-                failure = f"{what} within {WHOLE_S:g} s"
-                stage.note(Replacement(server=name, at_ns=stage.now(), failure=failure))
+                stage.note(error.args[0])
+            if stage.engine is Engine.REAL:
+                await _add_missing(act)
     yield
+
+
+async def _add_missing(act: Act) -> None:
+    """Add the servers that a failed replacement has left out, or later checks would fail too."""
+    stage = act.stage
+    await stage.allow(stage.configuration)
+    members = stage.configuration()
+    for name in stage.names:
+        if members is not None and name not in members.votes:
+            await stage.administer(name, "add", name)
 
 
 async def _empty(act: Act, name: str) -> None:
@@ -129,11 +140,22 @@ async def _until(
 
     while (found := wanted()) is None:
         if loop.time() > give_up_at_s:
-            raise _StuckError(name, what)
+            raise _StuckError(_failure(act, name, what, errand))
         if errand is not None and (leader := stage.leader()) is not None:
             await stage.administer(leader, errand, name)
         await stage.wait_until(wanted, ASK_AGAIN_S)
     return found
+
+
+def _failure(act: Act, name: str, what: str, errand: Errand | None) -> Replacement:
+    stage, now_ns = act.stage, act.stage.now()
+    failure = f"{what} within {WHOLE_S:g} s"
+    if errand is not None and stage.engine is Engine.REAL:
+        answers = real_stage(act).errand_answers
+        answer = answers.get((errand, name), "there was no leader to ask")
+        failure += f": {answer}"
+    waited = (now_ns - int(WHOLE_S * 1e9), now_ns)
+    return Replacement(server=name, at_ns=now_ns, failure=failure, waited=waited)
 
 
 @fault(31, is_lonely=True)

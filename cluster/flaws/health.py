@@ -6,6 +6,7 @@ from unittest import mock
 from msgspec.structs import replace
 from typing_extensions import override
 
+from cluster.checkers.blame import BLAMELESS
 from cluster.checkers.devices import DEVICES_ASKED, DEVICES_ONCE
 from cluster.checkers.node_rules import (
     BUDGET,
@@ -23,7 +24,7 @@ from nodestate.fsm.state import State
 from nodestate.leader import node_rules as keeper
 from nodestate.model.command import DeleteNodeRule
 from nodestate.model.event import NodeChanged
-from nodestate.planning import occupancy
+from nodestate.planning import occupancy, symptoms
 
 
 @flaw(BUDGET, HEALTH, 0)
@@ -98,6 +99,12 @@ def finds_repeats_in_a_stale_state(patch: Patches) -> None:
         pass
 
     patch.put(conditions, "make_fresh", mutant)
+
+
+@flaw(BLAMELESS, HEALTH, 0)
+def blames_a_node_for_stopped_work(patch: Patches) -> None:
+    """Batch work that a drain stops before its start counts as a failed start."""
+    patch.put(symptoms, "was_cut_short", lambda _: False)
 
 
 @flaw(DEVICES_ONCE, HEALTH, 60)

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from cluster.checkers.jobs import unfinished_in
 from cluster.checkers.launches import SILENT_S_MAX
-from cluster.history import Part
+from cluster.history import Part, Span
 from cluster.real.stage import RealStage
 from cluster.scenarios.generator import JOBS, WorkDraw, with_services
 from cluster.workload import operations as ops
@@ -59,6 +59,8 @@ class RealJobs(Jobs):
     def __init__(self, stage: RealStage, seed: int, parts: Collection[Part]) -> None:
         super().__init__(stage, SystemClock(), seed)
         self.has_begun = asyncio.Event()
+        self.waited_for_rest: Span | None = None
+        """Set if the work did not come to rest in time."""
         self._real = stage
         self._periodic = PERIODIC if Part.LAUNCHES in parts else {}
         self._has_services = Part.SERVICES in parts
@@ -92,7 +94,9 @@ class RealJobs(Jobs):
                 await self.order(draw.run_job("api"))
             await self._stop_launches()
             # The log's checker reports whatever is left unfinished.
-            await self.come_to_rest(REST_S_MAX)
+            since_ns = self._real.now()
+            if await self.come_to_rest(REST_S_MAX):
+                self.waited_for_rest = (since_ns, self._real.now())
         print(
             f"agents: {self.counts['tasks dropped']} tasks dropped;"
             f" {cutter.cut_count} RPC messages cut,"

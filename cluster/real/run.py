@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
-from nodestate.local.ending import ClusterError
-from nodestate.local.processes import Setting
 
 from cluster.checkers.jobs import state_in
 from cluster.checkers.logs import LogError, read_logs
@@ -44,6 +42,8 @@ from cluster.workload.clients import ATTEMPTS_MAX, Request
 from cluster.workload.followers import following
 from cluster.workload.operations import Workload
 from nodestate import __version__
+from nodestate.local.ending import ClusterError
+from nodestate.local.processes import Setting
 
 HISTORY_NAME: Final = "history.jsonl"
 LINE_LENGTH_MAX: Final = 160
@@ -129,6 +129,7 @@ def recording(stage: RealStage) -> Iterator[Path]:
         stage.record, stage.began_ns = record, time.monotonic_ns()
         try:
             yield path
+            stage.remark_losses()
         finally:
             stage.record = lambda _: None
 
@@ -168,11 +169,11 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
                 await player.repeat_unseen()
             print("healing, and waiting until all agree", file=sys.stderr, flush=True)
             stage.heal()
+            since_ns = stage.now()
             if not await stage.allow(stage.is_whole):
                 said = {name: one.standing for name, one in stage.members.items()}
-                stage.remark(
-                    ONE_STATE, f"not whole {WHOLE_S:g} s after healing: {said}"
-                )
+                text = f"not whole {WHOLE_S:g} s after healing: {said}"
+                stage.remark_late(ONE_STATE, text, since_ns)
             healed_ns = stage.now()
             await asyncio.sleep(max(CALM_S, scenario.quiet_ms / 1000))
             if working:
@@ -181,7 +182,7 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
             done.set()
             await player.end_clients()
         await asyncio.gather(*(_look_at_last(stage, name) for name in stage.names))
-        run = replace(run, healed_ns=healed_ns)
+        run = replace(run, healed_ns=healed_ns, waited_for_rest=jobs.waited_for_rest)
         if Part.ROTATIONS in scenario.parts:
             await _demand_rekeyed(stage)
         await stage.variables.read_all(stage.names)
@@ -196,13 +197,15 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
 
 async def _demand_rekeyed(stage: RealStage) -> None:
     """Wait until no full rotation is at work, whichever leader began it."""
-    until_s = time.monotonic() + WHOLE_S
+    since_ns = stage.now()
     while True:
         states = await stage.variables.key_states(stage.leader() or stage.names[0])
         if states is not None and "rekeying" not in states.values():
             return
-        if time.monotonic() > until_s:
-            stage.remark(ROTATIONS_END, f"after healing the keys are {states}")
+        if stage.now() - since_ns > WHOLE_S * 1e9:
+            stage.remark_late(
+                ROTATIONS_END, f"after healing the keys are {states}", since_ns
+            )
             return
         await asyncio.sleep(LOOK_S)
 
@@ -235,12 +238,15 @@ async def _bring_variables_back(stage: RealStage, player: Player) -> None:
 async def _look_at_last(stage: RealStage, name: str) -> None:
     """Read the node list for the checkers, and check that no watcher is left."""
     request = Request(f"last-{name}", Verb.READ, ALL_NODES)
+    since_ns = stage.now()
     if await stage.clients.ask(request, [name] * ATTEMPTS_MAX) is not Answer.DONE:
-        stage.remark(ONE_STATE, f"{name} does not show its nodes")
-    until_s = time.monotonic() + LET_GO_S
+        stage.remark_late(ONE_STATE, f"{name} does not show its nodes", since_ns)
+    since_ns = stage.now()
     while count := await stage.waiter_count(name):
-        if time.monotonic() > until_s:
-            stage.remark(NOBODY_WAITS, f"{name} still counts {count} as waiting")
+        if stage.now() - since_ns > LET_GO_S * 1e9:
+            stage.remark_late(
+                NOBODY_WAITS, f"{name} still counts {count} as waiting", since_ns
+            )
             return
         await asyncio.sleep(LOOK_S)
 

@@ -7,7 +7,7 @@ it is down.
 
 import os
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -43,6 +43,7 @@ class Member:
         """The HTTP address that bypasses the relays, for the lab itself."""
         self.standing = Standing()
         self._waited_ns: dict[int, int] = {}
+        self._read_log_bytes = 0
         self.excuse_count = 0
         """How many active faults allow the server to be down."""
         self.excused_until_s = 0.0
@@ -118,6 +119,16 @@ class Member:
                 return log.read().decode(errors="replace")
 
         return read
+
+    def new_log_lines(self) -> Iterator[str]:
+        """Yield the complete lines that the server has logged since the last call."""
+        with suppress(FileNotFoundError), self.files.log_path.open("rb") as log:
+            log.seek(self._read_log_bytes)
+            for line in log:
+                if not line.endswith(b"\n"):
+                    return
+                self._read_log_bytes += len(line)
+                yield line.decode(errors="replace").rstrip()
 
     def harm(self, harm: Harm) -> str:
         """Damage a file of the stopped server; return its name, "" if none."""

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster.history import LAB_WORKS, AnyRecord, ServerState
+from cluster.history import LAB_WORKS, AnyRecord, Remark, ServerState
 from cluster.inside.orders import APPLY_ORDER, CLOCK_ORDER, SNAPSHOT, DiskOrder, Orders
 from cluster.inside.power_loss import lose_power
 from cluster.real.doctor import BOOT_CLOCK
@@ -42,9 +42,16 @@ from nodestate.local.probe import ASK_S, DOWN, Standing, open_session
 from nodestate.local.processes import Setting, lay_out, stop_all
 from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance
+from nodestate.wire.doctor import JOURNAL_LOST
 
 NO_END: Final = "servers go on"
 NO_SILENT_LOSS: Final = "a damaged disk is refused, or has lost nothing"
+NO_LOGGED_LOSS: Final = "no running server loses entries or its journal"
+LOSSES: Final = ("follower has lost entries that it had acknowledged", JOURNAL_LOST)
+"""No fault puts an old disk back, or takes the journal from a running server."""
+START_S_MAX: Final = 180.0
+"""How long a damaged server may take to answer or to end, on a very busy machine."""
+ANSWER_LENGTH_MAX: Final = 200
 LOOK_S: Final = 0.2
 STOP_S: Final = 10.0
 ENDING_S: Final = 10.0
@@ -82,6 +89,8 @@ class RealStage(Stage):
         self.record: Callable[[AnyRecord], None] = lambda _: None
         self.began_ns = time.monotonic_ns()
         self.destroying = asyncio.Lock()
+        self.errand_answers: dict[tuple[Errand, str], str] = {}
+        """The last answer to each errand about each member."""
         self._links = Links(seed)
         self._packets = packets
         self._hindrances: list[Hindrance] = []
@@ -147,6 +156,19 @@ class RealStage(Stage):
     def note(self, record: AnyRecord) -> None:
         self.record(record)
 
+    def remark_late(self, promise: str, text: str, since_ns: int) -> None:
+        """Record that the lab has waited in vain, which a busy machine may excuse."""
+        now_ns = self.now()
+        waited = (since_ns, now_ns)
+        self.note(Remark(at_ns=now_ns, promise=promise, text=text, waited=waited))
+
+    def remark_losses(self) -> None:
+        """Record each loss of data that a server has logged since the last call."""
+        for name, member in self.members.items():
+            for line in member.new_log_lines():
+                if any(loss in line for loss in LOSSES):
+                    self.remark(NO_LOGGED_LOSS, f"{name} logged {line}")
+
     # Inspection
 
     async def _watch(self) -> None:
@@ -200,15 +222,25 @@ class RealStage(Stage):
         within_s: float = ASK_S,
     ) -> bytes | None:
         """Send a request that bypasses the relays; `None` unless the answer is 200."""
+        status, content = await self._exchange(name, method, path, body, within_s)
+        return content if status == 200 else None
+
+    async def _exchange(
+        self, name: str, method: str, path: str, body: bytes | None, within_s: float
+    ) -> tuple[int | None, bytes]:
+        """Return an answer's status and body, or `None` and why there was no answer."""
         url, data = self.members[name].url + path, body and io.BytesIO(body)
         timeout = aiohttp.ClientTimeout(total=within_s)
-        with suppress(aiohttp.ClientError, TimeoutError):
+        try:
             async with (
                 open_session() as session,
                 session.request(method, url, data=data, timeout=timeout) as answer,
             ):
-                return await answer.read() if answer.status == 200 else None
-        return None
+                return answer.status, await answer.read()
+        except TimeoutError:
+            return None, f"within {within_s:g} s".encode()
+        except aiohttp.ClientError as error:
+            return None, f"({error})".encode()
 
     @override
     def leader(self) -> str | None:
@@ -359,7 +391,12 @@ class RealStage(Stage):
             await asyncio.sleep(min(attempt, 1))
             # A server that was removed cannot pass the request on.
             asked = (self.leader() or name) if errand == "add" else name
-            if await self.request(asked, method, f"/v1/operator/{path}") is not None:
+            route = f"/v1/operator/{path}"
+            status, content = await self._exchange(asked, method, route, None, ASK_S)
+            text = content[:ANSWER_LENGTH_MAX].decode(errors="replace")
+            answer = f"{asked} answered {status or 'nothing'} {text}"
+            self.errand_answers[errand, member] = answer.strip()
+            if status == 200:
                 await self._look_at_all()
                 return True
         return False
@@ -534,6 +571,16 @@ class RealStage(Stage):
             if not file:
                 return ""
             self.start(name)
+            if not await self.wait_until(
+                lambda: member.standing.role != DOWN or not self.is_running(name),
+                START_S_MAX,
+            ):
+                text = f"{name} neither answered nor ended within {START_S_MAX:g} s"
+                self.remark(LAB_WORKS, f"{text} after damage to {file}")
+                # Otherwise a later, rightful refusal of the disk would look like a crash.
+                self.kill(name)
+                member.forget_everything()
+                return ""
             await self.wait_until(
                 lambda: member.standing.last_index or not self.is_running(name), WHOLE_S
             )

@@ -13,21 +13,8 @@ from typing import Final
 from unittest import mock
 
 import msgspec
-from nodestate.api.endpoints import agents as agent_routes
-from nodestate.calls import agents, changes
-from nodestate.errors import NodestateError
-from nodestate.fsm import machine
-from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
-from nodestate.model.command import RaiseVersion
-from nodestate.model.encoding import encode_json
-from nodestate.raft import core, pysyncobj
-from nodestate.raft.entries import Body, Envelope
-from nodestate.replication import snapshot_transfer
-from nodestate.rpc import server as rpc_server
-from nodestate.testing.simulated import loop
-from nodestate.testing.simulated.ports import SimulatedClock
 
+from cluster.checkers.blame import wrongly_blamed
 from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.followers import FollowerJudge
@@ -69,6 +56,20 @@ from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.followers import following
 from cluster.workload.operations import AddMachine, Aim, RunTasks
+from nodestate.api.endpoints import agents as agent_routes
+from nodestate.calls import agents, changes
+from nodestate.errors import NodestateError
+from nodestate.fsm import machine
+from nodestate.fsm.snapshot import encode_pieces
+from nodestate.fsm.state import State
+from nodestate.model.command import RaiseVersion
+from nodestate.model.encoding import encode_json
+from nodestate.raft import core, pysyncobj
+from nodestate.raft.entries import Body, Envelope
+from nodestate.replication import snapshot_transfer
+from nodestate.rpc import server as rpc_server
+from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.ports import SimulatedClock
 
 SEARCH_STEPS_MAX: Final = 20_000
 """Kept low: here the linearizability search is only a second opinion."""
@@ -184,6 +185,7 @@ async def _play(
     judge.violations += [*consumers.violations(reference.events), *work.violations]
     if is_work_judged:
         judge.violations += _judge_rules(work.rules, jobs, reference.state)
+    judge.violations += wrongly_blamed(bodies)
     judge.violations += check_locks(contenders.tenures)
     for text in left_behind(reference.state, work.drained, served):
         judge.blame(DRAINS, text)

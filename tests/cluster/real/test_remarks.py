@@ -1,0 +1,52 @@
+"""What the lab makes of real servers that log a loss, or are slow."""
+
+import pytest
+
+from cluster.history import LAB_WORKS, History, read_history
+from cluster.real import stage as real_stage
+from cluster.real.run import recording, stage_for, wait_for_cluster
+from cluster.real.stage import NO_LOGGED_LOSS
+from cluster.scenario import Scenario
+from nodestate.raft.core import ENTRIES_LOST
+from nodestate.wire.doctor import JOURNAL_LOST
+
+ALONE = Scenario(name="alone", servers=1)
+
+
+@pytest.mark.parametrize("loss", [ENTRIES_LOST, JOURNAL_LOST])
+def test_a_logged_loss_is_a_violation_in_one_history(loss, tmp_path):
+    stage = stage_for(ALONE, tmp_path)
+    log = stage.members["server1"].files.log_path
+    log.parent.mkdir(parents=True, exist_ok=True)
+    log.write_text(f'{{"event": "started"}}\n{{"event": "{loss}"}}\n')
+
+    for promises in ([NO_LOGGED_LOSS], []):
+        with recording(stage) as path:
+            pass
+        assert [one.promise for one in read_history(path).remarks] == promises
+
+
+@pytest.mark.release
+async def test_a_damaged_server_that_only_runs_has_not_started(tmp_path, monkeypatch):
+    monkeypatch.setattr(real_stage, "START_S_MAX", 0)
+    stage, history = stage_for(ALONE, tmp_path), History()
+    stage.record = history.add
+
+    async with stage.running():
+        await wait_for_cluster(stage)
+        effect = await stage.damage("server1", lambda files: (min(files), b"damaged"))
+        await wait_for_cluster(stage)
+
+    assert not effect
+    assert [one.promise for one in history.remarks] == [LAB_WORKS]
+
+
+@pytest.mark.release
+async def test_the_answer_to_a_failed_errand_is_kept(tmp_path):
+    stage = stage_for(ALONE, tmp_path)
+
+    async with stage.running():
+        await wait_for_cluster(stage)
+        assert not await stage.administer("server1", "remove", "server1")
+
+    assert stage.errand_answers["remove", "server1"].startswith("server1 answered 4")
