@@ -603,6 +603,12 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         found.stops += yield from mapped(lost_stop, sets.lost)
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
+        if job.type.runs_to_completion:
+            removed = yield from _removed_numbers(
+                inputs, sets, job, group, groups[group.name]
+            )
+            yield from sets.drop(removed)
+            yield from stop_all(inputs, removed, found)
         yield from _stop_surplus(inputs, sets, found, group)
         yield from _stop_absent_surplus(inputs, sets, found, group)
         alone = yield from sets.without_copy(inputs.view, group)
@@ -854,6 +860,34 @@ def _scale_down_order(
         return not is_leaving(view, one), not one.is_unknown
 
     return (yield from ordered(instances, rank))
+
+
+def _removed_numbers(
+    inputs: ReconcilerInput,
+    sets: _Classified,
+    job: Job,
+    group: TaskGroup,
+    allocations: list[Allocation],
+) -> Steps[list[Allocation]]:
+    """Return the live batch work beyond the count that must give way to lower numbers.
+
+    Each number may have its own share of the work. If `[2]` stayed in place of a `[0]` that was
+    moved or lost, the job would end without that share.
+    """
+    counted = sets.counted()
+    beyond = yield from filtered(
+        lambda one: one.index >= group.count and not one.is_terminal, counted
+    )
+    if not beyond:
+        return []
+    earlier = yield from _unreplaced(job, allocations)
+    unfinished = yield from filtered(
+        lambda one: one.index < group.count and not has_done_its_work(inputs.view, one),
+        [*sets.lost, *sets.away, *sets.vacated.values(), *earlier],
+    )
+    owed = {one.index for one in unfinished} - (yield from sets.taken())
+    excess = inputs.steady_in(group).total + len(counted) + len(owed) - group.count
+    return (yield from _highest_first(beyond))[: max(0, excess)]
 
 
 def _stop_surplus(

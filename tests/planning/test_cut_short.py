@@ -17,7 +17,7 @@ from tests.fsm.versions import around
 from tests.planning.clusters import JOB, roomy
 from tests.planning.instances import Site
 from tests.planning.rolling import plan_then_apply
-from tests.planning.works import NEVER, SECOND_NS, group, with_command
+from tests.planning.works import NEVER, SECOND_NS, group, job, with_command
 
 ONCE = ReschedulePolicy(attempts=1, interval=86_400 * SECOND_NS)
 KILLED = "Started Killing Terminated:137 Killed"
@@ -298,3 +298,41 @@ def test_a_new_version_runs_although_finished_work_had_spared_its_replacement():
     site.register(with_command(site.wanted)).lead()
 
     assert [one.job_version for one in site.live()] == [1]
+
+
+def batch_of(count):
+    return job(group(count=count), kind=JobType.BATCH)
+
+
+def with_the_first_of_three_apart():
+    """Number 0 runs on node 1, and the other two on node 2, which is closed."""
+    site = Site().add(roomy(1)).register(batch_of(1)).rest()
+    site.set_eligibility(1, "ineligible").add(roomy(2)).register(batch_of(3)).rest()
+    return site.set_eligibility(2, "ineligible")
+
+
+@pytest.mark.parametrize(
+    "cut_short",
+    [
+        lambda site: site.drain(1, -1).lead().report(site.old, **ending(KILLED)),
+        lambda site: site.drain(1, -1).lead(),
+        lambda site: site.set_status(1, "down").lead(),
+        lambda site: site.set_status(1, "down"),
+    ],
+    ids=["killed", "stopping", "lost", "not yet lost"],
+)
+def test_a_scale_down_keeps_no_removed_number_in_place_of_unfinished_work(cut_short):
+    site = cut_short(with_the_first_of_three_apart())
+
+    site.register(batch_of(2)).add(roomy(3)).lead()
+
+    assert sorted(one.index for one in site.live()) == [0, 1]
+
+
+def test_a_scale_down_stops_no_work_to_repeat_finished_work():
+    site = with_the_first_of_three_apart()
+    site.drain(1, -1).lead().report(site.old, **ending(FINISHED))
+
+    site.register(batch_of(2)).add(roomy(3)).lead()
+
+    assert sorted(one.index for one in site.live()) == [1, 2]
