@@ -299,6 +299,8 @@ class Coverage(Record, frozen=True, kw_only=True, tag="coverage"):
     played_count: int = 0
     skipped: tuple[str, ...] = ()
     has_clients: bool = False
+    unmodelled: dict[str, str] = {}
+    """By node, the entry that the model of nodes cannot follow (`checkers.unmodelled`)."""
 
 
 class ServerState(Record, frozen=True, kw_only=True, tag="server"):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.history import Coverage, Fault, Part
+from cluster.mistakes import mistakes_in
 from cluster.scenario import Scenario, Step
 from cluster.stage import LEADER, NO_MACHINE, NOBODY, Engine, Stage
 from cluster.workload.clients import is_set
@@ -26,6 +27,9 @@ from cluster.workload.operations import (
     Follow,
     Operation,
     OrderStep,
+    RunJob,
+    RunTasks,
+    StopJob,
     VariableStep,
     WorkStep,
 )
@@ -40,6 +44,7 @@ NOT_WHOLE: Final = "the cluster is not whole"
 NOT_REACHED: Final = "the run ended before"
 NO_TIME: Final = "the scenario ended as the fault began: raise duration_ms"
 NO_HARM: Final = "the fault could do nothing at that moment"
+NO_JOB: Final = "the scenario runs no such job"
 NO_JOBS: Final = "agents and operators need has_jobs = true"
 
 
@@ -73,7 +78,14 @@ class Player:
         self._machines = {
             one.node for one in self._listed if isinstance(one, Enlist | AddMachine)
         }
+        self._jobs = {
+            one.job for one in self._listed if isinstance(one, RunJob | RunTasks)
+        }
+        self._mistakes = {id(one): what for one, what in mistakes_in(scenario)}
+        self._unplayed |= self._mistakes
+        self._strikes: list[tuple[Operation, Operation]] = []
         stage.on_skip = self._note_unplayed
+        stage.on_strike = lambda aim, change: self._strikes.append((aim, change))
 
     def stop(self) -> None:
         """End the scenario early."""
@@ -101,6 +113,8 @@ class Player:
             await (asyncio.sleep(wait_s) if wait_s < 1 else is_set(self._over, wait_s))
             if self.is_stopped:
                 break
+            if id(step) in self._mistakes:
+                continue
             self._unplayed.pop(id(step), None)
             if isinstance(step, ClientStep):
                 self._ask(step)
@@ -140,8 +154,12 @@ class Player:
             self._note_unplayed(step, NO_JOBS)
         elif isinstance(step, OrderStep) and node and node not in self._machines:
             self._note_unplayed(step, NO_MACHINE)
+        elif isinstance(step, StopJob) and step.job not in self._jobs:
+            self._note_unplayed(step, NO_JOB)
 
     def _note_unplayed(self, step: Step | Operation, reason: str) -> None:
+        # An aim was not played if its change was not.
+        step = next((aim for aim, change in self._strikes if change is step), step)
         # Workloads and repeats make up further steps, which nobody has asked for.
         if id(step) in self._listed_ids:
             self._unplayed[id(step)] = reason

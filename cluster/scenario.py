@@ -29,7 +29,7 @@ from msgspec import Meta
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.history import Part
 from cluster.stage import TARGETS, Engine, names_of
-from cluster.workload.operations import Aim, Operation, Workload
+from cluster.workload.operations import AddMachine, Aim, Operation, RunTasks, Workload
 from nodestate.calls.changes import WRITES_MAX
 from nodestate.config.settings import ServerConfig
 from nodestate.model.versions import LATEST_VERSION
@@ -130,6 +130,12 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def has_aims(self) -> bool:
         return any(isinstance(one, Aim) for one in self.operations)
+
+    @property
+    def has_hosts(self) -> bool:
+        """Whether the simulation runs real agents."""
+        kinds = (AddMachine, RunTasks, Aim)
+        return any(isinstance(one, kinds) for one in self.operations)
 
     def impossible(self, engine: Engine) -> dict[str, str]:
         """Return the faults that an engine cannot inject, each with the reason."""

@@ -78,6 +78,8 @@ class Stage(ABC):
     destroying: asyncio.Lock
     on_skip: Callable[[Operation, str], None] = staticmethod(lambda *_: None)
     """Is told of an operation that could not be played, and why."""
+    on_strike: Callable[[Operation, Operation], None] = staticmethod(lambda *_: None)
+    """Is told of an aim, and of the operation that makes its change."""
 
     @abstractmethod
     def now(self) -> int:

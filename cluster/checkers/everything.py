@@ -18,6 +18,7 @@ from cluster.checkers.servers import (
     check_replacements,
     check_replicas,
 )
+from cluster.checkers.unmodelled import modelled_part
 from cluster.checkers.variables import check_variables
 from cluster.checkers.verdicts import Verdict, Wrong, inconclusive
 from cluster.checkers.watches import check_watches
@@ -41,15 +42,16 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     load = Load(history.servers)
     if history.run.engine == REGISTERS:
         return check_registers(history) + _repeat_remarks(history.remarks, load)
-    verdicts = check_by_log(history) if history.entries else []
+    modelled = modelled_part(history)
+    verdicts = check_by_log(modelled) if history.entries else []
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
     if shown and history.entries:
         # Only where we have the log: a foreign server may move its indexes differently.
         verdicts.append(check_bodies(shown))
-    verdicts.append(check_by_search(history, steps_max=steps_max))
+    verdicts.append(check_by_search(modelled, steps_max=steps_max))
     if history.watches:
-        verdicts += check_watches(history)
+        verdicts += check_watches(modelled)
     if Part.FOLLOWERS in history.run.parts:
         verdicts += check_followers(history)
     verdicts += [_under_load(one, history.run, load) for one in check_work(history)]

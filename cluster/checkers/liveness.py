@@ -79,6 +79,8 @@ class LivenessJudge:
 
     def unfinished(self) -> Iterator[Violation]:
         for one in self._fleet.state.nodes.values():
+            if one.id not in self._fleet.nodes:
+                continue  # a client has registered it, and no agent will ever be heard
             if one.is_unreachable or one.doubted_until:
                 what = "suspected" if one.is_unreachable else "in doubt"
                 yield Violation(CLEARED, f"{one.name} is {what}")

@@ -187,7 +187,7 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
     """Return what a command, as JSON, does to each node that it names."""
     match command:
         case {"type": "node.register", "registrations": registrations}:
-            return [_change(Verb.REGISTER, one["key"]) for one in registrations]
+            return [change for one in registrations for change in _registered(one)]
         case {"type": "node.status", "key": key, "status": status}:
             return [_change(_STATUS_VERBS.get(status, Verb.OTHER), key)]
         case {"type": "node.miss_heartbeat", "keys": keys}:
@@ -213,6 +213,14 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
             return [_change(Verb.HOLD if kind == "node.hold" else Verb.RELEASE, key)]
         case _:
             return _changes_of_conditions(command)
+
+
+def _registered(registration: Mapping[str, Any]) -> Iterator[Change]:
+    """Yield a registration, which the model takes for `ready`, and then any other status."""
+    yield _change(Verb.REGISTER, registration["key"])
+    match registration:
+        case {"key": key, "node": {"Status": "initializing" | "down" as status}}:
+            yield _change(_STATUS_VERBS[status], key)
 
 
 def _changes_of_conditions(command: Mapping[str, Any]) -> list[Change]:

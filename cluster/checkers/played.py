@@ -6,11 +6,12 @@ from cluster.checkers.verdicts import Verdict, held, inconclusive
 from cluster.history import NEVER, History
 
 PLAYED: Final = "every step was played"
+JUDGED: Final = "every answer was judged"
 CLIENTS: Final = "clients ran during the faults"
 
 
 def check_played(history: History) -> list[Verdict]:
-    """Name the steps that were skipped, and a lack of clients; both are inconclusive."""
+    """Name the steps that were skipped, unjudged answers, and a lack of clients: all inconclusive."""
     coverage = history.coverage
     if coverage is None:
         return []
@@ -19,6 +20,12 @@ def check_played(history: History) -> list[Verdict]:
         verdicts = [inconclusive(PLAYED, reason, coverage.played_count, "steps")]
     else:
         verdicts = [held(PLAYED, coverage.played_count, "steps")]
+    if coverage.unmodelled:
+        reason = "the lab's model cannot follow " + "; ".join(
+            f"{node or 'the list of nodes'} through {entry}"
+            for node, entry in coverage.unmodelled.items()
+        )
+        verdicts.append(inconclusive(JUDGED, reason))
     if not (coverage.has_clients or _has_requests(history)):
         reason = "no client ran: give the scenario a `workload` or `operations`"
         verdicts.append(inconclusive(CLIENTS, reason))

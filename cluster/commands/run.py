@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import structlog
-from msgspec.structs import replace
+from msgspec.structs import fields, replace
 
 from cluster.checkers import followers, raft
 from cluster.checkers.played import check_played
@@ -44,6 +44,7 @@ from cluster.scenarios.generator import DURATION_MS, FOLLOWERS, SCENARIOS, draw_
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
+from nodestate.config.settings import ServerConfig
 from nodestate.local.ending import EXIT_FAILED, ClusterError
 from nodestate.local.processes import tied_group
 
@@ -211,6 +212,10 @@ def replay(arguments: argparse.Namespace) -> int:
             f"{path}: no simulation has {fault!r}: {reason}; "
             f"`scripts/lab storm --scenario {path}` plays it on real servers"
         )
+    defaults = {one.name: one.default for one in fields(ServerConfig)}
+    for name, value in scenario.settings.items():
+        if isinstance(value, str) and type(defaults[name]) in (int, float):
+            raise ClusterError(f"{path}: settings.{name}: {value!r} is no number")
     print(encode_scenario(scenario))
     trace: Trace | None = [] if arguments.trace else None
     histories: list[History] = []
@@ -218,7 +223,9 @@ def replay(arguments: argparse.Namespace) -> int:
     for at_s, server_id, what in trace or ():
         print(f"{at_s * 1000:10.3f} ms  {server_id:8s} {what[:300]}", file=sys.stderr)
     for violation in verdict.violations:
-        print(f"violated: {violation.promise}: {violation.text}")
+        is_of_lab = arguments.strict and violation.promise in {LAB_WORKS, ENDS}
+        result = Result.INCONCLUSIVE if is_of_lab else Result.VIOLATED
+        print(f"{result}: {violation.promise}: {violation.text}")
     # The simulation checks every message, so a replay needs no least number of cases.
     played = [one for history in histories for one in check_played(history)]
     is_kept = not verdict.violations and overall(played) is Result.HELD

@@ -59,8 +59,11 @@ class Changes:
 
     def step_for(
         self, aim: ops.Aim, named: Named, state: State, machine: SimulatedMachine
-    ) -> ops.WorkStep:
-        """Return the step of an aim; `machine` is that of the node which the aim chooses."""
+    ) -> ops.WorkStep | None:
+        """Return the step of an aim; `machine` is that of the node which the aim chooses.
+
+        Return `None` for a new version of a job that `run_tasks` has not registered.
+        """
         change = aim.change
         request: dict[str, Any] = {"at_ms": aim.at_ms, "op": aim.op, "server": LEADER}
         if change in _OF_THE_CLUSTER:
@@ -84,6 +87,8 @@ class Changes:
             return ops.StopAllocation(**request, job=job_id, place=place)
         if change in ("stop_job", "purge_job"):
             return ops.StopJob(**request, job=job_id, is_purge=change == "purge_job")
+        if job_id not in self._jobs:
+            return None
         return changed_job(replace(self._jobs[job_id], **request), change)
 
 

@@ -113,8 +113,15 @@ class SimulatedHosts(SimulatedJobs):
 
     def _strike(self, aim: ops.Aim, named: Named) -> None:
         self.counts[f"aims at {aim.entry}"] += 1
-        host = self._hosts[named.node(aim.place)]
+        host = self._hosts.get(named.node(aim.place))
+        if host is None:
+            self._stage.on_skip(aim, "the entry's node is not one of add_machine")
+            return
         step = self._changes.step_for(aim, named, self._fleet.state, host.machine)
+        if step is None:
+            self._stage.on_skip(aim, f"{aim.change} changes only jobs of run_tasks")
+            return
+        self._stage.on_strike(aim, step)
         host.judge.note(f"before the entry {aim.entry}: {step!r}")
         self.take(step)
 

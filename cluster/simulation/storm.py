@@ -13,6 +13,7 @@ from typing import Final
 from unittest import mock
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.checkers.blame import wrongly_blamed
 from cluster.checkers.clocks import TIMELY, untimely
@@ -33,6 +34,7 @@ from cluster.checkers.raft import (
     Violation,
 )
 from cluster.checkers.servers import PROGRESS, RENEWED
+from cluster.checkers.unmodelled import find_unmodelled
 from cluster.history import Answer, History, Remark, Run, Verb
 from cluster.play import Player
 from cluster.scenario import Scenario
@@ -55,7 +57,6 @@ from cluster.simulation.travellers import Traveller
 from cluster.stage import Engine
 from cluster.workload.clients import UNANSWERED, Request
 from cluster.workload.followers import following
-from cluster.workload.operations import AddMachine, Aim, RunTasks
 from nodestate.api.endpoints import agents as agent_routes
 from nodestate.calls import agents, changes
 from nodestate.errors import NodestateError
@@ -136,9 +137,7 @@ async def _play(
     cluster = _cluster_of(scenario)
     stage, judge = SimulatedStage(cluster), cluster.judge
     judge.trace = trace
-    has_hosts = any(
-        isinstance(one, AddMachine | RunTasks | Aim) for one in scenario.operations
-    )
+    has_hosts = scenario.has_hosts
     jobs = (
         SimulatedHosts(stage, scenario)
         if has_hosts
@@ -193,13 +192,17 @@ async def _play(
     for text in untimely(bodies, true_ns, cluster.wrong_clocks, scenario.servers):
         judge.blame(TIMELY, text)
     judge.count(f"ended at state version {reference.state.version}")
-    history = _finish_history(stage, scenario, player, healed_ns)
+    history = _finish_history(stage, scenario, player, healed_ns, reference)
     keep(history)
     return _result(cluster, history, scenario.seed, work.counts + jobs.counts)
 
 
 def _finish_history(
-    stage: SimulatedStage, scenario: Scenario, player: Player, healed_ns: int
+    stage: SimulatedStage,
+    scenario: Scenario,
+    player: Player,
+    healed_ns: int,
+    reference: Reference,
 ) -> History:
     """Add the violations, what was not played, and the log to the history."""
     cluster, judge = stage.cluster, stage.cluster.judge
@@ -208,9 +211,13 @@ def _finish_history(
         stage.note(Remark(at_ns=at_ns, promise=violation.promise, text=violation.text))
     for aim in cluster.aims.missed:
         stage.on_skip(aim, f"its entry, {aim.entry}, never came")
-    stage.note(player.coverage())
     history = stage.history
     history.entries = to_entries(list(_log_of(judge)))
+    coverage = player.coverage()
+    if scenario.has_jobs:
+        unmodelled = find_unmodelled(history, judge.body_at, reference.events)
+        coverage = replace(coverage, unmodelled=unmodelled)
+    stage.note(coverage)
     history.run = Run(
         engine="simulation",
         seed=scenario.seed,

@@ -54,6 +54,8 @@ def _reads_of(state: State) -> Iterator[Asked]:
         return  # without jobs, nodes have ids that no path can name
     yield from map(Asked, ("jobs.list", "allocations.list", "evaluations.list"))
     for node in state.nodes.values():
+        if node.id == node.name:
+            continue  # a client's node has such an id beside jobs too
         yield from (Asked(f"node.{one}", node.id) for one in ("read", "allocations"))
     for _, job_id in state.jobs:
         parts = ("read", "summary", "allocations", "deployments")

@@ -117,6 +117,11 @@ def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
     assert main(["report", "nowhere", "--strict"]) == 2
 
 
+def test_a_text_for_a_numeric_setting_is_no_violation(capsys):
+    assert replay(ALONE + 'settings = { snapshot_entries = "9" }', "--strict") == 2
+    assert "'9' is no number" in capsys.readouterr().err
+
+
 def test_the_examples_are_played_in_full():
     manual = (ROOT / "docs/internals/lab.md").read_text("utf-8")
     examples = re.findall(r"```toml\n(name = .*?)```", manual, re.DOTALL)
