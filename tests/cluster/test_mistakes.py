@@ -75,7 +75,8 @@ def test_clients_beside_agents_raise_no_alarm(operations):
     tables = ", ".join(f"{{ {one} }}" for one in operations)
     text = (
         'name = "a"\nservers = 1\nseed = 2\nduration_ms = 12000\nhas_jobs = true\n'
-        "settings = { heartbeat_ttl_s_min = 2.0, heartbeat_grace_s = 2.0 }\n"
+        "settings = { heartbeat_ttl_s_min = 2.0, heartbeat_grace_s = 2.0,"
+        " history_enabled = true }\n"
         f"operations = [{tables}]"
     )
 
