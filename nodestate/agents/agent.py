@@ -542,9 +542,17 @@ class NodeAgent:
         known = _Assignments(self.machines)
         # An adopted fleet would write once for each of its allocations.
         is_start = not self.has_read and self.identity.adoption is None
-        listing = await self._ask(
-            lambda link: link.pull(self.identity, index, self._cursor, known)
-        )
+
+        def pull(link: Link) -> Awaitable[Listing]:
+            return link.pull(self.identity, index, self._cursor, known)
+
+        asked_s = self._clock.monotonic_s()
+        listing = await self._ask(pull)
+        has_new_work = any(one.id not in known for one in listing.assignments)
+        if has_new_work and self.returned_s() > asked_s:
+            # The answer may have waited in the network while the TTL ran out. Its new work may
+            # have been replaced by now, and would run twice.
+            listing = await self._ask(pull)
         self._index, self._cursor = listing.modify_index, listing.cursor
         self._tally.read_count += 1
         for number, one in enumerate(listing.assignments):

@@ -1,3 +1,4 @@
+import asyncio
 import contextlib
 import itertools
 
@@ -8,6 +9,7 @@ from nodestate.agents.agent import REPORTS_PER_CALL_MAX
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec
+from nodestate.agents.links import HttpLink
 from nodestate.errors import ResponseError
 from nodestate.model.encoding import encode_json
 from nodestate.model.outcome import NODE_SECRET_MISMATCH
@@ -96,6 +98,36 @@ async def test_an_allocation_is_run_and_every_step_is_reported(world):
     said = [report.client_status for (report,) in world.cluster.reports]
     assert said == ["pending", "running", "complete"]
     assert world.cluster.reports[0][0].node_id == world.node_id
+
+
+@pytest.mark.parametrize(("delay_s", "is_started"), [(0.1, True), (3 * TTL_S, False)])
+async def test_work_is_not_started_from_an_answer_that_outlasted_the_ttl(
+    monkeypatch, delay_s, is_started
+):
+    world = World()
+    network = asyncio.Event()
+    network.set()
+
+    def held(call):
+        async def answer_when_connected(*arguments):
+            answer = await call(*arguments)
+            await network.wait()
+            return answer
+
+        return answer_when_connected
+
+    monkeypatch.setattr(HttpLink, "pull", held(HttpLink.pull))
+    monkeypatch.setattr(HttpLink, "heartbeat", held(HttpLink.heartbeat))
+    async with world.running():
+        await world.clock.step(1)
+        network.clear()
+        world.cluster.add(world.node_id)
+        await world.clock.step(delay_s)
+        world.cluster.update(world.node_id, desired_status="stop", client_status="lost")
+        network.set()
+        await settle()
+
+        assert world.agent.machines["a"].assignment.is_wanted is is_started
 
 
 async def test_what_is_stopped_is_reported_complete(world):
