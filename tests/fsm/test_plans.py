@@ -710,6 +710,19 @@ def test_a_system_jobs_allocation_on_another_node_is_no_successor():
     assert result.dropped == ("a-1", "a-9")
 
 
+def test_the_update_of_batch_work_that_has_just_finished_takes_no_room():
+    log = WorkLog(register_job(job("web", group(count=2), type=JobType.BATCH)))
+    full(log)
+    log.accept(report(reported("a-1", "complete")))
+
+    result = log.carry_out(
+        placement("a-2", resources=BIG),
+        updates=(InPlaceUpdate(id="a-1", node_key=N1, resources=BIG),),
+    )
+
+    assert (result.dropped, result.updated_count) == ((), 1)
+
+
 def test_allocations_are_found_by_what_they_belong_to(log):
     log.place(placement("a-2", N2), placement("a-1"))
     log.accept(evaluate_job())
