@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import partial
 from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -1026,17 +1027,22 @@ def _find_gaps(
 
     The latest job version goes first. An instance that was lost before a scale-down would
     otherwise take the place of one that has served since, whose disk and fence are what counts.
+
+    A sticky service may have gone on with a number beyond its count, whose update was still to
+    come. Such an instance goes last, but before a new number with an empty disk.
     """
     lack = group.count - inputs.steady_in(group).total - len(sets.counted())
     if lack <= 0:
         return
     taken = yield from sets.taken()
     earlier = yield from _unreplaced(job, allocations)
+    is_scaled_away = partial(_is_scaled_away, inputs.view, group=group)
+    has_disks = job.type is JobType.SERVICE and group.ephemeral_disk.sticky
     gone = yield from filtered(
         lambda one: (
             not one.next_allocation
             and one.index not in taken
-            and not _is_scaled_away(inputs.view, one, group)
+            and (not is_scaled_away(one) or (has_disks and not is_canary(one)))
         ),
         [*sets.lost, *sets.away, *sets.vacated.values(), *earlier],
     )
@@ -1044,7 +1050,13 @@ def _find_gaps(
     copy_ids = {one.next_allocation for one in sets.outgoing}
     gone = yield from ordered(
         gone,
-        lambda x: (x.id not in copy_ids, -x.job_version, x.is_terminal, x.index),
+        lambda x: (
+            x.id not in copy_ids,
+            is_scaled_away(x),
+            -x.job_version,
+            x.is_terminal,
+            x.index,
+        ),
     )
     numbers = dict.fromkeys((yield from mapped(attrgetter("index"), gone)))
     sets.gaps = set(itertools.islice(numbers, lack))

@@ -138,3 +138,17 @@ def test_a_disconnected_canary_with_a_number_beyond_the_count_is_stopped():
     cluster.lose(3).rest()
 
     assert canary.id not in live_ids(cluster)
+
+
+@pytest.mark.parametrize(("fields", "number"), [(STICKY, 1), (STATELESS, 0)])
+def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields, number):
+    cluster = spread_over(1, 1, **fields)
+    (staying,) = cluster.on(2)
+    cluster.drain(1).register(job(user="new", **fields)).rest()
+    assert live_ids(cluster) == [staying.id]
+
+    cluster.drain(2, -1).rest().set_eligibility(2, "eligible").rest()
+
+    (successor,) = cluster.live()
+    assert successor.index == number
+    assert (successor.previous_allocation == staying.id) is (fields is STICKY)
