@@ -221,6 +221,8 @@ def _registered(registration: Mapping[str, Any]) -> Iterator[Change]:
     match registration:
         case {"key": key, "node": {"Status": "initializing" | "down" as status}}:
             yield _change(_STATUS_VERBS[status], key)
+        case _:
+            pass
 
 
 def _changes_of_conditions(command: Mapping[str, Any]) -> list[Change]:

@@ -31,8 +31,13 @@ def unsettled(state: State, index: int, now_ns: int) -> Iterator[Violation]:
         if job.type.runs_on_every_node and FAILED in statuses:
             continue  # as in Nomad, such work is not rescheduled, and waits for an evaluation
         plan = _new_plan(state, job, index, now_ns)
-        if plan is not None and (plan.placements or plan.stops):
-            counts = f"place {len(plan.placements)} and stop {len(plan.stops)}"
+        if plan is None:
+            continue
+        # The stop of an allocation that has ended changes only its record.
+        stopped = (state.allocations[one.id] for one in plan.stops)
+        running = [one for one in stopped if not one.is_client_terminal]
+        if plan.placements or running:
+            counts = f"place {len(plan.placements)} and stop {len(running)}"
             yield Violation(SETTLED, f"a new evaluation of {job.id} would {counts}")
 
 
