@@ -16,7 +16,7 @@ from nodestate.model.allocation import AWAITS_NODE, PENDING, Allocation
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.event import AllocationUpdated, Event
 from nodestate.model.holds import SHUTDOWN, hold_of, with_hold
-from nodestate.model.job import Job
+from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.start_first import why_stateful
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
@@ -30,6 +30,9 @@ class WorkView(Protocol):
 
     def job_of(self, allocation: Allocation) -> Job | None:
         """Return the version of the job that the allocation runs."""
+
+    def versions_of(self, key: JobKey) -> list[Job]:
+        """Return the versions of a job that are kept, the newest first."""
 
 
 def is_awaited(node: Node | None) -> bool:

@@ -1029,7 +1029,8 @@ def _find_gaps(
     otherwise take the place of one that has served since, whose disk and fence are what counts.
 
     A sticky service may have gone on with a number beyond its count, whose update was still to
-    come. Such an instance goes last, but before a new number with an empty disk.
+    come. Such an instance goes last, but before a new number with an empty disk. A scale-up does
+    not bring back an instance that had ended before the scale-down.
     """
     lack = group.count - inputs.steady_in(group).total - len(sets.counted())
     if lack <= 0:
@@ -1038,11 +1039,17 @@ def _find_gaps(
     earlier = yield from _unreplaced(job, allocations)
     is_scaled_away = partial(_is_scaled_away, inputs.view, group=group)
     has_disks = job.type is JobType.SERVICE and group.ephemeral_disk.sticky
+    lower_index = _index_of_lower_count(inputs.view, job, group) if has_disks else 0
+
+    def has_wanted_disk(one: Allocation) -> bool:
+        is_given_up = one.is_terminal and one.alloc_modify_index < lower_index
+        return has_disks and not (is_canary(one) or is_given_up)
+
     gone = yield from filtered(
         lambda one: (
             not one.next_allocation
             and one.index not in taken
-            and (not is_scaled_away(one) or (has_disks and not is_canary(one)))
+            and (not is_scaled_away(one) or has_wanted_disk(one))
         ),
         [*sets.lost, *sets.away, *sets.vacated.values(), *earlier],
     )
@@ -1060,6 +1067,15 @@ def _find_gaps(
     )
     numbers = dict.fromkeys((yield from mapped(attrgetter("index"), gone)))
     sets.gaps = set(itertools.islice(numbers, lack))
+
+
+def _index_of_lower_count(view: WorkView, job: Job, group: TaskGroup) -> int:
+    """Return the index of the latest job version with fewer instances of the group, or 0."""
+    for version in view.versions_of(job.key):
+        earlier = version.group(group.name)
+        if earlier is None or earlier.count < group.count:
+            return version.job_modify_index
+    return 0
 
 
 def _delay_replacements(

@@ -152,3 +152,23 @@ def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields, n
     (successor,) = cluster.live()
     assert successor.index == number
     assert (successor.previous_allocation == staying.id) is (fields is STICKY)
+
+
+@pytest.mark.parametrize("count", [0, 1])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_scale_up_brings_back_no_number_beyond_the_count(is_lost, count):
+    cluster = spread_over(2, 1, **STICKY)
+    (cluster.lose(2) if is_lost else cluster.drain(2, -1)).rest()
+    scale(cluster, count).add(roomy(3)).rest()
+
+    assert numbers(scale(cluster, count + 1)) == list(range(count + 1))
+
+
+def test_a_higher_number_that_outlasted_a_scale_down_keeps_its_disk_at_a_scale_up():
+    cluster = spread_over(2, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    cluster.drain(1).register(job(user="new", **STICKY)).rest()
+
+    scale(cluster.drain(2, -1).rest(), 2).set_eligibility(2, "eligible").rest()
+
+    assert staying.id in {one.previous_allocation for one in cluster.live()}

@@ -146,6 +146,9 @@ class Work:
     def job_of(self, allocation):
         return self.versions.get(allocation.version_key)
 
+    def versions_of(self, _key):
+        return [self.versions[key] for key in sorted(self.versions, reverse=True)]
+
     def runs(self, numbers, of=None, *, group_name="web", **fields):
         """Add allocations with these numbers, of the job or of an older version of it."""
         version = of or self.job
