@@ -130,6 +130,21 @@ async def test_work_is_not_started_from_an_answer_that_outlasted_the_ttl(
         assert world.agent.machines["a"].assignment.is_wanted is is_started
 
 
+async def test_a_stop_after_a_silence_needs_no_second_answer(world, monkeypatch):
+    async def never(*_):
+        await asyncio.Event().wait()
+
+    world.cluster.add(world.node_id, kind="service")
+    monkeypatch.setattr(HttpLink, "heartbeat", never)
+    await world.clock.step(2.5 * TTL_S)
+    monkeypatch.setattr(HttpLink, "pull", never)  # all but the one under way
+
+    world.cluster.update(world.node_id, desired_status="stop")
+    await settle()
+
+    assert not world.agent.machines["a"].assignment.is_wanted
+
+
 async def test_what_is_stopped_is_reported_complete(world):
     world.cluster.add(world.node_id, kind="service")
     await world.clock.step(30)

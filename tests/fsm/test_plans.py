@@ -723,6 +723,18 @@ def test_the_update_of_batch_work_that_has_just_finished_takes_no_room():
     assert (result.dropped, result.updated_count) == ((), 1)
 
 
+@pytest.mark.parametrize("id_", ["a-1", "unknown"])
+def test_batch_work_that_was_stopped_or_is_gone_gets_no_update(id_):
+    log = WorkLog(register_job(job("web", group(count=2), type=JobType.BATCH)))
+    place_one(log)
+    log.carry_out(stop("a-1"))
+    log.accept(report(reported("a-1", "complete")))
+    log.accept(evaluate_job())
+    update = InPlaceUpdate(id=id_, node_key=N1, resources=resources())
+
+    assert log.carry_out(updates=(update,)).updated_count == 0
+
+
 def test_allocations_are_found_by_what_they_belong_to(log):
     log.place(placement("a-2", N2), placement("a-1"))
     log.accept(evaluate_job())

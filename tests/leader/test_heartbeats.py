@@ -492,6 +492,54 @@ class TestTimersFollowTheNodes:
         tries = min(write_count, SKIPPED_VERDICTS_MAX) + 1
         assert len(world.proposer.commands) == tries
 
+    @pytest.mark.parametrize("change", ["register", "purge", "down"])
+    async def test_a_change_ahead_of_a_verdict_spares_no_other_node(
+        self, world, services, change
+    ):
+        world.register(1, 2)
+        await start_timers(services, 1, 2)
+        world.proposer.gate.clear()
+        await world.clock.step(OWN_S)
+        if change == "down":
+            world.set_status(1, NodeStatus.DOWN)
+        else:
+            getattr(world, change)(1)
+        world.proposer.gate.set()
+        await settle()
+
+        assert 2 in world.down()
+        assert world.metrics.count(MISSED) == (1 if change == "register" else 2)
+
+    async def test_a_node_that_registers_just_after_its_verdict_gets_no_second(
+        self, world, services, timer, monkeypatch
+    ):
+        propose = world.proposer.propose
+
+        async def propose_and_register(command, **options):
+            outcome = await propose(command, **options)
+            world.register(1)
+            return outcome
+
+        monkeypatch.setattr(world.proposer, "propose", propose_and_register)
+        await world.clock.step(OWN_S + 3 * TICK_S)
+
+        assert (len(world.proposer.commands), world.metrics.count(MISSED)) == (1, 1)
+
+    async def test_a_refused_verdict_is_tried_again_after_a_new_period(
+        self, world, services, timer, monkeypatch
+    ):
+        async def refuse(*_, **__):
+            return Refused(RefusalCode.CONFLICT, "not now")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(world.proposer, "propose", refuse)
+            await world.clock.step(OWN_S + TICK_S)
+        assert world.down() == set()
+
+        await world.clock.step(FAILOVER_S + OWN_S)
+
+        assert world.down() == {1}
+
     async def test_a_purge_of_which_nobody_told(self, world, services):
         world.register(1, 2)
         await start_timers(services, 1, 2)

@@ -336,3 +336,14 @@ def test_a_scale_down_stops_no_work_to_repeat_finished_work():
     site.register(batch_of(2)).add(roomy(3)).lead()
 
     assert sorted(one.index for one in site.live()) == [1, 2]
+
+
+def test_a_scale_down_leaves_a_finished_number_beyond_the_count_alone():
+    site = with_the_first_of_three_apart()
+    (last,) = (one for one in site.live() if one.index == 2)
+    site.report(last, **ending(FINISHED))
+
+    site.register(batch_of(2)).lead()
+
+    assert sorted(one.index for one in site.live()) == [0, 1]
+    assert not any(one.is_server_terminal for one in site.all())

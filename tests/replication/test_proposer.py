@@ -20,6 +20,7 @@ from nodestate.model.allocation import ReportedAllocation
 from nodestate.model.command import (
     AgentReport,
     EmitNodeEvents,
+    MissHeartbeats,
     RaiseVersion,
     RegisterNodes,
     ReportAllocations,
@@ -83,6 +84,23 @@ async def test_what_an_older_server_may_not_know_is_not_appended(leader):
 
     assert outcome == Refused(RefusalCode.CONFLICT, NOT_YET)
     assert leader.replica.applied_index() == before
+
+
+@with_cluster(version=10)
+async def test_a_verdict_has_no_seen_index_until_every_server_knows_it(leader):
+    verdict = MissHeartbeats(at_ns=START_NS, keys=(KEY,), seed=bytes(16), seen_index=1)
+
+    async def is_skipped_at(version):
+        raising = RaiseVersion(at_ns=START_NS, version=version)
+        await leader.proposer.propose(raising, deadline_s=2.0)
+        await register(leader)
+        term = leader.replica._journal.entry(leader.replica.applied_index()).term
+        await leader.proposer.propose_as_leader(verdict, term=term, deadline_s=2.0)
+        return not leader.replica.state().node(KEY).is_silent
+
+    # The rule asks for no version, so it would obey any `seen_index` in the log.
+    assert not await is_skipped_at(10)
+    assert await is_skipped_at(11)
 
 
 @with_cluster(version=4)
