@@ -492,7 +492,7 @@ class TestTimersFollowTheNodes:
         tries = min(write_count, SKIPPED_VERDICTS_MAX) + 1
         assert len(world.proposer.commands) == tries
 
-    @pytest.mark.parametrize("change", ["register", "purge", "down"])
+    @pytest.mark.parametrize("change", ["register", "purge", "down", "return"])
     async def test_a_change_ahead_of_a_verdict_spares_no_other_node(
         self, world, services, change
     ):
@@ -500,15 +500,17 @@ class TestTimersFollowTheNodes:
         await start_timers(services, 1, 2)
         world.proposer.gate.clear()
         await world.clock.step(OWN_S)
-        if change == "down":
+        if change == "purge":
+            world.purge(1)
+        if change in ("down", "return"):
             world.set_status(1, NodeStatus.DOWN)
-        else:
-            getattr(world, change)(1)
+        if is_up := change in ("register", "return"):
+            world.register(1)
         world.proposer.gate.set()
         await settle()
 
         assert 2 in world.down()
-        assert world.metrics.count(MISSED) == (1 if change == "register" else 2)
+        assert world.metrics.count(MISSED) == (1 if is_up else 2)
 
     async def test_a_node_that_registers_just_after_its_verdict_gets_no_second(
         self, world, services, timer, monkeypatch
