@@ -42,6 +42,7 @@ FIRST_SEEDS = {
     "misses_nobody": 15,
     "never_looks_for_room_again": 3,
     "overlooks_lost_sectors": 6,
+    "places_a_successor_without_the_stop": 25,
     "places_on_any_node": 7,
     "promotes_without_keys": 13,
     "refuses_long_reports": 3,
