@@ -1030,7 +1030,7 @@ def _find_gaps(
 
     A sticky service may have gone on with a number beyond its count, whose update was still to
     come. Such an instance goes last, but before a new number with an empty disk. A scale-up does
-    not bring back an instance that had ended before the scale-down.
+    not bring back an instance that had ended, or was unknown, at the scale-down.
     """
     lack = group.count - inputs.steady_in(group).total - len(sets.counted())
     if lack <= 0:
@@ -1042,8 +1042,9 @@ def _find_gaps(
     lower_index = _index_of_lower_count(inputs.view, job, group) if has_disks else 0
 
     def has_wanted_disk(one: Allocation) -> bool:
-        is_given_up = one.is_terminal and one.alloc_modify_index < lower_index
-        return has_disks and not (is_canary(one) or is_given_up)
+        had_ended = one.is_terminal and one.alloc_modify_index < lower_index
+        was_unknown = bool(one.alloc_states) and one.job_modify_index < lower_index
+        return has_disks and not (is_canary(one) or had_ended or was_unknown)
 
     gone = yield from filtered(
         lambda one: (

@@ -172,3 +172,11 @@ def test_a_higher_number_that_outlasted_a_scale_down_keeps_its_disk_at_a_scale_u
     scale(cluster.drain(2, -1).rest(), 2).set_eligibility(2, "eligible").rest()
 
     assert staying.id in {one.previous_allocation for one in cluster.live()}
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_a_scale_up_brings_back_no_disconnected_number_beyond_the_count(count):
+    cluster = spread_over(2, 1, **STICKY, **PATIENT).lose(2).rest()
+    scale(cluster, count).after(20).add(roomy(3)).rest()
+
+    assert numbers(scale(cluster, count + 1)) == list(range(count + 1))
