@@ -161,10 +161,12 @@ def _judge_placements(
         original_id = originals.get(placed.id)
         if previous and previous.next_allocation and previous.id != original_id:
             yield ONCE, f"{placed.name} is a second successor of {previous.id}"
+        # An unknown allocation stays beside its replacement until its node returns or is lost.
         live = (
             one
             for one in after.allocations_of(placed.job_key)
-            if not one.is_terminal and one.id != original_id
+            if not (one.is_terminal or (one.is_unknown and one.next_allocation))
+            and one.id != original_id
         )
         if (count := sum(_is_alike(one, placed) for one in live)) > 1:
             yield ONCE, f"{placed.name} is there {count} times"
@@ -230,7 +232,9 @@ def _judge_records(
         successor = after.get(one.next_allocation)
         # An original names only its latest copy, which may follow an earlier copy.
         is_given_up = one.is_terminal and originals.get(id_) == one.previous_allocation
-        if former is not None and former.next_allocation != id_ and not is_given_up:
+        # One that was unknown forgets its replacement at the reconnect, since either may stay.
+        may_forget = is_given_up or (former is not None and former.alloc_states)
+        if former is not None and former.next_allocation != id_ and not may_forget:
             yield RECORDS, f"{former.name} does not know that {one.name} follows it"
         if successor and id_ not in (
             successor.previous_allocation,

@@ -276,7 +276,8 @@ class SilentWorkJudge:
         assert group is not None
         work = _Work(record, group, self._fleet.nodes[record.node_id])
         copies = self._instances[instance_of(record)]
-        if copies:
+        # A job that was purged and registered again is new work, and replaces nothing.
+        if copies and copies[-1].record.job_create_index == record.job_create_index:
             work.objection = self._objection(copies[-1], work.node)
         for earlier in copies:
             work.has_rival |= not earlier.record.is_terminal
