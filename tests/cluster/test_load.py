@@ -21,7 +21,7 @@ from cluster.history import (
     VariableCall,
     VariableVerb,
 )
-from tests.cluster.test_watches import ALONE, ENTRIES, FIRST, GONE, PARKED, S
+from tests.cluster.watched import ALONE, ENTRIES, FIRST, GONE, PARKED, S
 
 WAITED = (2 * S, 9 * S)
 MEANWHILE, LATER = range(10), range(12, 20)

@@ -19,47 +19,14 @@ from cluster.history import (
     ABSENT,
     ALL_NODES,
     Answer,
-    Change,
-    Entry,
     Fault,
     History,
     ServerState,
-    Verb,
     Watch,
     list_state,
     node_mark,
 )
-
-S = 1_000_000_000
-ENTRIES = [
-    Entry(index=1),
-    Entry(index=2, changes=(Change(Verb.REGISTER, "n"),)),
-    Entry(index=3, changes=(Change(Verb.CLOSE, "n"),)),
-    Entry(index=4, changes=(Change(Verb.PURGE, "n"),)),
-]
-FIRST = Watch(
-    client="w",
-    node="n",
-    server="a",
-    asked_index=1,
-    wait_ms=2000,
-    called_ns=0,
-    returned_ns=1 * S,
-    answer=Answer.DONE,
-    index=2,
-    seen="ready eligible",
-)
-SECOND = replace(
-    FIRST,
-    asked_index=2,
-    index=3,
-    seen="ready ineligible",
-    called_ns=1 * S,
-    returned_ns=2 * S,
-)
-GONE = replace(
-    SECOND, asked_index=3, index=4, seen=ABSENT, called_ns=2 * S, returned_ns=3 * S
-)
+from tests.cluster.watched import ALONE, ENTRIES, FIRST, GONE, PARKED, SECOND, S
 
 
 def violated(*watches: Watch, **fields) -> set[str]:
@@ -159,12 +126,6 @@ def test_a_busy_machine_is_no_fault_of_a_server():
 
     assert violated(late, servers=looks[:1]) == {WOKEN}
     assert violated(late, servers=looks) == set()
-
-
-ALONE = Fault(
-    kind="isolate", targets=("a",), began_ns=1 * S, ended_ns=9 * S, observed="yes"
-)
-PARKED = replace(FIRST, called_ns=2 * S, returned_ns=4 * S, index=1, seen=ABSENT)
 
 
 def test_a_server_that_is_cut_off_must_say_so():
