@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from nodestate.local.processes import tied_group
+from nodestate.local.switches import FAULTS_NAME
 from tests.cli.conftest import run_command
 from tests.local.running import DONE_S, NODESTATE, running_up
 from tests.waiting import WORK_DEADLINE_S, until
@@ -80,6 +81,9 @@ def test_a_cluster_that_is_thrown_away_as_it_stops_does_not_come_back(tmp_path):
     with running_up(tmp_path, "-data-dir=u", "-servers=1") as up:
         # Frozen until `up` stops it, the server cannot notice the removal earlier.
         paused = ask(up.addresses, "local pause", "server1")
+        # The pause is noted in this file, which must not be written during the removal.
+        faults = tmp_path / "u/data" / FAULTS_NAME
+        until(lambda: faults.exists() and "server1" in faults.read_text())
         shutil.rmtree(tmp_path / "u")
         os.kill(int(re.search(r"process (\d+)", paused)[1]), signal.SIGTERM)
         up.process.terminate()
