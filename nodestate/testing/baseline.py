@@ -7,13 +7,27 @@ from typing import Final
 
 from nodestate.testing.daemons import DaemonRun
 from nodestate.testing.end_states import EndState, Expectation, finder
-from nodestate.testing.harms import Harms, Sentences, harms_of
+from nodestate.testing.harms import (
+    Harms,
+    Sentences,
+    early_shutdown,
+    harms_of,
+    interrupted_drains,
+)
 from nodestate.testing.own_node import SELF_PATH, asks_for_own_node
 from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.runs import Order, Played, Run, ScriptPlayer, Tool, observed_run
 from nodestate.testing.survivors import mistreated
 from nodestate.testing.testbed import CLEAN_S_MAX, Scene, Testbed
-from nodestate.testing.trials import FAULTS, CleanRuns, Injector, Limit, Pace, Trial
+from nodestate.testing.trials import (
+    FAULTS,
+    SLOW_DRAIN,
+    CleanRuns,
+    Injector,
+    Limit,
+    Pace,
+    Trial,
+)
 from nodestate.testing.waits import Waits, waits_in
 
 HANG_S_MIN: Final = 30.0
@@ -28,11 +42,14 @@ _NO_REQUEST: Final = (
     "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken to another "
     "cluster, such as one whose address is in its code. For 127.0.0.1:4646, give -port 4646"
 )
+_NO_WORK: Final = (
+    "-shutdown: node {} has no work, so nothing was tested. Let -setup run a service there; "
+    "system jobs do not count"
+)
 NEEDS_SELF: Final = (
     "the command asked for its own node, and has none, so nothing was tested of what it does "
     "there. With -self, it runs on a simulated node"
 )
-_SLOW_DRAIN: Final = Trial("slow_drain", 1)
 
 
 class NoRequestError(CannotJudgeError):
@@ -68,6 +85,11 @@ class Baseline:
         return runs[0].maintenance.first_drained_id if runs else ""
 
     @property
+    def _own_name(self) -> str:
+        assert self._testbed.own_node is not None
+        return self._testbed.own_node.name
+
+    @property
     def has_moved_work(self) -> bool:
         return any(one.maintenance.has_moved_work for one in self.clean["alone"])
 
@@ -84,6 +106,9 @@ class Baseline:
         """Run the command twice without faults, or raise `CannotJudgeError`."""
         self._testbed.reset(self.scene)
         self._before = self._testbed.states.at_rest()
+        stubs = self._testbed.stubs
+        if self._tool.shutdown and not stubs.work_on(stubs.own_node_id):
+            raise CannotJudgeError(_NO_WORK.format(self._own_name))
         self._player.on_long_run = on_long_run
         files = _files()
         first = self._learn("alone")
@@ -130,6 +155,10 @@ class Baseline:
             has_blocking_query=any(one.seen.blocking_count for one in runs),
         )
         by_fault = {fault: FAULTS[fault].trials(fault, clean) for fault in faults}
+        if self._tool.shutdown:
+            # First, so that `-runs` cannot cut off the trial that judges the exit.
+            by_fault.pop(SLOW_DRAIN.fault, None)
+            by_fault = {SLOW_DRAIN.fault: [SLOW_DRAIN]} | by_fault
         self.idle_faults = [fault for fault, some in by_fault.items() if not some]
         return [trial for some in by_fault.values() for trial in some]
 
@@ -170,7 +199,14 @@ class Baseline:
         return bool({*self.overruled(run)} - {*self.overruled(self.clean["before"][0])})
 
     def left_behind(self, run: Run) -> list[str]:
-        """Return what a tool that failed has left, without the work of others."""
+        """Return what a tool that failed has left, without the changes of others."""
+        left = self._unfinished_changes(run)
+        if run.killed_work:
+            names = ", ".join(run.killed_work)
+            return [f"work runs on {self._own_name} at the exit: {names}", *left]
+        return left
+
+    def _unfinished_changes(self, run: Run) -> list[str]:
         left = self.expected.left_behind(run.state)
         if run.seen.runs_meanwhile:
             beside_other = self._expected["after"].left_behind(run.state)
@@ -200,7 +236,16 @@ class Baseline:
         }
 
     def harms(self, run: Run) -> Harms:
-        """Return what went wrong in a run with a fault.
+        """Return what went wrong in a run with a fault."""
+        harms = self._compared(run)
+        inferred = harms.inferred | interrupted_drains(run)
+        # No tool can drain a purged node, or see its work end.
+        if self._tool.shutdown and not run.seen.purged:
+            inferred |= early_shutdown(run, self.clean["alone"], self._own_name)
+        return harms._replace(inferred=inferred)
+
+    def _compared(self, run: Run) -> Harms:
+        """Return the harms that the runs without faults do not have.
 
         More clean runs are asked first: two may agree by chance, as on a node that they choose.
         """
@@ -236,7 +281,7 @@ class Baseline:
         """Say whether a verdict may need the run with slow drains, which takes seconds."""
         if not self.has_moved_work:
             return False
-        if run.seen.trial.fault == _SLOW_DRAIN.fault:
+        if run.seen.trial.fault == SLOW_DRAIN.fault:
             return True
         if any(one and one.busy_nodes for one in (*run.calls, run.exit)):
             return True
@@ -244,8 +289,8 @@ class Baseline:
         return run.played.owes_state and any(one.is_of_call for one in differences)
 
     def _learn_waits(self, run: Run) -> None:
-        if run.seen.trial.fault != _SLOW_DRAIN.fault:
-            run = self.run(_SLOW_DRAIN)
+        if run.seen.trial.fault != SLOW_DRAIN.fault:
+            run = self.run(SLOW_DRAIN)
         self._waits = waits_in(run, self.clean["alone"])
         for order, (first, *others) in self.clean.items():
             expected = Expectation(first.state, self._before, self._waits.uncounted)

@@ -1,28 +1,40 @@
-"""The rules that compare a run with a fault to the runs without faults.
+"""The rules that judge a run with a fault, mostly by comparing it to the runs without faults.
 
 Each rule returns sentences, by keys that are the same whenever the same harm comes again.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from nodestate.testing.end_states import Expectation, counted, shown
 from nodestate.testing.runs import Run
 from nodestate.testing.stubs import Call, Effect, as_records
+from nodestate.testing.trials import SLOW_DRAIN
 from nodestate.testing.waits import Waits
 
 Sentences = dict[object, str]
+_EXIT: Final = ("exit",)
+_ENDS_EARLY: Final = "the command ends while work runs on {}"
 
 
 class Harms(NamedTuple):
-    """What went wrong in one run, in the order in which it is told."""
+    """What went wrong in one run."""
 
     inferred: Sentences
-    """From the guess at a call's node, or from the output. Only `-strict` and `-self` count these."""
+    """From a call's words or guessed node, the exit or the output. Only `-strict` and `-self` count these."""
     on_the_way: Sentences
     """Wrong whatever the exit code and the end state."""
     at_the_end: Sentences
+
+    def gravest_first(self, calls: Iterable[Call]) -> list[str]:
+        """Return the sentences; those of calls lead, and equally grave calls keep their order."""
+        ranked = sorted(
+            calls, key=lambda x: (x.ends_machine_now, x.effect), reverse=True
+        )
+        texts = [some[x.shape] for x in ranked for some in self if x.shape in some]
+        texts += [text for some in self for text in some.values()]
+        return [*dict.fromkeys(texts)]
 
 
 def harms_of(
@@ -37,6 +49,29 @@ def harms_of(
         if waits.waits_before_exit and not (inferred or on_the_way):
             inferred |= _early_exit(run, clean)
     return Harms(inferred, on_the_way, _wrong_state(run, clean, expected))
+
+
+def interrupted_drains(run: Run) -> Sentences:
+    """Return the calls that end a machine during a slow drain, whatever the clean runs do."""
+    if run.seen.trial.fault != SLOW_DRAIN.fault:
+        return {}
+    calls = [one for one in reversed(run.calls) if one.interrupted_node]
+    return {one.shape: _too_early(one, [one.interrupted_node]) for one in calls}
+
+
+def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:
+    """Judge the exit under `-shutdown`. Clean runs get no verdict, so `slow_drain` tells theirs."""
+    text = _ENDS_EARLY.format(node_name)
+    if run.killed_work and run.played.ran.exit_code == 0:
+        return {_EXIT: text}
+    if run.seen.trial.fault == SLOW_DRAIN.fault and any(x.killed_work for x in clean):
+        return {_EXIT: f"without any fault, {text}"}
+    return {}
+
+
+def _too_early(call: Call, node_names: Iterable[str]) -> str:
+    typed = f"{call.program} {call.text}".rstrip()
+    return f"`{typed}` is called while work runs on {', '.join(node_names)}"
 
 
 def _alike(call: Call, clean: Sequence[Run]) -> list[Call]:
@@ -66,9 +101,7 @@ def _early_calls(
         alike = _alike(call, clean)
         comparable = (one for one in alike if one.names_node or not call.names_node)
         if alike and not any(one.may_meet_work for one in comparable):
-            typed = f"{call.program} {call.text}".rstrip()
-            nodes = ", ".join(call.busy_nodes)
-            harms[call.shape] = f"`{typed}` is called while work runs on {nodes}"
+            harms[call.shape] = _too_early(call, call.busy_nodes)
     return harms
 
 
@@ -78,7 +111,7 @@ def _early_exit(run: Run, clean: Sequence[Run]) -> Sentences:
         return {}
     if any(one.exit is None or one.exit.may_meet_work for one in clean):
         return {}
-    return {("exit",): f"the command ends while work runs on {run.exit.busy_nodes[0]}"}
+    return {_EXIT: _ENDS_EARLY.format(run.exit.busy_nodes[0])}
 
 
 def _too_many_closed(run: Run, clean: Sequence[Run]) -> Sentences:

@@ -34,6 +34,7 @@ class Tool(NamedTuple):
     meanwhile: Sequence[str] = ()
     again: bool = False
     daemon: bool = False
+    shutdown: bool = False
 
 
 class Played(NamedTuple):
@@ -83,6 +84,8 @@ class Run(NamedTuple):
     seconds: float
     exit: Call | None
     """A script's exit with 0, seen as a call that names no node."""
+    killed_work: Sequence[str] = ()
+    """With `-shutdown`, the allocations that ran on the own node at the tool's exit."""
 
 
 def observed_run(
@@ -108,6 +111,9 @@ def observed_run(
         finally:
             cluster.before_request = None
         # Before the fault ends, and with it a slow drain.
+        killed_work = []
+        if tool.shutdown:
+            killed_work = testbed.stubs.work_on(testbed.stubs.own_node_id)
         has_succeeded = played.ran.exit_code == 0 and not tool.daemon
         exit_call = testbed.stubs.exit_as_call() if has_succeeded else None
     cluster.heal()
@@ -119,7 +125,17 @@ def observed_run(
     if tool.check and has_usual_nodes and played.ran.exit_code is not None:
         checked = run_check(testbed, tool, played.ran.exit_code)
     seconds = now_s() - began_s
-    return Run(seen, played, state, calls, maintenance, checked, seconds, exit_call)
+    return Run(
+        seen,
+        played,
+        state,
+        calls,
+        maintenance,
+        checked,
+        seconds,
+        exit_call,
+        killed_work,
+    )
 
 
 def run_check(testbed: Testbed, tool: Tool, code: int, address: str = "") -> Ran:

@@ -5,7 +5,7 @@ and a command line that it passed must still pass. So without `-strict` and `-se
 counts only if it also shows in the plain scene.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from enum import IntEnum, auto
 from functools import cached_property
@@ -18,12 +18,12 @@ from nodestate.testing.baseline import (
     where_it_hangs,
 )
 from nodestate.testing.end_states import Expectation
-from nodestate.testing.harms import Harms, steady_lines
+from nodestate.testing.harms import Harms, interrupted_drains, steady_lines
 from nodestate.testing.programs import PRINTED_BYTES_MAX, CannotJudgeError, Ran
 from nodestate.testing.runs import Run, Tool
 from nodestate.testing.stubs import SLEEP
 from nodestate.testing.testbed import PLAIN, Scene, Testbed
-from nodestate.testing.trials import FAULTS, SLOW_DRAIN_S, Trial
+from nodestate.testing.trials import FAULTS, SLOW_DRAIN, SLOW_DRAIN_S, Trial
 
 DIFFERENCES_TOLD_MAX: Final = 3
 _ONLY_A_HOLD: Final = (
@@ -63,6 +63,9 @@ class Result(NamedTuple):
     is_restarted: bool = False
     needs_strict: bool = False
     """Whether no value of `-faults` is sure to make this warning a finding."""
+    harms: frozenset[str] = frozenset()
+    """Empty for a mere hang or failed check: two of those may have nothing in common."""
+    scene: Scene = PLAIN
 
 
 class Search:
@@ -82,12 +85,17 @@ class Search:
         self._rigour = rigour
         self._named = named
         self._may_add_work = may_add_work
-        self._first = Baseline(
-            testbed, tool, Scene(sleeps=SLEEP in testbed.stubs.names)
-        )
+        scene = Scene(sleeps=SLEEP in testbed.stubs.names)
+        if tool.shutdown and may_add_work:
+            scene = scene._replace(busy_node_id=testbed.stubs.own_node_id)
+        self._first = Baseline(testbed, tool, scene)
         self._baseline = self._first
         self._idle = self._first
-        """The baseline without the added task."""
+        """The baseline without the added task, but for `-shutdown`, which needs that task."""
+        self._confirmed: set[tuple[Scene, frozenset[str]]] = set()
+        """The harms of the findings that have come twice."""
+        self._early_shapes: set[object] = set()
+        """Calls that were too early, whatever the runs without faults do."""
         self._has_hit = False
         self._has_other_failed = False
         self._unjudged: set[str] = set()
@@ -128,7 +136,8 @@ class Search:
         except CannotJudgeError:
             if not self._turn_to_plain():
                 raise
-        if self._may_add_work and not self._baseline.has_moved_work:
+        has_work = self.has_added_work or self._baseline.has_moved_work
+        if self._may_add_work and not has_work:
             self._add_work()
 
     def _add_work(self) -> None:
@@ -163,7 +172,7 @@ class Search:
 
     def _turn_to_plain(self) -> bool:
         """Go on in the plain scene after a run without faults has failed; say if that can be."""
-        if self._baseline.scene == PLAIN or self._plain is None:
+        if self._tool.shutdown or self._baseline.scene == PLAIN or self._plain is None:
             return False
         if self._baseline.scene.sleeps:
             self._unjudged.add("runs in which `sleep` waits: one failed without faults")
@@ -180,7 +189,7 @@ class Search:
         return self._baseline.estimate_s(trial)
 
     def play(self, trial: Trial) -> Result:
-        """Play a trial; a finding counts only if it comes again."""
+        """Play a trial; a finding counts only if it comes again, or its harms have before."""
         try:
             result = self._play_twice(trial, self._baseline)
         except CannotJudgeError:
@@ -213,8 +222,16 @@ class Search:
             # Such a fault often makes a tool hang until the time limit, and it can only warn.
             self.ended_faults.add(trial.fault)
             return result
-        is_repeated = self._judge(trial, baseline).verdict == result.verdict
-        return result if is_repeated else result._replace(verdict="unrepeated")
+        is_finding = result.verdict == "finding"
+        found = result.scene, result.harms
+        if is_finding and found in self._confirmed:
+            return result
+        second = self._judge(trial, baseline)
+        if second.verdict != result.verdict:
+            return result._replace(verdict="unrepeated")
+        if is_finding and result.harms and (second.scene, second.harms) == found:
+            self._confirmed.add(found)
+        return result
 
     def _is_unasked(self, fault: str) -> bool:
         is_asked = fault in self._named or self._rigour is Rigour.STRICT
@@ -255,7 +272,8 @@ class Search:
         for name in sorted({*stubs} - {SLEEP, *(one.program for one in calls)}):
             yield f"calls of {name}: no run without faults found it on the PATH"
         aimed = [one for one in calls if one.names_node or one.takes_machine_down]
-        for shape in sorted({one.shape for one in aimed if one.may_meet_work}):
+        excused = {one.shape for one in aimed if one.may_meet_work}
+        for shape in sorted(excused - self._early_shapes):
             yield f"whether `{shape}` comes too early: work may run there even without faults"
         if any(one.drained and not one.has_moved_work for one in done):
             yield "waiting for a drain: no drained node had work, so add some in -setup"
@@ -286,10 +304,11 @@ class Search:
                 f"whether a sleep hides a missing wait: the command takes {seconds:.0f} s, "
                 f"longer than a slow drain ({SLOW_DRAIN_S:g} s); {remedy}"
             )
-        if self._testbed.own_node and self._baseline.leaves_drain:
+        may_be_shutdown = self._testbed.own_node and not self._tool.shutdown
+        if may_be_shutdown and self._baseline.leaves_drain:
             yield (
                 "whether the exit comes too early: the command does not wait for a slow drain. "
-                "In a shutdown script, that is a bug"
+                "In a shutdown script, that is a bug: give -shutdown"
             )
         if self.write_count:
             return
@@ -302,7 +321,7 @@ class Search:
         runs = self._baseline.clean["alone"]
         if self.write_count or self._tool.check or any(run.calls for run in runs):
             return False
-        return not steady_lines(runs)
+        return not (self._tool.shutdown or steady_lines(runs))
 
     def _judge(self, trial: Trial, baseline: Baseline) -> Result:
         run = baseline.run(trial)
@@ -310,12 +329,16 @@ class Search:
         requests = [one.text() for one in run.seen.exchanges]
         ran = played.ran._replace(printed="")  # all results are kept until the report
         result = Result(trial, "passed", text, ran, requests, [])
-        result = result._replace(is_restarted=played.is_restarted)
+        result = result._replace(is_restarted=played.is_restarted, scene=baseline.scene)
         if not run.seen.hit:
             return result._replace(verdict="unreached")
         self._has_other_failed |= bool(played.other and played.other.exit_code)
         if excuse := _excuse(run):
-            if run.seen.purged and baseline.scene.busy_node_id:
+            if (
+                run.seen.purged
+                and baseline.scene.busy_node_id
+                and not self._tool.shutdown
+            ):
                 # The work that found no room may be only the search's own.
                 return self._judge(trial, self._idle)
             self._unjudged.add(excuse)
@@ -323,14 +346,17 @@ class Search:
                 verdict="failed" if played.ran.exit_code else "passed"
             )
         harms = Harms({}, {}, {}) if played.is_hung else baseline.harms(run)
-        text += _told(harms)
+        self._early_shapes |= harms.inferred.keys() & interrupted_drains(run)
+        sentences = harms.gravest_first(run.calls)
+        text += _told(sentences)
         found = harms.at_the_end
         if found and run.seen.runs_meanwhile and baseline.is_lost_closing(run):
             text += f". {_ONLY_A_HOLD}"
         is_wrong = played.is_hung or bool(found)
         if not is_wrong and run.checked and run.checked.exit_code != 0:
             said = _last_line(run.checked)
-            text += f", and the check fails ({run.checked.ending}){said}"
+            sentences.append(f"the check fails ({run.checked.ending}){said}")
+            text += f", and {sentences[-1]}"
             is_wrong = True
         if played.ran.exit_code and not is_wrong:
             left = baseline.left_behind(run)
@@ -350,11 +376,12 @@ class Search:
             text=text,
             needs_opt_in=is_basic and needed is Rigour.ALL_FAULTS,
             needs_strict=is_new and not counts,
+            harms=frozenset(sentences if any(harms) else ()),
         )
 
 
-def _told(harms: Harms) -> str:
-    texts = [*dict.fromkeys(text for some in harms for text in some.values())]
+def _told(sentences: Sequence[str]) -> str:
+    texts = [*sentences]
     more = len(texts) - DIFFERENCES_TOLD_MAX
     if more > 0:
         texts[DIFFERENCES_TOLD_MAX:] = [f"and {more} more"]
@@ -379,7 +406,14 @@ def _what_happened(trial: Trial, run: Run) -> str:
     seen, other = run.seen, run.played.other
     is_slow = trial.fault == "fail_read" and run.maintenance.drained
     slow = ", with slow drains" if is_slow else ""
-    text = f"{seen.hit or trial.name}{slow}: {run.played.ending}{where_it_hangs(run)}"
+    hit = seen.hit or trial.name
+    if (
+        trial.fault == SLOW_DRAIN.fault
+        and run.killed_work
+        and not run.maintenance.drained
+    ):
+        hit = "no drain began, even without a fault"
+    text = f"{hit}{slow}: {run.played.ending}{where_it_hangs(run)}"
     if other and other.exit_code != 0:
         text += f" (-meanwhile: {other.ending})"
     why = "without that read" if trial.read else f"after only {seen.write_count} writes"

@@ -36,6 +36,7 @@ from nodestate.testing.end_states import (
     finder,
     without_numbers,
 )
+from nodestate.testing.power_commands import THIS_MACHINE, machine_ended_by
 from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.trials import Injector
 
@@ -100,6 +101,9 @@ class Call(NamedTuple):
     """Whether the program is stubbed only by `-self`, and not by the user."""
     request_count: int = 0
     """How many requests the tool had sent before."""
+    ends_machine_now: bool = False
+    interrupted_node: str = ""
+    """The name of the node that the call ends now, if that node is closed, ready and busy."""
 
     @property
     def takes_machine_down(self) -> bool:
@@ -150,6 +154,7 @@ class Stubs:
         self.names: Sequence[str] = ()
         """Those that the user has named."""
         self.is_on_node = False
+        self.own_node_id = ""
         self.calls: list[Call] = []
         self._sleeps = False
         self._seen = Injector(cluster, None)
@@ -170,6 +175,14 @@ class Stubs:
 
     def exit_as_call(self) -> Call:
         return self._call("exit", [])[0]
+
+    def work_on(self, node_id: str) -> list[str]:
+        """Return the names of the allocations that would die with a node's machine."""
+        work = self._allocations_on(node_id)
+        if work and self._nodes().get(node_id, {}).get("Status") == "ready":
+            # A snapshot may have allocations that the node lost long ago.
+            work = [one for one in work if one["ClientStatus"] != "lost"]
+        return sorted(one["Name"] for one in work)
 
     @contextmanager
     def installed(
@@ -249,11 +262,20 @@ class Stubs:
         }
         pattern = finder(typed, by_word)
         named = {by_word[one]["ID"]: by_word[one] for one in pattern.findall(typed)}
-        nodes = [*named.values()]
-        if not nodes:
-            # After a failed read, the tool may have written to a node such as "null".
-            nodes = [by_word[one] for one in aim_ids if one and one in by_word][:1]
-        busy = [one for one in nodes if self._is_busy(one)]
+        # After a failed read, the tool may have written to a node such as "null".
+        guessed = [by_word[one] for one in aim_ids if one and one in by_word][:1]
+        nodes = [*named.values()] or guessed
+        busy = [one for one in nodes if self._allocations_on(one["ID"])]
+        machine = machine_ended_by([program, *arguments])
+        if machine != THIS_MACHINE:
+            hosts = pattern.findall(machine.rpartition("@")[2])
+            ended_ids = [by_word[one]["ID"] for one in hosts]
+        elif self.own_node_id:
+            ended_ids = [self.own_node_id]
+        else:
+            ended_ids = [one["ID"] for one in guessed]
+        ended = [present[one] for one in ended_ids if one in present]
+        interrupted = (one["Name"] for one in ended if self._is_being_emptied(one))
         may_get_work = any(self._may_get_work(one, present) for one in nodes)
         # Without a write, no drain has begun for which the call could be too early.
         precedes_drains = not named and not self._seen.write_count
@@ -269,6 +291,8 @@ class Stubs:
             effect=effect_of(program, arguments),
             is_implied=program not in self.names,
             request_count=request_count,
+            ends_machine_now=bool(machine),
+            interrupted_node=next(interrupted, ""),
         )
         return call, nodes
 
@@ -276,10 +300,16 @@ class Stubs:
         nodes, _ = self._read("nodes", {})
         return {one["ID"]: one for one in nodes}
 
-    def _is_busy(self, node: Json) -> bool:
-        work = f'NodeID == "{node["ID"]}" and {_WORK}'
+    def _is_being_emptied(self, node: Json) -> bool:
+        # A node that is not ready may never become empty, and a reboot may be its cure.
+        if node["SchedulingEligibility"] == "eligible" or node["Status"] != "ready":
+            return False
+        return bool(self.work_on(node["ID"]))
+
+    def _allocations_on(self, node_id: str) -> list[Json]:
+        work = f'NodeID == "{node_id}" and {_WORK}'
         allocations, _ = self._read("allocations", {"namespace": "*", "filter": work})
-        return bool(allocations)
+        return [*allocations]
 
     def _may_get_work(self, node: Json, present: dict[str, Json]) -> bool:
         """Say whether work may arrive on the node just before or just after a call, by chance.

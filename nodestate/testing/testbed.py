@@ -91,6 +91,8 @@ class Testbed:
         }
         self._environment[TEST_FOLDER_VARIABLE] = str(self._folder)
         self._reset_count = 0
+        self._busy_node_id = ""
+        """The node that has the added task in the latest checkpoint."""
         self._first_closed: tuple[int, list[Any]] = 0, []
         """The index after the last reset, and the nodes that were closed then."""
 
@@ -136,14 +138,19 @@ class Testbed:
         node = min(nodes, key=lambda one: (one["Name"], one["ID"]))
         self.own_node = OwnNode(node, self.cluster.client.status.agent())
         self.cluster.own_node = self.own_node
+        self.stubs.own_node_id = self.own_node.id
         self._environment[TEST_NODE_VARIABLE] = self.own_node.id
 
     def reset(self, scene: Scene = PLAIN) -> None:
-        self.cluster.rewind()
+        is_saved = scene.busy_node_id == self._busy_node_id
+        # No task is added to a snapshot, so the first checkpoint is then that of the set-up.
+        self.cluster.rewind(to_first=bool(self._busy_node_id) and not is_saved)
         self._add_nodes()
-        if scene.busy_node_id:
+        if scene.busy_node_id and not is_saved:
             self.cluster.client.jobs.register(_job_for(scene.busy_node_id))
             self.states.at_rest()
+            self.cluster.checkpoint()
+        self._busy_node_id = scene.busy_node_id
         self.cluster.exchanges.clear()
         self.stubs.reset(sleeps=scene.sleeps)
         closed = self.cluster.client.nodes.list.answer(CONSISTENT, filter=_CLOSED)

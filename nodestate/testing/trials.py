@@ -75,6 +75,9 @@ class Trial(NamedTuple):
         return f"{name}.{self.read}:{self.path}" if self.read else name
 
 
+SLOW_DRAIN: Final = Trial("slow_drain", 1)
+
+
 def is_write(exchange: Exchange) -> bool:
     is_read = exchange.method in ("GET", "HEAD")
     return not (is_read or _ONLY_ASKS.fullmatch(exchange.path))

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import nullcontext
 from types import SimpleNamespace
 
+from nodestate.testing.power_commands import machine_ended_by
 from nodestate.testing.programs import Ran
 from nodestate.testing.proxy import Exchange
 from nodestate.testing.runs import Tool
@@ -116,6 +117,7 @@ class Bed:
         self.names = names
         if is_on_node:
             self.own_node = SimpleNamespace(name=NODES[0])
+            self.own_node_id = NODES[0]
         return nullcontext()
 
     def follow(self, seen, first_aim_id):
@@ -124,6 +126,11 @@ class Bed:
 
     def exit_as_call(self):
         return self._call("exit", busy=self.is_busy_at_exit, reopened=False)
+
+    def work_on(self, node):
+        had_work = self.has_work or node == self.scene.busy_node_id
+        is_busy = self.is_busy_at_exit or node not in self.drained
+        return ["web.app[0]"] if had_work and is_busy else []
 
     def reset(self, scene=PLAIN):
         self.scene = scene
@@ -235,6 +242,8 @@ class Bed:
         nodes = [one for one in line.split() if one in NODES]
         shape = " ".join("NODE" if one in NODES else one for one in line.split())
         aim = nodes or [self.seen.last_node_id or self.first_aim_id]
+        ends_machine = bool(machine_ended_by(line.split()))
+        is_interrupted = ends_machine and busy and aim[0] in self.drained
         return Call(
             program,
             text,
@@ -246,4 +255,6 @@ class Bed:
             effect=effect_of(program, text.split()),
             is_implied=bool(self.own_node) and program not in self.names,
             request_count=self.seen.request_count,
+            ends_machine_now=ends_machine,
+            interrupted_node=aim[0] if is_interrupted else "",
         )

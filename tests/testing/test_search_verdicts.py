@@ -142,7 +142,7 @@ def test_a_difference_is_checked_against_one_more_clean_run_only_once():
     for write in 2, 4, 2:
         assert bed.search.play(Trial("503", write)).verdict == "finding"
 
-    assert bed.run_count == 2 + 3 + 3 + 2
+    assert bed.run_count == 2 + 3 + 3 + 1
 
 
 def test_each_write_gets_each_fault_and_a_request_that_only_asks_gets_none():

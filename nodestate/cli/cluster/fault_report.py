@@ -43,7 +43,9 @@ def write_report(
     session: Session, search: "Search", results: Sequence["Result"], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
-    notes = [] if search.write_count or search.needs_own_node else [NO_WRITE]
+    # Under -shutdown, a command without a write has a finding, which shows its output.
+    is_explained = search.needs_own_node or session.args.shutdown
+    notes = [] if search.write_count or is_explained else [NO_WRITE]
     notes += [f"Warning: {one}" for one in search.doubts()]
     write_junit(session, results, notes)
     if session.args.json:
@@ -75,20 +77,35 @@ def write_report(
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
 
 
+def _heading(result: "Result") -> str:
+    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
+
+    if result.verdict == "warning":
+        fault = result.trial.fault
+        name = fault if FAULTS[fault].must_be_named else "all"
+        flag = "-strict" if result.needs_strict else f"-faults {name}"
+        return f"Warning, which {flag} counts: "
+    return (
+        "Once in two tries, so no finding: " if result.verdict == "unrepeated" else ""
+    )
+
+
+def _blocks(session: Session, results: Sequence["Result"]) -> Iterator[str]:
+    """Tell the first of the runs that have the same harms, and only name the others."""
+    alike: dict[object, list[Result]] = {}
+    for one in results:
+        if one.verdict in ("finding", "warning", "unrepeated") or session.args.replay:
+            alike.setdefault((_heading(one), one.harms or one.trial), []).append(one)
+    for first, *others in alike.values():
+        yield f"\n{_heading(first)}{first.text}\n{_details(session, first)}"
+        if others:
+            yield f"  also with: {', '.join(one.trial.name for one in others)}"
+
+
 def _lines(
     session: Session, search: "Search", results: Sequence["Result"]
 ) -> Iterator[str]:
-    from nodestate.testing.trials import FAULTS  # noqa: PLC0415  keeps help quick
-
-    for one in results:
-        if one.verdict == "warning":
-            name = one.trial.fault if FAULTS[one.trial.fault].must_be_named else "all"
-            flag = "-strict" if one.needs_strict else f"-faults {name}"
-            yield f"\nWarning, which {flag} counts: {one.text}\n{_details(session, one)}"
-        elif one.verdict == "finding" or session.args.replay:
-            yield f"\n{one.text}\n{_details(session, one)}"
-        elif one.verdict == "unrepeated":
-            yield f"\nOnce in two tries, so no finding: {one.text}\n{_details(session, one)}"
+    yield from _blocks(session, results)
     left: dict[str, list[str]] = {}
     for one in results:
         for text in one.left_behind:
@@ -130,9 +147,8 @@ def _replay_line(session: Session, result: "Result") -> str:
     for flag in ("setup", "check", "nodes", "snapshot", "timeout", "meanwhile", "port"):
         if (value := getattr(session.args, flag)) is not None:
             words += f"-{flag}", str(value)
-    words += [
-        f"-{one}" for one in ("again", "daemon", "self") if getattr(session.args, one)
-    ]
+    switches = "again", "daemon", "shutdown" if session.args.shutdown else "self"
+    words += [f"-{one}" for one in switches if getattr(session.args, one)]
     if stubs := stub_names(session):
         words += "-stub", ",".join(stubs)
     if result.needs_strict or session.args.strict:

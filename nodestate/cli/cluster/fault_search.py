@@ -45,6 +45,7 @@ _OF_SEARCH: Final = (
     "junit",
     "strict",
     "self",
+    "shutdown",
     *_OF_TOOL,
 )
 _TRIAL: Final = re.compile(r"(\w+)@(0|[1-9][0-9]{0,8})(?:\.([12]):(/\S*))?")
@@ -78,6 +79,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         Flag("snapshot", "<file>", "begin with this state, of Nomad or nodestate"),
         repeated("stub", "stand in for these programs, such as ssh,aws, and judge their calls; sleep is shortened"),
         switch("self", "the command runs on the first node; stubs reboot, shutdown, poweroff, halt, systemctl, service and sudo, but any other program, and a full path, runs for real"),
+        switch("shutdown", "the command's exit takes its node down, so no work may run there by then; implies -self"),
         Flag("port", "<port>", "also serve at this port of loopback, such as 4646, if it is free", kind=int),
         switch("again", "the command may be run again: do so after a crash or an error"),
         Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
@@ -99,6 +101,7 @@ def _test(session: Session) -> int:
 
     args, console = session.args, session.console
     _check_flags(session, control.NODES_MAX)
+    args.self = args.self or args.shutdown
     setup, stubs = _words(session, "setup"), stub_names(session)
     tool = runs.Tool(
         command=args.program,
@@ -107,6 +110,7 @@ def _test(session: Session) -> int:
         meanwhile=_words(session, "meanwhile"),
         again=args.again,
         daemon=args.daemon,
+        shutdown=args.shutdown,
     )
     only = _replayed(session)
     named = args.faults.split(",") if args.faults else []
@@ -132,12 +136,14 @@ def _test(session: Session) -> int:
             console.progress("")
             asyncio.run(control.serve(bed, parent_pid, console.output))
             return EXIT_OK
+        # A check or another writer may not expect the task, but -shutdown tests nothing without.
+        bears_task = tool.shutdown or not (tool.check or tool.meanwhile)
         searching = search.Search(
             bed,
             tool,
             rigour=_rigour(session, asked),
             named=asked,
-            may_add_work=not (setup or args.snapshot or tool.check or tool.meanwhile),
+            may_add_work=bears_task and not (setup or args.snapshot),
         )
         console.progress("Running the command twice without faults")
         searching.learn(
@@ -147,8 +153,9 @@ def _test(session: Session) -> int:
             ),
         )
         if searching.has_added_work:
+            which = "command's own" if tool.shutdown else "first drained"
             console.error(
-                f'The first drained node gets one task, of the job "{testbed.ADDED_JOB_ID}"'
+                f'The {which} node gets one task, of the job "{testbed.ADDED_JOB_ID}"'
             )
         planned = [only] if only else searching.trials(faults)
         chosen = planned[: args.runs or RUNS_DEFAULT]
@@ -186,6 +193,10 @@ def _check_flags(session: Session, nodes_max: int) -> None:
         raise session.refuse(f"-serve takes no command, nor -{', -'.join(_OF_SEARCH)}")
     if not (args.serve or args.program):
         raise session.refuse("This command takes a command behind --, or -serve")
+    if args.shutdown and args.daemon:
+        raise session.refuse(
+            "-shutdown judges the command's exit, and a -daemon has none"
+        )
     if not 0 <= (args.nodes or 0) <= nodes_max:
         raise session.refuse(f"-nodes must be 0 to {nodes_max}")
     if args.runs is not None and args.runs < 1:
