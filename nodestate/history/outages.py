@@ -10,11 +10,13 @@ import msgspec
 
 from nodestate.clock import Clock, Pace, in_slices
 from nodestate.errors import RequestError
-from nodestate.fsm import drains
-from nodestate.fsm.nodes import (
-    MARKED_INELIGIBLE,
+from nodestate.fsm.outage_causes import (
+    CAUSE_OF_EVENT,
+    REPORTED,
+    RETURN_EVENTS,
+    TTL,
+    why_closed,
 )
-from nodestate.fsm.outage_causes import CAUSE_OF_EVENT, REPORTED, RETURN_EVENTS, TTL
 from nodestate.fsm.state import NODES
 from nodestate.history.chunks import Entry
 from nodestate.history.reading import NodeChange, Timeline
@@ -244,7 +246,7 @@ class OutageSearch:
             return
         if node is None or node.scheduling_eligibility != INELIGIBLE:
             del self._without_reason[key]  # the node was closed without a reason
-        elif reason := _why_closed(node):
+        elif reason := _maintenance_reason(node):
             for found in self._without_reason.pop(key):
                 found.reason = reason
 
@@ -261,12 +263,7 @@ def _cause(node: Node, start: Entry) -> str:
     return ""
 
 
-def _why_closed(node: Node) -> str:
+def _maintenance_reason(node: Node) -> str:
     if node.holds:
         return "; ".join(one.reason or f"held by {one.owner}" for one in node.holds)
-    for event in reversed(node.events):
-        if event.message == MARKED_INELIGIBLE:
-            return (event.details or {}).get("reason", "")
-        if event.message in {drains.STARTED, drains.CHANGED} and node.last_drain:
-            return (node.last_drain.meta or {}).get("message", "")
-    return ""
+    return why_closed(node, node.events)

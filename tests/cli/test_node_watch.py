@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.cli.inventory import alerts
-from nodestate.cli.inventory.circumstances import circumstances_of
+from nodestate.cli.inventory.circumstances import Circumstances, circumstances_of
 from nodestate.cli.inventory.notices import Notice, changes_between
 from nodestate.cli.session import CommandError
 from nodestate.cli.terminal import point_in_time
@@ -325,6 +325,31 @@ def test_a_lapsed_ttl_is_named_and_a_return_never_says_down(cluster):
     assert "down" not in str(rose).lower()
 
 
+@pytest.mark.parametrize(
+    ("is_opened", "message", "closed"),
+    [
+        (False, "", "closed (new disks)"),
+        (False, "new kernel", "closed (new kernel)"),
+        (True, "", "closed"),
+    ],
+)
+def test_a_drain_without_a_message_keeps_the_reason_of_a_closed_node(
+    cluster, is_opened, message, closed
+):
+    nodes = cluster.client.nodes
+    cluster.add_node(External=True, Name="a")
+    with lasting(cluster, "node watch") as (out, _):
+        assert told(out) == []
+        nodes.set_eligibility("a", "ineligible", reason="new disks")
+        if is_opened:
+            nodes.set_eligibility("a", "eligible")
+        nodes.drain("a", DrainSpec(), reason=message)
+        time.sleep(2)
+        nodes.heartbeat_external(down=["a"])
+
+        assert told(out)[-1] == f'"a" {DOWN}; {closed}'
+
+
 def agent_node(status, events):
     """Return a node with `events`, which are messages by their times in seconds."""
     return Node(
@@ -383,6 +408,18 @@ def test_the_message_of_an_older_drain_is_not_why_a_node_is_closed():
     )
 
     assert circumstances_of(node).reason == ""
+
+
+def test_a_watch_that_missed_an_opening_does_not_lend_the_old_reason_to_a_drain():
+    messages = ("registered", "marked as eligible for scheduling", "drain strategy set")
+    node = replace(
+        agent_node("ready", dict(enumerate(messages))),
+        scheduling_eligibility="ineligible",
+        last_drain=LastDrain(),
+    )
+    old = replace(node, events=node.events[:1])
+
+    assert circumstances_of(node, old, Circumstances(reason="disks")).reason == ""
 
 
 def notice_of(name, status="down", **fields):

@@ -8,8 +8,13 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from nodestate.fsm import drains, nodes
-from nodestate.fsm.outage_causes import CAUSE_OF_EVENT, REPORTED, RETURN_EVENTS
+from nodestate.fsm import nodes
+from nodestate.fsm.outage_causes import (
+    CAUSE_OF_EVENT,
+    REPORTED,
+    RETURN_EVENTS,
+    why_closed,
+)
 from nodestate.model.holds import ELIGIBILITY, hold_of
 from nodestate.model.node import INELIGIBLE, Node, NodeEvent
 
@@ -62,9 +67,4 @@ def _reason_of(node: Node, events: tuple[NodeEvent, ...], earlier: str) -> str:
         # This hold is made from the events, so it too may have lost the reason.
         closing = hold_of(node, ELIGIBILITY)
         return "" if closing is None else closing.reason or earlier
-    for event in reversed(events):
-        if event.message == nodes.MARKED_INELIGIBLE:
-            return (event.details or {}).get("reason", "")
-        if event.message in {drains.STARTED, drains.CHANGED} and node.last_drain:
-            return (node.last_drain.meta or {}).get("message", "")
-    return earlier
+    return why_closed(node, events, earlier)
