@@ -21,10 +21,13 @@ from tests.web.driving import (
     PHONE,
     assert_shown_well,
     click,
+    condition,
     details,
+    enter,
     job,
     lines,
     main,
+    now_ms,
     rows,
     visit,
 )
@@ -420,3 +423,35 @@ def test_imported_machines_are_found_named_and_their_changes_told(server, page):
     click(page, "link", "History")
     erasure = lines(page).filter(has_text="db9 changed")
     expect(erasure.locator(".who")).to_have_text("anonymous")
+
+
+def test_maintenance_is_told_from_failure_now_and_in_the_past(server, page):
+    nodes = server.client.nodes
+    nodes.register_external_batch([{"Name": name} for name in "abcdez"])
+    for name in "abcde":
+        nodes.set_eligibility(name, "ineligible", reason="new disks")
+    nodes.heartbeat_external(down=list("abcdez"))
+    during = now_ms()
+    first, last = rows(page).first, rows(page).last
+
+    page.goto(f"{server.url}/ui/clients?as=list&state=down")
+    expect(page.get_by_label("Overview")).to_contain_text("z, a, b, c, d and 1 more")
+    expect(first.locator(".state")).to_have_text(["down", "closed"])
+    expect(last.locator(".state")).to_have_text(["down"])
+    page.get_by_label("Select all 6").check()
+    expect(page.get_by_role("button", name="Open 5")).to_be_visible()
+    click(page, "button", "Clear")
+
+    first.get_by_role("link").click()
+    expect(condition(page)).to_contain_text("until somebody opens it: new disks")
+    click(page, "button", "Open…")
+    enter(page, "done")
+    expect(first.locator(".state")).to_have_text(["down"])
+    expect(condition(page)).not_to_contain_text("Closed")
+    expect(details(page).get_by_role("button", name="Open…")).to_have_count(0)
+
+    visit(page, f"/ui/clients?as=list&at={during}")
+    expect(first.locator(".state")).to_have_text(["down", "closed"])
+    expect(last.locator(".state")).to_have_text(["down"])
+    visit(page, f"/ui/clients?as=list&at={now_ms()}")
+    expect(first.locator(".state")).to_have_text(["down"])

@@ -95,6 +95,9 @@ export function stateOf(raw) {
   return raw.Status === "ready" ? "ready" : "starting";
 }
 
+/** Down while it is closed: that is maintenance, and no failure. */
+export const isInMaintenance = (node) => node?.state === "down" && !node.isOpen;
+
 const cpuOf = (resources) => resources?.Cpu?.CpuShares ?? 0;
 const memoryOf = (resources) => resources?.Memory?.MemoryMB ?? 0;
 const diskOf = (resources) => resources?.Disk?.DiskMB ?? 0;
@@ -120,6 +123,7 @@ export const conditionOf = (raw) => ({
   state: stateOf(raw),
   status: raw.Status,
   isOpen: raw.SchedulingEligibility === "eligible",
+  isDraining: Boolean(raw.Drain),
   holds: raw.Holds ?? [],
   /** The names of its unhealthy conditions. */
   ailments: Object.values(raw.Conditions ?? {})

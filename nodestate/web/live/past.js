@@ -1,7 +1,7 @@
 // Looking back: when nodes turned, and the nodes as they were at a moment. The server's
 // history tells the turns before the lists were read, the event stream those since.
 import { read, readPage, sleep } from "./api.js";
-import { placeOf, stateOf } from "./fleet.js";
+import { conditionOf, placeOf, stateOf } from "./fleet.js";
 import { READ_CHANGES_MAX } from "./history.js";
 import { redraw, redrawSoon } from "./redraw.js";
 import { changesOf } from "./sentences.js";
@@ -51,13 +51,17 @@ export function addTurn(turns, turn, ms = TURN_MS) {
   last.at = Math.max(last.at, turn.at);
 }
 
+const looksAlike = (one, other) =>
+  stateOf(one) === stateOf(other) &&
+  one.SchedulingEligibility === other.SchedulingEligibility;
+
 export function noteTurns({ Index: index, Details: details, Events: events }) {
   const at = Date.parse(details?.Time);
   for (const { Topic: topic, Type: type, Payload: payload, Previous: previous } of events) {
     if (topic !== "Node") continue;
     const isPurged = type === "NodeDeregistration";
     const sign = isPurged ? "closed" : stateOf(payload.Node);
-    if (!isPurged && previous && stateOf(previous) === sign) continue;
+    if (!isPurged && previous && looksAlike(previous, payload.Node)) continue;
     if (at) addTurn(past.turns, { index, at, sign, count: 1 });
     past.recent = [
       ...past.recent.slice(-RECENT_MAX),
@@ -137,7 +141,8 @@ async function readMoment(key, query, at) {
   try {
     for (const raw of await read("/v1/nodes", { fields: FIELDS, ...query })) {
       const meta = raw.Meta ?? {};
-      moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), meta, state: stateOf(raw) });
+      const { state, isOpen } = conditionOf(raw);
+      moment.nodes.set(raw.ID, { id: raw.ID, ...placeOf(raw), meta, state, isOpen });
     }
   } catch (error) {
     moment.error = error;

@@ -9,6 +9,7 @@ import {
   GROUPINGS,
   groupOf,
   isAiling,
+  isInMaintenance,
   isMetaGrouping,
   listedJobs,
   META,
@@ -149,6 +150,7 @@ function Stage({ pinnedAt }) {
       params.state === "unhealthy" ? isUnhealthy(node) : state === (params.state || state);
     return {
       state,
+      isInMaintenance: isInMaintenance(then ? then.nodes?.get(node.id) : node),
       isUnhealthy: isUnhealthy(node),
       isWaitedFor: !then && node.waitedUntil > 0,
       isDimmed: !found.has(node) || !isWanted,

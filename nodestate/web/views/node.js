@@ -16,6 +16,7 @@ import {
   allocationsOn,
   conditionOf,
   fleet,
+  isInMaintenance,
   isLive,
   outageInEvents,
   toAllocation,
@@ -52,10 +53,12 @@ const FOR_EXTERNAL = new Map([
   [DRAIN, PURGE],
 ]);
 
-/** An external node has no work to move, and only a purge ever removes it. */
-function actionsOf({ state, isExternal }) {
-  if (!isExternal) return ACTIONS[state];
-  return ACTIONS[state].map((one) => FOR_EXTERNAL.get(one) ?? one);
+function actionsOf(node) {
+  const actions = ACTIONS[node.state];
+  if (isInMaintenance(node)) return [node.isDraining ? STOP_DRAIN : OPEN, ...actions];
+  if (!node.isExternal) return actions;
+  // An external node has no work to move, and only a purge ever removes it.
+  return actions.map((one) => FOR_EXTERNAL.get(one) ?? one);
 }
 
 /** Nomad's messages in the page's words, for a node of which the server has no history. */
@@ -134,18 +137,19 @@ function Condition({ node, cause, outage, isPast }) {
   const why = cause?.why ? `: ${cause.why}` : "";
   const held = holds.length ? ` Held ${heldBy(holds)}.` : "";
   const closed = held ? ` ${heldBy(holds)}` : `${by} until somebody opens it${why}`;
+  const maintenance = isInMaintenance(node) ? held || ` Closed${closed}.` : "";
   const since = outage?.from > 0 ? ` since ${when(outage.from)}` : "";
   const rest = {
     ready: node.ailments.includes("unreachable")
       ? ", but no server hears its agent. New work avoids it."
       : ". Takes new work.",
     starting: ". Its agent has registered and is not ready yet.",
-    down: `${since}. Its agent sends no heartbeats.${held}`,
+    down: `${since}. Its agent sends no heartbeats.${maintenance}`,
     draining: `${held ? "" : by + why}. What runs here is moved.${held}`,
     closed: `${closed}.${isIdle ? " Nothing runs here." : ""}`,
     ...(node.isExternal && {
       ready: ". An external node: it has no agent, and gets no work.",
-      down: `${since}.${CAUSE_WORDS[outage?.cause] ?? ""}${held}`,
+      down: `${since}.${CAUSE_WORDS[outage?.cause] ?? ""}${maintenance}`,
     }),
   }[state];
   const word = capitalize(state === "down" ? node.status : state);
@@ -284,7 +288,7 @@ function OpenForm({ node, onClose }) {
       submit="Open ${node.name}"
       reasonHint="disk replaced"
       run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
-      done="${node.name} ${node.isExternal ? "is open" : "takes work again"}."
+      done="${node.name} ${node.isExternal || node.state === "down" ? "is open" : "takes work again"}."
       onClose=${onClose}
     >
       <p>Marks it eligible${!node.isExternal && ": work can be placed here again"}.</p>

@@ -27,7 +27,7 @@ const ACTIONS = [
   {
     label: "Open",
     key: "o",
-    fits: (node) => isIn("closed", "draining")(node) && !node.holds.length,
+    fits: (node) => !node.isOpen && !node.holds.length,
     Form: OpenForm,
   },
   { label: "Drain", key: "d", fits: isIn("ready", "starting", "closed"), Form: DrainForm },
@@ -96,6 +96,7 @@ export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
       value: (node) => STATES.indexOf(lookOf(node).state),
       cell: (node) => html`
         <${State} of=${lookOf(node).state} />
+        ${lookOf(node).isInMaintenance && html`<${State} of="closed" />`}
         ${(lookOf(node).isUnhealthy || lookOf(node).isWaitedFor) && html`<${Ailments} node=${node} />`}
       `,
     },
@@ -245,7 +246,7 @@ function CloseForm({ nodes, ...props }) {
 
 function OpenForm({ nodes, ...props }) {
   const open = (change, node, reason) =>
-    node.state === "draining"
+    node.isDraining
       ? change(node, "drain", { MarkEligible: true, Reason: reason })
       : change(node, "eligibility", { Eligibility: "eligible", Reason: reason });
   return html`

@@ -112,9 +112,15 @@ function findingConcern(finding) {
   return { sign: signOf(finding), title: finding.Title, href };
 }
 
+/** Somebody already looks after a closed node, so it must not crowd out a failure. */
+function openFirst(one, other) {
+  if (one.isOpen === other.isOpen) return byName(one, other);
+  return one.isOpen ? -1 : 1;
+}
+
 /** "db1, db2", or the first names "and 7 more". */
 function namesOf(nodes) {
-  const names = firstSorted(nodes, NAMES_MAX, byName).map((node) => node.name);
+  const names = firstSorted(nodes, NAMES_MAX, openFirst).map((node) => node.name);
   const left = nodes.length - names.length;
   return join([join(names), left && `${number(left)} more`], " and ");
 }
