@@ -2,6 +2,7 @@
 
 import re
 from contextlib import suppress
+from functools import partial
 from itertools import count, islice
 from typing import Any, Final
 
@@ -105,6 +106,9 @@ def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
         if hosts.has_stock_line or (is_by_domain and not is_table):
             _read_hosts_file(hosts, lines, chosen, told)
             return
+        if chosen in ({}, _HOSTS_COLUMNS):
+            # One line's tab must not leave the other lines' addresses joined to their names.
+            separator = max(separator, SPACES, key=partial(_ip_count, hosts.lines))
         if separator != "\t":  # between tabs, a cell may have a `#`
             lines = hosts.lines
     if separator == SPACES and not _has_headings(lines, separator, chosen):
@@ -132,6 +136,12 @@ def _top(lines: list[str], separator: str) -> list[Row]:
     with suppress(TextError):  # quotes make no sense with the wrong separator
         top.extend(islice(rows_of(lines, separator), TITLE_ROWS_MAX))
     return top
+
+
+def _ip_count(lines: list[str], separator: str) -> int:
+    """Count the top rows whose first filled cell is an IP address."""
+    rows = _top(lines, separator)
+    return len([row for row in rows if row.filled and is_ip(row.filled[0])])
 
 
 def _has_headings(lines: list[str], separator: str, chosen: Chosen) -> bool:

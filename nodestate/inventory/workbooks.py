@@ -20,7 +20,7 @@ from openpyxl.cell.text import Text
 from openpyxl.reader.excel import ExcelReader
 from openpyxl.styles.stylesheet import apply_stylesheet
 from openpyxl.utils.cell import range_boundaries
-from openpyxl.worksheet._reader import FORMULA_TAG, WorkSheetParser
+from openpyxl.worksheet._reader import FORMULA_TAG, VALUE_TAG, WorkSheetParser
 from openpyxl.xml.constants import SHARED_STRINGS
 from openpyxl.xml.functions import iterparse
 
@@ -56,7 +56,11 @@ class _SheetParser(WorkSheetParser):  # type: ignore[misc]  # openpyxl has no ty
     """Also tells which values are the results of formulas."""
 
     def parse_cell(self, element: Any) -> tuple[dict[str, Any], bool]:
-        return super().parse_cell(element), element.find(FORMULA_TAG) is not None
+        fields = super().parse_cell(element)
+        # openpyxl gives `None` both for no result, and for an empty text as the result.
+        if fields["data_type"] == "str" and element.findtext(VALUE_TAG) == "":
+            fields["value"] = ""
+        return fields, element.find(FORMULA_TAG) is not None
 
 
 class Workbook:
@@ -151,15 +155,22 @@ class Workbook:
         last_line = 0
         for line, parsed in parser.parse():
             texts = {}
+            unknown = {}
             for fields, is_formula in parsed:
                 cell = ReadOnlyCell(sheet, **fields)
-                if text := self._text_of(cell, doubts, is_formula=is_formula):
+                text = self._text_of(cell, doubts, is_formula=is_formula)
+                if text is None:
+                    unknown[cell.column] = _UNCALCULATED
+                elif text:
                     texts[cell.column] = text
+            if texts:  # formulas that were filled down below the list are no machines
+                texts |= unknown
             cells = [texts.get(n, "") for n in range(1, max(texts, default=0) + 1)]
             yield Row(line, cells, is_after_gap=line > last_line + 1)
             last_line = line
 
-    def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str:
+    def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str | None:
+        """Return `None` for a text formula without a value."""
         value = cell.value
         if is_formula and value is None and cell.data_type == "n":
             doubts.valueless.append(cell.coordinate)
@@ -172,6 +183,9 @@ class Workbook:
             # Libraries write 0 for "no value".
             doubts.uncalculated.append(cell.coordinate)
             return _UNCALCULATED
+        elif is_formula and value is None:
+            doubts.uncalculated.append(cell.coordinate)
+            return None
         number_format = cell.number_format or ""
         if not is_understood(value, number_format):
             doubts.unformatted.append(cell.coordinate)

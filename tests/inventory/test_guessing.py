@@ -410,3 +410,19 @@ def test_a_wider_row_of_a_virtual_machine_is_no_row_of_headings():
 )
 def test_headings_that_are_nearly_a_machine_stay_headings(top, flags):
     assert [*addresses(read(table(top, "{name},{ip}"), flags))] == [*BOTH]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "192.0.2.1\tkiln k\n192.0.2.2 loom",
+        "192.0.2.1 kiln\n192.0.2.2\tloom l # new",
+        "2001:db8::1\tKILN k\n2001:db8::2 LOOM",
+        "192.0.2.1 kiln k\n192.0.2.2 loom",
+        "192.0.2.1\tkiln\n192.0.2.2\tloom",
+    ],
+)
+def test_the_advice_for_a_hosts_file_keeps_its_names(text):
+    with pytest.raises(TextError, match=f"may have the names.*{BY_NUMBER}"):
+        read(text)
+    assert [one.name.lower() for one in read(text, BY_NUMBER).machines] == [*BOTH]

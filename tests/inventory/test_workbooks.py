@@ -230,3 +230,15 @@ def test_merged_cells_count_once(monkeypatch):
     monkeypatch.setattr("nodestate.inventory.sheets.CELLS_MAX", 14)
 
     assert len(read_machines(saved(book), {}).machines) == 6
+
+
+@pytest.mark.parametrize("result", ["", "<v/>"])
+def test_a_text_formula_clears_its_field_only_with_an_empty_result(result):
+    book = workbook(ours=[["Name", "Rack"], ["a", 12345], [None, 12345]])
+    formula = 't="n"><v>12345</v>', f't="str"><f>C1</f>{result}'
+
+    listed = read_machines(edited(book, formula, ('fullCalcOnLoad="1"', "")), {})
+
+    (machine,) = listed.machines
+    assert ("Meta.rack" in machine.fields) == bool(result)
+    assert ("the formula in B2" in listed.remarks[0]) == (not result)
