@@ -8,7 +8,6 @@ import sys
 import time
 from collections import Counter
 from contextlib import closing
-from copy import copy
 
 import pytest
 
@@ -27,8 +26,7 @@ ROSE = '"a" at 127.0.0.1 is ready: port 22 accepts'
 
 
 @pytest.fixture
-def dialer(monkeypatch):
-    monkeypatch.setattr(dialing, "SECOND_TRY_S", 0)
+def dialer():
     with closing(dialing.Dialer()) as opened:
         yield opened
 
@@ -47,6 +45,7 @@ def errors(monkeypatch):
     monkeypatch.setattr(dialing, "connect_error", connect_error)
     monkeypatch.setattr(dialing, "ping_error", lambda ip: connect_error(ip, "ping"))
     monkeypatch.setattr(dialing, "NEIGHBOUR_STATISTICS", ())
+    monkeypatch.setattr(dialing, "has_route", lambda _: known.get("route", False))
     for module in (dialing, probing):
         monkeypatch.setattr(module, "reason_against_pings", lambda: "")
     return known
@@ -83,19 +82,18 @@ async def test_a_time_limit_that_ran_out_here_is_told_from_a_silent_machine(
 @pytest.mark.parametrize(
     ("first", "second", "status"),
     [
-        ([REFUSED, 0], REFUSED, "ready"),
         (errno.EHOSTUNREACH, REFUSED, "down"),
         (errno.EMFILE, 0, "ready"),
         (errno.ECONNRESET, REFUSED, "ready"),
         (errno.EMFILE, REFUSED, None),
         (REFUSED, errno.ENETUNREACH, None),
-        ([REFUSED, errno.ENOBUFS], REFUSED, None),
+        (errno.ENOBUFS, REFUSED, None),
     ],
 )
-async def test_only_two_failures_of_the_machine_itself_mean_down(
+async def test_only_failures_of_the_machine_itself_mean_down(
     dialer, errors, first, second, status
 ):
-    errors.update({1: copy(first), 2: second})
+    errors.update({1: first, 2: second})
 
     assert (await dialer.probe("127.0.0.1", [1, 2])).status == status
 
@@ -161,7 +159,8 @@ async def test_silence_is_no_verdict_while_the_neighbour_table_overflows(
     monkeypatch.setattr(dialing, "connect_error", fail)
     monkeypatch.setattr(dialing, "ping_error", fail)
 
-    assert (await dialer.probe("127.0.0.1", [port])).status == status
+    await dialer.probe("127.0.0.1", [port])
+    assert (await dialer.probe_again("127.0.0.1", [port])).status == status
 
 
 @pytest.fixture(autouse=True)
@@ -263,6 +262,46 @@ def test_a_ttl_expires_in_the_probers_own_trouble_which_is_told_once(errors):
     )
 
 
+def test_the_second_try_decides(errors):
+    errors.update({1: [REFUSED, 0], 2: [REFUSED, errno.ENOBUFS], 3: [REFUSED] * 2})
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        for port in "123":
+            add(cluster, port, port)
+        with lasting(cluster, "node probe -port 22 -every 30s"):
+            time.sleep(3)
+
+        assert down(cluster) == ["3"]
+
+
+def test_nodes_that_wait_for_a_second_try_hold_up_no_first_try(errors):
+    errors[22] = [REFUSED] * 24
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        for number in range(12):
+            add(cluster, f"n{number}")
+        with lasting(cluster, "node probe -port 22 -every 30s"):
+            time.sleep(0.9)
+
+            assert len(errors[22]) == 12
+
+
+@pytest.mark.parametrize("has_route", [True, False])
+def test_network_unreachable_counts_like_silence_if_the_prober_has_a_route(
+    errors, has_route
+):
+    lost = errno.ENETUNREACH
+    errors.update({"route": has_route, "ping": lost, 22: lost, 23: [lost] * 3 + [0]})
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        for port in ("22", "23", "ping"):
+            add(cluster, port, port)
+        with lasting(cluster, "node probe -port 22 -every 30s") as (_, err):
+            time.sleep(4.9)
+            assert down(cluster) == []
+            time.sleep(1)
+
+        assert down(cluster) == (["22", "ping"] if has_route else [])
+    assert bool(err.take()) != has_route
+
+
 def test_a_verdict_on_an_old_address_is_not_reported(errors):
     errors["127.0.0.1"] = errno.ETIMEDOUT
     with simulated_cluster(1, settings=RESTFUL) as cluster:
@@ -276,14 +315,18 @@ def test_a_verdict_on_an_old_address_is_not_reported(errors):
 
 
 @pytest.mark.parametrize("cut_s", [7, 20])
-def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(errors, cut_s):
+@pytest.mark.parametrize("error", [errno.ETIMEDOUT, errno.ENETUNREACH])
+def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(
+    errors, error, cut_s
+):
+    errors["route"] = True
     with simulated_cluster(1, settings=RESTFUL) as cluster:
         add(cluster, "a")
         add(cluster, "dead", "80")
         with lasting(cluster, "node probe -port 22 -every 40s") as (_, err):
             time.sleep(39.5)
             with cluster.cut():
-                errors.update({22: errno.ETIMEDOUT, 80: errno.ETIMEDOUT})
+                errors.update({22: error, 80: error})
                 time.sleep(cut_s)
                 del errors[22]
             time.sleep(15)

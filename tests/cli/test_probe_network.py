@@ -37,11 +37,12 @@ def test_pings_and_look_ups_tell_a_dead_machine_from_the_probers_trouble(tmp_pat
 
 def story(directory):
     assert [name for _, name in socket.if_nameindex()] == ["lo"]
-    dialing.SECOND_TRY_S = 0
     dialing.NEIGHBOUR_STATISTICS = ()
     forbidden_pings_name_the_sysctl()
     (SYSCTLS / "ping_group_range").write_text("0 0")
     loopback_answers()
+    assert dialing.has_route("127.0.0.2")
+    assert ping("192.0.2.1") == {(None, "network is unreachable (ENETUNREACH)")}
     (SYSCTLS / "icmp_echo_ignore_all").write_text("1")
     only_the_machines_reply_counts()
     only_name_servers_confirm_a_missing_name(Path(directory))
@@ -165,8 +166,12 @@ def only_name_servers_confirm_a_missing_name(directory):
     assert ping("failing", "refused", "referred", "four", "six") == {(None, doubt)}
     os.environ["LOCALDOMAIN"] = "one.test three.test"
     assert ping("own") == {(None, doubt)}
+    # Nothing listens at 127.0.0.2.
+    settings = (directory / "resolv.conf").read_text()
+    (directory / "resolv.conf").write_text(f"{settings}nameserver 127.0.0.2\n")
+    assert ping("gone") == {("down", "its host name has no address")}
     host_names.RESEND_S = -1.9  # leaves 0.1 s of dnspython's timeout
     assert ping("silent") == {(None, doubt)}
-    for text in ("", "nameserver wrong\n"):
+    for text in ("", "nameserver wrong\n", f"nameserver 127.0.0.2\n{settings}"):
         (directory / "resolv.conf").write_text(text)
         assert ping("gone") == {(None, doubt)}

@@ -9,8 +9,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from nodestate.cli.inventory.dialing import SECOND_TRY_S
 from nodestate.cli.inventory.probing import REPORTS_APART_S
+from nodestate.cli.inventory.second_tries import SECOND_TRY_S
 from nodestate.client import Query, SyncClient
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.local.processes import take_free_ports, tied_group

@@ -18,10 +18,13 @@ from nodestate.portable import allow_open_files
 
 CONNECT_S_MAX: Final = 2.0
 """Long enough for the system to send a lost first packet again."""
-SECOND_TRY_S: Final = 1.0
+RESEND_S: Final = 1.0
+"""When a ping or a connection sends its lost first packet again."""
 LOOKUP_S_MAX: Final = 30.0
 """Above the resolver's own limits: with its first name server down, each look-up takes 5 s."""
 LOOKUP_THREADS: Final = 32
+LOOKUPS_MAX: Final = 128
+"""Few enough that each look-up gets a thread in time, also from a slow resolver."""
 ADDRESSES_MAX: Final = 8
 """The addresses of one host name that are tried."""
 SOCKETS_MAX: Final = 2048
@@ -29,6 +32,7 @@ SPARE_FILES: Final = 128
 """File descriptors that are left for look-ups, and for the connections to the servers."""
 NEIGHBOUR_STATISTICS: Final = ("/proc/net/stat/arp_cache", "/proc/net/stat/ndisc_cache")
 
+_DISCARD_PORT: Final = 9
 _OF_MACHINE: Final = frozenset(
     {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.EHOSTDOWN, errno.ETIMEDOUT}
 )
@@ -71,6 +75,7 @@ class Dialer:
             max(files_max - SPARE_FILES, files_max // 4), SOCKETS_MAX
         )
         self._sockets = asyncio.Semaphore(self.socket_count)
+        self._lookup_places = asyncio.Semaphore(LOOKUPS_MAX)
         # Not the event loop's threads: the client needs those to look up the servers.
         self._lookups = ThreadPoolExecutor(
             min(LOOKUP_THREADS, files_max // 8), "lookup"
@@ -79,13 +84,10 @@ class Dialer:
     def close(self) -> None:
         self._lookups.shutdown(wait=False, cancel_futures=True)
 
-    async def probe(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
-        verdict = await self._try(host, ports)
-        if verdict.status is not NodeStatus.DOWN:
-            return verdict
-        await asyncio.sleep(SECOND_TRY_S)
+    async def probe_again(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
+        """Make the second try, without which no machine counts as down."""
         overflow_count = _neighbour_overflows()
-        verdict = await self._try(host, ports)
+        verdict = await self.probe(host, ports)
         if verdict.is_silent and _neighbour_overflows() > overflow_count:
             return ProbeResult(
                 None,
@@ -94,7 +96,7 @@ class Dialer:
             )
         return verdict
 
-    async def _try(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
+    async def probe(self, host: str, ports: Sequence[ProbePort]) -> ProbeResult:
         """Ask all ports of all of the host's addresses, until one answers."""
         try:
             ips = [host] if family_of(host) else await self._look_up(host)
@@ -124,18 +126,33 @@ class Dialer:
 
     async def _look_up(self, host: str) -> list[str]:
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(LOOKUP_S_MAX):
+        async with self._lookup_places, asyncio.timeout(LOOKUP_S_MAX):
             ips = await loop.run_in_executor(self._lookups, addresses_of, host)
         return ips[:ADDRESSES_MAX]
 
     async def _ask(self, ip: str, port: ProbePort) -> ProbeResult:
         async with self._sockets:
-            if port == PING:
-                return _of_ping(ip, await ping_error(ip))
-            code = await connect_error(ip, port)
-        if not code or code in _AFTER_ACCEPT:
-            return ProbeResult(NodeStatus.READY, f"port {port} accepts")
-        return _of_error(ip, f"port {port}", code)
+            # A router's "network unreachable" takes as long as silence, and is asked as often.
+            # Else a prober whose uplink fails would blame the fleet before it misses the servers.
+            for pause_s in (RESEND_S, CONNECT_S_MAX - RESEND_S):
+                code = await (
+                    ping_error(ip) if port == PING else connect_error(ip, port)
+                )
+                if code != errno.ENETUNREACH or not has_route(ip):
+                    return (
+                        _of_ping(ip, code) if port == PING else _of_port(ip, port, code)
+                    )
+                await asyncio.sleep(pause_s)
+        asked = PING if port == PING else f"port {port}"
+        return ProbeResult(
+            NodeStatus.DOWN, f"{asked}: network is unreachable", is_silent=True
+        )
+
+
+def _of_port(ip: str, port: int, code: int) -> ProbeResult:
+    if not code or code in _AFTER_ACCEPT:
+        return ProbeResult(NodeStatus.READY, f"port {port} accepts")
+    return _of_error(ip, f"port {port}", code)
 
 
 def _of_ping(ip: str, code: int) -> ProbeResult:
@@ -183,6 +200,17 @@ def _neighbour_overflows() -> int:
             column = headings.index("table_fulls")
             count += sum(int(row[column], 16) for row in rows)
     return count
+
+
+def has_route(ip: str) -> bool:
+    """Say whether the prober has a route to the address. Connecting by UDP sends nothing."""
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as channel:
+            channel.connect((ip, _DISCARD_PORT))
+    except OSError:
+        return False
+    return True
 
 
 async def connect_error(ip: str, port: int) -> int:

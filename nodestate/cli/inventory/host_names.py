@@ -12,13 +12,13 @@ from dns import flags, name, resolver
 from dns.exception import DNSException
 
 RESEND_S: Final = 1.0
-"""Time for another query, after each name server has been silent once."""
+"""Time for another query, after the name server has been silent once."""
 
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, socket.EAI_NODATA})
 
 
 def addresses_of(host: str) -> list[str]:
-    """Return no address only if the name servers confirm that. Blocks; raises `OSError`."""
+    """Return no address only if the first name server confirms that. Blocks; raises `OSError`."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
@@ -33,10 +33,12 @@ def addresses_of(host: str) -> list[str]:
 
 
 def is_confirmed_missing(host: str) -> bool:
-    """Ask the name servers of `resolv.conf` for the name, also in each search domain."""
+    """Ask the first name server of `resolv.conf` for the name, also in each search domain."""
     try:
         servers = resolver.Resolver()
-        servers.lifetime = servers.timeout * len(servers.nameservers) + RESEND_S
+        # A later one is often public, and denies all of the site's names while the first is down.
+        servers.nameservers = servers.nameservers[:1]
+        servers.lifetime = servers.timeout + RESEND_S
         domains = servers.search or [servers.domain]
         if "LOCALDOMAIN" in os.environ:
             domains = [*map(name.from_text, os.environ["LOCALDOMAIN"].split())]

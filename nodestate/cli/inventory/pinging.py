@@ -71,7 +71,7 @@ async def ping_error(ip: str) -> int:
         with _open(family) as channel:
             channel.setblocking(False)
             if sys.platform == "linux":
-                # Else a router's "network unreachable" would look like a silent machine.
+                # Else a router's error, or a full send buffer, would look like silence.
                 channel.setsockopt(*icmp.receive_errors, 1)
             channel.connect((ip, 0))
             for sequence in range(REQUESTS_MAX):

@@ -14,8 +14,9 @@ from typing import Final, NamedTuple, NoReturn
 import msgspec
 
 from nodestate.cli.flags import Flag, duration, repeated, switch
-from nodestate.cli.inventory.dialing import Dialer, ProbeResult, family_of
+from nodestate.cli.inventory.dialing import LOOKUPS_MAX, Dialer, ProbeResult, family_of
 from nodestate.cli.inventory.pinging import reason_against_pings
+from nodestate.cli.inventory.second_tries import SecondTries
 from nodestate.cli.node.node_lists import node_entries
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -46,8 +47,6 @@ from nodestate.model.text import NANOSECONDS, quoted
 from nodestate.wire.nodes import ExternalHeard
 
 FAILURES_MAX: Final = 10_000
-NAME_WORKERS: Final = 128
-"""Few enough that each gets a thread for its look-up in time, also from a slow resolver."""
 REPORT_NODES_MAX: Final = 1000
 REPORTS_APART_S: Final = 0.25
 REPORT_S_MAX: Final = 5.0
@@ -148,6 +147,7 @@ class _Prober:
         # Host names have their own queue, or a dead name server would hold up all machines.
         self._by_ip: asyncio.Queue[Node] = asyncio.Queue()
         self._by_name: asyncio.Queue[Node] = asyncio.Queue()
+        self._second_tries = SecondTries(self._clock)
         self._queued_s: dict[str, float] = {}
         """Since when each node waits for its verdict."""
         self._doubted: dict[str, Node] = {}
@@ -169,7 +169,8 @@ class _Prober:
                 "Warning: no external node with an address is to be probed"
             )
         workers = [self._work(self._by_ip) for _ in range(self._dialer.socket_count)]
-        workers += [self._work(self._by_name) for _ in range(NAME_WORKERS)]
+        workers += [self._work(self._by_name) for _ in range(LOOKUPS_MAX)]
+        workers.append(self._second_tries.run())
         if self._every_s:
             await until_one_ends(self._keep_probing(), self._keep_reporting(), *workers)
         else:
@@ -181,6 +182,8 @@ class _Prober:
         while True:
             await self._clock.sleep(self._every_s)
             self._begin_pass()
+            if self._by_ip.qsize() or self._by_name.qsize():
+                self._second_tries.give_way()
 
     def _begin_pass(self) -> None:
         nodes = {node.id: node for node in self._nodes.values() if _target_of(node)}
@@ -205,31 +208,41 @@ class _Prober:
         return isinstance(nodes, FollowedNodes) and nodes.age_s >= CUT_OFF_S_MIN
 
     async def _work(self, queue: asyncio.Queue[Node]) -> NoReturn:
-        while True:
-            node = await queue.get()
-            was_cut_off = self._is_cut_off()
-            verdict = await self._probe(node)
-            # Without its own network, a prober finds every machine silent. It would report the
-            # whole fleet as down in the moment that the network returns.
-            if verdict.status is NodeStatus.DOWN and (
-                was_cut_off or self._is_cut_off()
-            ):
-                verdict = ProbeResult(
-                    None, "no server answers, so the prober may be cut off"
-                )
-                self._doubted[node.id] = node
-            self._note(node, verdict)
+        """Make first tries. A second try has its own task, so that its wait holds up no node."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                node = await queue.get()
+                address, own_ports = _target_of(node) or ("", "")
+                ports = parse_ports(own_ports) if own_ports else self._ports
+                if own_ports and not ports:
+                    rule = f"Meta.{PORT_KEY} must be none, or {PORTS_RULE}, or {PING}"
+                    self._note(node, ProbeResult(None, rule))
+                    continue
+                if self._session.args.ping and PING not in ports:
+                    ports = [PING, *ports]
+                was_cut_off = self._is_cut_off()
+                verdict = await self._dialer.probe(address, ports)
+                if verdict.status is NodeStatus.DOWN:
+                    group.create_task(
+                        self._try_again(node, address, ports, was_cut_off=was_cut_off)
+                    )
+                else:
+                    self._note(node, verdict)
 
-    async def _probe(self, node: Node) -> ProbeResult:
-        address, own_ports = _target_of(node) or ("", "")
-        ports = parse_ports(own_ports) if own_ports else self._ports
-        if own_ports and not ports:
-            return ProbeResult(
-                None, f"Meta.{PORT_KEY} must be none, or {PORTS_RULE}, or {PING}"
+    async def _try_again(
+        self, node: Node, address: str, ports: list[ProbePort], *, was_cut_off: bool
+    ) -> None:
+        await self._second_tries.wait_for_turn(node)
+        was_cut_off = was_cut_off or self._is_cut_off()
+        verdict = await self._dialer.probe_again(address, ports)
+        # Without its own network, a prober finds every machine silent. It would report the
+        # whole fleet as down in the moment that the network returns.
+        if verdict.status is NodeStatus.DOWN and (was_cut_off or self._is_cut_off()):
+            verdict = ProbeResult(
+                None, "no server answers, so the prober may be cut off"
             )
-        if self._session.args.ping and PING not in ports:
-            ports = [PING, *ports]
-        return await self._dialer.probe(address, ports)
+            self._doubted[node.id] = node
+        self._note(node, verdict)
 
     def _note(self, node: Node, verdict: ProbeResult) -> None:
         took_s = self._clock.monotonic_s() - self._queued_s.pop(node.id)
