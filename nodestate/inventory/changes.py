@@ -49,6 +49,7 @@ KNOWN_FIELDS: Final = (
 """What `KnownNode.of` needs of a node."""
 VALUE_SHOWN_MAX: Final = 80
 
+_PORTS: Final = f"Meta.{PORT_KEY}"
 _DEFAULTS: Final = {DATACENTER: DEFAULT_DATACENTER, "NodePool": DEFAULT_POOL}
 _AMOUNTS: Final = {
     "CPU": ("Cpu", "CpuShares"),
@@ -144,9 +145,13 @@ def change_for(
         cells = {field: one for field, one in machine.fields.items() if one is not None}
         given = {**machine.fields, **flags, **cells}
         after = {**before, **given, **applied}
-        is_probed = probe_target(after.get(ADDRESS), after.get(f"Meta.{PORT_KEY}"))
-        if TTL in flags and not is_probed:
-            given[TTL] = cells.get(TTL)  # else the node would go down, and stay down
+        address = after.get(ADDRESS)
+        if TTL in flags and not probe_target(address, after.get(_PORTS)):
+            # With a TTL, a node that nothing probes would go down, and stay down. But if probers
+            # have already skipped the node, another tool keeps its TTL alive.
+            old_ports = applied.get(_PORTS, before.get(_PORTS))
+            was_skipped = address and not probe_target(address, old_ports)
+            given[TTL] = cells.get(TTL, before.get(TTL) if was_skipped else None)
         if known:
             given.pop("Status", None)  # it is only for a new node
         body = _body_of({**before, **given})

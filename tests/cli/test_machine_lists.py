@@ -70,6 +70,27 @@ async def test_a_row_that_is_never_probed_gets_no_ttl_from_the_flag(api, run):
 
 
 @pytest.mark.parametrize(
+    ("old_port", "sheet", "ttl_s"),
+    [
+        ("none", "Name,IP,Probe Port\na,::2,none", 60),
+        ("None", "Name,TTL\na,", 60),
+        ("none", "Name,TTL\na,2m", 120),
+        ("none", "Name,Probe Port\na,22", 300),
+        ("none", "Name,IP\na,", 0),
+        ("22", "Name,Probe Port\na,none", 0),
+    ],
+)
+async def test_a_node_that_was_already_skipped_keeps_its_ttl(
+    api, run, old_port, sheet, ttl_s
+):
+    await run(IMPORT, typed=f"Name,IP,Probe Port,TTL\na,::1,{old_port},1m")
+
+    for _ in range(2):
+        assert (await run(f"{IMPORT} -ttl 5m", typed=sheet)).code == 0
+        assert (nodes(api)["a"].ttl or 0) / 1e9 == ttl_s
+
+
+@pytest.mark.parametrize(
     ("flags", "typed", "code"),
     [
         ([], '[{"Name": "a"}]', 0),
