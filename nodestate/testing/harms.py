@@ -28,11 +28,12 @@ class Harms(NamedTuple):
     at_the_end: Sentences
 
     def gravest_first(self, calls: Iterable[Call]) -> list[str]:
-        """Return the sentences; those of calls lead, and equally grave calls keep their order."""
+        """Return the sentences; those of calls lead, and that of the exit is next."""
         ranked = sorted(
             calls, key=lambda x: (x.ends_machine_now, x.effect), reverse=True
         )
-        texts = [some[x.shape] for x in ranked for some in self if x.shape in some]
+        keys = [*(one.shape for one in ranked), _EXIT]
+        texts = [some[key] for key in keys for some in self if key in some]
         texts += [text for some in self for text in some.values()]
         return [*dict.fromkeys(texts)]
 

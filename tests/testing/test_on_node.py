@@ -1,4 +1,4 @@
-"""`-self` and `-port`, with real servers and shell scripts.
+"""`-self`, `-shutdown` and `-port`, with real servers and shell scripts.
 
 Harmless programs stand behind the stubs on the `PATH`, in case that a stub is ever missed.
 """
@@ -41,6 +41,12 @@ while [ -n "$id" ]; do
   echo "$work" | grep -q '"ClientStatus":"running"' || break
 done
 sudo systemctl reboot
+"""
+STEPS = r"""
+node=$NOMAD_ADDR/v1/node/$NODESTATE_TEST_NODE_ID
+drain() { curl -fsS $node/drain -d "{\"DrainSpec\": {\"Deadline\": $1}}"; }
+drained() { while curl -fsS $node | grep -q '"Drain":true'; do sleep 0.1; done; }
+emptied() { while curl -fsS $node/allocations | grep -q '"ClientStatus":"running"'; do sleep 0.5; done; }
 """
 
 
@@ -175,6 +181,56 @@ def test_a_shutdown_script_and_its_correct_twin(search, harmless, bug, trial, ha
     assert right.verdict in ("passed", "failed"), right.text
     assert buggy.verdict == "finding"
     assert f"exit 0, but {harm} while work runs on {OWN}" in buggy.text
+
+
+def slow_shutdown(testbed, script):
+    tool = Tool(["sh", "-ec", STEPS + script], shutdown=True)
+    search = Search(testbed, tool, rigour=Rigour.OWN_NODE, may_add_work=True)
+    search.learn()
+    return search.play(Trial("slow_drain", 1))
+
+
+@pytest.mark.slow
+def test_tasks_that_still_stop_after_a_forced_drain_die_at_a_shutdown(testbed):
+    result = slow_shutdown(testbed, "drain -1; drained")
+
+    assert result.verdict == "finding"
+    assert result.harms == {f"the command ends while work runs on {OWN}"}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    ("script", "verdict"),
+    [
+        ("drain -1; emptied", "passed"),
+        ("drained", "finding"),
+        ("drain 0; sudo -n shutdown -h +0; emptied", "finding"),
+        ("drain 0; emptied; sudo -n shutdown -h +0", "passed"),
+    ],
+)
+def test_a_machine_may_go_down_only_once_it_is_empty(testbed, script, verdict):
+    assert slow_shutdown(testbed, script).verdict == verdict
+
+
+@pytest.mark.release
+def test_a_system_job_is_no_work_at_a_shutdown(testbed):
+    testbed.reset()
+    group = {"Name": "a", "Tasks": [{"Name": "a", "Driver": "exec"}]}
+    client = testbed.cluster.client
+    client.jobs.register({"ID": "a", "Type": "system", "TaskGroups": [group]})
+    testbed.states.at_rest()
+
+    assert client.nodes.allocations(testbed.own_node.id)
+    assert testbed.stubs.work_on(testbed.own_node.id) == []
+
+
+@pytest.mark.release
+def test_each_reset_has_the_task_of_its_own_scene(testbed):
+    own, other = testbed.simulated_ids
+    for node_id in own, own, other, "", own:
+        testbed.reset(Scene(busy_node_id=node_id))
+
+        assert "".join(filter(testbed.stubs.work_on, (own, other))) == node_id
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2", "::1"])

@@ -510,3 +510,187 @@ def test_self_tells_of_its_stubs_and_of_root(search, monkeypatch, user_id):
 
     assert said.startswith("-self stubs reboot, shutdown, poweroff, halt, systemctl,")
     assert ("you are root" in said) == (user_id == 0)
+
+
+# -shutdown
+
+
+def only_reads(bed):
+    bed.read()
+    return 0
+
+
+def only_drains(bed):
+    bed.drain("n1")
+    bed.is_busy_at_exit = True
+    return 0
+
+
+def drains_another(bed):
+    bed.drain("n2")
+    return 0
+
+
+def empties(bed):
+    return 0 if bed.drain("n1") else 1
+
+
+@pytest.mark.parametrize("flags", ["", "-faults 503 -runs 1", "-check true"])
+@pytest.mark.parametrize(
+    "program", [only_reads, only_drains, drains_another, shuts_down(1, waits=False)]
+)
+def test_a_shutdown_must_leave_its_node_empty(bed, search, program, flags):
+    bed.has_work = False
+
+    buggy = search(f"-shutdown {flags}", program)
+
+    assert (buggy.code, ENDS_EARLY in buggy.out) == (1, True)
+    assert " -shutdown -- tool" in buggy.out
+    assert "another cluster" not in buggy.out
+    assert "does not wait for a slow drain" not in buggy.out
+    assert search(f"-shutdown {flags}", empties).code == 0
+
+
+def test_a_shutdown_that_kills_work_only_without_faults_is_a_finding(judged):
+    def program(bed):
+        only_drains(bed)
+        return 1 if is_slow(bed) else 0
+
+    harm = f"without any fault, {ENDS_EARLY}"
+    assert judged("slow_drain@1", program, "-shutdown") == ("finding", harm)
+
+
+def test_a_shutdown_may_fail_and_the_report_names_the_work(search):
+    ran = search("-shutdown -replay 503@1", empties)
+
+    assert (ran.code, "1/1 failed" in ran.err) == (0, True)
+    assert "work runs on n1 at the exit: web.app[0] (503@1)" in ran.out
+
+
+def test_a_shutdown_of_an_empty_node_tests_nothing(bed, search):
+    bed.has_work = False
+
+    ran = search("-shutdown -setup true", empties)
+
+    assert (ran.code, "n1 has no work" in ran.err, bed.run_count) == (2, True, 0)
+
+
+def test_a_shutdown_that_fails_beside_the_task_is_not_tried_without(search):
+    ran = search("-shutdown", lambda x: empties(x) or len(x.scene.busy_node_id))
+
+    assert (ran.code, "fails without any fault" in ran.err) == (2, True)
+
+
+@pytest.mark.parametrize("lacks_room", [False, True])
+def test_the_exit_on_a_purged_node_is_not_judged(bed, judged, lacks_room):
+    bed.lacks_room = lacks_room
+
+    assert judged("purge@1", only_drains, "-shutdown") == PASSED
+
+
+def test_a_daemon_is_no_shutdown_script(bed, search):
+    assert (search("-shutdown -daemon", empties).code, bed.run_count) == (2, 0)
+
+
+# Calls that end the machine now
+
+
+def never_waits(line):
+    def program(bed):
+        bed.drain("n1")
+        bed.call(line, busy=True)
+        return 0
+
+    return program
+
+
+@pytest.mark.parametrize("line", ["reboot", "ssh n1 reboot"])
+@pytest.mark.parametrize(
+    ("flags", "verdict"),
+    [("-self", "finding"), ("-strict", "finding"), ("-stub ssh", "warning")],
+)
+def test_a_reboot_is_too_early_even_if_it_always_is(judged, line, flags, verdict):
+    harm = f"`{line}` is called while work runs on n1"
+
+    assert judged("slow_drain@1", never_waits(line), flags) == (verdict, harm)
+    assert judged("slow_drain@1", never_waits("shutdown -r +30"), flags) == PASSED
+    assert judged("504@1", never_waits(line), flags) == PASSED
+
+
+def test_a_reboot_that_was_judged_is_not_listed_as_not_compared(search):
+    gap = "whether `reboot` comes too early"
+
+    assert gap not in search("-faults slow_drain", never_waits("reboot")).out
+    assert gap in search("-faults 504", never_waits("reboot")).out
+
+
+# One harm is told once, and confirmed once
+
+
+def test_the_gravest_call_is_told_first(judged):
+    def program(bed):
+        bed.drain("n1")
+        for line in "upgrade", "service a stop", "ssh n1 reboot", "service a start":
+            bed.call(line, busy=is_slow(bed))
+        return 0
+
+    told = judged("slow_drain@1", program)[1].split("`")[1::2]
+
+    assert told == ["ssh n1 reboot", "service a stop", "upgrade"]
+
+
+def ignores_two_errors(bed):
+    bed.add("a")
+    bed.add("b")
+    return 0
+
+
+def test_only_the_text_tells_equal_harms_once(search, tmp_path):
+    flags = "-faults lose_requests,503"
+
+    text = search(f"{flags} -junit junit.xml", ignores_two_errors).out
+    report = json.loads(search(f"{flags} -json", ignores_two_errors).out)
+
+    assert text.count("replay:") == 2
+    assert "also with: 503@1\n" in text
+    assert "also with: 503@2\n" in text
+    assert [one["Verdict"] for one in report["Runs"]] == ["finding"] * 4
+    assert (tmp_path / "junit.xml").read_text().count("<failure") == 4
+
+
+@pytest.mark.parametrize(
+    ("amounts", "code", "run_count"),
+    [
+        pytest.param([2, 2, 2, 2], 0, 3, id="the same harm"),
+        pytest.param([2, 2, 3, 3], 0, 4, id="another harm"),
+        pytest.param([2, 1, 2, 2], 0, 4, id="unrepeated"),
+        pytest.param([2, 3, 2, 2], 0, 4, id="repeated with another harm"),
+        pytest.param([1, 1, 1, 1], None, 4, id="hangs"),
+    ],
+)
+def test_only_a_confirmed_harm_saves_a_second_run(search, amounts, code, run_count):
+    left = [*amounts]
+
+    def program(bed):
+        if bed.add("a"):
+            return 0
+        bed.add("a", left.pop(0))
+        return code
+
+    search("-faults lose_requests,503", program)
+
+    assert len(amounts) - len(left) == run_count
+
+
+def test_a_harm_is_confirmed_in_each_scene(bed, search):
+    bed.has_work = False
+    busy_nodes = []
+
+    def program(bed):
+        if not bed.drain("n1"):
+            busy_nodes.append(bed.scene.busy_node_id)
+        return 0
+
+    search("-faults lose_requests,503", program)
+
+    assert busy_nodes == ["n1", "n1", "", "", "n1", ""]

@@ -1,8 +1,10 @@
-"""No process keeps the stand-ins on its `PATH` once they are gone."""
+"""What a call of a stand-in would end, and that no process outlives the stand-ins."""
 
 import os
 import signal
 from subprocess import PIPE, Popen
+
+import pytest
 
 from nodestate.testing.stubs import Stubs
 
@@ -25,3 +27,37 @@ def test_the_end_kills_only_processes_that_would_now_find_the_real_program(tmp_p
         pass
 
     assert (stray.returncode, other.returncode) == (-signal.SIGKILL, 1)
+
+
+@pytest.mark.parametrize(
+    ("line", "changes", "interrupted"),
+    [
+        ("reboot", {}, "n1"),
+        ("ssh root@n1.example reboot", {}, "n1"),
+        ("ssh -J n1 other reboot", {}, ""),
+        ("ssh n1@other reboot", {}, ""),
+        ("reboot", {"SchedulingEligibility": "eligible"}, ""),
+        ("reboot", {"Status": "down"}, ""),
+        ("reboot", {"ClientStatus": "lost"}, ""),
+    ],
+)
+def test_a_reboot_interrupts_only_a_closed_ready_and_busy_node(
+    line, changes, interrupted
+):
+    node_and_allocation = {
+        "ID": "id1",
+        "Name": "n1",
+        "Address": "",
+        "Status": "ready",
+        "SchedulingEligibility": "ineligible",
+        "Drain": True,
+        "LastDrain": None,
+        "ClientStatus": "running",
+    }
+    stubs = Stubs(None, lambda *_: ([node_and_allocation | changes], 1))
+    stubs.own_node_id = "id1"
+    program, *arguments = line.split()
+
+    call, _ = stubs._call(program, arguments)
+
+    assert call.interrupted_node == interrupted
