@@ -2,12 +2,12 @@
 
 import re
 from contextlib import suppress
-from functools import partial
 from itertools import count, islice
 from typing import Any, Final
 
 import msgspec
 
+from nodestate.calls.external_nodes import is_address
 from nodestate.errors import TextError
 from nodestate.inventory import ansible
 from nodestate.inventory.guessing import Guess
@@ -106,9 +106,8 @@ def _read_lines(lines: list[str], chosen: Chosen, told: MachineList) -> None:
         if hosts.has_stock_line or (is_by_domain and not is_table):
             _read_hosts_file(hosts, lines, chosen, told)
             return
-        if chosen in ({}, _HOSTS_COLUMNS):
-            # One line's tab must not leave the other lines' addresses joined to their names.
-            separator = max(separator, SPACES, key=partial(_ip_count, hosts.lines))
+        if chosen in ({}, _HOSTS_COLUMNS) and _joins_names(hosts.lines, separator):
+            separator = SPACES
         if separator != "\t":  # between tabs, a cell may have a `#`
             lines = hosts.lines
     if separator == SPACES and not _has_headings(lines, separator, chosen):
@@ -138,10 +137,14 @@ def _top(lines: list[str], separator: str) -> list[Row]:
     return top
 
 
-def _ip_count(lines: list[str], separator: str) -> int:
-    """Count the top rows whose first filled cell is an IP address."""
-    rows = _top(lines, separator)
-    return len([row for row in rows if row.filled and is_ip(row.filled[0])])
+def _joins_names(lines: list[str], separator: str) -> bool:
+    """Say whether the separator leaves a name in the address's cell, in half of the top rows.
+
+    A second address or a remark such as `(old)` is no name, and one odd row decides nothing.
+    """
+    cells = [row.filled[0].split() for row in _top(lines, separator) if row.filled]
+    joined = [x for x in cells if len(x) > 1 and is_address(x[1]) and not is_ip(x[1])]
+    return bool(joined) and 2 * len(joined) >= len(cells)
 
 
 def _has_headings(lines: list[str], separator: str, chosen: Chosen) -> bool:

@@ -419,6 +419,7 @@ def test_headings_that_are_nearly_a_machine_stay_headings(top, flags):
         "192.0.2.1 kiln\n192.0.2.2\tloom l # new",
         "2001:db8::1\tKILN k\n2001:db8::2 LOOM",
         "192.0.2.1 kiln k\n192.0.2.2 loom",
+        "192.0.2.1 kiln\tk\n192.0.2.2 loom\tl",
         "192.0.2.1\tkiln\n192.0.2.2\tloom",
     ],
 )
@@ -426,3 +427,14 @@ def test_the_advice_for_a_hosts_file_keeps_its_names(text):
     with pytest.raises(TextError, match=f"may have the names.*{BY_NUMBER}"):
         read(text)
     assert [one.name.lower() for one in read(text, BY_NUMBER).machines] == [*BOTH]
+
+
+@pytest.mark.parametrize(
+    "rests",
+    [["", " 198.51.100.2"], [" 2001:db8::1", " (old)"], ["", "", " VPN"]],
+)
+def test_more_words_in_the_cell_of_an_address_leave_a_list_cut_at_its_tabs(rests):
+    names = ["Front Desk", "Back Office", "Shop"][: len(rests)]
+    lines = [f"192.0.2.{n + 1}{rest}\t{names[n]}" for n, rest in enumerate(rests)]
+
+    assert [one.name for one in read("\n".join(lines), BY_NUMBER).machines] == names
