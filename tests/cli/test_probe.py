@@ -163,6 +163,14 @@ async def test_silence_is_no_verdict_while_the_neighbour_table_overflows(
     assert (await dialer.probe_again("127.0.0.1", [port])).status == status
 
 
+async def test_a_routers_network_unreachable_is_silence(dialer, errors, monkeypatch):
+    monkeypatch.setattr(dialing, "RESEND_S", 0)
+    monkeypatch.setattr(dialing, "CONNECT_S_MAX", 0)
+    errors.update({"route": True, 22: errno.ENETUNREACH})
+
+    assert (await dialer.probe("127.0.0.1", [22])).is_silent
+
+
 @pytest.fixture(autouse=True)
 def _few_workers(monkeypatch):
     monkeypatch.setattr(dialing, "SOCKETS_MAX", 8)
@@ -282,6 +290,24 @@ def test_nodes_that_wait_for_a_second_try_hold_up_no_first_try(errors):
             time.sleep(0.9)
 
             assert len(errors[22]) == 12
+
+
+def test_a_second_try_takes_10_ms_for_each_port_or_ping(errors, monkeypatch):
+    times_s = []
+
+    async def ping_error(_):
+        times_s.append(asyncio.get_running_loop().time())
+        return errno.EHOSTUNREACH
+
+    monkeypatch.setattr(dialing, "ping_error", ping_error)
+    errors.update({22: REFUSED, 80: REFUSED})
+    with simulated_cluster(1, settings=RESTFUL) as cluster:
+        for name in "abc":
+            add(cluster, name)
+        with lasting(cluster, "node probe -ping -port 22,80 -every 30s"):
+            time.sleep(2)
+
+    assert times_s[5] - times_s[3] == pytest.approx(0.06, abs=0.005)
 
 
 @pytest.mark.parametrize("has_route", [True, False])

@@ -20,7 +20,7 @@ async def turns_s(failed, next_pass_s=30):
     queue = SecondTries(clock)
 
     async def wait(node):
-        await queue.wait_for_turn(node)
+        await queue.wait_for_turn(node, 1)
         return clock.monotonic_s()
 
     clock.call_later(next_pass_s, queue.give_way)

@@ -232,7 +232,7 @@ class _Prober:
     async def _try_again(
         self, node: Node, address: str, ports: list[ProbePort], *, was_cut_off: bool
     ) -> None:
-        await self._second_tries.wait_for_turn(node)
+        await self._second_tries.wait_for_turn(node, len(ports))
         was_cut_off = was_cut_off or self._is_cut_off()
         verdict = await self._dialer.probe_again(address, ports)
         # Without its own network, a prober finds every machine silent. It would report the

@@ -34,7 +34,7 @@ class _Turn(NamedTuple):
 
 
 class SecondTries:
-    """The queue for second tries, which has each node at most once. `run` gives the turns."""
+    """The queue for second tries, with one place for each port of a node. `run` gives turns."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -49,7 +49,7 @@ class SecondTries:
         if self._ready or self._others:
             self._burst_began_s = self._clock.monotonic_s()
 
-    async def wait_for_turn(self, node: Node) -> None:
+    async def wait_for_turn(self, node: Node, port_count: int) -> None:
         wait_s_max = SECOND_TRY_S + QUEUED_S_MAX
         if node.ttl:
             wait_s_max = min(wait_s_max, TTL_SHARE_MAX * node.ttl / NANOSECONDS)
@@ -57,7 +57,10 @@ class SecondTries:
         await self._clock.sleep(min(SECOND_TRY_S, wait_s_max))
         if wait_s_max > SECOND_TRY_S:
             queue = self._ready if node.status is NodeStatus.READY else self._others
-            insort(queue, turn, key=attrgetter("deadline_s"))
+            # A firewall counts packets. The node asks all its ports at its first place, and its
+            # further places keep the next node away.
+            for _ in range(port_count):
+                insort(queue, turn, key=attrgetter("deadline_s"))
             self._joined.set()
             await turn.has_come.wait()
 
