@@ -42,7 +42,7 @@ def story(directory):
     (SYSCTLS / "ping_group_range").write_text("0 0")
     loopback_answers()
     assert dialing.has_route("127.0.0.2")
-    assert dialing.has_route("::ffff:127.0.0.2") == Path("/proc/net/if_inet6").exists()
+    assert dialing.has_route("::1") == (ping("::1").pop()[0] == "ready")
     assert ping("192.0.2.1") == {(None, "network is unreachable (ENETUNREACH)")}
     (SYSCTLS / "icmp_echo_ignore_all").write_text("1")
     only_the_machines_reply_counts()
