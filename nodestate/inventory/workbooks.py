@@ -155,22 +155,15 @@ class Workbook:
         last_line = 0
         for line, parsed in parser.parse():
             texts = {}
-            unknown = {}
             for fields, is_formula in parsed:
                 cell = ReadOnlyCell(sheet, **fields)
-                text = self._text_of(cell, doubts, is_formula=is_formula)
-                if text is None:
-                    unknown[cell.column] = _UNCALCULATED
-                elif text:
+                if text := self._text_of(cell, doubts, is_formula=is_formula):
                     texts[cell.column] = text
-            if texts:  # formulas that were filled down below the list are no machines
-                texts |= unknown
             cells = [texts.get(n, "") for n in range(1, max(texts, default=0) + 1)]
             yield Row(line, cells, is_after_gap=line > last_line + 1)
             last_line = line
 
-    def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str | None:
-        """Return `None` for a text formula without a value."""
+    def _text_of(self, cell: Any, doubts: "_Doubts", *, is_formula: bool) -> str:
         value = cell.value
         if is_formula and value is None and cell.data_type == "n":
             doubts.valueless.append(cell.coordinate)
@@ -185,7 +178,6 @@ class Workbook:
             return _UNCALCULATED
         elif is_formula and value is None:
             doubts.uncalculated.append(cell.coordinate)
-            return None
         number_format = cell.number_format or ""
         if not is_understood(value, number_format):
             doubts.unformatted.append(cell.coordinate)
