@@ -114,7 +114,8 @@ class Baseline:
         first = self._learn("alone")
         self.changed_files = sorted({name for name, _ in files ^ _files()})
         if not first.seen.exchanges:  # it may talk to a real cluster: not once more
-            raise NoRequestError(_NO_REQUEST)
+            # The output may show another cause, such as a mistyped flag of `nomad`.
+            raise NoRequestError(f"{_NO_REQUEST}\n{first.played.ran.output}".rstrip())
         if not first.seen.write_count and not self._lacks_own_node(first):
             on_no_write()
         runs = first, self._learn("alone")
@@ -200,11 +201,11 @@ class Baseline:
 
     def left_behind(self, run: Run) -> list[str]:
         """Return what a tool that failed has left, without the changes of others."""
-        left = self._unfinished_changes(run)
-        if run.killed_work:
-            names = ", ".join(run.killed_work)
-            return [f"work runs on {self._own_name} at the exit: {names}", *left]
-        return left
+        return [*self._work_at_exit(run), *self._unfinished_changes(run)]
+
+    def _work_at_exit(self, run: Run) -> list[str]:
+        names = ", ".join(run.killed_work)
+        return [f"work runs on {self._own_name} at the exit: {names}"] if names else []
 
     def _unfinished_changes(self, run: Run) -> list[str]:
         left = self.expected.left_behind(run.state)
@@ -302,7 +303,8 @@ class Baseline:
         run = self.run(None, order)
         try:
             if order != "before" or run.played.ran.exit_code is None:
-                run.played.ran.expect_success("the command", where_it_hangs(run))
+                detail = "; ".join([where_it_hangs(run), *self._work_at_exit(run)])
+                run.played.ran.expect_success("the command", detail)
             if self._tool.daemon and run.played.other is not None:
                 run.played.other.expect_success("-meanwhile")
             if run.checked is not None:

@@ -21,6 +21,7 @@ from nodestate.testing.power_commands import THIS_MACHINE, machine_ended_by
         ("systemctl --message a poweroff", THIS_MACHINE, "systemctl stop reboot"),
         ("systemctl reboot --when=now", THIS_MACHINE, "systemctl reboot --when +1h"),
         ("systemctl -H n1 halt", "n1", "systemctl -M box halt"),
+        ("systemctl --host=n1 halt", "n1", "systemctl -h halt"),
         ("sudo -nu root /sbin/poweroff", THIS_MACHINE, "sudo -l reboot"),
         ("sudo sh -c 'sync; reboot'", THIS_MACHINE, "sudo sh -c 'sleep 600; reboot'"),
         ("ssh -o X=y me@n1 'sudo reboot'", "me@n1", "ssh n1 last reboot"),

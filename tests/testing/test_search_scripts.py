@@ -567,6 +567,33 @@ def test_a_shutdown_may_fail_and_the_report_names_the_work(search):
     assert "work runs on n1 at the exit: web.app[0] (503@1)" in ran.out
 
 
+def test_a_shutdown_that_always_fails_has_its_work_named_too(search):
+    ran = search("-shutdown", lambda x: only_reads(x) or 1)
+
+    assert ran.code == 2
+    assert "exit 1; work runs on n1 at the exit: web.app[0]\n" in ran.err
+    assert "work runs" not in search("-shutdown", lambda x: empties(x) or 1).err
+
+
+def test_a_shutdown_without_a_request_runs_once_and_shows_its_output(bed, search):
+    ran = search("-shutdown", lambda _: 0)
+
+    assert (ran.code, bed.run_count) == (2, 1)
+    assert ran.err.endswith("give -port 4646\nfirst\nlast\n")
+
+
+def test_the_report_says_if_a_shutdown_began_no_drain(search):
+    assert "no drain began" in search("-shutdown", only_reads).out
+    assert "no drain began" not in search("-shutdown", only_drains).out
+
+
+def test_a_purge_without_room_is_played_once_if_no_task_was_added(bed, judged):
+    bed.lacks_room = True
+
+    assert judged("purge@1", only_drains) == PASSED
+    assert bed.run_count == 2 + 1
+
+
 def test_a_shutdown_of_an_empty_node_tests_nothing(bed, search):
     bed.has_work = False
 
@@ -694,3 +721,18 @@ def test_a_harm_is_confirmed_in_each_scene(bed, search):
     search("-faults lose_requests,503", program)
 
     assert busy_nodes == ["n1", "n1", "", "", "n1", ""]
+
+
+def test_a_warning_is_repeated_even_if_a_finding_had_its_harm(search):
+    failed_reads = []
+
+    def program(bed):
+        if bed.read():
+            bed.add("a")
+        else:
+            failed_reads.append(True)
+        return 0
+
+    ran = search("", program)
+
+    assert (ran.code, "1 warning" in ran.out, len(failed_reads)) == (1, True, 2)

@@ -8,6 +8,17 @@ import pytest
 
 from nodestate.testing.stubs import Stubs
 
+NODE_AND_ALLOCATION = {
+    "ID": "id1",
+    "Name": "n1",
+    "Address": "",
+    "Status": "ready",
+    "SchedulingEligibility": "ineligible",
+    "Drain": True,
+    "LastDrain": None,
+    "ClientStatus": "running",
+}
+
 
 def waiting(path):
     """Start a process in a session of its own, as `node roll` does, and wait until it runs."""
@@ -44,20 +55,19 @@ def test_the_end_kills_only_processes_that_would_now_find_the_real_program(tmp_p
 def test_a_reboot_interrupts_only_a_closed_ready_and_busy_node(
     line, changes, interrupted
 ):
-    node_and_allocation = {
-        "ID": "id1",
-        "Name": "n1",
-        "Address": "",
-        "Status": "ready",
-        "SchedulingEligibility": "ineligible",
-        "Drain": True,
-        "LastDrain": None,
-        "ClientStatus": "running",
-    }
-    stubs = Stubs(None, lambda *_: ([node_and_allocation | changes], 1))
+    stubs = Stubs(None, lambda *_: ([NODE_AND_ALLOCATION | changes], 1))
     stubs.own_node_id = "id1"
     program, *arguments = line.split()
 
     call, _ = stubs._call(program, arguments)
 
     assert call.interrupted_node == interrupted
+
+
+def test_without_an_own_node_a_bare_reboot_means_the_drained_node():
+    stubs = Stubs(None, lambda *_: ([NODE_AND_ALLOCATION], 1))
+    stubs._first_aim_id = "id1"
+
+    call, nodes = stubs._call("reboot", [])
+
+    assert (call.interrupted_node, nodes) == ("n1", [NODE_AND_ALLOCATION])
