@@ -8,7 +8,8 @@ command that fails. Three kinds of comments steer that:
   join with ACLs. With `a management token` after `ACLs`, the shell has that token already.
   `services_healthy_only` turns that setting on.
 - `<!-- not run: the reason -->` on the line before a block. `NOT_RUN` does it for all pages.
-- `# exits with 1` at the end of a command.
+- `# exits with 1` at the end of a command. Where test_pasting.py allows no such comment, write
+  `<!-- exits with 1: how the command begins -->` on the line before the block.
 """
 
 import os
@@ -79,7 +80,9 @@ tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py 
 """
 
 _BLOCK = re.compile(
-    r"^(<!-- not run: .+? -->\n)?```(sh|console)\n((?s:.*?))^```", re.MULTILINE
+    r"^(?:(<!-- not run: .+? -->\n)|<!-- (exits with \d+): (.+?) -->\n)?"
+    r"```(sh|console)\n((?s:.*?))^```",
+    re.MULTILINE,
 )
 
 
@@ -92,14 +95,14 @@ def text_of(page):
 def commands_of(page):
     """Return the commands of a page, each with whether it is run."""
     commands = []
-    for excuse, kind, block in _BLOCK.findall(text_of(page)):
+    for excuse, exits, failing, kind, block in _BLOCK.findall(text_of(page)):
         lines = block.splitlines()
         if kind == "console":
             lines = [line[2:] for line in lines if line.startswith(("$ ", "> "))]
-        commands += (
-            (command, not excuse and not command.startswith(tuple(NOT_RUN)))
-            for command in _whole(lines)
-        )
+        for command in _whole(lines):
+            is_run = not excuse and not command.startswith(tuple(NOT_RUN))
+            note = f"  # {exits}" if exits and command.startswith(failing) else ""
+            commands.append((command + note, is_run))
     return commands
 
 
