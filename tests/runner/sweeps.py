@@ -6,6 +6,7 @@ loops over its inputs itself passes them through `sliced`, or counts them with `
 """
 
 import math
+import re
 from collections import Counter
 
 import pytest
@@ -15,6 +16,8 @@ STEP = 11
 """A prime: a step of ten would meet only even seeds, or one value of a parameter."""
 EXAMPLES_MAX = 30
 """What hypothesis draws without `--all` for a test that is no sweep."""
+QUICK = "not slow and not release"
+SLOW_FILE = re.compile(rb"(?m)^pytestmark = \[?\s*pytest\.mark\.(slow|release)\b")
 is_whole = False
 """Only a whole sweep has to come across every rare event."""
 
@@ -40,7 +43,15 @@ def pytest_configure(config):
     is_rerun = config.getoption("lf", False) or any("::" in one for one in config.args)
     is_whole = config.option.all or is_rerun
     if not is_whole and not config.option.markexpr:
-        config.option.markexpr = "not slow and not release"
+        config.option.markexpr = QUICK
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Spare a quick run the compiling and the imports of files that have no quick test."""
+    if config.option.markexpr != QUICK or not collection_path.match("test_*.py"):
+        return None
+    # `False` would overrule pytest's own reasons to ignore a file.
+    return True if SLOW_FILE.search(collection_path.read_bytes()) else None
 
 
 @pytest.hookimpl(trylast=True)

@@ -1,4 +1,4 @@
-"""Running a failure again must not leave it out."""
+"""What a run without `--all` leaves out, which is never a failure that is run again."""
 
 import subprocess
 import sys
@@ -15,3 +15,18 @@ def test_a_rerun_has_all_cases_of_a_sweep(pytestconfig, tmp_path, words):
     listed = subprocess.check_output([*command, *words], cwd=pytestconfig.rootpath)
 
     assert f"{SWEEP}[3]" in listed.decode()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("words", "is_imported"), [([], False), (["--all"], True)])
+def test_a_quick_run_imports_no_file_that_is_slow_as_a_whole(
+    run_planted, words, is_imported
+):
+    ran = run_planted(
+        *("-p", "tests.runner.sweeps", "-s", *words),
+        test_slow="import pytest\npytestmark = pytest.mark.slow\nprint('imported')",
+        test_quick="def test_it(): pass",
+    )
+
+    assert "1 passed" in ran.stdout
+    assert ("imported" in ran.stdout) == is_imported
