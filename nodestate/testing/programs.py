@@ -1,8 +1,10 @@
 """Runs a user's program in a process session of its own, which does not outlive the test."""
 
 import os
+import shlex
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -10,6 +12,7 @@ from typing import IO, Final, NamedTuple
 
 from nodestate.clock import SystemClock
 from nodestate.errors import NodestateError, system_reason
+from nodestate.testing import sessions
 
 OUTPUT_BYTES_MAX: Final = 2048
 """A report has only the last so many bytes of a program's output."""
@@ -17,12 +20,9 @@ PRINTED_BYTES_MAX: Final = 8 << 20
 """A longer output is neither kept nor compared."""
 OUTPUT_S_MAX: Final = 1.0
 """The wait for the output after a program's exit; a child may keep the pipe open for ever."""
-_KILL_SESSION: Final = 'kill -s KILL -- "-$1"; pkill -KILL -s "$1"'
-"""Kills a process group, and then its whole session.
-
-A child under `timeout` has a process group of its own. If it outlived the search, it would run
-the real `ssh` once the stand-in is gone.
-"""
+_SESSION_KILLER: Final = shlex.join([sys.executable, "-P", sessions.__file__])
+_KILL_SESSION: Final = f'kill -s KILL -- "-$1"; exec {_SESSION_KILLER} "$1"'
+"""Kills a process group and then its whole session, if the search dies or is interrupted."""
 
 now_s: Final = SystemClock().monotonic_s
 
@@ -99,6 +99,9 @@ class Program:
             with self._killer:
                 self.has_ended(limit_s)
                 exit_code = self._process.returncode
+                self.crash()
+                sessions.kill_session(self._process.pid)
+                self._killer.kill()  # spares each run the start of another Python
         finally:
             self._process.kill()
             self._process.wait()

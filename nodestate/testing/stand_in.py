@@ -1,15 +1,18 @@
-"""The program behind each stub: `stand_in.py PORT SUDO_FOLDER NAME ARGUMENTS…`.
+"""The program behind each stub: `stand_in.py PORT FOLDER PLACE NAME ARGUMENTS…`.
 
-It tells the search at `PORT` of the call, and exits with 0. With a `SUDO_FOLDER`, which holds the
-stubs, `sudo` runs those stubs, `nomad` and `nodestate`, with no further rights.
+It tells the search at `PORT` of the call, and exits with 0. If `PLACE` is `ON_NODE`, `sudo` runs
+the stubs in `FOLDER`, `nomad` and `nodestate`, with no further rights. After the search, every
+call fails.
 
 It runs without the package, and imports little: a slow start would hide a call that is too early.
 """
 
+import fcntl
 import os
 import socket
 import sys
 
+ON_NODE = "on-node"
 RUN_BY_SUDO = ("nomad", "nodestate")
 EXIT_NOT_FOUND = 127
 _SHORT_OPTIONS = "AbEHikNnPSsC:g:p:T:u:"
@@ -60,10 +63,24 @@ def _run_if_harmless(arguments: list[str], folder: str) -> None:
         sys.exit(EXIT_NOT_FOUND)
 
 
+def _is_search_running(folder: str) -> bool:
+    """Go by the search's lock on the folder: the port may be another program's by now."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False
+
+
 def _main() -> None:
-    port, sudo_folder, *words = sys.argv[1:]
-    if sudo_folder and words[0] == "sudo":
-        _run_if_harmless(words[1:], sudo_folder)
+    port, folder, place, *words = sys.argv[1:]
+    if not _is_search_running(folder):
+        sys.exit(f"{words[0]}: this is a stub of `nodestate test`, which has ended")
+    if place == ON_NODE and words[0] == "sudo":
+        _run_if_harmless(words[1:], folder)
     with socket.create_connection(("127.0.0.1", int(port))) as search:
         search.sendall(b"\0".join(map(os.fsencode, words)))
         search.shutdown(socket.SHUT_WR)

@@ -4,6 +4,7 @@ Each call is recorded, together with whether work still runs on the nodes that i
 Those are the nodes that it names, or else the node that the tool last wrote to.
 """
 
+import fcntl
 import os
 import re
 import shlex
@@ -190,8 +191,8 @@ class Stubs:
     ) -> Iterator[None]:
         """Create the stand-ins in a new folder, and record their calls during the block.
 
-        At the block's end, kill every process that has the folder on its `PATH`. Raises
-        `CannotJudgeError` if no program can be run from the folder.
+        The folder stays, because a process that outlives the search would else find the real
+        programs. Raises `CannotJudgeError` if no program can be run from the folder.
         """
         take = self._take
 
@@ -204,18 +205,22 @@ class Stubs:
         self.is_on_node = is_on_node
         if is_on_node:
             names = [*names, *ON_NODE_STUBS]
-        folder.mkdir()
-        with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
+        folder.mkdir(mode=0o700)
+        with (
+            socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server,
+            _locked(folder),
+        ):
             server.daemon_threads = True
             port = str(server.server_address[1])
-            sudo_folder = str(folder) if is_on_node else ""
-            start = [sys.executable, "-IS", stand_in.__file__, port, sudo_folder]
+            place = stand_in.ON_NODE if is_on_node else ""
+            start = [sys.executable, "-IS", stand_in.__file__, port, str(folder), place]
             for name in names:
                 script = f'#!/bin/sh\nexec {shlex.join([*start, name])} "$@"\n'
                 (folder / name).write_bytes(os.fsencode(script))
                 (folder / name).chmod(0o700)
             # A shell would skip a stand-in that is not executable, and run the real program.
             if not all(shutil.which(name, path=str(folder)) for name in names):
+                shutil.rmtree(folder)
                 raise CannotJudgeError(f"no program can run in {folder}: set TMPDIR")
             threading.Thread(target=server.serve_forever, daemon=True).start()
             try:
@@ -324,11 +329,22 @@ class Stubs:
         return is_eligible and (has_changed or is_any_drained)
 
 
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Hold the lock that tells the stand-ins that the search runs; even SIGKILL releases it."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)
+
+
 def _kill_users_of(folder: Path) -> None:
     """Kill every process that has the folder on its `PATH`.
 
-    A child that left the tool's session would otherwise run the real programs, once the stand-ins
-    are gone.
+    That finds children that left the tool's session, except macOS's own programs, whose
+    environment is hidden.
     """
     for _ in range(KILL_PASSES):
         for process in psutil.process_iter():

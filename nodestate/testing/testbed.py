@@ -5,6 +5,7 @@ import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from nodestate.client.environment import TEST_FOLDER_VARIABLE, TEST_NODE_VARIABLE
@@ -102,7 +103,10 @@ class Testbed:
         """Put stand-ins first on the `PATH` of every program, the set-up too."""
         if not (names or is_on_node):
             return nullcontext()
-        folder, others = self._folder.with_name("stubs"), self._environment.get("PATH")
+        # Not in the cluster's folder, which is removed at the end.
+        name = f"nodestate-stubs-{os.urandom(8).hex()}"
+        folder = Path(tempfile.gettempdir(), name).absolute()
+        others = self._environment.get("PATH")
         self._environment["PATH"] = f"{folder}{os.pathsep}{others or os.defpath}"
         return self.stubs.installed(names, folder, is_on_node=is_on_node)
 

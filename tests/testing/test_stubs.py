@@ -1,11 +1,13 @@
-"""What a call of a stand-in would end, and that no process outlives the stand-ins."""
+"""What a call of a stand-in would end, and what is left after the search."""
 
 import os
 import signal
-from subprocess import PIPE, Popen
+import sys
+from subprocess import PIPE, Popen, run
 
 import pytest
 
+from nodestate.testing.programs import CannotJudgeError
 from nodestate.testing.stubs import Stubs
 
 NODE_AND_ALLOCATION = {
@@ -22,13 +24,17 @@ NODE_AND_ALLOCATION = {
 
 def waiting(path):
     """Start a process in a session of its own, as `node roll` does, and wait until it runs."""
-    words, pipes = ["/bin/sh", "-c", "echo; read _"], {"stdin": PIPE, "stdout": PIPE}
-    process = Popen(words, env={"PATH": path}, start_new_session=True, **pipes)
+    # Not a shell, whose environment macOS hides.
+    words = [sys.executable, "-ISuc", "print(); input()"]
+    environment = os.environ | {"PATH": path}
+    process = Popen(
+        words, env=environment, start_new_session=True, stdin=PIPE, stdout=PIPE
+    )
     process.stdout.readline()
     return process
 
 
-def test_the_end_kills_only_processes_that_would_now_find_the_real_program(tmp_path):
+def test_the_end_kills_only_processes_with_the_stubs_on_their_path(tmp_path):
     folder = tmp_path / "stubs"
     with Stubs(None, None).installed(["ssh"], folder):
         stray = waiting(os.pathsep.join(["/first", str(folder), os.defpath]))
@@ -38,6 +44,35 @@ def test_the_end_kills_only_processes_that_would_now_find_the_real_program(tmp_p
         pass
 
     assert (stray.returncode, other.returncode) == (-signal.SIGKILL, 1)
+
+
+def test_after_the_search_each_stub_fails_and_runs_nothing(tmp_path):
+    folder = tmp_path / "stubs"
+    for name in ("announce", "nomad"):
+        (tmp_path / name).write_text("#!/bin/sh\necho real\n")
+        (tmp_path / name).chmod(0o700)
+    environment = os.environ | {"PATH": f"{folder}{os.pathsep}{tmp_path}"}
+
+    def call(*words):
+        ran = run(words, env=environment, capture_output=True, text=True, check=False)
+        return ran.returncode, ran.stdout + ran.stderr
+
+    with Stubs(None, None).installed(["announce"], folder, is_on_node=True):
+        assert call("sudo", "nomad") == (0, "real\n")
+
+    ended = "this is a stub of `nodestate test`, which has ended\n"
+    assert call("announce") == (1, f"announce: {ended}")
+    assert call("sudo", "nomad") == (1, f"sudo: {ended}")
+    assert folder.stat().st_mode & 0o077 == 0
+
+
+def test_stubs_that_cannot_run_do_not_stay(tmp_path):
+    stubbing = Stubs(None, None).installed(["ssh"], tmp_path / f"a{os.pathsep}b")
+
+    with pytest.raises(CannotJudgeError, match="set TMPDIR"), stubbing:
+        pass
+
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,33 @@
+"""Kills a process session. After the search's own death, it runs as `sessions.py SESSION_ID`.
+
+`pkill -s` would not do: macOS refuses the option, and a slim container lacks the program.
+"""
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from typing import Final
+
+import psutil
+
+PASSES_MAX: Final = 100
+"""A process may start a child during a pass."""
+
+
+def kill_session(session_id: int) -> None:
+    """Kill all process groups of a session: a child under `timeout` has a group of its own."""
+    killed: set[int] = set()
+    for _ in range(PASSES_MAX):
+        count = len(killed)
+        for pid in psutil.pids():
+            with suppress(OSError):  # the process has ended, or is another user's
+                if os.getsid(pid) == session_id:
+                    killed.add(pid)
+                    os.killpg(os.getpgid(pid), signal.SIGKILL)
+        if len(killed) == count:
+            return
+
+
+if __name__ == "__main__":
+    kill_session(int(sys.argv[1]))
