@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import aiohttp
 
 from nodestate.clock import SystemClock
+from nodestate.config.settings import split_address
 from nodestate.local.alarms import LogAlarms, with_plain_advice
 from nodestate.local.cluster import (
     SERVING_S,
@@ -42,6 +43,7 @@ from nodestate.local.processes import (
 from nodestate.local.switches import SWITCHES_VARIABLE
 
 WATCH_S: Final = 0.25
+HTTP_VARIABLE: Final = "NODESTATE_HTTP"
 
 
 class Welcome(NamedTuple):
@@ -63,17 +65,23 @@ class Keeper:
     """Runs the cluster until Ctrl-C; prints `ready`, for scripts, once all is there."""
 
     def __init__(
-        self, cluster: LocalCluster, guests: Sequence[Guest], *, outlives_servers: bool
+        self,
+        cluster: LocalCluster,
+        guests: Sequence[Guest],
+        *,
+        outlives_servers: bool,
+        http_host: str | None = None,
     ) -> None:
-        """With `outlives_servers`, wait for `heal` also when no server is left."""
+        """With `outlives_servers`, wait for `heal` also when no server is left.
+
+        The servers listen for HTTP at `http_host`, but keep the addresses of their files.
+        """
         self._outlives_servers = outlives_servers
         self.cluster = cluster
         self._guests = guests
         self._say = cluster.say
         self._processes = [
-            ServerProcess(
-                files, {**os.environ, SWITCHES_VARIABLE: str(switches_path(files))}
-            )
+            ServerProcess(files, _environment(files, http_host))
             for files in cluster.servers
         ]
         self._alarms: dict[ServerProcess, LogAlarms] = {}
@@ -185,6 +193,14 @@ class Keeper:
                     self._say(f"{how}{gap}to start it again: {heal}")
             await reporter.look(session, {one.files.name: one.pid for one in running})
         raise ClusterError("no server is left")
+
+
+def _environment(files: ServerFiles, http_host: str | None) -> dict[str, str]:
+    environment = {**os.environ, SWITCHES_VARIABLE: str(switches_path(files))}
+    # Not in the server's file: a directory that SIGKILL leaves behind must open no port.
+    if http_host:
+        environment[HTTP_VARIABLE] = f"{http_host}:{split_address(files.http)[1]}"
+    return environment
 
 
 class _Reporter:

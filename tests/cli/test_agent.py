@@ -53,6 +53,15 @@ def test_without_flags_the_defaults_hold_and_the_servers_code_is_returned(server
     assert server.config == ServerConfig()
 
 
+def test_dev_says_that_it_ignores_the_address_in_the_environment(server):
+    ran = agent_run("-dev", NODESTATE_HTTP="0.0.0.0:80")
+
+    assert server.config.http == "127.0.0.1:4646"
+    assert re.match(r"Warning: -dev ignores NODESTATE_HTTP.* -http", ran.err)
+    assert agent_run("-dev", "-http=127.0.0.1:80", NODESTATE_HTTP="a:80").err == ""
+    assert agent_run("-dev").err == ""
+
+
 def test_file_environment_and_flags_in_that_order(server, tmp_path):
     path = tmp_path / "s.toml"
     path.write_text('region = "file"\ndatacenter = "file"\nlog_level = "error"\n')

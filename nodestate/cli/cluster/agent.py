@@ -101,6 +101,11 @@ def _agent(session: Session) -> int:
             if args.check:
                 return _check(session, config, path)
             return _run_server(config, settings=path)
+        # The variable may be meant for a server with ACLs, and must not open this one.
+        if session.environment.get("NODESTATE_HTTP") and "http" not in overrides:
+            session.console.error(
+                "Warning: -dev ignores NODESTATE_HTTP; to listen at another address, give -http"
+            )
         with tempfile.TemporaryDirectory(prefix="nodestate-dev-") as directory:
             port = DEV_PORT_DEFAULT if args.port is None else args.port
             environment, greet = session.environment, None

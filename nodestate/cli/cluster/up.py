@@ -39,7 +39,7 @@ from nodestate.local.cluster import (
 )
 from nodestate.local.demo import demo_fleet
 from nodestate.local.ending import ClusterError, outliving_reader
-from nodestate.local.keeper import Guest, Keeper
+from nodestate.local.keeper import HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.probe import Standing
 from nodestate.local.processes import ServerFiles
@@ -57,6 +57,27 @@ HEADINGS: Final = "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST MEMORY ADDRESS"
 NODE_HELP: Final = "make this machine a node: jobs can then run any command here"
 NODES_HELP: Final = "add this many simulated nodes, which only pretend to run tasks"
 DEMO_HELP: Final = "add 300 simulated nodes with jobs, GPUs, drains and a dead rack"
+LOOPBACK: Final = "127.0.0.1"
+ALL_INTERFACES: Final = "0.0.0.0"  # noqa: S104  only with -bind
+_RUNS_JOBS: Final = "a stranger's job could then really run"
+_KEEPS_JOBS: Final = "a stranger's job would be kept, and could run later"
+_ONLY_HTTP: Final = "only the HTTP ports of a new cluster may be open"
+_UNSAFE_FLAGS: Final = {
+    "node": _RUNS_JOBS,
+    "from": "strangers could read the snapshot's data",
+    "data-dir": _KEEPS_JOBS,
+}
+"""What `-bind 0.0.0.0` refuses, and why."""
+_UNSAFE_VARIABLES: Final = {
+    "NODESTATE_REAL_AGENTS_REFUSED": "an open cluster always refuses real agents",
+    "NODESTATE_DATA_DIR": _KEEPS_JOBS,
+    "NODESTATE_BACKUP_DIR": _KEEPS_JOBS,
+    "NODESTATE_PEER": _ONLY_HTTP,
+    "NODESTATE_RPC": _ONLY_HTTP,
+    "NODESTATE_SERVERS": _ONLY_HTTP,
+    "NODESTATE_JOIN": _ONLY_HTTP,
+}
+"""The same for the environment, which the servers inherit, and which overrides their files."""
 _CLEAR: Final = "\x1b[H\x1b[J"
 
 
@@ -89,6 +110,12 @@ _CLEAR: Final = "\x1b[H\x1b[J"
             f"is {PORT_STEP} higher; 0 for free ports",
             kind=int,
         ),
+        Flag(
+            "bind",
+            f"<{LOOPBACK}|{ALL_INTERFACES}>",
+            f"where the HTTP ports listen (default {LOOPBACK}); {ALL_INTERFACES} lets the "
+            "network read and write, and refuses -node, -from, -data-dir and real agents",
+        ),
     ],
 )
 def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) -> None:
@@ -99,6 +126,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
     args = session.args
     if args.docker and not args.node:
         raise session.refuse("-docker needs -node")
+    _check_bind(session)
     with _cluster_errors(), ExitStack() as stack:
         flags = ("-docker", *flags) if args.docker else flags
         guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
@@ -117,7 +145,9 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
         _check_same_cluster(session, cluster)
         if is_rehearsal(directory):
             guests = [adopted_nodes]
-        Keeper(cluster, guests, outlives_servers=True).run()
+        for warning in _warnings_about_listening(session):
+            outliving_reader(session.console.error)(f"Warning: {warning}")
+        Keeper(cluster, guests, outlives_servers=True, http_host=args.bind).run()
 
 
 def chosen_guests(
@@ -139,6 +169,41 @@ def chosen_guests(
     if nodes:
         guests.append(partial(simulated_nodes, count=nodes))
     return [*guests, demo_fleet] if demo else guests
+
+
+def _check_bind(session: Session) -> None:
+    args = session.args
+    if args.bind in (None, LOOPBACK):
+        return
+    if args.bind != ALL_INTERFACES:
+        raise session.refuse(f"-bind must be {LOOPBACK} or {ALL_INTERFACES}")
+    refusal = f"-bind {ALL_INTERFACES} can't be combined with"
+    for flag, reason in _UNSAFE_FLAGS.items():
+        if vars(args)[flag.replace("-", "_")]:
+            raise session.refuse(f"{refusal} -{flag}: {reason}")
+    for variable, reason in _UNSAFE_VARIABLES.items():
+        if variable in session.environment:
+            raise CommandError(
+                f"{refusal} {variable}: {reason}", hint=f"unset {variable}"
+            )
+
+
+def _warnings_about_listening(session: Session) -> Iterator[str]:
+    args = session.args
+    if args.bind == ALL_INTERFACES:
+        yield (
+            f"with -bind {ALL_INTERFACES}, the network, and web pages in any browser on it, "
+            "can read and write everything in this cluster"
+        )
+    address = session.environment.get(HTTP_VARIABLE)
+    if address and args.bind:
+        yield f"-bind overrides {HTTP_VARIABLE}"
+    elif address:
+        power = "run commands on this machine" if args.node else "read and write"
+        yield (
+            f"{HTTP_VARIABLE} gives every server the address {address}. Without ACLs, whoever "
+            f"reaches that address can {power}. Unset the variable, and use -port or -bind"
+        )
 
 
 def _check_rehearsal(session: Session, directory: Path) -> None:
@@ -181,6 +246,11 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
     snapshot = vars(args)["from"]
     rehearsal = _read_rehearsal(session, snapshot) if snapshot else None
     directory.mkdir(parents=True, exist_ok=True)
+    if args.bind == ALL_INTERFACES:
+        # An agent that is started later, or still runs from an earlier cluster, would
+        # otherwise join, and run a stranger's job.
+        settings = {"real_agents_refused": True}
+        return write_configs(directory, count, port, has_rpc=False, settings=settings)
     if rehearsal is None:
         return write_configs(directory, count, port, has_rpc=True)
     write_secret(directory, rehearsal.secret)

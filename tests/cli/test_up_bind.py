@@ -1,0 +1,99 @@
+"""`up -bind`: what the servers would be started with. No test here opens a port to a network."""
+
+import pytest
+
+from nodestate.config.sources import load_config
+from nodestate.local.keeper import Keeper
+from tests.cli.conftest import run_command
+
+
+@pytest.fixture
+def started(monkeypatch):
+    configs = []
+
+    def run(keeper):
+        configs.extend(
+            load_config(one.files.config_path, one.environment, {})
+            for one in keeper._processes
+        )
+
+    monkeypatch.setattr(Keeper, "run", run)
+    return configs
+
+
+@pytest.fixture
+def up(started, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+
+    def run(flags, **environment):
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        return run_command(["up", *flags.split()], environment=environment)
+
+    return run
+
+
+@pytest.mark.parametrize("flags", ["", "-demo", "-nodes=2"])
+def test_only_http_is_opened_and_no_real_agent_may_join(up, started, flags):
+    ran = up(f"-bind 0.0.0.0 {flags}")
+
+    assert ran.code == 0
+    assert "the network, and web pages" in ran.err
+    assert [
+        (one.http, one.peer, one.rpc, one.real_agents_refused) for one in started
+    ] == [(f"0.0.0.0:{n}646", f"127.0.0.1:{n}647", "", True) for n in (4, 5, 6)]
+
+
+@pytest.mark.parametrize("flags", ["", "-bind 127.0.0.1"])
+def test_loopback_is_the_default_and_forbids_nothing(up, started, flags):
+    ran = up(f"-servers=1 -node -data-dir=kept {flags}")
+
+    assert (ran.code, ran.err) == (0, "")
+    assert [(one.http, one.rpc, one.real_agents_refused) for one in started] == [
+        ("127.0.0.1:4646", "127.0.0.1:4648", False)
+    ]
+
+
+@pytest.mark.parametrize("host", ["", "::", "localhost", "192.0.2.1", "0.0.0.0:4646"])
+def test_other_addresses_are_refused(up, started, host):
+    ran = up(f"-bind={host}")
+
+    assert (ran.code, started) == (1, [])
+    assert "-bind must be 127.0.0.1 or 0.0.0.0" in ran.err
+
+
+@pytest.mark.parametrize("flags", ["-node", "-from a.snap", "-data-dir kept"])
+def test_an_open_cluster_has_no_real_node_and_no_kept_data(
+    up, started, tmp_path, flags
+):
+    ran = up(f"-bind 0.0.0.0 {flags}")
+
+    assert (ran.code, started, list(tmp_path.iterdir())) == (1, [], [])
+    assert f"can't be combined with {flags.split()[0]}:" in ran.err
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["DATA_DIR", "BACKUP_DIR", "REAL_AGENTS_REFUSED", "PEER", "RPC", "SERVERS", "JOIN"],
+)
+def test_the_environment_cannot_undo_the_guards(up, started, name):
+    ran = up("-bind 0.0.0.0", **{f"NODESTATE_{name}": "0"})
+
+    assert (ran.code, started) == (1, [])
+    assert f"can't be combined with NODESTATE_{name}" in ran.err
+
+
+@pytest.mark.parametrize("http", ["127.0.0.1:4646", "0.0.0.0:4646"])
+def test_the_flag_overrides_the_variable(up, started, http):
+    ran = up(f"-servers=1 -bind {http.partition(':')[0]}", NODESTATE_HTTP="[::]:80")
+
+    assert [one.http for one in started] == [http]
+    assert "-bind overrides NODESTATE_HTTP" in ran.err
+
+
+def test_without_the_flag_the_variable_holds_with_a_warning(up, started):
+    ran = up("-servers=1 -node", NODESTATE_HTTP="0.0.0.0:4646")
+
+    assert [one.http for one in started] == ["0.0.0.0:4646"]
+    assert "run commands on this machine" in ran.err
+    assert "-bind" in ran.err
