@@ -7,6 +7,12 @@ import sys
 
 def main() -> int:
     """Run the command line; Ctrl-C ends it quietly even while it is being imported."""
+    if sys.platform == "win32":
+        # Elsewhere, no import may come before Ctrl-C and SIGHUP are provided for.
+        from nodestate.portable import NEEDS_WSL  # noqa: PLC0415  see above
+
+        sys.stderr.write(f"{NEEDS_WSL}\n")
+        return 1
     if sys.argv[1:2] != ["agent"] and sys.argv[1:3] != ["node", "agent"]:
         return _run()
     # A reload during the start waits for `systemd.on_reload`.

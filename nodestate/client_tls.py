@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Final
 
 from nodestate.errors import ConfigError
+from nodestate.portable import CA_FOLDER
 
 CA_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR")
-_CA_FOLDER: Final = "/etc/ssl/certs"
 
 
 def client_context(
@@ -42,7 +42,8 @@ def client_context(
     if ca_path:
         _trust_folder(context, ca_path)
     elif not ca_cert:
-        for one in filter(None, (os.getenv("SSL_CERT_DIR") or _CA_FOLDER).split(":")):
+        folders = os.getenv("SSL_CERT_DIR") or CA_FOLDER
+        for one in filter(None, folders.split(os.pathsep)):
             _trust_folder(context, one, ssl.get_default_verify_paths().cafile or "")
     context.minimum_version = max(context.minimum_version, ssl.TLSVersion.TLSv1_2)
     # As in Go, a CA needs no key usage, and any trusted certificate may end a chain.

@@ -1,4 +1,4 @@
-"""Time and randomness: the only module that reads either.
+"""Time and randomness: the only module that reads either, with the help of `portable`.
 
 Everything else is handed a `Clock` and an `IdSource`, so that a test or a simulation
 can decide what time it is and which ids come next.
@@ -11,9 +11,10 @@ import random
 import time
 import uuid
 from collections.abc import Callable, Generator
-from functools import partial
 from typing import Final, Protocol, TypeVar
 from weakref import WeakKeyDictionary
+
+from nodestate.portable import sleepless_s
 
 TIMER_GRAIN_S: Final = 0.001
 """A loop may count whole milliseconds, and so run a timer up to this much too early."""
@@ -55,16 +56,12 @@ class IdSource(Protocol):
         """Return a random number from 0 up to, and not including, 1."""
 
 
-_SLEEPLESS: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Linux's CLOCK_MONOTONIC stands still while the machine sleeps; that of macOS does not."""
-
-
 class SystemClock:
     """The machine's clock, and the running event loop's timers."""
 
     # The functions themselves, since each request and each entry reads them often.
     now_ns = staticmethod(time.time_ns)
-    monotonic_s = staticmethod(partial(time.clock_gettime, _SLEEPLESS))
+    monotonic_s = staticmethod(sleepless_s)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -6,9 +6,13 @@ A refusal by the state machine is not one: it is a value, `model.outcome.Refused
 import errno
 import os
 
+from nodestate.portable import windows_reason
+
 
 def system_reason(error: OSError) -> str:
     """Return the plain `strerror` text, without asyncio's additions."""
+    if reason := windows_reason(error):
+        return reason
     code = error.errno or 0
     return os.strerror(code) if code > 0 else error.strerror or str(error)
 

@@ -1,19 +1,63 @@
-"""System calls that differ between Linux and macOS, whole files, and threads that start in time."""
+"""What differs between Linux, macOS and Windows, whole files, and threads that start in time.
+
+Windows runs only the clients, so only what they use works there. Each command loads this module.
+"""
 
 import errno
-import fcntl
 import hashlib
+import math
 import os
-import resource
 import socket
 import sys
 import tempfile
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor, wait
+import time
+from collections.abc import Callable, Iterator
+from concurrent import futures
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from threading import Barrier
 from typing import BinaryIO, Final
+
+IS_WINDOWS: Final = sys.platform == "win32"
+
+sleepless_s: Callable[[], float]
+"""Read a monotonic clock that goes on while the machine sleeps."""
+if IS_WINDOWS:
+    sleepless_s = time.monotonic  # noqa: TID251  the source of `SystemClock`
+else:
+    import fcntl
+
+    # Linux's CLOCK_MONOTONIC stands still during sleep; that of macOS does not.
+    sleepless_s = partial(
+        time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    )
+
+NEEDS_WSL: Final = "On Windows, only nodestate's Python client works: run commands and fixtures in WSL."
+CA_FOLDER: Final = "" if IS_WINDOWS else "/etc/ssl/certs"
+"""The system's trusted certificates. On Windows, any user could create that folder."""
+BLOCK_S_MAX: Final = 0.2 if IS_WINDOWS else None
+"""How long a thread may block. On Windows, Ctrl-C interrupts neither a lock nor `select`."""
+REFUSAL_S_MAX: Final = 2.5 if IS_WINDOWS else 0.0
+"""How late the system reports a refused connection. Windows first tries again for 2 s."""
+LOOP_SOCKETS_MAX: Final = 500 if IS_WINDOWS else None
+"""The connections of one selector loop. On Windows, the 513th socket would end the loop."""
+
+_WINSOCK_ERROR_MIN: Final = 10_000
+# Winsock's number, and then that of the proactor loop if it has its own.
+_WINDOWS_ERRORS: Final = {
+    "Permission denied": (10013,),
+    "Address already in use": (10048, 52),
+    "Cannot assign requested address": (10049, 1214),
+    "Network is unreachable": (10051, 1231),
+    "Software caused connection abort": (10053, 1236),
+    "Connection reset by peer": (10054, 64),
+    "Connection timed out": (10060, 121),
+    "Connection refused": (10061, 1225),
+    "No route to host": (10065, 1232),
+    "Name or service not known": (11001,),
+    "Temporary failure in name resolution": (11002,),
+}
 
 MACOS_OPEN_FILES_MAX: Final = 10_240
 """The highest limit macOS accepts, though it reports the hard limit as infinite."""
@@ -29,6 +73,36 @@ MACOS_OPEN_FILES_MAX: Final = 10_240
 GC_THRESHOLDS: Final = (10_000, 8, 100)
 
 
+def windows_reason(error: OSError) -> str:
+    """Return the text of an error of Windows that `os.strerror` does not know, else ""."""
+    code = error.errno or 0
+    if code < _WINSOCK_ERROR_MIN:
+        winerror: int | None = getattr(error, "winerror", None)
+        # Python gives EINVAL to each error of Windows that has no number on Unix.
+        if code != errno.EINVAL or not winerror:
+            return ""
+        code = winerror
+    for text, codes in _WINDOWS_ERRORS.items():
+        if code in codes:
+            return text
+    return error.strerror or str(error)
+
+
+def wait_interruptibly(
+    wait: Callable[..., bool], timeout_s: float | None = None
+) -> bool:
+    """Call a lock's `acquire` or an event's `wait` so that Ctrl-C interrupts it."""
+    if BLOCK_S_MAX is None:
+        return wait() if timeout_s is None else wait(timeout=timeout_s)
+    left_s = math.inf if timeout_s is None else max(timeout_s, 0)
+    ends_at_s = sleepless_s() + left_s
+    while not wait(timeout=min(left_s, BLOCK_S_MAX)):
+        left_s = ends_at_s - sleepless_s()
+        if left_s <= 0:
+            return False
+    return True
+
+
 def sync_data(descriptor: int) -> None:
     """Make a file's content durable."""
     if not _flush_disk(descriptor):
@@ -42,6 +116,8 @@ def sync_all(descriptor: int) -> None:
 
 
 def sync_directory(path: Path) -> None:
+    if IS_WINDOWS:
+        return  # `os.open` opens no directory there
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         sync_all(descriptor)
@@ -51,7 +127,7 @@ def sync_directory(path: Path) -> None:
 
 def _flush_disk(descriptor: int) -> bool:
     """Use F_FULLFSYNC if possible: macOS's `fsync` leaves the disk cache unflushed."""
-    flush: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+    flush: int | None = None if IS_WINDOWS else getattr(fcntl, "F_FULLFSYNC", None)
     if flush is None:
         return False
     try:
@@ -150,6 +226,8 @@ def end_when_silent(
 
 def allow_open_files(wanted: int = sys.maxsize) -> int:
     """Raise the open-file limit towards `wanted`, and return the new limit."""
+    import resource  # noqa: PLC0415  Windows lacks it, and most commands do without
+
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return sys.maxsize
@@ -160,15 +238,16 @@ def allow_open_files(wanted: int = sys.maxsize) -> int:
     return limit
 
 
-def started_pool(thread_count: int, name: str) -> ThreadPoolExecutor:
+def started_pool(thread_count: int, name: str) -> "futures.ThreadPoolExecutor":
     """Return a thread pool that never has to start a thread later.
 
     If a new thread runs out of memory, `Thread.start` waits for ever, and with it the event
     loop that submitted the work.
     """
-    pool, barrier = ThreadPoolExecutor(thread_count, name), Barrier(thread_count)
+    pool = futures.ThreadPoolExecutor(thread_count, name)
+    barrier = Barrier(thread_count)
     try:
-        wait([pool.submit(barrier.wait) for _ in range(thread_count)])
+        futures.wait([pool.submit(barrier.wait) for _ in range(thread_count)])
     except BaseException:
         # Threads left at the barrier would keep the process from exiting.
         barrier.abort()

@@ -14,6 +14,10 @@ from concurrent.futures import Future
 from functools import cached_property
 from typing import Any, Final, TypeVar
 
+from typing_extensions import override
+
+from nodestate.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX
+
 LOOK_UPS_MAX: Final = 64
 """The look-ups that one resolver runs at once, with those whose callers have left."""
 
@@ -97,8 +101,28 @@ class ResolverMixin:
 class ResolvingLoop(ResolverMixin, asyncio.SelectorEventLoop):
     """The event loop of commands, of the agent and of `SyncClient`."""
 
+    _sockets: tuple[socket.socket, ...] = ()
+
     @classmethod
     def run(cls, main: Coroutine[Any, Any, T]) -> T:
         """Like `asyncio.run`, on a loop of this kind. Virtual time replaces both."""
         with asyncio.Runner(loop_factory=cls) as runner:
+            if BLOCK_S_MAX is not None:
+                _keep_waking(runner.get_loop(), BLOCK_S_MAX)
             return runner.run(main)
+
+    @override
+    async def sock_connect(self, sock: socket.socket, address: Any) -> None:
+        """Fail one connection too many, or else the loop would end and all its callers hang."""
+        if LOOP_SOCKETS_MAX is not None:
+            others = [one for one in self._sockets if one.fileno() != -1]
+            if len(others) >= LOOP_SOCKETS_MAX:
+                raise OSError(
+                    f"{LOOP_SOCKETS_MAX} connections are open (LOOP_SOCKETS_MAX)"
+                )
+            self._sockets = (*others, sock)
+        await super().sock_connect(sock, address)
+
+
+def _keep_waking(loop: asyncio.AbstractEventLoop, every_s: float) -> None:
+    loop.call_later(every_s, _keep_waking, loop, every_s)

@@ -50,6 +50,7 @@ from nodestate.client.work import (
     ScalingPolicies,
 )
 from nodestate.model.node import Node
+from nodestate.portable import wait_interruptibly
 from nodestate.resolving import ResolvingLoop
 
 # An event loop in a background thread
@@ -84,7 +85,7 @@ class _Call(Generic[T]):
         loop.call_soon_threadsafe(self._begin)
 
     def wait(self) -> None:
-        self._ending.acquire()
+        wait_interruptibly(self._ending.acquire)
 
     def result(self) -> T:
         assert self._task is not None
@@ -414,7 +415,7 @@ class SyncLock:
         A lock that was released, or never acquired, counts as lost.
         """
         if self.is_held:
-            self._ended.wait(timeout_s)
+            wait_interruptibly(self._ended.wait, timeout_s)
         return not self.is_held
 
     def __enter__(self) -> Self:

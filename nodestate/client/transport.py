@@ -42,6 +42,7 @@ from nodestate.errors import (
     is_temporary,
 )
 from nodestate.model.encoding import encode_json
+from nodestate.portable import REFUSAL_S_MAX
 from nodestate.wire.history import AT_INDEX_HEADER
 from nodestate.wire.nodes import INDEX_CLUSTER_HEADER
 from nodestate.wire.work import CURSOR_HEADER, PARTIAL_HEADER
@@ -379,7 +380,11 @@ class Transport:
             if attempt > attempts_max:
                 return
             address = self.address
+            began_s = self.clock.monotonic_s()
             yield address
+            if attempt < len(self.addresses):
+                # Slow refusals must not use up the deadline before each server had its turn.
+                ends_at_s += min(self.clock.monotonic_s() - began_s, REFUSAL_S_MAX)
             self.move_on(address)
             rounds, position = divmod(attempt, len(self.addresses))
             pause_s = 0.0

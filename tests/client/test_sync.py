@@ -238,7 +238,7 @@ def test_whatever_error_interrupts_nothing_goes_on_after_it(loop, late):
     hanging, main = Hanging(), threading.get_ident()
 
     async def interrupt_and_hang():
-        while sys._current_frames()[main].f_code.co_name != "wait":
+        while sys._current_frames()[main].f_code.co_name != "wait_interruptibly":
             pass
         signal.pthread_kill(main, signal.SIGUSR1)
         await hanging.wait()
