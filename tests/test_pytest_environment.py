@@ -1,0 +1,93 @@
+"""The fixtures behind a company's proxy, and on Windows. No server runs here."""
+
+import importlib
+import os
+
+import pytest
+
+from nodestate import portable, pytest_plugin
+
+pytest_plugins = ["pytester"]
+
+NAMES = ("no_proxy", "NO_PROXY")
+
+
+@pytest.fixture(autouse=True)
+def plain_environment(monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    for name in NAMES:
+        monkeypatch.setenv(
+            name, ""
+        )  # so that the end of the test restores its absence too
+        monkeypatch.delenv(name)
+
+
+def run(pytester, tests):
+    pytester.makepyfile(tests)
+    quick = ("-p", "no:unraisableexception", "--assert=plain")
+    return pytester.runpytest_inprocess(*quick, plugins=[pytest_plugin])
+
+
+@pytest.mark.parametrize(
+    ("before", "during"),
+    [
+        ((None, None), ("127.0.0.1,127.0.0.1",) * 2),
+        (("a", None), ("a,127.0.0.1", "a,127.0.0.1")),
+        (("", "b"), ("b,127.0.0.1", "b,127.0.0.1")),
+        (("a", "b"), ("a,127.0.0.1", "b,127.0.0.1")),
+        ((None, "*"), ("*", "*")),
+        (("*", "b"), ("*", "b,127.0.0.1")),
+        (("127.0.0.1,a", "127.0.0.10"), ("127.0.0.1,a", "127.0.0.10,127.0.0.1")),
+    ],
+)
+def test_each_spelling_keeps_its_hosts(monkeypatch, before, during):
+    for name, value in zip(NAMES, before, strict=True):
+        if value is not None:
+            monkeypatch.setenv(name, value)
+
+    with pytest_plugin._bypassing_proxies():
+        assert tuple(map(os.getenv, NAMES)) == during
+
+    assert tuple(map(os.getenv, NAMES)) == before
+
+
+def test_wider_fixtures_bypass_proxies_and_other_tests_do_not(pytester):
+    # An inner run unloads what it imports, and compiled modules cannot be loaded twice.
+    importlib.import_module("nodestate.testing.faults")
+    tests = """
+        import os, pytest
+
+        @pytest.fixture(scope="session")
+        def seen():
+            return os.environ["no_proxy"].split(",")[0]
+
+        @pytest.fixture(scope="session")
+        def company():
+            os.environ["no_proxy"] = "a"
+            os.environ["NO_PROXY"] = "127.0.0.1"
+
+        def test_early(seen, company, nodestate_proxy):
+            assert (seen, os.getenv("no_proxy")) == ("127.0.0.1", "a,127.0.0.1")
+
+        def test_late(request):
+            assert (os.getenv("no_proxy"), os.getenv("NO_PROXY")) == ("a", "127.0.0.1")
+            request.getfixturevalue("nodestate_proxy")
+            assert os.getenv("no_proxy") == "a,127.0.0.1"
+    """
+
+    run(pytester, tests).assert_outcomes(passed=2)
+
+
+def test_on_windows_only_the_fixtures_fail_and_name_wsl(pytester, monkeypatch):
+    monkeypatch.setattr(portable, "IS_WINDOWS", True)
+    tests = """
+        def test_other(): pass
+        def test_server(nodestate_server): pass
+        def test_cluster(nodestate_cluster): pass
+        def test_proxy(nodestate_proxy): pass
+    """
+
+    ran = run(pytester, tests)
+
+    ran.assert_outcomes(passed=1, errors=3)
+    assert ran.outlines.count(portable.NEEDS_WSL) == 3
