@@ -16,6 +16,7 @@ with loading():
     import structlog
 
 from nodestate.agents.host.folders import unmount_secrets
+from nodestate.portable import MACOS_OPEN_FILES_MAX, allow_open_files
 from tests.runner import fork_server
 
 pytest_plugins = [
@@ -54,6 +55,9 @@ settings.load_profile("unhurried")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # So would each run of pytest, which then takes three times as long to collect tests.
 sys.dont_write_bytecode = False
+
+# A shell on macOS allows 256, and some tests hold more connections.
+allow_open_files(MACOS_OPEN_FILES_MAX)
 
 # As in a server. By default the collector takes a quarter of the time to collect tests.
 gc.set_threshold(50_000, 20, 50)

@@ -74,7 +74,7 @@ def test_a_sync_goes_through_the_cache_of_the_disk(monkeypatch, sync, reason):
         if reason:
             raise OSError(reason, os.strerror(reason))
 
-    monkeypatch.delattr(os, "fdatasync")
+    monkeypatch.delattr(os, "fdatasync", raising=False)
     monkeypatch.setattr(os, "fsync", synced.append)
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", flush)
@@ -101,17 +101,17 @@ def test_a_key_is_readable_by_us_alone_and_soon_gone(monkeypatch):
 
 
 def test_a_silent_peer_is_probed_under_the_name_that_the_system_has(monkeypatch):
+    option = getattr(socket, "TCP_KEEPIDLE", None) or socket.TCP_KEEPALIVE
     for name in LINUX_ONLY["socket"].split():
         monkeypatch.delattr(socket, name, raising=False)
-    monkeypatch.setattr(socket, "TCP_KEEPALIVE", 4, raising=False)
+    monkeypatch.setattr(socket, "TCP_KEEPALIVE", option, raising=False)
 
     with socket.socket() as connection:
         portable.end_when_silent(
             connection, idle_s=5, interval_s=2, count=3, unacked_ms_max=5000
         )
 
-        # Linux has the same option under this number.
-        assert connection.getsockopt(socket.IPPROTO_TCP, 4) == 5
+        assert connection.getsockopt(socket.IPPROTO_TCP, option) == 5
 
 
 def test_open_files_without_a_bound_have_the_one_of_macos(monkeypatch):

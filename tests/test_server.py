@@ -3,10 +3,10 @@
 import asyncio
 import errno
 import gc
+import os
 import resource
 import socket
 import threading
-from pathlib import Path
 
 import pytest
 import structlog
@@ -126,7 +126,9 @@ def fail_writes(monkeypatch, directory):
     write_all = disk._write_all
 
     def write(descriptor, data, offset):
-        if Path(f"/proc/self/fd/{descriptor}").readlink().parent == directory:
+        with os.scandir(directory) as files:
+            inodes = {one.inode() for one in files}
+        if os.fstat(descriptor).st_ino in inodes:
             raise OSError(errno.ENOSPC, "no space left")
         write_all(descriptor, data, offset)
 

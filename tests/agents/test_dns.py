@@ -20,6 +20,7 @@ from nodestate.model.service import CRITICAL
 from nodestate.wire.services import FoundInstance
 from tests.agents.resolver import ADDRESS, resolving
 from tests.fakes import FakeClock
+from tests.systems import require_second_loopback_address
 from tests.waiting import DEADLINE_S, soon
 
 HOST = "127.0.0.1"
@@ -66,6 +67,7 @@ def texts(section):
 
 def from_bridge(monkeypatch, name):
     """Return a way to ask as a container on this bridge."""
+    require_second_loopback_address()
     names = {"127.0.0.2": name}
     monkeypatch.setattr(Askers, "interface_of", lambda _, host: names.get(host, "lo"))
     return partial(asyncquery.udp, source="127.0.0.2")
@@ -231,6 +233,7 @@ async def test_what_cannot_be_answered_is_not_called_missing(node):
 
 @pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
 async def test_other_names_go_to_the_first_resolver_that_answers(node, by):
+    require_second_loopback_address()
     forwarding.OF_MACHINE.write_text(f"nameserver 127.0.0.2\nnameserver {HOST} # b\n")
     with resolving("127.0.0.2", forwarding.PORT, rcode.REFUSED) as first:
         assert texts((await node.ask("consul.test A", by)).answer) == [ADDRESS]
@@ -250,6 +253,7 @@ async def test_resolvers_that_hang_leave_room_for_services(node, monkeypatch):
 
 
 async def test_a_stranger_gets_nothing(node):
+    require_second_loopback_address()
     node.server._askers.allows = lambda host: host == HOST
     query = message.make_query("web.service.consul", "A")
     with socket.socket(type=socket.SOCK_DGRAM) as udp:

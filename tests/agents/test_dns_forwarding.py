@@ -17,12 +17,15 @@ from nodestate.agents.host.names.forwarding import Choice
 from nodestate.clock import SystemClock
 from tests.agents.resolver import ADDRESS, resolving
 from tests.agents.test_dns import HOST, forwarded, from_bridge, node, texts  # noqa: F401  fixtures
+from tests.systems import require_second_loopback_address
 from tests.waiting import DEADLINE_S, soon
 
 # ruff: noqa: F811  the fixtures
 STUB = "127.0.0.53"
 NEVER_S = 10 * DEADLINE_S
-needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+needs_linux = pytest.mark.skipif(
+    sys.platform != "linux", reason="needs 127.0.0.2, or the sockets in /proc/net"
+)
 
 
 def write(path, *hosts):
@@ -114,6 +117,7 @@ def pair(forwarded, monkeypatch):
     monkeypatch.setattr(forwarding, "TURN_S", 0)
     monkeypatch.setattr(forwarding, "SILENT_TURN_S", 0)
     monkeypatch.setattr(forwarding, "FORWARD_S_MAX", NEVER_S)
+    require_second_loopback_address()
     hosts = ("127.0.0.2", "127.0.0.3")
     write(forwarding.OF_MACHINE, *hosts)
     with ExitStack() as stack:

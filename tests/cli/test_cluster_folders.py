@@ -2,7 +2,6 @@
 
 import errno
 import json
-import os
 import shutil
 import stat
 import subprocess
@@ -24,6 +23,7 @@ from nodestate.sealing import seal, unseal
 from nodestate.tls.certificates import expires_at_s, subject_of
 from nodestate.tls.contexts import Holder, holder_of
 from tests.cli.conftest import run_command
+from tests.systems import replace_syncs
 from tests.waiting import read_until
 
 THREE = "-server a=10.0.0.1 -server b=B.example.org:5000 -server c=[fd00::3]"
@@ -324,7 +324,7 @@ def test_a_full_disk_changes_nothing(words, monkeypatch):
             raise OSError(errno.ENOSPC, "No space left on device")
         room.pop()
 
-    monkeypatch.setattr(os, "fsync", sync)
+    replace_syncs(monkeypatch, sync)
     ran = run(f"cluster {words}")
 
     assert (ran.code, "No space left" in ran.err) == (1, True)

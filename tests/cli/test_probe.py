@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import itertools
+import os
 import socket
 import sys
 import time
@@ -260,9 +261,8 @@ def test_a_ttl_expires_in_the_probers_own_trouble_which_is_told_once(errors):
             time.sleep(6)
 
         assert down(cluster) == ["silent", "unreached"]
-    assert out.take() == [
-        '"silent" at 127.0.0.1 is down: port 24: connection timed out'
-    ]
+    timed_out = os.strerror(errno.ETIMEDOUT).lower()
+    assert out.take() == [f'"silent" at 127.0.0.1 is down: port 24: {timed_out}']
     hasty, unreached = sorted(err.take())
     assert ('"hasty": the TTL is shorter' in hasty, "ENETUNREACH" in unreached) == (
         True,

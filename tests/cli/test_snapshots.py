@@ -29,6 +29,7 @@ from tests.fsm.images import encode_state
 from tests.fsm.saving import pieces_of
 from tests.fsm.states import full_state
 from tests.scripted_server import Answer
+from tests.systems import replace_syncs
 
 # Snapshot files that are read without a server.
 
@@ -236,7 +237,7 @@ async def test_a_file_that_is_not_on_disk_takes_no_ones_place(
     scripted.on(SNAPSHOT, answer())
     path = tmp_path / "backup.snap"
     path.write_bytes(b"older")
-    monkeypatch.setattr(os, "fsync", fail)
+    replace_syncs(monkeypatch, fail)
 
     ran = await run("operator snapshot save", str(path))
 

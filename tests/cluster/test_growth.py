@@ -4,7 +4,14 @@ import os
 
 import pytest
 
-from cluster.checkers.growth import Sample, Trend, disk_mib, find_trends, memory_mib
+from cluster.checkers.growth import (
+    PROC,
+    Sample,
+    Trend,
+    disk_mib,
+    find_trends,
+    memory_mib,
+)
 
 MIB = 1 << 20
 
@@ -53,6 +60,7 @@ def test_the_margin_is_a_quarter_and_eight_mib(first, last, is_flat):
     assert Trend("memory", first, last, 90).is_flat is is_flat
 
 
+@pytest.mark.skipif(not PROC.joinpath("self").exists(), reason="needs /proc")
 def test_memory_and_disk_are_those_of_the_system(tmp_path):
     (tmp_path / "inner").mkdir()
     (tmp_path / "inner" / "file").write_bytes(os.urandom(MIB))

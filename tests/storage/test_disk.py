@@ -15,6 +15,7 @@ from nodestate.errors import JournalError
 from nodestate.storage.disk import ZEROS_BYTES, SystemDisk
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import append_all, contents, entries, open_journal
+from tests.systems import replace_syncs
 
 
 @pytest.fixture
@@ -288,7 +289,7 @@ async def left_unfinished(disk):
 
 async def test_the_syncs_of_a_staged_file_stay_short(system_disk, monkeypatch):
     synced = []
-    monkeypatch.setattr(os, "fdatasync", lambda fd: synced.append(os.fstat(fd).st_size))
+    replace_syncs(monkeypatch, lambda fd: synced.append(os.fstat(fd).st_size))
     staged = system_disk.stage_file("snapshot")
 
     for _ in range(10):
@@ -405,7 +406,7 @@ async def test_a_failed_write_is_never_tried_again(system_disk, monkeypatch):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patched:
-        patched.setattr(os, "fdatasync", fail)
+        replace_syncs(patched, fail)
         with pytest.raises(JournalError, match="Input/output error"):
             await file.write_and_sync(0, b"x")
     with pytest.raises(JournalError, match="not tried again"):
@@ -516,7 +517,7 @@ async def test_a_simulated_disk_has_room_again_for_what_was_given_up():
 
 
 def open_file_count():
-    return len(list(Path("/proc/self/fd").iterdir()))
+    return len(list(Path("/dev/fd").iterdir()))
 
 
 async def test_a_file_that_nobody_waits_for_any_more_is_closed(system_disk):

@@ -1,6 +1,8 @@
 """A server's disk and clock obey the lab, and a power cut takes what was not synced."""
 
 import errno
+import fcntl
+import os
 import random
 import shutil
 import time
@@ -36,6 +38,9 @@ class Coin(random.Random):
 def orders(tmp_path, monkeypatch):
     file = OrderFile(tmp_path / "orders")
     calls = LabCalls(OrderFile(tmp_path / "orders"), Shadow(tmp_path / "shadow"))
+    # The lab's faults run only on Linux, and see only its syncs.
+    monkeypatch.delattr(fcntl, "F_FULLFSYNC", raising=False)
+    monkeypatch.setattr(os, "fdatasync", os.fsync, raising=False)
     monkeypatch.setattr(disk, "os", calls)
     monkeypatch.setattr(portable, "os", calls)
     monkeypatch.setattr(LabPath, "calls", calls, raising=False)
