@@ -99,7 +99,8 @@ def open_cluster(configs: Sequence[Path]) -> LocalCluster:
         up="scripts/run",
         control="scripts/lab",
         control_flags=shlex.join(f"--config={shown(path)}" for path in configs),
-        other_ports="`scripts/lab down` if servers of this checkout were left behind",
+        other_ports="`scripts/lab down` if servers of this checkout were left behind; "
+        "for a cluster on other ports, run `.venv/bin/nodestate up -port 14646`",
     )
     paths = configs or sorted(LOCAL.glob(CONFIGS))
     return LocalCluster(paths, Path.cwd(), partial(print, flush=True), wording)
