@@ -1,6 +1,7 @@
 """What a second terminal does to servers, with sleeping processes in their place."""
 
 import subprocess
+import sys
 from contextlib import ExitStack
 from errno import ENOSPC
 from pathlib import Path
@@ -25,6 +26,9 @@ from nodestate.local.switches import SWITCHES_VARIABLE, Switches
 from tests.scripted_server import Answer, scripted_server
 from tests.waiting import until
 
+SLEEPS = "import time; time.sleep(600)"
+"""In place of /bin/sleep, whose environment macOS hides."""
+
 
 class Pretended(LocalCluster):
     """The first server without a fault leads, and servers serve as soon as they run."""
@@ -47,10 +51,12 @@ class Pretended(LocalCluster):
 
     def _start(self, files):
         child = subprocess.Popen(
-            ["/bin/sleep", "600"], env=self._environment, process_group=tied_group()
+            [sys.executable, "-ISc", SLEEPS],
+            env=self._environment,
+            process_group=tied_group(),
         )
         self._stack.callback(self._stack.enter_context(child).kill)
-        until(lambda: psutil.Process(child.pid).cmdline()[:1] == ["/bin/sleep"])
+        until(lambda: psutil.Process(child.pid).cmdline()[-1:] == [SLEEPS])
         self._children[files.name] = child
 
     async def _until_serving(self, servers):

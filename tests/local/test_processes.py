@@ -8,6 +8,7 @@ import sys
 import tomllib
 from pathlib import Path
 
+import psutil
 import pytest
 
 from nodestate.config.sources import load_config
@@ -195,6 +196,9 @@ def test_free_ports_are_free_different_and_none_of_the_clients():
     assert all(is_port_free(f"127.0.0.1:{port}") for port in ports)
 
 
+@pytest.mark.skipif(
+    psutil.MACOS, reason="needs a process status that tells running from sleeping"
+)
 def test_a_start_runs_out_only_while_no_process_is_at_work():
     clock = FakeClock()
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as idle:

@@ -23,6 +23,7 @@ from nodestate.tls.contexts import PeerTls
 from tests.authorities import make_authority, peer_settings, server_pair, write_pair
 from tests.replication.proxies import HOST, Proxy
 from tests.replication.test_network import DEADLINE_S, Recorder
+from tests.systems import require_second_loopback_address
 
 KEY, OTHER_KEY = new_cluster_key(), new_cluster_key()
 
@@ -536,6 +537,7 @@ async def test_a_flood_of_half_open_connections_keeps_no_peer_out(site, monkeypa
 
 
 async def test_a_flood_costs_the_address_that_it_comes_from(site, monkeypatch):
+    require_second_loopback_address()
     monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 600)
 
     def from_address(host):

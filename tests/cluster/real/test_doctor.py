@@ -1,5 +1,7 @@
 """What a machine allows, and what is skipped where it does not."""
 
+import sys
+
 from cluster.__main__ import main
 from cluster.faults.catalogue import CATALOGUE
 from cluster.real.doctor import Finding, Health, examine, to_text
@@ -41,4 +43,4 @@ def test_this_machine_is_examined():
     findings = examine().findings
 
     assert {one.rung for one in findings} == {0, 1, 2}
-    assert findings[0].problem == ""
+    assert (findings[0].problem == "") is (sys.platform == "linux")
