@@ -126,7 +126,8 @@ INVALID_STATUS: Final = "invalid status for node"
 MISSING_SECRET: Final = "missing node secret ID for client status update"  # noqa: S105  a text
 MALFORMED_SECRET: Final = "SecretID must be a UUID"  # noqa: S105  a text
 NO_REAL_AGENTS: Final = (
-    "this cluster is a rehearsal, and takes only simulated agents (real_agents_refused)"
+    "this cluster is a rehearsal or open to the network, "
+    "and takes only simulated agents (real_agents_refused)"
 )
 NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
