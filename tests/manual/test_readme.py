@@ -150,6 +150,7 @@ def test_the_commands_of_the_readme(programs, tmp_path):
     assert reader.left == []
 
 
+@pytest.mark.release
 def test_a_real_web_server_answers_throughout_the_drain_in_the_guide(
     programs, tmp_path
 ):
