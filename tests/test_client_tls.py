@@ -21,6 +21,7 @@ def test_a_server_is_checked_unless_that_is_called_off(tmp_path):
     assert checking.minimum_version >= ssl.TLSVersion.TLSv1_2
 
 
+@pytest.mark.slow
 def test_a_certificate_without_its_own_key_is_refused(tmp_path):
     authority = make_authority()
     certificate, _ = write_pair(tmp_path, "one", server_pair(authority))
@@ -30,6 +31,7 @@ def test_a_certificate_without_its_own_key_is_refused(tmp_path):
         client_context(client_cert=certificate, client_key=key)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [

@@ -94,6 +94,7 @@ def test_a_range_of_weekdays_may_end_on_sunday(weekdays, days):
     assert [int(one[8:10]) for one in launches(f"0 9 * * {weekdays}", 3)] == days
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("zone", "change"),
@@ -193,6 +194,7 @@ def lists_for(position):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.tuples(*map(lists_for, range(7))).map(" ".join), st.sampled_from(ZONES))
 @example("0 0 L/2,30W 2 1#5", "America/Havana")

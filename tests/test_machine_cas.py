@@ -172,6 +172,7 @@ async def test_a_check_takes_an_old_cipher_but_a_client_with_its_token_does_not(
         assert bool(await refusal_of_client(probe)) is not is_usual
 
 
+@pytest.mark.slow
 def test_a_servers_ca_may_be_an_intermediate_one(tmp_path):
     (ca := tmp_path / "ca.pem").write_bytes(MIDDLE.pem)
     own = Issued("leaf", MIDDLE, address="127.0.0.1").write(tmp_path)

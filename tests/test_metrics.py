@@ -254,6 +254,7 @@ def test_a_gauges_former_name_keeps_its_value_and_has_no_type():
     ]
 
 
+@pytest.mark.slow
 def test_the_manual_names_every_series_that_a_leader_serves(tmp_path):
     authority = make_authority()
     own = server_pair(authority, dns_names=("server.global.nomad",))

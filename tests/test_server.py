@@ -98,6 +98,7 @@ async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_pa
     assert after.index == before.index
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_disk_fails_ends(tmp_path, monkeypatch):
     """It has followers, but nothing runs any more that could hand over to them."""
     files = lay_out(tmp_path, settings={**QUICK, **STEADY, "propose_timeout_s": 1.0})
@@ -135,6 +136,7 @@ def fail_writes(monkeypatch, directory):
     monkeypatch.setattr(disk, "_write_all", write)
 
 
+@pytest.mark.slow
 async def test_a_server_that_is_told_to_stop_gives_up_the_snapshot_it_writes(
     tmp_path, monkeypatch
 ):

@@ -86,6 +86,7 @@ QUESTIONS = {
 ALL_QUESTIONS = [name for asked in QUESTIONS.values() for name in asked]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("block", "word"),
     [
@@ -361,6 +362,7 @@ def answers(asked):
     return told
 
 
+@pytest.mark.slow
 @given(some_policies)
 def test_the_order_of_policies_and_blocks_does_not_matter(policies):
     turned = [
@@ -373,6 +375,7 @@ def test_the_order_of_policies_and_blocks_does_not_matter(policies):
     assert answers(asked) == once
 
 
+@pytest.mark.slow
 @given(some_policies, st.data())
 def test_a_deny_more_never_allows_more(policies, data):
     """Neither of a label that is there nor of a new one."""

@@ -130,6 +130,7 @@ LEVELS = [
 ]  # fmt: skip
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("block", "word"), LEVELS)
 def test_a_level_is_read(block, word):
     policy = parse_policy(f'{block} {{ policy = "{word}" }}')
@@ -261,6 +262,7 @@ REFUSED = [
 ]  # fmt: skip
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("rules", "reason"), REFUSED)
 def test_what_cannot_be_used_is_refused(rules, reason):
     with pytest.raises(RequestError) as refused:
@@ -281,6 +283,7 @@ def test_what_was_stored_before_it_was_looked_into_goes_on(rules):
     assert parse_policy(rules).node == "read"
 
 
+@pytest.mark.slow
 def test_a_refusal_is_short_whatever_was_written():
     for rules in (
         f"{'x' * 9000} {{}}",
@@ -293,6 +296,7 @@ def test_a_refusal_is_short_whatever_was_written():
         assert len(str(refused.value)) < 1200
 
 
+@pytest.mark.slow
 def test_blocks_have_a_bound():
     rules = "".join(f'namespace "n{number}" {{}} ' for number in range(BLOCKS_MAX))
     assert len(parse_policy(rules).namespaces) == BLOCKS_MAX
@@ -331,6 +335,7 @@ words = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.lists(words, max_size=25).map(" ".join))
 def test_any_rules_are_read_or_refused_in_nomads_words(rules):
     try:

@@ -454,6 +454,7 @@ async def test_a_removed_node_stops_its_work_and_comes_back_when_it_may(
         assert world.agent.is_ready
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "error",
     [

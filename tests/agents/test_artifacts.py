@@ -112,6 +112,7 @@ async def test_a_file_goes_where_nomad_puts_it(alloc, name, fields, path):
     assert await alloc.fetch(name, b"hi", **fields) == {path: b"hi"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "packed"),
     [
@@ -129,6 +130,7 @@ async def test_an_archive_is_unpacked(alloc, name, packed):
     assert await alloc.fetch(name, packed) == {"local/a": b"1", "local/d/b": b"2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "packed"),
     [("f.gz", gzip.compress(b"1")), ("f.zip", zip_of(TWO[0]))],
@@ -176,6 +178,7 @@ async def test_options_headers_and_credentials_reach_the_server(alloc, web):
     assert headers["Authorization"] == f"Basic {b64encode(b'me:a@hush').decode()}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "login"), [("127.0.0.1", "s"), ("localhost", None)])
 async def test_a_redirect_keeps_the_login_only_on_the_same_host(alloc, name, login):
     with serving() as other:
@@ -192,6 +195,7 @@ async def test_a_redirect_keeps_the_login_only_on_the_same_host(alloc, name, log
     assert (headers["Authorization"], headers["Cookie"]) == (login, login)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "destination", "entry", "downloads"),
     [
@@ -222,6 +226,7 @@ async def test_a_redirect_may_name_a_path_without_quoting_it(alloc, web):
     assert files == {"local/f": b"hi"}
 
 
+@pytest.mark.slow
 async def test_https_needs_a_certificate_that_the_machine_trusts(
     tmp_path, tmp_path_factory, monkeypatch
 ):
@@ -237,6 +242,7 @@ async def test_https_needs_a_certificate_that_the_machine_trusts(
         assert await alloc.fetch("f", b"hi") == {"local/f": b"hi"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["md5", "sha1", "sha256", "sha512"])
 async def test_a_checksum_decides(alloc, kind):
     name = f"f?checksum={hashlib.new(kind, b'hi').hexdigest()}"
@@ -255,6 +261,7 @@ def coded(body):
     return lambda x: x.answer(200, body, Content_Length=None, Content_Encoding="gzip")
 
 
+@pytest.mark.slow
 async def test_gzip_is_decoded_unless_the_job_has_asked_for_it(alloc):
     plain = bytes(1 << 20)
     body = gzip.compress(plain) + gzip.compress(b"!")
@@ -291,6 +298,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("reason", REFUSED)
 async def test_a_failure_is_told_without_credentials_and_leaves_no_file(alloc, reason):
@@ -359,6 +367,7 @@ async def test_a_limit_is_named(alloc, monkeypatch, module, limit, name, page):
     assert f"({limit})" in await alloc.refusal(name, page)
 
 
+@pytest.mark.slow
 async def test_all_headers_of_a_tar_file_count_and_no_content(alloc, monkeypatch):
     monkeypatch.setattr(unpacking, "HEADER_BYTES_MAX", 50_000)
 
@@ -399,6 +408,7 @@ async def test_a_bad_chunk_ends_the_download(alloc, monkeypatch):
     assert "is not HTTP" in await refusal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "paths"), [("f", ["f"]), ("f.tar", ["a", "d", "d/b"])]
 )
@@ -439,6 +449,7 @@ def zst_with_window(power):
     return bytes(packed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "pack"), [("f.txz", xz_with_window), ("f.tzst", zst_with_window)]
 )
@@ -447,6 +458,7 @@ async def test_an_archive_cannot_ask_for_any_amount_of_memory(alloc, name, pack)
     assert len(await alloc.fetch(name, pack(27))) == 2
 
 
+@pytest.mark.slow
 async def test_an_xz_file_may_have_several_streams_and_padding(alloc):
     packed = (
         lzma.compress(NOISE * 2, preset=0)

@@ -218,6 +218,7 @@ async def test_a_node_without_allocations_has_the_index_of_its_whole_list(api):
     assert await read(api, cursor) == ([], True, cursor)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "cursor", ["other.0", "{}", "{}.", "{}.-1", "{}.1", "{}.x", "{}." + "9" * 5000]
 )

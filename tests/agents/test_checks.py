@@ -116,6 +116,7 @@ async def test_a_check_that_never_passes_is_named_at_the_deadline(node, site):
     assert site.events("Alloc Unhealthy") == [(60, f"{text}; checks not passing: up")]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("assignment", "second"),
     [
@@ -151,6 +152,7 @@ async def test_an_update_in_place_runs_the_new_check_and_ends_the_old_one(node, 
     assert (site.verdict, site.probe_count) == ((True, 23), 24)
 
 
+@pytest.mark.slow
 @virtual
 async def test_failures_in_a_row_after_the_grace_restart_the_task_by_its_policy(
     node, site
@@ -169,6 +171,7 @@ async def test_failures_in_a_row_after_the_grace_restart_the_task_by_its_policy(
     assert failure_text({"web": site.states["web"]}) == f'task "web": {reason}'
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_batch_task_that_a_check_stops_is_not_done_whatever_it_returns(
     node, site

@@ -48,6 +48,7 @@ async def test_a_disk_that_is_full_of_other_things_costs_no_small_job_its_logs(n
     assert node.machine.folders.ids() == [IDS[1]]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_record_outlives_its_directory_until_a_server_has_the_end(
     node, monkeypatch
@@ -95,6 +96,7 @@ async def test_a_directory_that_cannot_be_removed_holds_up_no_other(node):
     assert node.machine.folders.ids() == [IDS[0]]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("disk", [{}, STICKY])
 @pytest.mark.parametrize("successors", [[OTHER_ID], [IDS[0], OTHER_ID]])
 @virtual

@@ -175,6 +175,7 @@ async def test_what_the_servers_lose_is_reported_again(site):
         assert site.stored["disk"].healthy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [404, 501, 503])
 async def test_servers_without_conditions_are_told_after_their_upgrade(site, status):
     site.error = ResponseError(status, "no")

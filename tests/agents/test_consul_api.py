@@ -314,6 +314,7 @@ async def test_more_services_than_a_node_watches_are_refused(node, monkeypatch):
     assert node.asked == {"default."}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "headers", "status", "text"),
     [

@@ -139,6 +139,7 @@ async def test_answers_are_shuffled_and_follow_the_catalog(node):
     assert texts((await node.ask("many.service.consul A")).answer) == ["10.0.0.7"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("how", "count"),
     [
@@ -190,6 +191,7 @@ def test_an_answer_fits_one_datagram_whatever_the_asker_says():
     assert 65_490 < len(b"id" + answer) <= 65_507
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("api", "bridge", "for_machine", "for_container"),
     [

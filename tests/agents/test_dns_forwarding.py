@@ -243,6 +243,7 @@ DAEMON_JSON = """{
 }"""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("asker", "text", "expected"),
     [
@@ -281,6 +282,7 @@ async def test_containers_keep_the_resolvers_of_dockers_settings(
     assert asked == expected
 
 
+@pytest.mark.slow
 @needs_linux
 @pytest.mark.parametrize("by", [asyncquery.udp, asyncquery.tcp])
 async def test_resolved_gets_only_what_it_cannot_ask_for_itself(node, forwarded, by):
@@ -335,6 +337,7 @@ async def test_an_alias_is_followed_for_resolved_too(node):
     assert ADDRESS in texts((await node.ask("named.service.consul A")).answer)
 
 
+@pytest.mark.sweep
 @needs_linux
 @pytest.mark.parametrize(
     ("bridge", "first", "code", "bits", "goes_round"),

@@ -130,6 +130,7 @@ async def test_the_daemon_is_used_while_it_is_asked_what_it_lacks(node, monkeypa
     assert node.driver.fingerprint().warning == ""
 
 
+@pytest.mark.slow
 async def test_a_pulled_image_goes_three_minutes_after_its_last_allocation(node):
     await node.run_once("app:1")
     assert await node.images_after(179) == {"app1"}
@@ -139,6 +140,7 @@ async def test_a_pulled_image_goes_three_minutes_after_its_last_allocation(node)
     assert await node.images_after(1) == set()
 
 
+@pytest.mark.slow
 async def test_an_image_stays_for_a_restart_also_under_the_next_agent(node):
     await node.run_once("app:1", is_last=False)
     assert await node.images_after(999) == {"app1"}
@@ -151,6 +153,7 @@ async def test_an_image_stays_for_a_restart_also_under_the_next_agent(node):
     assert await node.images_after(180) == set()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tags", [{"app:latest"}, {"other:1"}, set()])
 async def test_an_image_that_was_there_before_its_pull_stays(node, engine, tags):
     engine.images["old"], engine.registry["app:latest"] = set(tags), "old"
@@ -160,6 +163,7 @@ async def test_an_image_that_was_there_before_its_pull_stays(node, engine, tags)
     assert await node.images_after(999) == {"old"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("was_there", [False, True])
 async def test_images_that_a_tag_has_left_go_and_a_foreign_tag_stays(
     node, engine, was_there
@@ -173,6 +177,7 @@ async def test_images_that_a_tag_has_left_go_and_a_foreign_tag_stays(
     assert await node.images_after(180) == ({"old", "second"} if was_there else set())
 
 
+@pytest.mark.slow
 async def test_an_image_stays_while_somebody_else_uses_or_names_it(node, engine):
     for image in ("app:1", "app:2"):
         await node.run_once(image)
@@ -185,6 +190,7 @@ async def test_an_image_stays_while_somebody_else_uses_or_names_it(node, engine)
     assert await node.images_after(180) == {"app2"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["turned off", "damaged list"])
 async def test_images_stay_without_a_delay_or_a_list(node, why):
     await node.run_once("app:1")
@@ -233,6 +239,7 @@ async def test_a_new_node_finds_the_containers_of_its_directory_and_no_others(
     assert set(engine.containers) == foreign
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("fate", ["killed", "removed", "restarted"])
 async def test_a_run_fails_with_its_bridge_and_the_next_has_one(node, engine, fate):
@@ -266,6 +273,7 @@ async def test_an_exit_code_counts_though_the_bridge_has_ended_too(node, engine)
         assert (await run.wait()).code == 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("mode", ["bridge", "host", "named"])
 async def test_a_bridge_leaves_its_ports_to_a_task_with_its_own_network(
     node, engine, mode
@@ -282,6 +290,7 @@ async def test_a_container_keeps_net_raw_where_the_node_allows_it(node, engine):
         assert engine.running().body["HostConfig"]["CapDrop"] == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("number", "of_image", "sent"),
     [(None, "", "SIGTERM"), (None, "SIGQUIT", "SIGQUIT"), (2, "SIGQUIT", "2")],

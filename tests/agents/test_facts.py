@@ -188,6 +188,7 @@ def test_the_offer_follows_the_disk_both_ways_but_not_in_small_steps(disk):
     assert offers == [100, 100, 92, 92, 92, 0, 50]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("booked_mb", "offer"), [({}, 10), ({"a": 7}, 10), ({"a": 1}, 5)]
 )

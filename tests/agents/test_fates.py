@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
@@ -63,6 +64,7 @@ def test_a_service_runs_until_told_and_a_batch_task_ends_by_itself():
     assert ended.ends_after_ns is not None
 
 
+@pytest.mark.slow
 @given(
     least=st.integers(0, 10**12),
     width=st.integers(0, 10**12),

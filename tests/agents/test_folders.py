@@ -91,6 +91,7 @@ async def test_a_payload_may_lie_as_deep_as_a_path_can_lead(folders):
         await folders.remove("one")
 
 
+@pytest.mark.slow
 @as_root
 async def test_any_user_writes_logs_and_removes_data_but_cannot_move_the_logs(folders):
     own = await make(folders, user=12)
@@ -175,6 +176,7 @@ async def test_folders_that_were_removed_by_hand_are_made_again(folders):
     shell("ls local tmp secrets ../alloc/logs ../alloc/data", own)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("renames", range(3))
 async def test_a_sticky_disk_is_inherited_whatever_step_was_the_last(
     folders, monkeypatch, renames
@@ -198,6 +200,7 @@ async def test_a_sticky_disk_is_inherited_whatever_step_was_the_last(
         await make(folders)
 
 
+@pytest.mark.slow
 @as_root
 async def test_a_sticky_disk_passes_an_unstarted_allocation_and_serves_a_new_user(
     folders,
@@ -211,6 +214,7 @@ async def test_a_sticky_disk_passes_an_unstarted_allocation_and_serves_a_new_use
     shell("cp local/f local/g; rm -f local/f", own, 34)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("trap", ["link", "file", "mount", "gone"])
 async def test_only_a_plain_directory_is_inherited(folders, tmp_path, mount, trap):
     old = await make(folders)

@@ -81,6 +81,7 @@ def test_a_server_accepts_the_registration():
     assert node.drivers["exec"].healthy
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "make_nodes",
     [

@@ -115,6 +115,7 @@ def test_logs_are_rotated_and_continued_after_a_restart(tmp_path):
     assert files == {"t.stdout.2": "cccc", "t.stdout.3": "d"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line_bytes", [110, 32_000])
 @pytest.mark.parametrize("piece_bytes", [4096, 3 << 20])
 def test_rotation_cuts_no_line_however_the_output_arrives(

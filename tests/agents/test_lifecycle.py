@@ -65,6 +65,7 @@ async def test_a_service_that_keeps_ending_fails_with_its_siblings(node):
     assert (other.failed, other.events[-4].failed_sibling) == (False, "web")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("step_s", [0, -3600, 3600])
 @virtual
 async def test_each_interval_has_its_restarts_whatever_the_wall_clock_does(
@@ -165,6 +166,7 @@ async def test_every_end_unlists_waits_signals_waits_and_kills(
     assert node.listed() == (["web"] if "restart" in cause else [])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("answer_s", "signal_s"), [(2, 12), (1000, 15)])
 @pytest.mark.parametrize("cause", ["stop", "restart"])
 @virtual
@@ -260,6 +262,7 @@ async def test_a_stop_reads_the_newest_version_of_the_task(node):
     assert node.machine.trace[1].detail == signal.SIGUSR1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit_s", "kill_s", "text"), [(30, 35, "30s"), (600, 125, "2m0s")]
 )
@@ -438,6 +441,7 @@ async def test_silence_stops_only_a_group_that_asks_for_that(node):
     assert node.status() == "failed"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("module", "name"),
     [(task_runner, "plan_launch"), (allocation, "next_steps"), (checks, "checks_of")],

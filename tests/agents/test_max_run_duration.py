@@ -46,6 +46,7 @@ async def test_only_a_positive_limit_of_batch_work_applies(node, kind, limit_s):
     assert (node.status(), node.times("stop")) == ("running", [])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "specs",
     [
@@ -82,6 +83,7 @@ async def test_work_that_is_done_has_not_timed_out_while_its_sidecar_stops(node)
     assert (node.status(), has_timed_out(node)) == ("complete", False)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("before_s", "after_s", "stops_s"),
     [(0, 40, [40]), (60, 10, [30]), (60, 90, [90]), (60, 0, [])],
@@ -97,6 +99,7 @@ async def test_an_update_in_place_changes_the_limit(node, before_s, after_s, sto
     assert node.times("stop") == stops_s
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("step_s", [-86_400, 3600])
 @pytest.mark.parametrize("keeps_tasks", [False, True])
 @virtual
@@ -116,6 +119,7 @@ async def test_neither_a_new_agent_nor_the_wall_clock_moves_the_limit(
     assert node.times("end")[-1] == 60
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("boot_s", "step_s", "starts_s", "end_s"),
     [(40, 0, [0, 40], 60), (70, 0, [0], 30), (40, -3600, [0, 40], 100)],

@@ -19,6 +19,7 @@ from tests.agents.cluster import FakeClient, FakeCluster
 from tests.agents.virtual import task, virtual
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "restart", ["", "plain", "without the list", "without records"]
 )
@@ -77,6 +78,7 @@ async def test_a_purged_node_is_ready_again_once_its_lost_tasks_have_ended(node)
     assert node.cluster.statuses[node.id] == "ready"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(
     ("answers", "joined_as"),
@@ -238,6 +240,7 @@ async def test_refusals_before_a_restore_delay_no_call_after_it(node):
     assert len(node.cluster.heartbeats) > 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("refuser", ["ours", "empty"])
 @virtual

@@ -74,6 +74,7 @@ class Site:
         self.node.running = machine.process.spawn(self.agent.run(asyncio.Event()))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize(("server_count", "given_count"), [(1, 1), (3, 1), (3, 3)])
 @virtual

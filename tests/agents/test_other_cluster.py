@@ -82,6 +82,7 @@ async def test_only_its_own_join_token_takes_a_node_into_another_cluster():
     assert written.cluster.id == "other"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("has_acls", [False, True])
 @pytest.mark.parametrize("changed", ["", "node", "address"])
 async def test_the_next_agent_joins_an_open_cluster_only_as_a_new_node_or_at_a_new_address(

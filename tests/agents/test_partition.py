@@ -97,6 +97,7 @@ async def test_a_change_of_the_node_during_a_partition_does_not_make_it_ready(no
     assert node.cluster.statuses[node.id] == "down"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart_s", [35, 70])
 @virtual
 async def test_a_restart_does_not_begin_stop_on_client_after_anew(node, restart_s):

@@ -53,6 +53,7 @@ async def test_checks_do_not_speak_for_a_task_that_never_started(node, site):
     assert told(node) == (False, UNSET)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "assignment",
     [

@@ -142,6 +142,7 @@ async def test_odd_headers_pass_as_in_consul(head):
         assert await run_probe(probe) == ("success", "nomad: http ok", 200)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("answer", "then", "said"),
     [

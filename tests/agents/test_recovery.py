@@ -341,6 +341,7 @@ async def test_a_lost_allocation_that_a_restore_brings_back_is_run(node):
     assert node.times("start") == [5]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("runs", "starts"),
     [
@@ -386,6 +387,7 @@ async def test_a_task_that_ended_under_0_3_0_without_kept_tasks_is_not_run_again
     assert (node.status(), node.times("start")) == ("complete", [0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 @virtual
 async def test_interrupted_tasks_start_again_in_the_order_of_their_lifecycle(

@@ -61,6 +61,7 @@ def interrupt(node, how):
         node.start()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("disk", ["Sticky", "Migrate"])
 @pytest.mark.parametrize("how", ["", "restart", "reboot"])
 @pytest.mark.parametrize("after_s", [0, 1, 10])
@@ -76,6 +77,7 @@ async def test_a_restore_after_an_update_keeps_the_data(node, disk, how, after_s
     assert writers(node, NEW) == [FIRST, SECOND, NEW]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["", "restart", "reboot", "no servers"])
 @pytest.mark.parametrize(
     ("heir", "is_erased"), [(FIRST, True), (NEW, True), (NEW, False)]
@@ -116,6 +118,7 @@ async def test_a_poststop_task_does_not_hide_the_data_behind_an_empty_disk(node)
     assert writers(node, NEW) == [FIRST, SECOND, NEW]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("middle", ["pending", "lost"])
 @pytest.mark.parametrize("room", [0, 9])
 @virtual
@@ -143,6 +146,7 @@ async def test_the_disk_is_found_past_collected_allocations_and_despite_the_limi
     assert {FIRST, THIRD, NEW} <= set(writers(node, NEW))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_erased", [False, True])
 @virtual
 async def test_the_disk_follows_a_restore_back_and_a_restore_forward(node, is_erased):

@@ -220,6 +220,7 @@ async def test_a_new_agent_and_an_update_in_place_leave_no_gap(node, site):
     assert set(site.told[2:]) == {"pending", "passing"}
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "code", "status", "is_healthy"),
@@ -303,6 +304,7 @@ def port(site, monkeypatch):
     return made
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("opens_s", [2.1, 13, 43])
 @virtual
 async def test_a_task_that_begins_to_listen_waits_for_no_interval(
@@ -452,6 +454,7 @@ async def test_an_instance_that_nobody_can_relieve_has_only_a_written_delay(
     assert node.times("stop") == [10 + delay_s]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("group", "of_sibling", "delay_s"),
     [

@@ -49,6 +49,7 @@ async def test_a_node_that_leaves_is_down_once_its_tasks_have_ended(node, deadli
     assert (node.cluster.statuses[node.id], node.cluster.shutdowns) == ("down", [])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("past", "wait_s", "is_told"),
     [
@@ -302,6 +303,7 @@ async def test_the_last_log_line_skips_an_allocation_whose_job_lacks_its_group(n
     assert logs[-1]["allocations"] == "db.main[0] (a sticky disk)"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "why", ["stateless", "system", "stopped", "kept", "no wait", "no hold", "leaving"]
 )

@@ -296,6 +296,7 @@ async def test_stop_on_client_after_counts_from_the_last_counted_sign(node):
 # Leaving a server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interval_s", [0, 1])
 @virtual
 async def test_all_readers_leave_a_frozen_server_within_three_seconds(node, interval_s):

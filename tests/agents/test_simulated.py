@@ -336,6 +336,7 @@ def test_the_time_to_be_healthy_may_be_given():
     assert steps(work, 1000) == [(1, "running"), (3, "running")]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(
     looks=st.lists(st.integers(0, 200_000), max_size=12),

@@ -97,6 +97,7 @@ async def test_the_wait_for_another_allocation_does_not_count(node):
     await expect_failure(node, 85)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "options",
     [
@@ -139,6 +140,7 @@ async def test_a_deployment_learns_that_the_allocation_is_unhealthy(node):
     assert node.stored.deployment_status.healthy is False
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "tasks"),
     [

@@ -111,6 +111,7 @@ def quiet(text, **fields):
     return {"EmbeddedTmpl": text, **plain, **fields}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "word"),
     [
@@ -143,6 +144,7 @@ async def test_a_suspicion_of_older_servers_restarts_no_reader_of_the_catalog(
     assert await registry.starts() == ["12"]
 
 
+@pytest.mark.sweep
 @both_functions
 @pytest.mark.parametrize("end", ["gone", "doubted"])
 @virtual
@@ -158,6 +160,7 @@ async def test_a_task_restarts_once_the_node_is_down_or_disconnected(
     assert await registry.starts() == ["12", "2"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "fields", "before", "after"),
     [
@@ -179,6 +182,7 @@ async def test_another_template_of_the_task_drops_the_instance_at_once(
     assert await registry.starts() == [before]
 
 
+@pytest.mark.slow
 @both_functions
 @virtual
 async def test_a_task_and_an_agent_that_start_during_a_suspicion_keep_the_instance(
@@ -195,6 +199,7 @@ async def test_a_task_and_an_agent_that_start_during_a_suspicion_keep_the_instan
     assert await registry.starts() == ["12"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("text", [*PRIMARIES, PORTS % 'service "db@dc1"'])
 @pytest.mark.parametrize("state", ["suspected", "doubted"])
 @virtual
@@ -209,6 +214,7 @@ async def test_a_selection_that_would_be_empty_keeps_its_instance(
     assert await registry.starts() == ["1"]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "state", "word"),
@@ -286,6 +292,7 @@ async def test_after_its_own_cut_a_reader_gives_the_others_time_to_follow(
     assert await registry.starts() == ["12", "2"]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @both_functions
 @pytest.mark.parametrize(
@@ -314,6 +321,7 @@ async def test_instances_that_return_one_by_one_after_their_reader_restart_no_ta
     assert await registry.starts() == ["12"]
 
 
+@pytest.mark.slow
 @both_functions
 @virtual
 async def test_an_instance_that_has_moved_during_a_cut_restarts_its_reader_at_once(

@@ -85,6 +85,7 @@ async def test_what_is_missing_fails_the_start_by_name(node, host, fields, error
     assert not node.machine.runs
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_first_start_waits_for_a_server_and_can_be_stopped(node, host):
     host.start(node)
@@ -113,6 +114,7 @@ async def test_each_start_reads_afresh_and_a_change_restarts_nothing(node, host)
     await starts_with(host, "first", "second", name="OF_FILE")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_new_agent", [False, True])
 @pytest.mark.parametrize("is_deleted", [False, True])
 @virtual
@@ -137,6 +139,7 @@ async def test_a_restart_has_the_last_values_if_it_gets_no_others(
         await tells(host, "does not exist; the task keeps its last values")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", [LaunchError, TemporaryLaunchError, OSError])
 @virtual
 async def test_no_value_is_in_an_event_or_a_log_line(node, host, kind, monkeypatch):
@@ -186,6 +189,7 @@ async def test_a_service_publishes_no_value_and_a_checks_header_has_it(
     assert result.output == "unknown key [secret]"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("namer", ["check", "service", "nothing"])
 @virtual
 async def test_a_groups_check_has_the_values_of_the_task_that_it_names(
@@ -254,6 +258,7 @@ def test_saved_values_are_for_the_agent_alone(tmp_path):
     assert [one.stat().st_mode & 0o777 for one in tmp_path.iterdir()] == [0o600]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "value", ["hunter2", "p@ss w0rd/é:x9", "-----\nAbCdEf\n-----", "#!", "7"]
 )

@@ -229,6 +229,7 @@ async def test_a_change_sends_a_signal_runs_a_script_or_does_nothing(node, host)
     assert node.events()[-3:] == ["Started", "Signaling", "Task hook message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("called", "told"),
     [
@@ -366,6 +367,7 @@ async def test_without_servers_a_task_starts_again_with_its_last_rendering(node,
     await starts_with(host, "first", "first", "second")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, True])
 @virtual
 async def test_a_record_counts_without_a_checksum_but_not_with_a_wrong_one(
@@ -388,6 +390,7 @@ async def test_a_record_counts_without_a_checksum_but_not_with_a_wrong_one(
     await starts_with(host, "first", "first" if is_damaged else "other")
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_reboot_leaves_no_secret_and_the_task_waits_for_new_ones(node, host):
     host.start(node)
@@ -538,6 +541,7 @@ async def test_of_two_templates_for_one_destination_the_last_counts(node, host):
     await starts_with(host, "last")
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "fault", ['"', "", "alloc/source", "web/other", "web/secrets/nomad_token"]
@@ -633,6 +637,7 @@ async def test_a_variable_that_is_used_again_is_read_again(node, host):
     assert host.text("web/local/env") == "WORD=first"
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_change_during_the_first_use_of_a_variable_is_not_lost(
     node, host, monkeypatch
@@ -671,6 +676,7 @@ async def test_a_read_names_its_namespace_and_trusts_no_404_of_a_proxy(node, hos
     assert asked[0] == ("/v1/var/a", {"namespace": "other", "region": "eu"})
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("mode", ["restart", "noop"])
 @virtual
@@ -741,6 +747,7 @@ async def test_a_script_sees_the_new_file_and_environment(node, host):
     assert await soon(lambda: seen) == [("WORD=second", "second")]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_template_with_once_is_rendered_once_under_any_agent(node, host):
     host.start(node)

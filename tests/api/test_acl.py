@@ -39,6 +39,7 @@ async def test_without_acls_every_route_about_them_says_so(api):
                 assert told(answer) == (400, "ACL support disabled"), route.name
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("methods", "path", "status", "text"),
     [
@@ -72,6 +73,7 @@ def done(index):
     return f"ACL bootstrap already done (reset index: {index})"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 @pytest.mark.parametrize("body", [None, "", "{}", "null", '{"BootstrapSecret": ""}'])
 async def test_the_first_bootstrap_gets_a_management_token(acl_api, method, body):
@@ -256,6 +258,7 @@ async def test_a_new_role_is_answered_in_full(acls, method):
     assert acls.api.proposer.commands[-1].asked_by == acls.accessor
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "text"),
     [

@@ -63,6 +63,7 @@ async def test_every_write_says_who_made_it(acls):
     assert {one.asked_by for one in acls.api.proposer.commands[-2:]} == {acls.accessor}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "body", "text"),
     [

@@ -282,6 +282,7 @@ async def test_a_token_may_become_a_manager_and_be_changed_without_a_path(acls):
     assert (await acls.get("/v1/acl/tokens", token["SecretID"])).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
@@ -387,6 +388,7 @@ async def test_some_can_be_asked_for(acls):
     ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "text"),
     [

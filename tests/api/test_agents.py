@@ -155,6 +155,7 @@ async def test_another_secret_does_not_register(api):
     assert (await api.get(NODE_PATH)).body == before
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
@@ -440,6 +441,7 @@ async def test_a_heartbeat_is_answered_once_its_change_can_be_read_here(api):
     assert awaited == [(changed.index, 4.0)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
@@ -830,6 +832,7 @@ async def test_evaluations_are_not_an_agents_to_make(working):
     assert told(answer) == (400, "evals field must not be set")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("allocation", "text"),
     [
@@ -860,6 +863,7 @@ async def test_a_malformed_one_is_refused_and_with_it_the_report(
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("node_id", "secret", "status", "text"),
     [
@@ -917,6 +921,7 @@ async def cuts(api):
     return [one["Details"] for one in events if one["Message"].endswith("was cut")]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("make", "limit"),
     [

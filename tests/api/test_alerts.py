@@ -66,6 +66,7 @@ async def told(api, node_id=NODE_ID):
     return {name: (one["Status"], one["Message"]) for name, one in found.items()}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "instance", ["web1", "web1:9100", NODE_ID, NODE_ID.upper(), f"{NODE_ID}:9100"]
 )
@@ -379,6 +380,7 @@ async def notify_group(api, *alerts, **fields):
     return answer.json
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", [firing, resolved])
 async def test_an_alert_ends_when_a_whole_notification_lacks_it(api, later):
     for _ in range(2):
@@ -394,6 +396,7 @@ async def test_an_alert_ends_when_a_whole_notification_lacks_it(api, later):
         assert (await notify_group(api, later(instance="web2")))["Index"] == 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "fields",
     [

@@ -559,6 +559,7 @@ async def test_an_evaluation_is_read_at_its_own_index(evaluated):
     assert pretty.body.startswith(b"{\n    ")
 
 
+@pytest.mark.slow
 async def test_a_blocking_read_of_an_evaluation_ignores_other_evaluations(evaluated):
     await submit(evaluated, "late")
     evaluation = evaluations(evaluated, "late")[-1]
@@ -657,6 +658,7 @@ async def test_a_stop_can_ask_to_skip_the_shutdown_delay(api, method, path):
     assert read["DesiredTransition"]["NoShutdownDelay"] is True
 
 
+@pytest.mark.sweep
 @STOPS
 async def test_a_shutdown_delay_that_has_begun_can_be_cut_short(api, method, path):
     await run_job(api)
@@ -671,6 +673,7 @@ async def test_a_shutdown_delay_that_has_begun_can_be_cut_short(api, method, pat
     assert only_allocation(api).alloc_modify_index > waiting.alloc_modify_index
 
 
+@pytest.mark.sweep
 @STOPS
 @pytest.mark.parametrize(("version", "value"), [(4, "true"), (5, "perhaps")])
 async def test_a_stop_that_cannot_skip_the_delay_goes_on_and_says_so(

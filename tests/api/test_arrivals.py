@@ -129,6 +129,7 @@ async def test_a_health_check_passes_the_other_connections_of_its_proxy(api, set
     assert api.server.arrivals.count > 30
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("set_pace")
 @pytest.mark.parametrize("path", [f"{NODE_PATH}/heartbeat", "/v1/var/a?lock-renew"])
 async def test_heartbeats_are_not_held_to_the_pace_of_a_busy_server(api, path):
@@ -191,6 +192,7 @@ async def test_a_newcomer_does_not_cost_a_waiting_connection_its_room(api, set_p
     assert b" 404 " in answer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pace", "limit_s", "status"), [(1, DEADLINE_S, b" 404 "), (0, 0.01, b" 503 ")]
 )
@@ -207,6 +209,7 @@ async def test_a_stop_answers_those_in_the_backlog(
         assert status in await answer_of(client)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("iterations", range(1, 8))
 async def test_a_stop_that_runs_out_of_time_answers_those_being_set_up(
     api, set_pace, monkeypatch, iterations

@@ -101,6 +101,7 @@ async def test_who_shows_no_token_may_what_the_anonymous_policy_says(guarded):
     assert told(await guarded.get("/v1/nodes", KINDS["deny"])) == DENIED
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
@@ -229,6 +230,7 @@ async def test_a_connection_lends_its_token_to_no_other_request(guarded):
 # Who is said to have asked
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("secret", "asked_by", "accessor"),
     [
@@ -413,6 +415,7 @@ async def test_what_was_asked_before_permits_nothing(guarded):
 # While a change is on its way
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -427,6 +430,7 @@ async def test_what_is_taken_away_meanwhile_permits_nothing(guarded, change, exp
     assert not node.drain
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("secret", "change"),
     [
@@ -521,6 +525,7 @@ async def test_nor_what_an_agent_does_whose_node_is_another_by_now(guarded):
     assert not node.drain
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path"),
     [
@@ -599,6 +604,7 @@ async def after_a_wait(guarded, path, secret, change):
     return await asking
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "path",
     ["/v1/nodes", "/v1/job/web", "/v1/acl/token/self", "/v1/event/stream?topic=Node"],
@@ -626,6 +632,7 @@ async def test_who_is_no_manager_any_more_is_told_no_secret(guarded, parameters)
     assert told(await guarded.get(path, KINDS["management"])) == NOT_FOUND
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("parameters", ["", "?stale", "?stale=true", "?stale=false"])
 async def test_nor_given_a_snapshot_which_has_all_of_them(guarded, parameters):
     lagging(guarded, delete_tokens(uuid(6)))

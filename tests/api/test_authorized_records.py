@@ -114,6 +114,7 @@ AS_AGENTS = (
 )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("what", "sent"), AS_AGENTS)
 async def test_a_stranger_does_not_learn_whether_there_is_a_node(guarded, what, sent):
     for kind in ("none", "unknown", "deny"):
@@ -247,6 +248,7 @@ async def test_lists_of_all_namespaces_show_those_that_may_be_read(guarded):
         assert len(team.json) == len(answer.json)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("path", ["jobs", "job/new", "job/new/plan", "validate/job"])
 async def test_a_job_is_sent_to_the_namespace_that_it_names_by_who_may(guarded, path):
     secret = guarded.may(team='namespace "team" { policy = "write" }')
@@ -263,6 +265,7 @@ async def test_a_job_is_sent_to_the_namespace_that_it_names_by_who_may(guarded, 
     assert ("default", "new") not in jobs
 
 
+@pytest.mark.slow
 async def test_a_page_of_all_namespaces_is_full_of_what_may_be_read(guarded):
     for number in range(3):
         await guarded.run_job(f"team-{number}", "team")
@@ -323,6 +326,7 @@ async def test_an_allocation_that_may_not_be_read_is_as_if_not_there(guarded):
     assert (await guarded.get(f"/v1/allocation/{hidden}", SECRET)).status == 200
 
 
+@pytest.mark.slow
 async def test_nobody_learns_by_waiting_for_it_either(guarded):
     secret = guarded.may(team=IN_TEAM)
     hidden = guarded.allocation_of("web")
@@ -361,6 +365,7 @@ async def test_an_allocation_is_stopped_by_who_may_in_its_namespace(guarded):
     assert (await stop(seen, secret)).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("left", "expected"),
     [
@@ -408,6 +413,7 @@ SUBMITTING = {
 }
 
 
+@pytest.mark.slow
 async def test_what_submit_job_allows_can_be_allowed_by_itself(guarded):
     """Words of Nomad 2.0."""
     allowed = {}
@@ -444,6 +450,7 @@ async def test_an_evaluation_is_read_in_its_own_namespace(guarded):
         assert told(await guarded.get(f"{own}?namespace=team", secret)) == DENIED
 
 
+@pytest.mark.slow
 async def test_a_drain_names_jobs_only_to_who_may_read_them(guarded):
     secret = guarded.may(team=IN_TEAM, nodes='node { policy = "read" }')
     for number in range(4):
@@ -491,6 +498,7 @@ async def test_missing_work_is_counted_but_not_named_to_who_may_not_read_it(guar
     assert shown == [one | blank for one in whole]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rule", "is_read_only", "status"),
     [
@@ -601,6 +609,7 @@ async def test_an_agent_whose_node_was_replaced_does_not_drain_the_new_one(guard
     assert not node.is_draining
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "body"),
     [

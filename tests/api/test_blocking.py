@@ -157,6 +157,7 @@ async def test_a_query_without_an_index_to_wait_for_does_not_block(api, query):
     assert (await api.get(f"/v1/nodes?{query}")).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("wait", "seconds"),
     [

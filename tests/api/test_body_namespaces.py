@@ -55,6 +55,7 @@ async def test_the_bodys_namespace_counts_unless_the_query_has_one(
     assert "Namespace" in answer.headers["x-nodestate-warning"]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", WRITES)
 async def test_without_a_namespace_a_right_elsewhere_is_not_enough(
@@ -66,6 +67,7 @@ async def test_without_a_namespace_a_right_elsewhere_is_not_enough(
         assert (await guarded.put(path, MANAGER, body)).status == 400
 
 
+@pytest.mark.slow
 async def test_a_plan_is_made_in_the_bodys_namespace(guarded, twins):
     body = {"Job": job_body(), "Namespace": "team"}
     job = (await guarded.get("/v1/job/web?namespace=team", MANAGER)).json
@@ -76,6 +78,7 @@ async def test_a_plan_is_made_in_the_bodys_namespace(guarded, twins):
     assert (await guarded.put("/v1/job/web/plan", twins["default"], body)).status == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/v1/search", "/v1/search/fuzzy"])
 async def test_a_search_is_in_the_bodys_namespace(guarded, twins, path):
     text = {"Text" if "fuzzy" in path else "Prefix": "team-"}
@@ -87,6 +90,7 @@ async def test_a_search_is_in_the_bodys_namespace(guarded, twins, path):
     assert "team-web" not in in_default.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("query", ["", "?namespace=default", "?namespace=*"])
 async def test_a_variables_own_namespace_goes_before_the_querys(guarded, twins, query):
     path, body = f"/v1/var/db{query}", {"Namespace": "team", "Items": {"a": "b"}}

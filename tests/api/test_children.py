@@ -14,6 +14,7 @@ CLOCK = {"Type": "batch", "Periodic": {"Specs": ["@daily"]}}
 PRINT = {"Type": "batch", "ParameterizedJob": {}}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("capability", "statuses"),
     [
@@ -40,6 +41,7 @@ async def test_who_may_dispatch_force_and_register(guarded, capability, statuses
     assert [one.status for one in answers] == statuses
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "body", "text"),
     [

@@ -60,6 +60,7 @@ def test_no_two_operations_or_parameters_differ_only_by_spelling():
         assert clashes(names) == [], operation["operationId"]
 
 
+@pytest.mark.slow
 def test_every_answer_may_gain_fields():
     answers = {name: one for name, one in SCHEMAS.items() if "required" in one}
     closed = closed_document()["components"]["schemas"]

@@ -115,6 +115,7 @@ async def play(api, step):
     return answer
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("command", TOOLS)
 async def test_a_command_reads_what_it_asks_for(busy, command):
@@ -170,6 +171,7 @@ async def follow_allocations(api):
     raise AssertionError("it asks without waiting")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_late", [False, True], ids=["-enable", "-monitor"])
 async def test_a_monitor_ends_with_the_drain(busy, is_late):
     """Both of its loops do; `-monitor` begins at the index of a read, not of the write."""

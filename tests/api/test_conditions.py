@@ -63,6 +63,7 @@ async def test_only_a_node_with_conditions_shows_any(api):
     assert entry == {"ID": NODE_ID, "Conditions": None}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "body", "told"),
     [
@@ -114,6 +115,7 @@ async def test_what_changes_nothing_is_not_logged(api):
     assert api.replica.applied_index() == index
 
 
+@pytest.mark.slow
 async def test_a_life_time_is_renewed_now_and_then(api):
     index = api.replica.applied_index()
 
@@ -200,6 +202,7 @@ async def changes_by_secret(guarded, source="df"):
     return {one.status for one in (*answers, await guarded.ask("DELETE", DISK, SECRET))}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("source", ["df", "nodestate-agent"])
 @pytest.mark.parametrize("healthy", [False, True])
 async def test_a_nodes_secret_changes_no_condition_of_a_token(guarded, healthy, source):
@@ -213,6 +216,7 @@ async def test_a_nodes_secret_changes_no_condition_of_a_token(guarded, healthy, 
     assert await changes_by_secret(guarded, source) == {200}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("version", "status"), [(6, 200), (7, 403)])
 @pytest.mark.parametrize(
     "report",
@@ -301,6 +305,7 @@ async def test_conditions_can_be_waited_for_read_in_the_past_and_restored(api):
     assert (await api.get(f"/v1/node/{UNKNOWN_ID}/conditions")).status == 404
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "found"),
     [
@@ -370,6 +375,7 @@ def series(answer):
     return {(name, status): int(count) for name, status, count in found}
 
 
+@pytest.mark.slow
 async def test_the_gauge_has_few_names_and_keeps_those_that_are_unhealthy(api):
     for number, node_id in enumerate((NODE_ID, OTHER_ID, UNKNOWN_ID)):
         await api.register(node_id)

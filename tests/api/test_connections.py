@@ -38,6 +38,7 @@ async def test_requests_in_a_row_are_answered_in_order(api):
     assert [answer.status for answer in answers] == [200, 200, 404, 200] * 5
 
 
+@pytest.mark.slow
 async def test_many_requests_in_a_row_hold_up_nobody_else(api):
     turns = 0
 
@@ -521,6 +522,7 @@ async def test_headers_have_a_limit_on_how_many(api, count, status):
         assert status == 200 or answer.text == "more than 128 headers"
 
 
+@pytest.mark.slow
 async def test_requests_sent_far_ahead_are_all_answered(api):
     count = 500
 
@@ -578,6 +580,7 @@ def test_whom_a_connection_is_counted_for(name, address):
 SMUGGLED = b"GET /v1/regions HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("lines", "body"),
     [

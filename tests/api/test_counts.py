@@ -138,6 +138,7 @@ async def test_other_lists_are_counted_first(api, method, path, fields, status):
     assert steps < MANY
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "key", "links"),
     [

@@ -34,6 +34,7 @@ async def test_health_wakes_the_reader_of_a_deployment_and_running_does_not(site
     assert (await reading).json["TaskGroups"]["grp"]["HealthyAllocs"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", ["false", "true"])
 async def test_pages_of_deployments_are_in_the_order_of_creation(site, reverse):
     made = [await site.begin(service(release)) for release in "12345"]
@@ -112,6 +113,7 @@ async def test_a_write_without_an_action_is_told_which_there_are(api):
     assert "promote/" in answer.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "id_",
     ["web/scale", "web/revert", "web/stable", "web/dispatch", "web/periodic/force"],
@@ -247,6 +249,7 @@ async def register(guarded, job):
     schedule(guarded.api)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.row("DP79")
 @pytest.mark.parametrize("call", CALLS)

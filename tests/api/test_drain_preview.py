@@ -116,6 +116,7 @@ async def test_it_says_of_a_drain_what_it_waits_for(working):
     assert groups(shown)["web"]["Next"] == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("text", ["1h", "3600000000000", "3600s", "3600000000000ns"])
 async def test_a_deadline_that_is_asked_for_counts_from_now(working, text):
     shown = await view(working, f"?deadline={text}")
@@ -346,6 +347,7 @@ async def test_the_view_of_a_drain_costs_no_preview_unless_it_is_asked_for(worki
     assert "Preview" not in await view(working, "?index=1&room=true")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
@@ -362,6 +364,7 @@ async def test_a_bad_preview_is_refused(working, body, status, text):
     assert text in answer.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("limit", "status"),
     [
@@ -434,6 +437,7 @@ def test_a_hidden_job_is_not_said_to_have_no_gap_if_requests_may_fail(
     assert (told.gap, told.before, told.least, told.advice) == (gap, 2, 1, shown)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("turns", [{}, {"Parallel": 1}])
 @pytest.mark.parametrize(
     ("is_set", "names", "at_once", "is_told"),

@@ -321,6 +321,7 @@ TOLD = [
 ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("event", "topic", "kind"), TOLD)
 def test_each_event_has_nomads_topic_and_type(event, topic, kind):
     outlined = outline(event, event)

@@ -188,6 +188,7 @@ async def test_streams_are_limited_in_all_and_for_each_client(make_api):
 # Rights
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "reader", "manager"),
     [
@@ -390,6 +391,7 @@ async def test_what_another_version_wrote_down_is_a_gap(api):
 # Rights that end
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "change",
     [
@@ -454,6 +456,7 @@ async def line_at(api, index, details="true", headers=None):
         return await stream.line()
 
 
+@pytest.mark.sweep
 @each_change
 async def test_the_stream_has_details_only_if_asked(api, action, body):
     registered = await api.register()
@@ -476,6 +479,7 @@ async def test_the_stream_has_details_only_if_asked(api, action, body):
     assert "Previous" not in (await line_at(api, registered.index))["Events"][0]
 
 
+@pytest.mark.sweep
 @each_change
 @pytest.mark.parametrize("reason", ["x" * 513, 7], ids=["long", "number"])
 async def test_a_bad_reason_changes_nothing(api, action, body, reason):

@@ -80,6 +80,7 @@ async def test_readers_of_a_new_filter_share_one_pass(api, tested):
     assert len(tested) == FLEET
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("part", [{"per_page": 1}, {"prefix": id_of(1)}])
 async def test_a_part_is_scanned_for_until_its_filter_recurs(api, tested, part):
     register(api, range(FLEET), lambda _: "r1")
@@ -122,6 +123,7 @@ async def test_past_the_limit_of_memory_the_longest_unused_filter_is_scanned(
     assert counts == [1, 1, 0, 1, 0, 1]
 
 
+@pytest.mark.slow
 async def test_a_filter_starts_over_when_its_changes_are_forgotten(api, monkeypatch):
     monkeypatch.setattr(changes, "WRITES_MAX", 1)
     register(api, range(FLEET))
@@ -132,6 +134,7 @@ async def test_a_filter_starts_over_when_its_changes_are_forgotten(api, monkeypa
     assert await numbers_in(api, filter=RACK_1) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spare_steps", [-8, 256])
 async def test_writes_during_a_pass_leave_the_answer_true_of_its_index(
     api, monkeypatch, spare_steps
@@ -165,6 +168,7 @@ async def test_a_read_of_the_past_leaves_the_kept_filter_alone(api):
 # Watchers
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("write", "numbers"),
     [
@@ -309,6 +313,7 @@ async def test_a_kept_filter_shows_each_token_only_its_namespaces(guarded):
     assert set(answer.each("Namespace")) == {"default"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", ["team", "default"])
 async def test_watchers_with_different_rights_do_not_share_a_verdict(guarded, changed):
     api = guarded.api

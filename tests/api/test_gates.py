@@ -66,6 +66,7 @@ async def test_a_burst_of_slow_requests_is_answered_in_several_iterations(
     assert max(counts) <= ADMITTED_PER_ITERATION_MAX + 1
 
 
+@pytest.mark.slow
 async def test_no_request_of_a_quick_burst_waits(api, monkeypatch):
     monkeypatch.delattr(Gate, "wait")
 
@@ -218,6 +219,7 @@ async def statuses_on_a_slow_disk(api, count, headers=None):
     return Counter(one.status for one in await asyncio.gather(*tasks))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "headers",
     [
@@ -341,6 +343,7 @@ async def test_a_stopping_server_refuses_the_requests_that_wait(api):
     await stopping
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "body"),
     [

@@ -316,6 +316,7 @@ def test_a_burst_and_then_the_rate(rate):
     assert later == 20
 
 
+@pytest.mark.slow
 @given(
     rate=st.sampled_from([0.5, 1.0, 7.0, 100.0]),
     gaps_ms=st.lists(st.integers(0, 3000), min_size=1, max_size=200),
@@ -489,6 +490,7 @@ def test_who_asks_by_an_address_or_a_known_name_is_answered(host):
         assert known.problem_with(asked(Host=host)) is None
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "host",
     [
@@ -542,6 +544,7 @@ def test_names_that_are_remembered_have_a_limit(monkeypatch):
     assert len(one._hosts_known) <= 3
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", WRITES)
 @pytest.mark.parametrize(
     "headers",

@@ -111,6 +111,7 @@ async def status_after_release(api):
     return status_of_node(api)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("content", "count"),
     [
@@ -172,6 +173,7 @@ def test_a_report_counts_although_the_next_request_is_cut_short():
     run(test)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fin_after_s", [0, 2])
 @pytest.mark.parametrize("reads", [False, True])
 def test_an_answer_that_has_begun_is_sent_whole_but_old_work_behind_it_is_dropped(
@@ -264,6 +266,7 @@ def test_a_reset_counts_at_once():
     run(test)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_used", [False, True])
 @pytest.mark.parametrize("ticks_first", [False, True])
 @pytest.mark.parametrize(("frozen_s", "status"), [(0.8, "down"), (1.2, "ready")])
@@ -389,6 +392,7 @@ def test_a_half_closed_connection_waits_for_its_set_up_for_a_second(monkeypatch)
     run(test)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("ending", ["close", "shutdown", "close_notify"])
 @pytest.mark.parametrize(("age_s", "status"), [(0.9, "down"), (1.1, "ready")])
 @pytest.mark.parametrize("is_frozen", [False, True])

@@ -97,6 +97,7 @@ async def test_a_tokens_name_outlives_the_token(guarded):
 # Reasons
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "kept"),
     [
@@ -174,6 +175,7 @@ async def test_entries_are_picked_by_kind_time_and_text(api):
     assert await found("kind=job&id=web&namespace=other") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("search_s_max", [1.0, -1.0])
 async def test_a_value_is_found_in_the_fields_that_an_entry_changed(
     api, monkeypatch, search_s_max
@@ -211,6 +213,7 @@ async def test_a_bad_parameter_is_refused(api, query):
     assert (await api.get(f"/v1/history?{query}")).status == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("search_s_max", [1.0, -1.0])
 async def test_pages_give_each_entry_once_however_early_a_search_ends(
     api, monkeypatch, search_s_max
@@ -422,6 +425,7 @@ SEEN_WITH = {
 """The tables in which one right shows a record `team`, of the namespace `team`."""
 
 
+@pytest.mark.slow
 async def test_each_right_shows_its_kinds_and_no_other(guarded, monkeypatch):
     asked, page = [], reading.Timeline.page
 

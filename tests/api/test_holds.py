@@ -88,6 +88,7 @@ async def test_the_reason_of_any_write_is_in_the_events_of_the_node(api, name):
     assert "new disks" in [(one["Details"] or {}).get("reason") for one in events]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("owner", "body", "said"),
     [
@@ -129,6 +130,7 @@ async def test_the_longest_deadline_fits_a_snapshot(api):
     assert (await restore(api, snapshot_of(api.replica.state()))).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", WRITES)
 async def test_a_late_write_is_answered_with_the_node_as_it_is(api, name):
     seen = (await api.read())["ModifyIndex"]
@@ -141,6 +143,7 @@ async def test_a_late_write_is_answered_with_the_node_as_it_is(api, name):
     assert (await write(api, name, f"?cas={late.index}")).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", WRITES)
 async def test_a_malformed_cas_does_not_make_a_write_unconditional(api, name):
     before = await api.read()

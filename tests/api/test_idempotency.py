@@ -177,6 +177,7 @@ parts = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(parts, parts)
 def test_two_requests_never_look_alike(one, other):
     """What belongs to one part is never taken for the next one's."""
@@ -224,6 +225,7 @@ async def test_asking_again_gets_the_first_answer_and_does_nothing(api, name):
     assert (await api.get(NODE_PATH)).body == before[1].body
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", LOGGED)
 async def test_another_request_under_the_key_is_refused(api, name):
     path, body = LOGGED[name]
@@ -343,6 +345,7 @@ async def test_whoever_heard_nothing_may_ask_again(api):
     assert "Idempotency-Key" in unknown.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", [*LOGGED, "node.heartbeat"])
 async def test_a_key_that_is_none_is_named(api, name):
     path, body = LOGGED.get(name, (f"{NODE_PATH}/heartbeat", {"SecretID": SECRET}))

@@ -209,6 +209,7 @@ def declared(name):
     return {*fields, *(one.name for one in operation.parameters)}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", NOMAD)
 def test_a_route_declares_what_works_and_not_what_is_warned_of(name):
     assert set(NOMAD[name].work.split()) <= declared(name)
@@ -255,6 +256,7 @@ async def test_each_part_that_has_no_effect_is_named_in_a_warning(make_api):
     }
 
 
+@pytest.mark.slow
 async def test_what_is_unsupported_is_refused_by_name(make_api):
     async for api, method, asked, headers in every_request(make_api):
         for name in NOMAD.get(asked.name, Parts()).refused.split():
@@ -290,6 +292,7 @@ async def test_a_request_with_an_index_waits_or_says_that_it_does_not(make_api):
     assert silent == set()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "body", "warning"),
     [
@@ -373,6 +376,7 @@ async def test_warnings_are_limited(api):
     assert warnings[WARNINGS_MAX:] == ["40 more warnings"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "body"),
     [

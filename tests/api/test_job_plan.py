@@ -69,6 +69,7 @@ async def test_what_finds_no_room_says_why(api):
     assert metric["DimensionExhausted"] == {"cpu": 1}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("group", "expected", "type_"),
     [
@@ -249,6 +250,7 @@ async def test_lack_of_room_is_foretold_though_the_first_step_fits(site):
     assert "no room for 1 allocation" in risk
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("job", "words"),
     [

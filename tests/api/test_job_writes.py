@@ -161,6 +161,7 @@ async def test_the_path_and_the_body_are_of_one_job(api):
     assert text == "Job ID does not match name"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "named", "expected"),
     [

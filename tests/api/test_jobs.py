@@ -65,6 +65,7 @@ async def test_a_job_that_is_unknown_has_nothing(api, tail, status, body):
     assert fresh.headers["x-nomad-knownleader"] == "true"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "id_",
     [
@@ -119,6 +120,7 @@ async def test_ids_may_hold_anything_that_is_escaped(api):
     assert (await api.get(f"{path}/summary")).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tail", READS)
 async def test_jobs_of_other_namespaces_are_others(api, tail):
     body = job_body(Namespace="team", Priority=70)
@@ -131,6 +133,7 @@ async def test_jobs_of_other_namespaces_are_others(api, tail):
     assert others.status == 404 or others.text == "[]"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["*", "a%20b", "a%2A"])
 @pytest.mark.parametrize("tail", READS)
 async def test_a_namespace_is_one_with_a_name(api, tail, name):
@@ -140,6 +143,7 @@ async def test_a_namespace_is_one_with_a_name(api, tail, name):
     assert "namespace" in answer.text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tail", READS)
 async def test_reads_are_pretty_and_have_heads(api, tail):
     await run_job(api)
@@ -385,6 +389,7 @@ async def test_meta_is_shown_to_those_who_may_read_the_job(guarded):
     assert ["Meta" in answer.json[0] for answer in answers] == [False, True]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "found"),
     [
@@ -409,6 +414,7 @@ async def test_a_filter_sees_of_a_job_what_its_caller_may_see(
     assert [len(answer.json) == 1 for answer in answers] == found
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("prefix", "expected"),
     [
@@ -440,6 +446,7 @@ async def test_a_list_is_of_one_namespace_or_of_all(api):
     assert (await api.get("/v1/jobs?namespace=a%20b")).status == 400
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("filter_", "expected"),
     [
@@ -459,6 +466,7 @@ async def test_a_filter_looks_at_jobs_own_fields(api, filter_, expected):
     assert await ids(api, f"filter={quoted}") == expected
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("per_page", [1, 2, 3])
 async def test_pages_lead_through_all_namespaces(api, per_page):
     expected = ["a.b", "x%y", "é/z", "a.b"]
@@ -625,6 +633,7 @@ async def test_everybody_sees_those_in_which_they_may_do_anything(guarded):
     assert (await guarded.get(f"{ONE}/nowhere", secret)).status == 403
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("id_", ["web/", "web//", "web/summary", "web/plan", "/"])
 async def test_an_escaped_slash_belongs_to_the_id_wherever_it_stands(api, id_):
     await submit(api, "web")

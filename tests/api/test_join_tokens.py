@@ -90,6 +90,7 @@ async def test_a_retry_or_a_restart_uses_nothing_and_outlasts_the_token(guarded)
     assert guarded.api.replica.linearizable_deadlines_s == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("token", ["", WRITER], ids=["no token", "node:write"])
 async def test_a_server_that_lags_learns_of_the_token_and_its_pool(
     guarded, monkeypatch, token
@@ -111,6 +112,7 @@ async def test_a_server_that_lags_learns_of_the_token_and_its_pool(
     assert guarded.api.replica.state().nodes[node_key(NEW_NODE)].node_pool == "gpu"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [False, True])
 async def test_a_join_that_a_failover_leaves_in_doubt_counts_once(
     guarded, monkeypatch, is_applied
@@ -145,6 +147,7 @@ async def test_twenty_racing_agents_get_exactly_the_uses(guarded):
     assert await used(guarded) == [7]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("end", ["EXPIRED", "USED_UP", "UNKNOWN"])
 async def test_a_token_that_has_ended_is_refused_without_a_log_entry(guarded, end):
     api = guarded.api

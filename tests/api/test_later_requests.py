@@ -21,6 +21,7 @@ def with_tasks(**resources):
     return [group_body(Tasks=tasks)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("limits", "groups", "refused"),
     [
@@ -123,6 +124,7 @@ async def test_new_fields_are_dropped_with_a_warning_until_all_are_upgraded(
         )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("of_job", "of_group", "of_task"),
     [
@@ -171,6 +173,7 @@ async def test_each_version_is_compared_with_the_one_that_is_named(api):
         assert (status, "no such version" in warning) == (200, True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [

@@ -123,6 +123,7 @@ async def test_with_one_it_is_https_and_nothing_else(tmp_path):
             await fetch(f"http://{address}/")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @on_uvloop
 async def test_a_large_answer_arrives_whole_even_at_a_slow_reader(tmp_path, version):
@@ -207,6 +208,7 @@ async def test_many_who_come_at_once_do_not_each_wait_a_turn_of_the_loop():
             assert server.connection_count == 100
 
 
+@pytest.mark.slow
 @on_uvloop
 async def test_of_many_who_come_at_once_each_gets_tls_or_nothing(tmp_path):
     ca = make_authority()
@@ -291,6 +293,7 @@ async def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
             writer.close()
 
 
+@pytest.mark.slow
 @on_uvloop
 async def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
     ca, other = make_authority(), make_authority()
@@ -314,6 +317,7 @@ async def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_pa
                 await fetch(url, context)
 
 
+@pytest.mark.slow
 @on_uvloop
 async def test_a_new_certificate_is_for_new_connections_and_nobody_is_turned_away(
     tmp_path,

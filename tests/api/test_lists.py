@@ -58,6 +58,7 @@ async def test_parts_are_in_order_whatever_the_slices():
     assert parts == [job.id.encode() for job in JOBS]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "key"),
     [("jobs", "ID"), ("allocations", "JobID"), ("evaluations", "JobID")],
@@ -152,6 +153,7 @@ async def test_a_queued_list_uses_the_permissions_in_force_after_its_wait(
     assert answer.each("Name") == ["default"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
@@ -271,6 +273,7 @@ async def test_a_list_begins_empty_at_index_1_and_waits_for_its_first_entry(api,
     assert (await api.ask("HEAD", f"/v1/{table}")).headers == plain.headers
 
 
+@pytest.mark.sweep
 @rows("R6", "R7", "B12")
 @pytest.mark.parametrize(
     ("kind", "word"),

@@ -54,6 +54,7 @@ async def test_an_acquisition_replaces_the_items_only_if_it_has_any(api, sent, k
     assert answer.json["Items"] == (await api.get(PATH)).json["Items"] == {"who": kept}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "query", "lock_id", "text"),
     [

@@ -210,6 +210,7 @@ async def test_followers_with_other_cursors_are_equal_once_they_are_level(api, t
     assert [len(one.json) for one in await readings] == [1] * READERS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "parameter"),
     [
@@ -283,6 +284,7 @@ async def test_a_reader_that_has_gone_is_not_judged(api, sifted):
     assert sifted == []
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("changed", [[2], MANY])
 async def test_a_cheap_reader_does_not_queue_behind_costly_ones(api, sifted, changed):
@@ -313,6 +315,7 @@ async def test_a_rules_costly_filter_tests_one_node_in_a_step(api):
     assert pause_count == 19
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/allocations", "/v1/jobs"])
 async def test_long_filters_that_arrive_together_are_parsed_one_in_a_turn(

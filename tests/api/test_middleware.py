@@ -88,6 +88,7 @@ async def test_types_are_exact(api):
     assert text == "text/plain; charset=utf-8"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "is_pretty"),
     [
@@ -161,6 +162,7 @@ async def test_a_registration_needs_a_body(api):
         assert told(answer) == (400, "Request body is empty")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "allowed"),
     [
@@ -232,6 +234,7 @@ async def test_one_trailing_slash_is_forgiven(api, path):
     assert (with_slash.status, with_slash.body) == (200, without.body)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path", "clean_path"),
     [
@@ -319,6 +322,7 @@ async def test_a_bad_parameter_is_refused_on_every_read(api, path, query, text):
     assert answer.nomad_headers() == set()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "query",
     [
@@ -407,6 +411,7 @@ async def test_a_read_is_as_old_as_the_setting_allows(
     assert (await reading).status == status
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tail", [case("H39", tail) for tail in WRITES])
 async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
     await api.register()
@@ -437,6 +442,7 @@ async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
     assert answer.outcome == "none"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("tail", "body"),
     [

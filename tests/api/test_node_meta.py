@@ -143,6 +143,7 @@ async def test_limits_hold_when_keys_add_up(api, register, count, text):
     assert METADATA_KEYS_MAX == ENTRIES_MAX
 
 
+@pytest.mark.slow
 async def test_a_node_over_the_limit_can_lose_keys(api):
     await api.register(Meta={f"a{n}": "x" * 16_000 for n in range(20)})
 

@@ -325,6 +325,7 @@ async def test_nobody_places_a_hold_in_the_name_of_a_rule(api):
         assert (await api.put(f"{path}/{owner}")).status == 200
 
 
+@pytest.mark.slow
 async def test_a_reader_of_nodes_learns_no_name_of_a_job(guarded):
     api, reader = guarded.api, guarded.may(nodes=NODE_READER)
     paths = (PATH, f"{PATH}/status", "/v1/node-rules", "/v1/history")

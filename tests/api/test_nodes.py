@@ -65,6 +65,7 @@ async def test_a_malformed_prefix_is_refused(api, prefix, text):
     assert told(await api.get(f"/v1/nodes?prefix={prefix}")) == (400, LOOKUP + text)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "prefix",
     [
@@ -125,6 +126,7 @@ async def six(api):
     return registered
 
 
+@pytest.mark.slow
 @rows("L17")
 async def test_a_page_longer_than_one_slice_omits_no_node(api):
     """Reading is cut into slices; the page must not show where."""
@@ -144,6 +146,7 @@ async def test_a_page_longer_than_one_slice_omits_no_node(api):
     assert await ids(api, "pretty") == everyone
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "found"),
     [
@@ -183,6 +186,7 @@ async def test_the_os_and_resources_parameters_add_fields_to_stubs(api, word):
     assert "Attributes" not in with_resources
 
 
+@pytest.mark.sweep
 @rows("L21", "L22")
 @pytest.mark.parametrize(
     "word",
@@ -351,6 +355,7 @@ async def test_evaluating_a_node_without_jobs_writes_nothing(api, body):
     assert answer.index == 0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("tail", "body", "changes_node"),
     [
@@ -538,6 +543,7 @@ async def test_a_body_for_the_same_node_is_fine(api, tail):
     assert (await api.put(f"{NODE_PATH}/{tail}", body)).status == 200
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("word", "drains"),
     [

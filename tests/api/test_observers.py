@@ -86,6 +86,7 @@ async def test_a_replaced_state_is_no_longer_observed(api):
     assert len(old.on_change) == callback_count - 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", [ChangeLogs, RecentChanges, Feeds, Services])
 async def test_a_cache_that_raises_is_reset_and_harms_no_other(api, monkeypatch, kind):
     caches = await fill_caches(api)

@@ -152,6 +152,7 @@ def test_each_operation_says_what_it_needs_and_whether_its_path_has_an_id():
             assert in_path == [("id", LONG_ID in route.path)] * has_id, route.name
 
 
+@pytest.mark.slow
 def test_all_that_is_referred_to_is_there_and_nothing_else():
     text = json.dumps(DOCUMENT)
 
@@ -289,6 +290,7 @@ def test_eligibility_names_its_values_and_stays_a_string_for_generated_clients()
     assert schema == {"type": ["string", "null"]}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "name", ["nodes.register", "node.drain", "node.eligibility", "node.purge"]
 )
@@ -639,6 +641,7 @@ async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
     assert found == set()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("type_", ["service", "batch", "system", "sysbatch"])
 async def test_the_barest_records_have_none_either(api, type_):
     await run_job(api, Type=type_, TaskGroups=[group_body()])

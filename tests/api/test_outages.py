@@ -133,6 +133,7 @@ async def test_a_renamed_and_purged_node_is_known_by_its_last_record(api):
     assert await outages(api, "filter=Meta.rack==r1") == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "body", "reason"),
     [
@@ -424,6 +425,7 @@ async def take_step(api, rng):
         await write_down(api)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(11))
 async def test_the_outages_agree_with_reads_of_the_past_at_every_index(

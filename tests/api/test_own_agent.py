@@ -228,6 +228,7 @@ async def test_the_tokens_of_tasks_need_the_nodes_secret_and_are_not_cached(work
     assert told(elsewhere) == (400, "No path to region")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("token", "path", "expected"),
     [

@@ -56,6 +56,7 @@ async def varied(working):
     return working
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("route", WITH_FIELDS, ids=lambda one: one.name)
 async def test_each_field_fits_the_document(varied, route):
     names = await fields_of(varied, route)
@@ -76,6 +77,7 @@ async def test_whole_nodes_fit_the_document(varied, route):
     assert faults_of(route, await varied.get(f"{path_of(route)}?fields=*")) == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("route", WITH_SINCE, ids=lambda one: one.name)
 async def test_removals_fit_the_document(varied, route):
     as_agent = {"X-Nomad-Token": SECRET}

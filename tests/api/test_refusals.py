@@ -136,6 +136,7 @@ ALLOWED = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("path", ALLOWED)
 async def test_any_other_method_is_told_the_allowed_ones(api, path):
     for method in ("DELETE", "GET", "HEAD", "PATCH", "POST", "PUT"):
@@ -314,6 +315,7 @@ async def test_a_node_without_an_agent_is_a_clean_error(working, what, query, ex
     assert answer.headers["content-type"] == "text/plain; charset=utf-8"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("method", "path"),
     [

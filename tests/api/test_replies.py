@@ -70,6 +70,7 @@ async def large_list(api):
     return body
 
 
+@pytest.mark.slow
 async def test_a_large_list_arrives_whole_and_leaves_the_connection_usable(api):
     body = await large_list(api)
 
@@ -161,6 +162,7 @@ async def ask_and_take_nothing(api, stack, path):
     return reader, writer
 
 
+@pytest.mark.slow
 async def test_many_readers_of_one_list_that_take_nothing_keep_it_once(api):
     put_large_nodes(api)
 
@@ -172,6 +174,7 @@ async def test_many_readers_of_one_list_that_take_nothing_keep_it_once(api):
     await api.until(lambda: api.gauge("nodestate_api_unsent_bytes") == 0)
 
 
+@pytest.mark.slow
 async def test_a_reader_that_takes_nothing_makes_room_for_others(make_api):
     api = await make_api(unsent_bytes_max=16 << 20)
     put_large_nodes(api)

@@ -67,6 +67,7 @@ def test_a_query_is_split_as_go_does(text, expected):
     assert parse_query(text) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.text(max_size=60))
 def test_no_query_is_too_odd(text):
@@ -282,6 +283,7 @@ TAKEN = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("body", "expected"), TAKEN.items())
 def test_is_taken(body, expected):
     decoded = decode_body(body, Sent)
@@ -521,6 +523,7 @@ _JSON_VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.binary() | _JSON_VALUES.map(lambda value: json.dumps(value).encode()))
 def test_anything_gives_a_value_or_a_refusal(body):
     try:
@@ -587,6 +590,7 @@ def test_what_we_send_we_take(record):
     assert decode_body(encode_json(record), type(record)) == record
 
 
+@pytest.mark.slow
 @given(values_of(DeviceResource))
 def test_what_we_send_we_take_in_any_case(record):
     def lowered(value):

@@ -80,6 +80,7 @@ async def test_who_waits_before_or_after_a_restore_sees_the_other_state(api, sav
         assert answer.json["SchedulingEligibility"] == "eligible"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("spoil", "headers", "part"),
     [
@@ -136,6 +137,7 @@ async def test_a_full_disk_is_said_and_changes_nothing(api, saved):
     assert api.replica.state().restore is None
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("step", [0, 1, 2])
 @pytest.mark.parametrize(
     ("error", "text"),
@@ -312,6 +314,7 @@ async def test_no_answer_has_an_index_of_the_cluster_that_a_job_was_restored_fro
     assert all(0 < one.index <= api.replica.applied_index() for one in answers)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "count", ["", "-1", "x", "1" * 30, str(2 << 20), "7", "900000"]
 )

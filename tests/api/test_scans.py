@@ -58,6 +58,7 @@ async def waits(api, asking):
     return not asking.done()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "changed_count", "needs_scan", "length"),
     [
@@ -85,6 +86,7 @@ async def test_only_a_list_that_needs_a_scan_waits_behind_scans(
     assert has_waited == needs_scan
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("end_scan")
 async def test_a_blocking_query_waits_behind_no_scan_before_or_after_its_news(api):
     index = (await api.get("/v1/nodes")).index

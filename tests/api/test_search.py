@@ -31,6 +31,7 @@ async def found(api, prefix, context, query=""):
 # Ids
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("prefix", "ids"),
     [
@@ -123,6 +124,7 @@ async def test_scaling_policies_are_found_in_the_namespace_that_is_asked(api):
 # The answer
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("more", [1, 0])
 async def test_at_most_so_many_are_shown(api, more):
@@ -194,6 +196,7 @@ async def test_everybody_finds_what_they_may_see(guarded):
     assert await kinds_of(guarded, team) == OF_ANY_TOKEN
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rules", "context"),
     [

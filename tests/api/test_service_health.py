@@ -67,6 +67,7 @@ async def test_the_parameter_or_else_the_setting_hides_unhealthy_instances(
     assert sorted((await api.get(f"/v1/service/http?{query}")).each("Port")) == ports
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "reader", "ports"),
     [

@@ -28,6 +28,7 @@ async def placed(api):
     return id_
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
@@ -82,6 +83,7 @@ async def test_during_an_upgrade_an_agent_gets_a_warning_and_no_error(api, place
     assert api.replica.applied_index() == index
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "path",
     [

@@ -355,6 +355,7 @@ def respelled(value, spell, *, opaque=False):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.randoms(use_true_random=False))
 def test_keys_may_be_spelt_in_any_case(random):

@@ -41,6 +41,7 @@ async def test_a_node_drains_once_and_opens_after_the_boot(api):
     assert (await api.read())["SchedulingEligibility"] == "eligible"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_before", [False, True])
 @pytest.mark.parametrize("path", CLOSINGS)
 async def test_a_secret_does_not_open_what_another_has_closed(api, path, is_before):
@@ -120,6 +121,7 @@ async def work(api, kind, *, spare, **group):
         await add_node(api, OTHER_ID)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "batch"])
 @pytest.mark.parametrize(
     ("spare", "is_sticky", "should_wait"),

@@ -142,6 +142,7 @@ async def test_what_allocations_take_is_a_change_of_their_node(api):
 # Waiting
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "blocking", [{"wait": "9s"}, {"index": 1}, {"index": 999, "wait": "0s"}]
 )
@@ -158,6 +159,7 @@ async def test_a_cursor_waits_until_its_answer_is_not_empty(api, blocking):
     assert (is_partial(answer), answer.each("ID")) == (True, [id_of(2)])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("wait", ["0", "0s", "0ms", "-1s"])
 async def test_a_cursor_with_no_time_to_wait_is_answered_at_once(api, wait):
     cache = await filled(api)
@@ -221,6 +223,7 @@ async def test_another_cluster_gives_the_whole_list(api):
     assert not is_partial(await cache.update(api))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "other",
     [

@@ -125,6 +125,7 @@ async def test_the_agent_waits_as_long_as_the_servers(api):
     assert assigned.health_ns[0] == 30 * SECOND_NS
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", ["scale", "revert", "send back"])
 @pytest.mark.parametrize(
     ("version", "of_job", "of_group", "seconds"),

@@ -79,6 +79,7 @@ def test_any_instance_that_returns_is_news_for_a_choice_of_kept_ones(only_health
     assert all(map(concern, state.services.values()))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "ports"),
     [
@@ -145,6 +146,7 @@ def doubt(api):
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "ports"),
     [
@@ -167,6 +169,7 @@ async def test_a_filter_that_would_find_nothing_keeps_unreachable_instances(
 READER = {"DestPath": "a", "EmbeddedTmpl": '{{ nomadService "http" }}'}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("template", "task", "query", "ports"),
     [

@@ -108,6 +108,7 @@ async def test_a_list_is_paged_and_filtered(api):
     assert (await api.get("/v1/vars?filter=Ciphertext==b")).status == 400
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("path", "body", "words"),
     [

@@ -42,6 +42,7 @@ def impatient(monkeypatch):
     monkeypatch.setattr("nodestate.calls.caller.VERSION_S_MAX", 0)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_new", [False, True])
 @pytest.mark.parametrize(("first", "method", "path", "body"), REFUSED_BEFORE)
 async def test_a_request_is_refused_before_its_version(
@@ -60,6 +61,7 @@ async def test_a_request_is_refused_before_its_version(
         assert api.services.keyring.ciphers() == []
 
 
+@pytest.mark.sweep
 @around(versions.REQUEST_OPTIONS_VERSION)
 @pytest.mark.parametrize(("path", "body"), WARNED_BEFORE)
 async def test_an_option_is_warned_of_before_its_version(

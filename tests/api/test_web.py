@@ -100,6 +100,7 @@ async def test_the_page_cannot_be_written(api):
     assert (await api.put("/ui/")).status == 405
 
 
+@pytest.mark.slow
 async def test_every_module_that_is_imported_is_served(api):
     for path in set().union(*imports_of_modules().values()):
         answer = await api.get(f"/ui/assets/{path.relative_to(DIRECTORY.resolve())}")
@@ -110,6 +111,7 @@ def test_no_modules_import_each_other_in_a_circle():
     TopologicalSorter(imports_of_modules()).prepare()  # raises `CycleError`
 
 
+@pytest.mark.slow
 async def test_what_the_first_view_loads_is_under_150_kb_as_sent(api):
     sent, waiting = {}, ["/ui/"]
     while waiting:

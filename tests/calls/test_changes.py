@@ -23,6 +23,7 @@ def answers(state):
     return [listed, *(services.chosen(found, choice) for choice in CHOICES)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("changes_max", [7, 1000])
 @pytest.mark.parametrize("seed", range(3))
 def test_an_answer_that_has_changed_has_news(seed, changes_max, monkeypatch):

@@ -92,6 +92,7 @@ async def test_a_list_names_each_namespace(everywhere, line):
     assert {row[titles.index("Namespace")] for row in rows} == {"blue", "default"}
 
 
+@pytest.mark.slow
 async def test_a_deployment_is_followed_into_its_rollback(site, everywhere):
     await site.come_to_rest()
     job = {**SOLO, "TaskGroups": service("2", 1, AutoRevert=True)["TaskGroups"]}
@@ -105,6 +106,7 @@ async def test_a_deployment_is_followed_into_its_rollback(site, everywhere):
     assert "Auto-reverted" in ran.out
 
 
+@pytest.mark.slow
 async def test_a_service_is_found_in_its_namespace(site, everywhere):
     async def offer(job_id, namespace):
         path = f"/v1/job/{job_id}/allocations?namespace={namespace}"
@@ -124,6 +126,7 @@ async def test_a_service_is_found_in_its_namespace(site, everywhere):
     assert "blue, default" in (await everywhere(f"service info {name}")).err
 
 
+@pytest.mark.slow
 async def test_a_variable_is_read_in_its_namespace_but_not_written(site, everywhere):
     for path in ("a?namespace=blue", "ab", "b", "b?namespace=blue"):
         await site.api.put(f"/v1/var/{path}", {"Items": {"k": "v"}})

@@ -130,6 +130,7 @@ async def test_each_command_says_what_the_file_alone_cannot_open(old, new):
     assert "default/app/db" in elsewhere.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("content", [b"", b"\xff no key", OTHER_KEY, None])
 async def test_a_wrong_keyring_changes_nothing(old, new, tmp_path, content):
     await snapshot(old, "save")
@@ -198,6 +199,7 @@ async def test_a_keyring_is_the_same_however_an_editor_saved_it(
     assert (read_keyring(path), files.read_keyring(path)) == ({}, b"")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "content",
     [
@@ -420,6 +422,7 @@ async def test_verify_refuses_a_file_that_is_cut_or_missing(old, tmp_path, name)
         assert (ran.code, ran.out, name in ran.err) == (1, "", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_variable", [True, False])
 async def test_a_save_for_a_public_key_is_a_whole_backup(new, tmp_path, has_variable):
     identity = pyrage.x25519.Identity.generate()

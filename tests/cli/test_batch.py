@@ -60,6 +60,7 @@ async def test_a_periodic_job_is_planned_run_forced_shown_and_stopped(job):
     assert "= none (job stopped)" in (await job("status", "-short clock")).out
 
 
+@pytest.mark.slow
 async def test_a_child_that_has_timed_out_is_not_shown_as_complete(job, api):
     await add_node(api)
     await job("run", "-", CLOCK)
@@ -122,6 +123,7 @@ async def test_a_dispatch_takes_any_bytes_and_its_child_names_its_parent(job, ap
     assert "batch/parameterized" in (await job("status", "")).out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rest", "typed", "text"),
     [
@@ -175,6 +177,7 @@ async def test_the_allocations_of_a_job_are_listed(job, api):
     assert [line.partition("|")[0] for line in table] == ["ID", listed["ID"][:8]]
 
 
+@pytest.mark.slow
 async def test_a_prefix_names_a_parent_also_once_it_has_children(job, api):
     await job("run", "-", PRINT)
     await job("run", "-", CLOCK)

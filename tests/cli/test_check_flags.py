@@ -16,6 +16,7 @@ def checks_of(path, *words, **environment):
     return read_checks(SimpleNamespace(args=args, environment=environment))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
@@ -41,6 +42,7 @@ async def test_a_bad_flag_is_refused_and_leaves_no_directory(tmp_path, flags, sa
     assert not (tmp_path / "node").exists()
 
 
+@pytest.mark.slow
 async def test_a_command_knows_where_the_machines_cas_are(tmp_path):
     flag = '-check=cas=test "$SSL_CERT_FILE $SSL_CERT_DIR" = "a b"'
     checks = checks_of(tmp_path, flag, SSL_CERT_FILE="a", SSL_CERT_DIR="b")

@@ -159,6 +159,7 @@ def test_the_setting_for_backup_keys_can_be_added_and_replaces_the_file(count):
     assert config_of("prod/a").backup_public_keys == keys
 
 
+@pytest.mark.slow
 def test_backups_can_be_turned_off_and_a_later_server_still_gets_the_key():
     good(f"cluster init -out prod -server a={LOCAL}")
 
@@ -180,6 +181,7 @@ def test_the_setting_for_backup_keys_without_backups_is_only_warned_of():
     assert (ran.code, "no use without backup_dir" in ran.err) == (0, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_the_file_of_backup_keys_may_have_been_through_an_editor(encoding):
     good(f"cluster init -out prod -server a={LOCAL}")
@@ -304,6 +306,7 @@ def test_bad_input_changes_nothing(words, complaint):
     assert tree() == before
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "words",
     [
@@ -361,6 +364,7 @@ def test_a_certificate_has_all_names_and_a_ca_that_outlives_it():
     assert expires_at_s(ca) > time.time() + 2999 * 86_400
 
 
+@pytest.mark.slow
 def test_a_renewal_changes_only_the_dates():
     good("cluster init -out prod -server a=10.0.0.1 -additional-dnsname lb -days 1")
     good("cluster nomad-agent -dir prod -name n -days 1")

@@ -81,6 +81,7 @@ def test_every_file_names_the_servers_after_each_change():
     assert stat.S_IMODE(Path("prod/admin.env").stat().st_mode) == 0o600
 
 
+@pytest.mark.slow
 def test_added_servers_change_nothing_about_forming_the_cluster_until_an_import():
     good(INIT)
     first = config_of("prod/a")
@@ -94,6 +95,7 @@ def test_added_servers_change_nothing_about_forming_the_cluster_until_an_import(
     assert (config_of("prod/a").join, len(config_of("prod/a").servers)) == (True, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_on", [True, False])
 def test_an_added_server_lists_the_same_services_as_the_others(is_on):
     good(INIT)
@@ -114,6 +116,7 @@ def test_a_server_that_is_added_and_removed_again_is_in_no_list():
     assert_members("abc")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_the_operators_settings_comments_and_data_stay(newline):
     good(INIT)
@@ -139,6 +142,7 @@ def test_the_operators_settings_comments_and_data_stay(newline):
     assert [one.name for one in Path("prod/a").iterdir()] == ["backups"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("old", "new", "complaint"),
     [

@@ -19,6 +19,7 @@ def offered(*words):
     return [line.partition("\t")[0] for line in ran.out.splitlines()]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "expected"),
     [

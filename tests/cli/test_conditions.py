@@ -32,6 +32,7 @@ async def test_status_shows_conditions_only_where_there_are_any(run):
     assert "Conditions" not in (await run("node status web2")).out
 
 
+@pytest.mark.slow
 async def test_the_list_is_narrowed_in_several_ways(api, run):
     await run("node condition set -healthy web1 disk")
     await run("node condition set -healthy -ttl 1s web1 fan")
@@ -89,6 +90,7 @@ async def test_a_name_may_look_like_an_id(api, run):
     assert NODE_ID in (await run(f"node condition set -healthy {UNKNOWN_ID} fan")).out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "told"),
     [

@@ -38,6 +38,7 @@ async def test_run_follows_the_deployment_to_its_end(site):
     assert ran.out.endswith(SUCCESS)
 
 
+@pytest.mark.slow
 async def test_run_follows_the_rollback_and_fails_all_the_same(site):
     job = service(BROKEN, AutoRevert=True, ProgressDeadline=0)
 
@@ -48,6 +49,7 @@ async def test_run_follows_the_rollback_and_fails_all_the_same(site):
     assert ran.out.endswith(SUCCESS)
 
 
+@pytest.mark.slow
 async def test_the_failure_of_an_earlier_version_does_not_fail_this_one(site):
     await site.deploy(service(BROKEN, ProgressDeadline=0))
 
@@ -66,6 +68,7 @@ async def test_run_does_not_wait_for_the_health_of_a_job_without_an_update_block
     assert "nodestate deployment status -monitor" in ran.out
 
 
+@pytest.mark.slow
 async def test_plan_lists_the_steps(site):
     ran = await typing(site, "job plan -", service("2", Canary=1))
 
@@ -75,6 +78,7 @@ async def test_plan_lists_the_steps(site):
     assert "This takes at least 30s." in ran.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["deployment status {}", "job status web"])
 async def test_status_says_what_to_do_next(site, line):
     id_ = (await site.deploy(service("2", Canary=1)))[:8]
@@ -85,6 +89,7 @@ async def test_status_says_what_to_do_next(site, line):
     assert f"nodestate deployment promote {id_}" in ran.out
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "line", ["deployment promote {}", "job promote -group grp web"]
@@ -97,6 +102,7 @@ async def test_promote_follows_the_rest(site, line):
     assert (ran.code, ran.out.endswith(SUCCESS)) == (0, True)
 
 
+@pytest.mark.slow
 async def test_a_deployment_is_paused_listed_and_resumed(site):
     id_ = (await site.begin(service("2")))[:8]
 
@@ -108,6 +114,7 @@ async def test_a_deployment_is_paused_listed_and_resumed(site):
     assert resumed.out.endswith(SUCCESS)
 
 
+@pytest.mark.slow
 async def test_fail_follows_the_rollback(site):
     id_ = await site.begin(service("2", AutoRevert=True))
 
@@ -138,6 +145,7 @@ async def test_promote_says_that_the_canaries_are_not_healthy_yet(site):
     assert "response code" not in ran.err
 
 
+@pytest.mark.slow
 async def test_a_job_lists_its_own_deployments_or_shows_the_latest(site):
     first = (await site.deployment())["ID"]
     second = await site.deploy(service("2", Canary=1))
@@ -164,6 +172,7 @@ async def test_history_shows_what_scaling_and_reverting_did(site):
     assert 'Count: "5" => "3"' in ran.out
 
 
+@pytest.mark.slow
 async def test_history_compares_with_version_0(site):
     for count in 5, 7:
         job = service(count=count)
@@ -178,6 +187,7 @@ async def test_history_compares_with_version_0(site):
     assert "has no version 9" in unknown.err
 
 
+@pytest.mark.slow
 async def test_a_dispatch_takes_a_priority(site):
     parent = job_body("print", Type="batch", ParameterizedJob={})
     await typing(site, "job run -detach -", parent)
@@ -232,6 +242,7 @@ async def test_an_empty_variable_in_a_script_matches_nothing(run, line):
     }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("status", "failures", "code"),
     [(503, 2, 0), (503, ATTEMPTS_MAX, 1), (500, 2, 0), (429, 2, 0), (501, 1, 1), (403, 1, 1)],

@@ -10,6 +10,7 @@ from nodestate.model.node import HostVolume
 from tests.cli.test_joining import typed
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

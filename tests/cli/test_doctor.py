@@ -98,6 +98,7 @@ def mend(finding, cluster):
 # Whole clusters, in virtual time
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "notes"), [(1, ["no-spare", "backups-off"]), (3, ["backups-off"])]
 )
@@ -128,6 +129,7 @@ def test_a_server_that_is_away_leaves_no_spare(fault, role):
         assert doctor(cluster.urls).verdict == (OK, [])
 
 
+@pytest.mark.slow
 def test_a_leader_that_has_just_frozen_is_no_leader():
     with simulated_cluster(settings={"read_staleness_max_s": 60.0}) as cluster:
         url = cluster.leader()
@@ -175,6 +177,7 @@ def test_without_a_majority_a_save_is_advised_only_if_it_works(has_acls, tmp_pat
     assert (" ".join(save) in advised) == (saved.code == 0) == (not has_acls)
 
 
+@pytest.mark.slow
 def test_a_majority_that_cannot_elect_has_no_leader():
     with simulated_cluster() as cluster:
         url = cluster.leader()
@@ -250,6 +253,7 @@ def test_a_wrong_clock(skew_s, side):
         assert said["clock"]["Title"] == title
 
 
+@pytest.mark.slow
 def test_digests_that_differ(monkeypatch):
     def own_steps(digester, state):
         form, (table, _), *rest = yield from steps(digester, state)
@@ -265,6 +269,7 @@ def test_digests_that_differ(monkeypatch):
         assert doctor(cluster.urls).verdict == (CRITICAL, ["digests"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unknown_kinds", [{CHECKUP}, {CHECKUP, METRICS}])
 def test_a_peer_of_an_earlier_release_is_not_taken_for_away(monkeypatch, unknown_kinds):
     def welcome(self, hello):
@@ -290,6 +295,7 @@ def test_a_peer_of_an_earlier_release_is_not_taken_for_away(monkeypatch, unknown
         assert "0.2.0" not in doctor(cluster.urls[0]).text
 
 
+@pytest.mark.slow
 def test_a_token_works_without_a_leader():
     with simulated_cluster(settings={"acl_enabled": True}) as cluster:
         token = cluster.client.acl.bootstrap().secret_id
@@ -362,6 +368,7 @@ def lone(tmp_path, **settings):
     return quick_config(tmp_path, **{**spared, **settings})
 
 
+@pytest.mark.slow
 async def test_a_short_disk_and_a_full_one(tmp_path, monkeypatch):
     async with serving(lone(tmp_path, history_free_bytes_min=1 << 50)) as running:
         short = await doctor_until(
@@ -394,6 +401,7 @@ async def test_backups_that_fail_say_why_until_they_work(tmp_path):
     assert "newest backup" not in said.text
 
 
+@pytest.mark.slow
 async def test_a_failure_that_begins_during_a_checkup_is_not_shown_without_its_cause(
     tmp_path, monkeypatch
 ):
@@ -442,6 +450,7 @@ async def test_a_server_that_waits_to_be_added_shows_beside_a_sound_cluster(tmp_
     assert said["no-leader"]["Title"] == "new is in no cluster yet"
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_sealed", [False, True])
 async def test_backups_without_the_keys_of_variables(tmp_path, is_sealed):
@@ -459,6 +468,7 @@ async def test_backups_without_the_keys_of_variables(tmp_path, is_sealed):
     assert after.checks == ["no-spare", *["backups-unsealed"] * (not is_sealed)]
 
 
+@pytest.mark.slow
 async def test_a_history_file_that_cannot_be_used(tmp_path):
     (tmp_path / "data" / "history.sqlite").mkdir(parents=True)
     async with serving(lone(tmp_path)) as running:
@@ -629,6 +639,7 @@ async def test_a_dead_address_is_not_hidden_by_what_could_not_be_checked():
     assert said.verdict == (WARNING, ["address", "token"])
 
 
+@pytest.mark.slow
 async def test_only_a_token_with_agent_read_learns_more_than_the_open_metrics():
     async with running_api(acl_enabled=True, rpc="192.0.2.1:4648") as api:
         guarded = await guard(api)

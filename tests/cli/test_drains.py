@@ -84,6 +84,7 @@ async def test_json_is_the_servers_answer(served, run):
     assert len(served.asked) == 4  # list, node, preview, drain
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("typed", "code", "text", "writes"),
     [
@@ -254,6 +255,7 @@ async def test_monitoring_changes_nothing(served, run):
     }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", ["-enable", "-monitor"])
 @pytest.mark.parametrize(("status", "code"), [("canceled", 1), ("complete", 0)])
 async def test_only_a_cancelled_drain_fails_the_monitor(served, run, how, status, code):
@@ -306,6 +308,7 @@ async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
     ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "left", "has_stopped"),
     [

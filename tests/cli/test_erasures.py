@@ -43,6 +43,7 @@ async def test_a_server_that_does_not_answer_is_named_and_nothing_is_called_eras
         assert "Erased" not in ran.out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", ["-yes wob", "-yes -namespace other web", "web"])
 async def test_a_typing_error_or_no_agreement_erases_nothing(api, typed, line):
     ran = await typed(f"job erase {line}")

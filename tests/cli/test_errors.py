@@ -112,6 +112,7 @@ WRONG_VALUES = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", WRONG_VALUES)
 async def test_a_wrong_value_is_named_and_nothing_is_sent(scripted, run, line):
     ran = await run(line, typed='{"ID": "web"}')
@@ -164,6 +165,7 @@ WRITES = {
 }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("line", REPEATABLE | WRITES)
 async def test_a_refusal_is_quoted_and_an_unknown_outcome_exits_with_3(
@@ -210,6 +212,7 @@ async def test_an_empty_list_is_no_error(scripted, run, line, path, text):
     assert await run(line) == Ran(0, text, "")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "kind", "by"),
     [

@@ -40,6 +40,7 @@ async def test_a_second_node_of_one_name_gets_a_warning(run):
     assert '2 nodes are named "db1"' in ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "text",
     [
@@ -67,6 +68,7 @@ async def test_a_refused_node_of_a_file_is_named(run):
     assert 'Node "a" refused: request body at Node.TTL' in ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "typed", "why"),
     [
@@ -86,6 +88,7 @@ async def test_wrong_input_registers_nothing(api, run, flags, typed, why):
     assert not api.replica.state().nodes
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("spelt", [str, str.lower])
 @pytest.mark.parametrize(
     ("flag", "key"), [("meta", "Meta"), ("attribute", "Attributes")]

@@ -27,6 +27,7 @@ GO_PACKAGE = "github.com/hashicorp/nomad/api@v0.0.0-20251216171439-1dee0671280e"
 WITH_NODESTATE = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "said"),
     [

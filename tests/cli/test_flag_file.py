@@ -27,6 +27,7 @@ def parse(tmp_path):
     return parsed
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "flag", [name for name in parser().declared if name != "config"]
@@ -76,6 +77,7 @@ def test_a_flag_that_is_declared_later_needs_no_more_code(parse):
         parse('level = "high"', flags=flags)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "reason"),
     [

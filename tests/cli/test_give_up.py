@@ -103,6 +103,7 @@ async def test_many_nodes_take_several_entries(api, monkeypatch):
     assert indexes == [answer.index - 1, answer.index]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("query", "body", "left"),
     [
@@ -168,6 +169,7 @@ async def test_a_failed_attempt_to_name_nodes_gives_up_none(api, query, body):
     assert WARNING in answer.headers
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "query", ["", "pretty&namespace=default", f"idempotency_token={UNKNOWN_ID}"]
 )

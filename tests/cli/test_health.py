@@ -74,6 +74,7 @@ async def test_a_log_that_cannot_be_read_fails_nothing(scripted, status, code):
     assert shown[-1].startswith("Its stderr cannot be read")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("allocations", "fields"),
     [
@@ -171,6 +172,7 @@ async def test_services_count_their_healthy_instances_by_their_checks(scripted, 
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("checks", "asked", "said"),
     [([{}], CHECKED_MAX, "30 unknown"), (None, 0, "30 without checks")],
@@ -186,6 +188,7 @@ async def test_few_agents_are_asked_for_checks(scripted, status, checks, asked, 
     assert paths == {f"/v1/client/allocation/{id_}/checks" for id_ in newest}
 
 
+@pytest.mark.slow
 async def test_an_unhealthy_allocation_is_among_those_that_are_asked(scripted, status):
     oldest, *others = serve(scripted, 30)
     oldest["DeploymentStatus"] = {"Healthy": False}

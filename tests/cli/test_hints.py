@@ -71,6 +71,7 @@ async def test_an_invalid_address_is_refused_without_its_password(address):
     assert "made-up" not in ran.out + ran.err + ran.hint
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("password", ["made-up", "made-up,too", "made-up/too"])
 @pytest.mark.parametrize("words", ["local status", "simulate-agents -nodes=1 -for=0s"])
 async def test_a_command_that_reads_the_address_itself_shows_no_password(

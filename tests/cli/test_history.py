@@ -41,6 +41,7 @@ async def test_an_entry_says_when_who_why_and_what(api, typed):
     assert ran.err == "This server's history begins at 2023-11-14T22:13:20Z\n"
 
 
+@pytest.mark.slow
 async def test_entries_are_picked_and_counted(api, typed, monkeypatch):
     monkeypatch.setattr(history, "PER_PAGE_MAX", 2)
     await add_node(api)
@@ -67,6 +68,7 @@ async def test_entries_are_picked_and_counted(api, typed, monkeypatch):
     assert len(json.loads((await typed("history -n 3 -json")).out)["Entries"]) == 3
 
 
+@pytest.mark.slow
 async def test_a_purged_node_is_found_by_name_or_prefix_among_many(api, typed):
     names = [f"web1{number}" for number in range(reading.SHOWN_CHANGES_MAX)]
     nodes = [node_body(uuid(number), Name=name) for number, name in enumerate(names)]
@@ -100,6 +102,7 @@ async def test_a_node_has_a_history_by_a_name_that_has_the_form_of_an_id(api, ty
     assert len(heads(await typed("node history", OTHER_ID))) == 1
 
 
+@pytest.mark.slow
 async def test_a_job_and_an_allocation_have_a_history(api, typed):
     await run_job(api)
     (allocation,) = api.replica.state().allocations
@@ -275,6 +278,7 @@ async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
     assert (ran.code, ran.out, "cannot read the past" in ran.err) == (1, "", True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "text"),
     [

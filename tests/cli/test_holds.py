@@ -58,6 +58,7 @@ async def test_a_hold_that_is_prolonged_keeps_its_reason_drain_and_meta(api, run
     assert (await api.read(NODE_ID))["Holds"] == [before | until]
 
 
+@pytest.mark.slow
 async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
     await run("node eligibility -disable web1")
     await run("node hold add web1 web2")
@@ -69,6 +70,7 @@ async def test_a_release_keeps_its_reason_and_says_what_is_left(api, run):
     assert (await api.read())["Events"][-1]["Details"]["reason"] == "câble mended"
 
 
+@pytest.mark.slow
 async def test_a_release_needs_a_hold_on_each_node_that_is_named(api, run):
     await run("node hold add web1")
 
@@ -86,6 +88,7 @@ async def test_all_nodes_are_closed_before_a_hold_drains_one(api, run):
     assert drains == [False, False, True, True]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "line",
     [

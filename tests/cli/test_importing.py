@@ -63,6 +63,7 @@ def test_a_keyring_that_cannot_be_meant_is_refused(run, data, words, said):
     assert (ran.code, said in ran.err, data.exists()) == (1, True, False)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("words", [(), ("-check",), ("-json",)])
 def test_risk_is_refused(run, data, words):
     ran = run(*words, SNAPSHOT)
@@ -73,6 +74,7 @@ def test_risk_is_refused(run, data, words):
     assert "-force" in ran.hint
 
 
+@pytest.mark.slow
 def test_force_accepts_a_loss(run, data):
     ran = run("-force", "-json", f"-keystore={BUSY}", BUSY / "cluster.snap")
 
@@ -81,6 +83,7 @@ def test_force_accepts_a_loss(run, data):
     assert "throwaway" not in ran.out + ran.err
 
 
+@pytest.mark.slow
 def test_screen_shows_the_first_risks_and_json_all(run, tmp_path):
     edited = Edited(tmp_path)
     first = edited.first(ALLOCATION, JobID="usesvar")

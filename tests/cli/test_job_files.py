@@ -61,6 +61,7 @@ async def test_the_source_is_sent_with_the_variables_that_it_declares(
     }
 
 
+@pytest.mark.slow
 async def test_a_source_that_would_make_the_request_too_large_is_left_out(
     scripted, run
 ):
@@ -73,6 +74,7 @@ async def test_a_source_that_would_make_the_request_too_large_is_left_out(
     assert "too large to be kept" in ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "value"),
     [
@@ -95,6 +97,7 @@ async def test_functions_read_files(run, tmp_path, expression, value):
     assert task_of(job)["Config"] == {"x": value}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("content", "flags", "said"),
     [
@@ -117,6 +120,7 @@ async def test_a_fault_names_its_cause(run, tmp_path, content, flags, said):
     assert said in ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "flags", ["", "-type batch", "-type system", "-type sysbatch", "-short -type batch"]
 )

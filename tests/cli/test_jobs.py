@@ -394,6 +394,7 @@ async def test_the_job_may_stand_alone_or_under_its_key(scripted, run, tmp_path,
     assert ran.out == '{\n    "Job": {\n        "ID": "web"\n    }\n}\n'
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
@@ -449,6 +450,7 @@ async def test_the_jobs_own_namespace_wins(scripted, run, text, query):
 # An example to begin with, that works as it is.
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
 @pytest.mark.parametrize("short", [(), ("-short",)])
 async def test_the_examples_are_sound(run, tmp_path, kind, short):
@@ -510,6 +512,7 @@ def deletions(stoppable):
     return [each.query for each in stoppable.asked if each.method == "DELETE"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "query"),
     [
@@ -541,6 +544,7 @@ async def test_it_need_not_be_followed(stoppable, run):
     assert gone.out == 'Job "web" is gone\n'
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("typed", "text", "count"),
     [

@@ -120,6 +120,7 @@ async def test_the_token_s_ca_counts_first_then_the_flag_s_then_the_kept_one(
     assert kept.read_text() == pem_of(OURS)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "said"),
     [

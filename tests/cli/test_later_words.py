@@ -76,6 +76,7 @@ job "web" {{
 """
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("place", "words", "path", "value", "warning"),

@@ -199,6 +199,7 @@ async def test_doctor_stops_noting_a_closed_node_an_hour_after_it_went_down(api)
     assert await notes(api) == ["Nodes that are down: n2"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("fields", "is_noted"),
     [

@@ -53,6 +53,7 @@ async def test_the_command_gets_the_number_and_gives_the_exit_code(var, api, tmp
     assert (await var("get", "-namespace n -item k a")).out == "v"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "code"), [(["sh", "-c", "kill -PIPE $$"], 141), (["exit 3"], 127)]
 )
@@ -72,6 +73,7 @@ async def test_a_lock_of_another_is_shown_and_respected(var, api, tmp_path):
     assert (put.code, "is locked" in put.err, "-force" in put.hint) == (1, True, False)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rest", "words"),
     [
@@ -124,6 +126,7 @@ async def appears(path, text):
     await soon(lambda: path.exists() and text in path.read_text())
 
 
+@pytest.mark.slow
 async def test_a_lease_that_runs_out_brings_sigterm_and_then_sigkill(tmp_path):
     lock = SimpleNamespace(index=1, id="i", lease_s=100, remaining_s=100)
     lock.ends_at_s, lock.lost_error = SystemClock().monotonic_s() + 1000, LockLostError
@@ -247,6 +250,7 @@ async def test_a_worker_ends_in_order_after_a_signal(script, place, name):
     assert await script.run == 128 + signal.Signals[name]
 
 
+@pytest.mark.slow
 async def test_without_a_list_of_processes_the_first_group_is_killed(
     script, monkeypatch
 ):
@@ -261,6 +265,7 @@ async def test_without_a_list_of_processes_the_first_group_is_killed(
     assert "could not be killed" in script.errors[0]
 
 
+@pytest.mark.slow
 async def test_a_worker_has_the_rest_of_the_lease_to_end_in_order(script):
     await script.start("setpgrp")
 
@@ -273,6 +278,7 @@ async def test_a_worker_has_the_rest_of_the_lease_to_end_in_order(script):
     assert has_ended(script.worker)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("by", ["limit", "second Ctrl-C"])
 async def test_the_wait_for_a_worker_ends(script, by):
@@ -292,6 +298,7 @@ async def test_the_wait_for_a_worker_ends(script, by):
     assert (has_ended(script.worker), len(script.errors)) == (True, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "is_killed"), [("setpgrp", True), ("setsid", False)])
 async def test_only_a_daemon_outlasts_a_command_that_ends(script, place, is_killed):
     await script.start(place)

@@ -6,6 +6,7 @@ from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
 from tests.scripted_work import job, job_stub
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "words",
     [

@@ -55,6 +55,7 @@ async def test_a_sheet_is_registered_and_a_second_time_writes_nothing(api, run):
     assert {one.status for one in nodes(api).values()} == {"down"}
 
 
+@pytest.mark.slow
 async def test_a_row_that_is_never_probed_gets_no_ttl_from_the_flag(api, run):
     async def ttls_s(sheet):
         await run(f"{IMPORT} -ttl 5m", typed=sheet)
@@ -90,6 +91,7 @@ async def test_a_node_that_was_already_skipped_keeps_its_ttl(
         assert (nodes(api)["a"].ttl or 0) / 1e9 == ttl_s
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "typed", "code"),
     [
@@ -259,6 +261,7 @@ async def test_a_batch_that_is_too_large_goes_in_halves():
     assert (ran.code, 'Node "f" refused: line 7' in ran.err) == (1, True)
 
 
+@pytest.mark.slow
 async def test_the_plan_is_shown_and_nothing_is_written_before_a_yes(
     api, run, tmp_path
 ):
@@ -327,6 +330,7 @@ async def test_a_renamed_node_and_one_that_looks_like_totals_are_not_pruned(api,
         assert "0 to purge" in (await run(f"{IMPORT} -plan", PRUNE, typed=text)).out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "typed", "why"),
     [
@@ -412,6 +416,7 @@ async def test_the_status_flag_leaves_known_nodes_alone(api, run):
     }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "flags", "code", "names"),
     [
@@ -446,6 +451,7 @@ def as_json(seen):
     return json.dumps([{"Name": name, "Meta": {"seen": seen}} for name in "abc"])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("form", [as_sheet, as_json])
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_only_an_old_server_is_asked_for_each_machine(
@@ -472,6 +478,7 @@ async def test_applied_keys_cannot_be_watched(api, query):
     assert (await api.get(f"/v1/nodes?fields=AppliedKeys&{query}")).status == 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("refusals", "code", "names"), [(2, 0, ["c", "d", "e"]), (99, 1, [])]
 )
@@ -493,6 +500,7 @@ async def test_an_import_waits_after_a_429_but_not_for_ever(
         assert (ran.code, sorted(nodes(api))) == (code, names)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "is_twin"), [("BÜRO (1)", True), ("büro (1)", False), ("büro 1", False)]
 )

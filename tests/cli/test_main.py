@@ -123,6 +123,7 @@ def test_without_a_command_the_commands_are_listed(words, first):
     assert "drain" in ran.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "first"),
     [
@@ -151,6 +152,7 @@ def test_a_slip_gets_its_remedy_in_two_lines_and_no_value_of_a_flag(line, first)
     assert "hunter2" not in ran.err
 
 
+@pytest.mark.slow
 def test_a_long_list_of_commands_is_offered_in_place_of_being_shown():
     ran = run_command(["node", "zzz"])
 
@@ -159,6 +161,7 @@ def test_a_long_list_of_commands_is_offered_in_place_of_being_shown():
     ]
 
 
+@pytest.mark.slow
 def test_a_word_that_begins_no_command_is_not_lost_above_a_list_of_all():
     ran = run_command(["nod", "status"])
 
@@ -169,6 +172,7 @@ def test_a_word_that_begins_no_command_is_not_lost_above_a_list_of_all():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "meant"),
     [
@@ -189,6 +193,7 @@ def test_help_may_come_first():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_help_with_an_example_of_itself(name):

@@ -31,6 +31,7 @@ async def test_a_read_may_be_stale_and_a_write_may_not(scripted, run):
     assert (await run("node purge -stale ab")).code == 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", ["alloc logz", "job show", "var dump", "node print"])
 async def test_nothing_that_destroys_is_offered_for_another_verb(run, line):
     first = (await run(line)).err.splitlines()[0]
@@ -56,6 +57,7 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
     assert code == 130
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "meant"),
@@ -110,6 +112,7 @@ async def test_what_is_wrong_with_a_filter_is_all_that_is_said(run, line):
     assert ('Meta.rack == "r2"' in ran.hint) == line.startswith("node")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("job", ["hello", "db"])
 @pytest.mark.parametrize(
     ("line", "hint"),

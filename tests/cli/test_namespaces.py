@@ -79,6 +79,7 @@ async def test_what_is_shown_as_json_can_be_applied(namespace):
     assert (await namespace("status", "copy")).out == STATUS.replace("ops", "copy")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("argument", "typed", "words"),
     [

@@ -62,6 +62,7 @@ async def test_all_nodes_are_closed_before_one_is_drained(two, run):
     assert len(json.loads(ran.out)) == 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("verb", COMMANDS)
 @pytest.mark.parametrize(
     "words", [["-filter", ""], ["-filter", "a == b", NODE_ID], [NODE_ID, "x"]]
@@ -118,6 +119,7 @@ async def test_a_plan_shows_first_what_finds_no_room(two, run):
     assert (body["NodeIDs"], body["Lost"]) == ([NODE_ID, OTHER_ID], True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("more", [[], ["-json"], [OTHER_ID], ["-lost"]])
 @pytest.mark.parametrize("fate", [FULL, MOVES])
 async def test_a_plan_fails_for_lack_of_room_only_on_request(two, run, more, fate):

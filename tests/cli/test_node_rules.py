@@ -95,6 +95,7 @@ async def test_the_name_is_the_flags_the_rules_or_the_files(api, tmp_path):
     assert "has no name" in nameless.err
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -150,6 +151,7 @@ async def test_a_trial_is_shown_with_its_lengths_and_caveats(api):
     assert "- The trial begins later than asked" in ran.out
 
 
+@pytest.mark.slow
 async def test_doctor_finds_who_waits_and_a_suspension_that_its_command_ends(api):
     await add_nodes(api, 9)
     await put_rule(api)
@@ -240,6 +242,7 @@ async def test_doctor_names_nodes_only_to_who_may_read_them():
         assert (await findings(api, agent))["token"]["Severity"] == "unknown"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "is_warned", "is_reported"),
     [

@@ -233,6 +233,7 @@ async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
     assert "0/0 MHz  0 B/0 B  0 B/0 B" in ran.out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("typed", "asked"),
     [

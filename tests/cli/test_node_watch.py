@@ -105,6 +105,7 @@ def test_the_start_and_the_end_of_a_drain_are_changes():
     assert changes_between(draining, Node()) == ["eligible", "drain ended"]
 
 
+@pytest.mark.slow
 def test_changes_are_gathered_and_merged_until_the_command_succeeds(program):
     program.codes = [1]
     program.seconds = 2
@@ -132,6 +133,7 @@ def test_changes_are_gathered_and_merged_until_the_command_succeeds(program):
     assert err.take() == ["Warning: the command exited with 1, and will be tried again"]
 
 
+@pytest.mark.slow
 def test_a_full_disk_under_the_output_holds_up_no_alert(program):
     program.codes = [1]
     with (
@@ -146,6 +148,7 @@ def test_a_full_disk_under_the_output_holds_up_no_alert(program):
     assert program.inputs == [['"a" has joined and is ready']] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gather_s", [0.01, 600])
 async def test_a_revoked_token_is_told_to_the_command_but_not_at_each_restart(
     program, monkeypatch, gather_s
@@ -251,6 +254,7 @@ def told(out):
     return timeless(out.take())
 
 
+@pytest.mark.slow
 def test_a_node_that_enters_the_filter_is_told_with_a_status_that_is_news(cluster):
     nodes = cluster.client.nodes
     cluster.add_node(External=True, Name="a")
@@ -279,6 +283,7 @@ def test_a_node_that_enters_the_filter_is_told_with_a_status_that_is_news(cluste
             assert told(out) == lines
 
 
+@pytest.mark.slow
 def test_a_watch_remembers_what_the_events_have_lost_and_a_new_one_guesses_nothing(
     cluster,
 ):
@@ -302,6 +307,7 @@ def test_a_watch_remembers_what_the_events_have_lost_and_a_new_one_guesses_nothi
     )
 
 
+@pytest.mark.slow
 def test_a_lapsed_ttl_is_named_and_a_return_never_says_down(cluster):
     nodes = cluster.client.nodes
     cluster.add_node(External=True, Name="a", TTL="10s")
@@ -325,6 +331,7 @@ def test_a_lapsed_ttl_is_named_and_a_return_never_says_down(cluster):
     assert "down" not in str(rose).lower()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("is_opened", "message", "closed"),
     [
@@ -469,6 +476,7 @@ def sending(program):
     return run
 
 
+@pytest.mark.slow
 def test_batches_shrink_for_a_chat_and_are_whole_again_when_nothing_waits(
     program, sending
 ):
@@ -492,6 +500,7 @@ def test_batches_shrink_for_a_chat_and_are_whole_again_when_nothing_waits(
     sending(story)
 
 
+@pytest.mark.slow
 def test_a_line_that_is_always_refused_stops_no_later_one(program, sending):
     async def story(queue):
         program.refuses = lambda content: b"odd" in content
@@ -504,6 +513,7 @@ def test_a_line_that_is_always_refused_stops_no_later_one(program, sending):
     assert names_in(program.taken) == ["b", "c"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd_names", [["a-odd"], ["a-odd", "m001-odd", "z-odd"]])
 def test_lines_in_one_batch_with_a_refused_line_arrive_in_the_end(
     program, sending, odd_names
@@ -519,6 +529,7 @@ def test_lines_in_one_batch_with_a_refused_line_arrive_in_the_end(
     assert sorted(names_in(program.taken)) == RACK[:4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failure_count", "run_count"), [(4, 1), (7, 2), (8, 1)])
 def test_a_command_that_works_again_gets_no_run_for_each_line(
     program, sending, failure_count, run_count
@@ -581,6 +592,7 @@ def test_a_full_queue_still_takes_news_of_its_nodes(program, sending, monkeypatc
     assert [line[21:32] for line in program.taken] == ['"b" is read', '"a" is down']
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("bytes_max", "seconds", "run_count", "line_count"),
     [(2000, 0, 7, 201), (0, 0, 5, 0), (2000, 0.4, 4, 51)],

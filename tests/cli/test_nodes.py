@@ -311,6 +311,7 @@ async def test_json_has_the_answer_and_a_new_secret(registering, run):
     assert answer["HeartbeatTTL"] == 14_250_000_000
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("content", "text"),
     [

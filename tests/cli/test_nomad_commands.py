@@ -183,6 +183,7 @@ async def test_status_shows_what_the_nouns_own_command_shows(site):
     assert await typing(site, "status") == await typing(site, "job status")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("typed", "matches", "said"),
     [
@@ -204,6 +205,7 @@ async def test_status_prefers_a_whole_id_and_never_guesses(
     assert (ran.code, said in ran.err) == (1, True), ran
 
 
+@pytest.mark.slow
 async def test_scaling_events_and_policies_are_shown(site):
     for count in (4, 5):
         await typing(site, f"job scale -detach -message busy web {count}")

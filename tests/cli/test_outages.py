@@ -52,6 +52,7 @@ async def test_the_table_and_the_csv_have_times_lengths_and_reasons(run):
     assert sheet.err == ""
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "ids"),
     [
@@ -117,6 +118,7 @@ async def test_the_summary_has_a_row_for_each_node_and_warns_of_missing_ttls(run
     assert (await run("node outages -summary -until 1h b")).out.endswith(" unknown\n")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("flags", ["", "-out csv", "-summary", "-summary -out csv"])
 async def test_a_filter_that_matches_no_node_is_pointed_out(run, flags):
     misspelt = await run(f"node outages {flags} -filter Meta.Rack==r3")

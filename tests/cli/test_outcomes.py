@@ -129,6 +129,7 @@ async def test_a_command_says_that_the_scheduler_is_paused_before_it_waits(site,
     assert said.count(RESUME) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fields", [{}, {"Type": "batch", "ParameterizedJob": {}}])
 async def test_a_watch_draws_the_pause(site, fields):
     await submit(site.api, **fields)
@@ -152,6 +153,7 @@ async def test_a_scheduler_that_runs_is_not_mentioned(site):
 # Following a service without an update block
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "stream"), [("-wait", io.StringIO), ("", Terminal)])
 async def test_a_service_that_cannot_start_fails_who_waits(site, flags, stream):
     job = plain(BROKEN)
@@ -176,6 +178,7 @@ async def test_a_terminal_is_told_when_a_stuck_deployment_will_fail(site):
     await site.serving(task)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("line", ["job revert -wait web 0", "job scale -wait web 2"])
 async def test_revert_and_scale_can_wait_too(site, line):
@@ -207,6 +210,7 @@ async def test_wait_is_refused_beside_a_flag_that_does_not_wait(site, line):
     assert not site.api.replica.state().jobs
 
 
+@pytest.mark.slow
 async def test_status_names_the_cause_of_a_failure(site):
     await submit(site.api)
     id_ = await end(site, "web", "failed", NO_PROGRAM)
@@ -223,6 +227,7 @@ async def child(site):
     return (await site.api.put("/v1/job/print/dispatch", {})).json["DispatchedJobID"]
 
 
+@pytest.mark.slow
 async def test_status_shows_how_each_child_has_ended(site):
     policy = {"Attempts": 1, "Delay": 5 * 10**9, "Interval": 10**13}
     group = PRINT["TaskGroups"][0] | {"ReschedulePolicy": policy}
@@ -261,6 +266,7 @@ async def test_of_many_failed_children_the_newest_show_their_cause(site, monkeyp
     assert f'{children[1]}|dead|failed: task "app": exited with code 3' in shown
 
 
+@pytest.mark.slow
 async def test_status_of_a_parent_ends_with_why_its_latest_child_fails(site):
     await site.api.put("/v1/jobs", {"Job": PRINT})
     id_ = await end(site, await child(site), "failed", NO_PROGRAM)
@@ -283,6 +289,7 @@ def test_a_child_for_every_node_has_failed_if_it_has_on_one(statuses):
     assert batch._outcome(JobStub(id="print", type="sysbatch"), ended) == "failed"
 
 
+@pytest.mark.slow
 async def test_the_logs_of_a_parent_are_those_of_its_newest_child(site):
     await submit(site.api, "print", Type="batch", ParameterizedJob={})
     assert "has no children" in (await typing(site, "alloc logs -job print")).err
@@ -378,6 +385,7 @@ async def test_a_missing_driver_is_named_with_its_flag(site, kind, driver, advic
         assert (ran.code == 2) == (line == "job run -")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["job run -", "job stop web"])
 async def test_a_system_job_that_is_placed_or_stopped_shows_no_failure(site, line):
     await typing(site, "job run -", with_driver("exec", Type="system"))
@@ -387,6 +395,7 @@ async def test_a_system_job_that_is_placed_or_stopped_shows_no_failure(site, lin
     assert "Placement Failure" not in (await typing(site, "job status web")).out
 
 
+@pytest.mark.slow
 async def test_an_old_evaluation_does_not_name_the_driver_of_a_later_version(site):
     await typing(site, "job run -", with_driver("exec", Type="system"))
     [old_id] = site.api.replica.state().evaluations

@@ -53,6 +53,7 @@ def typed(line, address=""):
     return run_at(address, line, environment={"NOMAD_ADDR": ""})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names_server", [False, True])
 async def test_the_callers_token_decides(start, names_server):
     async with running_api(acl_enabled=True) as api:
@@ -194,6 +195,7 @@ async def test_an_agent_of_nomad_that_is_named_comes_first(start, api, scripted,
     assert OTHER_ID in (await run(CLOSE)).err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["node meta read", "node meta apply rack=r2"])
 async def test_node_meta_means_this_node_with_the_callers_token(guarded, line):
     token = guarded.may(nodes=NODE_WRITER)

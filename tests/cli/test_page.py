@@ -49,6 +49,7 @@ async def test_a_wrong_identifier_makes_no_one_time_token(guarded, ui):
     assert not guarded.api.replica.state().one_time_tokens
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flag", "has_browser"), [("", True), ("", False), ("-show-url", True)]
 )

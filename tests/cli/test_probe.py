@@ -188,6 +188,7 @@ def down(cluster):
     )
 
 
+@pytest.mark.slow
 def test_one_pass_reports_and_prints_only_changes(errors):
     errors.update({22: REFUSED, 23: errno.EMFILE})
     with simulated_cluster(1) as cluster:
@@ -249,6 +250,7 @@ def test_a_pass_without_a_server_or_with_a_wrong_flag_exits_with_1(flags, why):
     assert (ran.code, why in ran.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_a_ttl_expires_in_the_probers_own_trouble_which_is_told_once(errors):
     errors.update({23: errno.ENETUNREACH, 24: errno.ETIMEDOUT})
     with simulated_cluster(1, settings=RESTFUL) as cluster:
@@ -340,6 +342,7 @@ def test_a_verdict_on_an_old_address_is_not_reported(errors):
         assert (out.take(), down(cluster)) == ([], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_s", [7, 20])
 @pytest.mark.parametrize("error", [errno.ETIMEDOUT, errno.ENETUNREACH])
 def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(
@@ -362,6 +365,7 @@ def test_a_prober_that_was_cut_off_reports_only_what_is_still_down(
     assert err.take().count("The servers answer again") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("before_s", [5.5, 3, 3.5, 4, 4.5, 5, 6, 6.5, 7])
 def test_a_network_that_returns_during_a_probe_makes_no_outage(errors, before_s):
@@ -416,6 +420,7 @@ def test_a_machine_is_up_if_its_ping_or_a_port_answers(
     assert bool(err.take()) == (ping_error == errno.ENOBUFS)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("passes", "statuses"),
@@ -492,6 +497,7 @@ def test_a_node_that_was_skipped_for_a_pass_begins_anew(errors):
     assert (out.take(), err.getvalue().count('"b": not probed')) == ([], 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("errors")
 def test_each_run_of_failed_reports_is_told_once_and_so_is_its_end():
     with simulated_cluster(1, settings=RESTFUL) as cluster:
@@ -535,6 +541,7 @@ def test_a_refused_prober_is_told_all_that_its_token_needs():
     assert hint.startswith("this takes node:write")
 
 
+@pytest.mark.slow
 def test_a_full_disk_under_its_output_does_not_end_a_prober(errors):
     errors.update({22: REFUSED, 23: errno.EMFILE})
     with simulated_cluster(1, settings=RESTFUL) as cluster:

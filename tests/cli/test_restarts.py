@@ -153,6 +153,7 @@ async def test_a_batch_waits_for_a_new_check_and_then_for_the_healthy_time(agent
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "times"),
@@ -187,6 +188,7 @@ async def test_a_check_that_passed_only_before_the_restart_ends_it(agents, flags
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 async def test_a_check_from_the_second_of_the_start_may_be_from_before_it(agents):
     def fate(since_s, at_s):
         return {**recovers(since_s, at_s), "check": check("success", at_s + 1.9)}
@@ -196,6 +198,7 @@ async def test_a_check_from_the_second_of_the_start_may_be_from_before_it(agents
     assert 'waits for check "alive" to run' in (await agents.restart()).err
 
 
+@pytest.mark.slow
 async def test_a_failed_allocation_ends_the_restart_at_once_with_its_cause(agents):
     agents.fates[2] = crashes
 
@@ -205,6 +208,7 @@ async def test_a_failed_allocation_ends_the_restart_at_once_with_its_cause(agent
     assert re.match('Allocation "00000002" is failed: .*exited with code 7', ran.err)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("fault", ["check", "crash", "silence", "no path"])
 async def test_a_fault_begins_the_healthy_time_again(agents, fault):
@@ -238,6 +242,7 @@ async def test_an_allocation_that_sickens_while_its_batch_waits_counts(agents):
     assert ran.err.startswith('Allocation "00000000" is not healthy')
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("after_s", "count"), [(10, 2), (20, 3)])
 async def test_an_allocation_that_fails_after_its_batch_ends_the_restart(
@@ -253,6 +258,7 @@ async def test_an_allocation_that_fails_after_its_batch_ends_the_restart(
     assert f"{count - 1} of 3 allocations" in ran.err
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sidecar", "status", "awaited"),
@@ -277,6 +283,7 @@ async def test_the_sidecar_and_the_node_must_be_well_too(
     assert f"after 30s: it waits for {awaited}" in (await agents.restart()).err
 
 
+@pytest.mark.slow
 async def test_an_allocation_of_a_version_without_the_task_is_passed_over(agents):
     group = {**agents.group, "Tasks": [{"Name": "earlier"}]}
     agents.older = [job(Version=2, TaskGroups=[group])]
@@ -287,6 +294,7 @@ async def test_an_allocation_of_a_version_without_the_task_is_passed_over(agents
     assert (ran.code, [*agents.restarted_s]) == (0, [0, 2])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("case", ["readiness", "task_states", "none", "consul"])
 async def test_checks_that_do_not_count_are_not_waited_for(agents, case):
     result = check("failure", 0, Mode="readiness" if case == "readiness" else "")
@@ -304,6 +312,7 @@ async def test_checks_that_do_not_count_are_not_waited_for(agents, case):
     assert (ran.code, agents.now_s, "Consul" in ran.err) == (0, 5, case == "consul")
 
 
+@pytest.mark.slow
 async def test_a_consul_check_that_the_agent_runs_is_waited_for(agents):
     agents.fates[0] = lambda *at: {**recovers(*at), "check": check("failure", 0)}
     agents.group |= {"Services": [{**CHECKED[0], "Provider": "consul"}]}
@@ -311,6 +320,7 @@ async def test_a_consul_check_that_the_agent_runs_is_waited_for(agents):
     assert "waits for check" in (await agents.restart()).err
 
 
+@pytest.mark.slow
 async def test_an_agent_without_results_is_not_taken_for_healthy(agents):
     agents.fates[0] = lambda *at: {**recovers(*at), "check": Answer({})}
 
@@ -365,6 +375,7 @@ async def test_batch_work_that_times_out_after_its_restart_is_no_success(agents)
     assert (ran.code, TIMED_OUT in ran.err) == (1, True)
 
 
+@pytest.mark.slow
 async def test_an_allocation_that_is_down_comes_first_and_spares_the_others(agents):
     down = {"ClientStatus": "pending", "tasks": {"app": task("pending")}}
     agents.untouched = lambda number: dict(down) if number == 2 else {}
@@ -374,6 +385,7 @@ async def test_an_allocation_that_is_down_comes_first_and_spares_the_others(agen
     assert (ran.code, agents.restarted_s) == (1, {})
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("change", "code", "said"),
@@ -401,6 +413,7 @@ async def test_what_happens_to_an_allocation_before_its_turn(
     assert (2 in agents.restarted_s) == (code == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("outage_s", "code"), [(20, 0), (40, 1)])
 async def test_a_restart_outlasts_an_election_but_not_for_ever(agents, outage_s, code):
@@ -416,6 +429,7 @@ async def test_a_restart_outlasts_an_election_but_not_for_ever(agents, outage_s,
     assert (ran.code, "2 left alone" in ran.err) == (code, bool(code))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("answer", "code", "count"),
     [
@@ -446,6 +460,7 @@ async def test_a_stop_with_an_unknown_outcome_is_not_sent_again(agents, scripted
     assert (ran.code, len(scripted.bodies(path))) == (3, 1)
 
 
+@pytest.mark.slow
 async def test_health_is_never_judged_by_a_server_that_lags(agents, scripted):
     await agents.restart()
 
@@ -453,6 +468,7 @@ async def test_health_is_never_judged_by_a_server_that_lags(agents, scripted):
     assert {one.get("consistent") for one in queries} == {"true"}
 
 
+@pytest.mark.slow
 async def test_each_named_task_is_restarted(agents):
     agents.group["Tasks"].append({"Name": "proxy"})
 
@@ -461,6 +477,7 @@ async def test_each_named_task_is_restarted(agents):
     assert [one["TaskName"] for one in agents.bodies(0)] == ["app", "proxy"]
 
 
+@pytest.mark.slow
 async def test_a_task_that_may_end_must_have_succeeded(agents):
     agents.count, agents.job["Type"] = 1, "batch"
     agents.fates[0] = lambda *_: {"tasks": {"app": task("pending", 1)}}
@@ -477,6 +494,7 @@ async def test_a_sysbatch_job_is_not_stopped_for_replacements_that_never_come(ag
     assert {one.method for one in agents.scripted.asked} == {"GET"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("said", ["Deployment", "The job was stopped"])
 async def test_no_batch_begins_once_a_colleague_changes_the_job(agents, said):
     def fate(*at):
@@ -494,6 +512,7 @@ async def test_no_batch_begins_once_a_colleague_changes_the_job(agents, said):
     assert re.fullmatch(f"{said}.*: 1 of 3 .*, 2 left alone\n", ran.err)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
@@ -510,6 +529,7 @@ async def test_going_on_after_a_failure_takes_a_yes_and_is_no_success(
     assert (ran.code, len(agents.restarted_s)) == (1, count)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
@@ -523,6 +543,7 @@ async def test_the_user_can_be_asked_between_batches(agents, typed, times):
     assert ("successfully" in ran.out) == (len(times) == 3)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
@@ -588,6 +609,7 @@ async def site():
         yield running
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "system", "batch"])
 async def test_reschedule_replaces_the_allocations_of_the_named_group(site, kind):
@@ -609,6 +631,7 @@ async def test_reschedule_replaces_the_allocations_of_the_named_group(site, kind
     assert ran.out.count("is replaced by") == group["Count"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flag", ["", "-no-shutdown-delay"])
 async def test_reschedule_can_skip_the_shutdown_delay(site, flag):
     await site.deploy(service(count=1))
@@ -642,6 +665,7 @@ async def test_a_stopped_job_is_not_said_to_be_restarted(site):
     assert "job start 'web'" in ran.hint
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("copy_id", "restarted"), [(uuid(1), {1, 2}), ("", {0, 1, 2})])
 async def test_an_allocation_that_serves_until_its_copy_is_healthy_is_skipped(

@@ -288,6 +288,7 @@ def test_an_address_may_be_a_list_of_servers():
     assert [one.addresses for one in by_flag] == [("http://c:3",)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "text"),
     [

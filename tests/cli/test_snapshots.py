@@ -85,6 +85,7 @@ def test_an_empty_state_is_one_too(tmp_path):
     assert {(table.count, table.bytes) for table in found.tables} == {(0, 0)}
 
 
+@pytest.mark.slow
 def test_a_damaged_file_is_refused_wherever_the_damage_is(path):
     content = path.read_bytes()
     for position in range(0, len(content), 97):
@@ -334,6 +335,7 @@ def test_what_is_found_can_be_had_as_json(path):
     assert nodes["Bytes"] > 0
 
 
+@pytest.mark.slow
 def test_the_records_are_lines_of_json(path):
     ran = run_command(["operator", "snapshot", "state", str(path)])
 

@@ -27,6 +27,7 @@ async def test_node_status_shows_the_order(lines):
     assert "; starting replacements first" in ran.out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "command", ["node drain -enable -detach -yes", "node hold add -owner me -drain"]
 )
@@ -44,6 +45,7 @@ async def test_a_changed_drain_keeps_its_order_unless_told(command, flags, is_ke
     assert ("StartFirst stays on" in changed.err) is is_kept
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "is_kept"),
     [("-deadline 2h", True), ("-start-first=false", False), ("-force", False)],
@@ -113,6 +115,7 @@ async def test_servers_that_would_stop_first_get_no_write(scripted, run, line, a
     assert {one.method for one in scripted.asked} == {"GET"}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("answer", "warns"),
     [

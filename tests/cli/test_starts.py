@@ -47,6 +47,7 @@ def stored(site):
     return site.api.replica.state().job(("default", "web"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stop_keeps_source", [True, False])
 async def test_a_job_starts_as_it_was_and_keeps_its_file(
     site, monkeypatch, stop_keeps_source
@@ -64,6 +65,7 @@ async def test_a_job_starts_as_it_was_and_keeps_its_file(
     assert (kept["Source"], kept["VariableFlags"]) == (FILE, {"word": "sleep"})
 
 
+@pytest.mark.slow
 async def test_a_job_keeps_its_files_of_variables(site, tmp_path):
     (tmp_path / "words.hcl").write_text('word = "true"')
     await typing(site, f"run -detach -var-file {tmp_path}/words.hcl -", FILE)
@@ -75,6 +77,7 @@ async def test_a_job_keeps_its_files_of_variables(site, tmp_path):
     assert 'word = "true"' in kept["Variables"]
 
 
+@pytest.mark.slow
 async def test_a_change_of_the_stopped_job_is_started_without_the_older_file(site):
     await site.api.put("/v1/jobs", {"Job": {**service("2", count=1), "Stop": True}})
 
@@ -95,6 +98,7 @@ async def test_a_change_of_one_field_is_enough_to_drop_the_older_file(site):
     assert (await site.api.get("/v1/job/web/submission?version=2")).status == 404
 
 
+@pytest.mark.slow
 async def test_a_colleagues_change_between_read_and_write_stays(site, monkeypatch):
     source_of = starts._source_of
 
@@ -117,6 +121,7 @@ async def test_a_job_that_is_not_stopped_is_left_alone(site):
     assert (ran.code, "is not stopped" in ran.err, stored(site).version) == (1, True, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["start", "restart"])
 async def test_a_prefix_is_asked_about(site, verb):
     await typing(site, "stop -detach web")

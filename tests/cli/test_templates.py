@@ -98,6 +98,7 @@ async def test_a_wrong_field_does_not_lose_the_first_token(scripted, run):
     assert "s3cret" not in bad.err
 
 
+@pytest.mark.slow
 async def test_commands_render_what_nomads_commands_render():
     async with running_site() as site:
         await site.deploy(service())

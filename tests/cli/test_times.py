@@ -60,6 +60,7 @@ def test_what_is_no_time_is_refused(text):
         parse_time(text, NOW_NS)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line", ["node status -at", "history -since", "diff -from"])
 @pytest.mark.parametrize(
     ("typed", "count"), [("06:03", 1), ("2023-11-14", 1), ("06:03Z", 0), ("2h", 0)]

@@ -188,6 +188,7 @@ def test_a_second_certificate_of_a_name_is_refused():
     assert Path("global-server-s-key.pem").read_bytes() == before
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
@@ -245,6 +246,7 @@ def test_a_key_is_printed_and_another_one_each_time():
     assert parse_cluster_keys(f"{one}\n{two}\n") != parse_cluster_keys(f"{two} {one}")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("names", "http", "advice"),
     [

@@ -64,6 +64,7 @@ def test_doctor_advises_no_systemd(tmp_path, check, told, advised):
     assert _without_systemd(finding, cluster, "server3").command.endswith(advised)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flag", "said"),
     [

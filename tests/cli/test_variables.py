@@ -85,6 +85,7 @@ async def shown(var, rest):
     return json.loads((await var("get", f"-out json {rest}")).out)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("value", AWKWARD.values(), ids=[*AWKWARD])
 async def test_a_value_is_stored_byte_for_byte(var, tmp_path, value):
     (tmp_path / "value").write_bytes(value.encode())
@@ -95,6 +96,7 @@ async def test_a_value_is_stored_byte_for_byte(var, tmp_path, value):
     assert (await shown(var, "a"))["Items"] == {"file": value, "piped": value}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["json", "hcl"])
 async def test_what_get_writes_is_put_elsewhere_unchanged(var, tmp_path, form):
     await var("put", "a -", typed=json.dumps({"items": AWKWARD}))
@@ -109,6 +111,7 @@ async def test_what_get_writes_is_put_elsewhere_unchanged(var, tmp_path, form):
         assert (await shown(var, path))["Items"] == AWKWARD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["json", "hcl"])
 async def test_a_file_replaces_only_the_version_that_it_was_read_from(var, form):
     await var("put", "a k=1 gone=1")

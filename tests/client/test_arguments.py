@@ -91,6 +91,7 @@ async def test_waits_and_a_tokens_life_take_a_timedelta(scripted):
     assert scripted.bodies("/v1/acl/token")[0]["ExpirationTTL"] == f"{HALF_HOUR_NS}ns"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("deadline", "is_warned"),
     [(600, True), (14 * 86_400, True), (0, False), (-1, False), (10**6, False)],

@@ -45,6 +45,7 @@ async def serving_one_chunk(first=FIRST_CHUNK):
         yield address, send
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("line_end", [b"\r\n", b""])
 @pytest.mark.parametrize("turns", BUSY_TURNS)
 async def test_a_bad_chunk_ends_a_stream_of_the_client(turns, line_end):
@@ -61,6 +62,7 @@ async def test_a_bad_chunk_ends_a_stream_of_the_client(turns, line_end):
             await anext(pieces)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("turns", BUSY_TURNS)
 async def test_a_bad_chunk_ends_the_output_of_a_container(turns):
     async with serving_one_chunk() as (address, send):

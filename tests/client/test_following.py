@@ -368,6 +368,7 @@ def names_of(nodes):
     return sorted(one.name for one in nodes.values())
 
 
+@pytest.mark.slow
 def test_it_has_whole_nodes_its_own_writes_and_what_a_restore_undoes():
     with simulated_cluster(1) as cluster, SyncClient(cluster.url) as tool:
         inside = cluster.add_node(Name="inside", Meta={"rack": "r1"})

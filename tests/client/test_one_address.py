@@ -86,6 +86,7 @@ async def test_a_write_goes_past_the_frozen_addresses_of_a_name(site):
     assert (asked.ip, asked.headers["Host"]) == (C, f"api.test:{site.port}")
 
 
+@pytest.mark.slow
 async def test_a_certificate_is_checked_against_the_name(site, tmp_path):
     authority = make_authority()
     pair = server_pair(authority, dns_names=["api.test"])  # and for the address A

@@ -51,6 +51,7 @@ def test_loops_go_on_in_a_new_cluster_whatever_its_index(node_count, caplog):
     assert caplog.messages == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_client_that_stays_with_its_cluster_refuses_a_new_one(kind):
     with simulated_cluster(1) as cluster, SyncClient(cluster.url, retries=ONCE) as tool:
@@ -102,6 +103,7 @@ def test_loops_keep_to_their_cluster_while_it_elects_a_leader(fault):
     assert [set(one.seen_at_s) for one in loops] == [{"new"}, {"new"}]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_loop_ends_without_servers_unless_it_is_to_go_on_forever(kind, caplog):

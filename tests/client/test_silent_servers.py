@@ -113,6 +113,7 @@ def test_a_loop_passes_two_bad_servers_of_five(first, second):
             assert blind_s(cluster, loops, time.monotonic()) < BLIND_S_MAX
 
 
+@pytest.mark.slow
 def test_probes_get_through_when_watches_hold_all_connections():
     with (
         simulated_cluster() as cluster,
@@ -213,6 +214,7 @@ def test_loops_leave_real_servers_that_are_frozen_or_isolated():
                     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("address_count", "probe_count"), [(1, 0), (2, 5)])
 def test_all_loops_of_a_client_share_one_probe_a_second(
     address_count, probe_count, monkeypatch
@@ -231,6 +233,7 @@ def test_all_loops_of_a_client_share_one_probe_a_second(
     assert probed == [cluster.url] * probe_count
 
 
+@pytest.mark.slow
 def test_request_faults_neither_hit_nor_count_probes():
     with simulated_cluster() as cluster, looping(cluster.urls):
         time.sleep(0.5)

@@ -324,6 +324,7 @@ async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
                 await client.nodes.evaluate(NODE_ID)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("is_answered", [True, False])
 async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdown(
@@ -359,6 +360,7 @@ async def test_a_closed_client_leaves_no_socket_waiting_for_a_servers_tls_shutdo
         assert [one.fileno() for one in sockets] == [-1]
 
 
+@pytest.mark.slow
 async def test_tls_with_a_server_that_has_none_is_an_error_in_words(scripted):
     address = scripted.address.replace("http", "https")
     async with Client(

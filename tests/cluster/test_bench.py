@@ -212,6 +212,7 @@ def test_writes_close_all_their_nodes_and_then_open_them():
     assert node_id(1) in writes[3].path
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("counts", "node_count"),
     [

@@ -74,6 +74,7 @@ async def two_agents(serve, monkeypatch):  # noqa: F811  the fixture
     return served, Fleet(one_server, FleetSizes(2, 0, 0), limit_s=60)
 
 
+@pytest.mark.slow
 async def test_agents_ask_for_work_only_once_all_is_placed(two_agents, monkeypatch):
     (served, two), methods, call = two_agents, set(), RpcClient.call
     api = served.api

@@ -1,5 +1,6 @@
 """The lab's model of a node against the state machine, step by step."""
 
+import pytest
 from hypothesis import given, strategies as st
 
 from cluster.checkers.node_model import STATES, STEPS
@@ -25,6 +26,7 @@ def test_each_step_from_each_state_is_the_state_machines():
     assert "ready ineligible held by eligibility,lab draining" in ways
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(VERBS), max_size=30))
 def test_it_does_and_answers_what_the_state_machine_does(verbs):
     play(verbs)

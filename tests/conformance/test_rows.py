@@ -54,6 +54,7 @@ def expanded(part):
 each = pytest.mark.parametrize("checklist", CHECKLISTS)
 
 
+@pytest.mark.slow
 @each
 def test_every_row_is_tested_or_excused(checklist):
     excused = CHECKLISTS[checklist]["not_here"].keys()

@@ -526,6 +526,7 @@ drawn = st.one_of(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(versions, st.lists(drawn, max_size=25))
 def test_whatever_is_asked_the_tables_fit_each_other(version, commands):

@@ -173,6 +173,7 @@ def test_ports_as_a_text(text, ports):
     assert parse_ports(text) == ports
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), min_size=1))
 def test_ports_of_many_parts_are_those_of_each(parts):
     text = ",".join(f"{first}-{last}" for first, last in parts)
@@ -210,6 +211,7 @@ claims = st.builds(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.lists(claims, max_size=5), st.lists(claims, max_size=5))
 def test_what_is_given_back_was_never_there(kept, given_back):
@@ -231,6 +233,7 @@ def test_what_is_given_back_was_never_there(kept, given_back):
     assert used == [expected.is_port_used(ADDRESS, port) for port in range(20, 26)]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.lists(claims, max_size=6), st.randoms(use_true_random=False))
 def test_a_usage_does_not_depend_on_its_history(taken, rng):

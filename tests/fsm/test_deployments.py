@@ -192,6 +192,7 @@ def test_an_operator_can_overrule_an_unhealthy_verdict():
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.row("DP82", "W26", "W28")
 @pytest.mark.parametrize(
     "ask",

@@ -64,6 +64,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", [table.name for table in State.tables])
 def test_a_change_shows_in_its_table_alone(name):

@@ -121,6 +121,7 @@ def test_strings_that_nodes_share_are_interned():
     assert health[0] is health[1]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(nodes())
 def test_the_canonical_form_is_idempotent_and_keeps_the_computed_class(sent):

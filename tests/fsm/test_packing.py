@@ -32,6 +32,7 @@ def test_a_node_without_anything_survives():
     assert through([(key(1), Node())]) == [[(key(1), Node())]]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.lists(st.lists(strategies.nodes().map(canonical), max_size=3), max_size=3))
 def test_any_nodes_survive(batches):

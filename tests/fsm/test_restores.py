@@ -165,6 +165,7 @@ def restore_steps():
     ]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_all_servers_do_the_same_whatever_the_order(data):
     """Steps in any order, from servers that take over from each other, and other entries."""
@@ -193,6 +194,7 @@ def test_one_at_a_time(replica):
     replica.accept(begin(pieces, "other"))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("command", [add(0, b""), finish(), abandon()])
 def test_what_was_not_begun_is_unknown(replica, command):
     expected = Refused(RefusalCode.NOT_FOUND, UNKNOWN)

@@ -262,6 +262,7 @@ def test_a_piece_that_comes_twice_is_refused(place):
         load(pieces)
 
 
+@pytest.mark.slow
 def test_pieces_in_another_order_are_refused():
     pieces = pieces_of(full_state())
 
@@ -279,6 +280,7 @@ def test_keys_out_of_order_are_refused():
         load([head, MSGPACK.encode(("evaluations", rows))])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("table", "record", "text"),
     [

@@ -125,6 +125,7 @@ SERVICES = '[for i in range(20) : { name = i, ports = [{ tags = ["a", "b"] }] }]
 SERVICES_TYPE = "list(object({ name = string, ports = list(object({ tags = list(string) })) }))"  # fmt: skip
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "steps"),
     [

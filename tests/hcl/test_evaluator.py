@@ -16,6 +16,7 @@ from tests.jobspec.reading import FILES, evaluated, read, task_with
 from tests.runner import sweeps
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("expression", "said"),
     [
@@ -165,6 +166,7 @@ def test_too_much_ends_at_a_limit_within_caps_on_memory_and_time():
     assert said.splitlines() == [f"{name}: LimitError" for name in tried]
 
 
+@pytest.mark.slow
 def test_a_job_of_hundreds_of_groups_is_within_the_limits():
     text = """job "j" {
       dynamic "group" {
@@ -261,6 +263,7 @@ def test_generated_expressions_give_a_value_or_an_error(seed):
         assert is_read(text) or "1e300" in text, text
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_damaged_files_give_a_job_or_an_error(seed):

@@ -217,6 +217,7 @@ words = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.lists(words, max_size=30).map("".join) | st.text(max_size=60))
 def test_any_text_is_read_or_refused(text):
     told = read_or_refused(text)
@@ -242,6 +243,7 @@ def from_json(value):
     return value if isinstance(value, str) else Other(json.dumps(value))
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.dictionaries(st.text(max_size=3), json_values, max_size=3), st.booleans())
 def test_json_is_read_as_json(value, is_ascii):

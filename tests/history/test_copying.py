@@ -226,6 +226,7 @@ async def test_a_chunk_with_changes_of_other_entries_is_damaged(kept, first, las
         stored.part("nodes").columns()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("says_size", [True, False])
 async def test_a_chunk_that_would_unpack_to_too_much_is_not_unpacked(kept, says_size):
     await kept.write()

@@ -180,6 +180,7 @@ async def test_a_row_that_has_disappeared_is_told(start, sound, tmp_path):
     assert (kept.events(), kept.count("damages")) == (["history index discarded"], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("first", [1, 7])
 @pytest.mark.parametrize("table", ["spans", "chunks"])
@@ -220,6 +221,7 @@ async def test_a_header_that_forbids_writing_is_damage(start):
     assert (kept.gauge("failing"), kept.count("damages")) == (False, 1)
 
 
+@pytest.mark.slow
 async def test_a_header_that_is_damaged_under_the_server_ends_in_a_new_copy(
     start, sound, tmp_path
 ):
@@ -236,6 +238,7 @@ async def test_a_header_that_is_damaged_under_the_server_ends_in_a_new_copy(
     await check_true_and_mended(kept, sound, truth)
 
 
+@pytest.mark.slow
 async def test_a_damaged_index_is_made_again_without_peers(start, sound, tmp_path):
     truth = {}
     _, stopped = await files_of(sound, truth)
@@ -265,6 +268,7 @@ async def test_trimming_is_not_taken_for_damage(start):
     assert kept.count("damages") == 0
 
 
+@pytest.mark.slow
 async def test_the_index_of_an_earlier_release_is_not_trusted(start, sound, tmp_path):
     truth = {}
     _, stopped = await files_of(sound, truth)
@@ -282,6 +286,7 @@ async def test_the_index_of_an_earlier_release_is_not_trusted(start, sound, tmp_
         assert connection.execute("SELECT format FROM owner").fetchall() == [(1,)]
 
 
+@pytest.mark.slow
 async def test_a_damaged_chunk_is_not_handed_to_a_peer(start, sound, tmp_path):
     _, stopped = await files_of(sound, {})
     swap = "SET frames = (SELECT frames FROM chunks WHERE first = 10) WHERE first = 7"

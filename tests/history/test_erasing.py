@@ -130,6 +130,7 @@ async def test_a_batch_that_was_packed_before_the_erasure_is_erased(kept, monkey
     await check_erased(kept)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("step_count", [0, 1, 3])
 async def test_an_erasure_that_a_crash_cut_short_is_finished(
     start, monkeypatch, step_count
@@ -150,6 +151,7 @@ async def test_an_erasure_that_a_crash_cut_short_is_finished(
     await check_erased(kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_file_lost", [False, True])
 async def test_a_replay_of_the_log_does_not_bring_the_job_back(start, is_file_lost):
     before = start()
@@ -168,6 +170,7 @@ async def test_a_replay_of_the_log_does_not_bring_the_job_back(start, is_file_lo
     await check_erased(kept)
 
 
+@pytest.mark.slow
 async def test_what_a_replay_copies_from_a_lagging_peer_is_erased_again(start):
     lagging, before = start("lagging"), start()
     await leak(lagging)
@@ -212,6 +215,7 @@ async def test_a_chunk_that_has_lost_its_span_is_erased_too(start):
     assert not has_password(on_disk(kept.path.parent))
 
 
+@pytest.mark.slow
 async def test_a_disk_without_room_for_the_copy_costs_the_oldest_history(
     kept, monkeypatch
 ):

@@ -164,6 +164,7 @@ async def test_damage_in_a_chunk_that_is_gone_is_not_counted(kept):
     assert (kept.events(), kept.count("damages")) == ([], 0)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "read",
     [
@@ -236,6 +237,7 @@ async def test_a_directory_in_the_files_place_is_left_alone(start, tmp_path):
     await check_recovered(kept)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pragma", "reason"), [("query_only", "readonly"), ("max_page_count", "full")]
 )

@@ -290,6 +290,7 @@ async def test_batches_that_close_all_the_time_do_not_put_off_their_writing(
     assert [one.first for one in kept.history.spans] == packed == [1, 5, 9]
 
 
+@pytest.mark.slow
 async def test_servers_seldom_begin_a_transaction_at_the_same_index(tmp_path):
     """Each entry closes a batch."""
     byte_count = recorder.CHUNK_CHANGES * recorder.BYTES_PER_CHANGE
@@ -363,6 +364,7 @@ async def test_a_defect_in_packing_ahead_ends_no_task(kept, packed, monkeypatch)
     assert packed == [1, 5]
 
 
+@pytest.mark.slow
 async def test_packing_a_large_entry_gives_way_to_other_tasks(kept):
     nodes = register(*(registration(key(one)) for one in range(1000)))
     kept.apply(nodes)
@@ -441,6 +443,7 @@ async def test_a_lower_bound_shrinks_the_file(start):
     await kept.check_from((await kept.page()).begins.index + 1)
 
 
+@pytest.mark.slow
 async def test_an_entry_that_is_too_large_does_not_push_out_the_rest(start):
     kept = start(history_bytes_max=4 * MIB)
     await kept.write()

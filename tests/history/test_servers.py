@@ -91,6 +91,7 @@ async def test_a_server_that_needs_a_snapshot_gets_the_history_too(
     assert back.replica.event_buffer.skipped_index > 20
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_server_that_is_added_gets_what_the_others_have():
     async with running(2, founders=1, **ON) as cluster:

@@ -51,6 +51,7 @@ entries = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=300)
 @given(st.lists(entries, min_size=1, max_size=4), st.sampled_from(",;\t"))

@@ -39,6 +39,7 @@ def addresses(listed):
     return {one.name: one.fields.get("Address") for one in listed.machines}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("separator", [",", ";", "\t", " | ", "  "])
 @pytest.mark.parametrize(
     ("top", "row", "wanted"),
@@ -88,6 +89,7 @@ def test_the_other_columns_come_with_the_confirmation():
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("separator", [",", "\t", " "])
 @pytest.mark.parametrize(
     ("top", "row", "wanted"),
@@ -150,6 +152,7 @@ def test_a_row_that_does_not_fit_the_guess_is_refused(row):
     assert (last.name, last.error) == ("", "it does not fit the guessed columns")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("flags", ["", BY_NUMBER])
 @pytest.mark.parametrize(
     "text",
@@ -307,6 +310,7 @@ def test_the_advice_has_no_control_character():
     assert str(refused.value).isprintable()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "first",
     [

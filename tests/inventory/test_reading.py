@@ -287,6 +287,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("content", "why"), REFUSED)
 def test_an_ambiguous_file_is_refused_with_its_cause(content, why):
     with pytest.raises(TextError, match=why):
@@ -399,6 +400,7 @@ def test_a_ditto_mark_left_of_the_name_gets_no_machine_pruned():
     assert listed.left_out == {"b", "c"}
 
 
+@pytest.mark.slow
 def test_the_lines_inside_quotes_are_not_kept_as_cells():
     text = 'Name,Note\na,"' + 100 * ("\n" + 300 * "ab,") + '"'
 

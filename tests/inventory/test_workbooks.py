@@ -112,6 +112,7 @@ def edited(book, *changes):
     return file.getvalue()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("value", "number_format", "text", "is_doubted"),
     [

@@ -115,6 +115,7 @@ def test_times_are_left_to_the_codec():
     assert sent["TaskStates"]["t"].started_at == Timestamp(5)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("task", "reason"),
     [

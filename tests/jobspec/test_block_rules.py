@@ -34,6 +34,7 @@ def template(**fields):
     return job({"Templates": [TEMPLATE | fields]})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "text"),
     [

@@ -28,6 +28,7 @@ maybe_texts = st.none() | st.sampled_from(
 )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("left", "operand", "right", "is_true"),
     [

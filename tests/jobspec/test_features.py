@@ -128,6 +128,7 @@ def container(**config):
     return {"Driver": "docker", "Config": {"image": "box:1", **config}}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("config", "feature"),
     [

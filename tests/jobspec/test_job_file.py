@@ -22,6 +22,7 @@ def without_faults_of_nomad(name, job):
     return job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ACCEPTED)
 @pytest.mark.parametrize(("mark", "line_end"), [("", "\n"), ("\ufeff", "\r\n")])
 def test_a_file_gives_the_job_that_nomad_makes_of_it(name, mark, line_end):
@@ -77,6 +78,7 @@ def test_a_fault_points_at_its_cause(name, said):
     assert fault(case(name)[0]) == said
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("body", "said"),
     [

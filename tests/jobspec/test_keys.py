@@ -238,6 +238,7 @@ def test_a_later_key_that_asks_for_nothing_leaves_the_job_as_it_was(place, key, 
     assert (job, text) == with_key(place, "Unknown", None)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("value", ["5m", [1], {"Links": 1, "Name": 1}, [{"Name": 1}]])
 @pytest.mark.parametrize(("place", "key"), LATER_KEYS)
 def test_a_key_that_releases_dropped_is_not_refused_for_its_type(place, key, value):

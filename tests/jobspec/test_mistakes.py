@@ -37,6 +37,7 @@ def mistakes(sent):
     return list(mistake_warnings(read_submission(sent).job))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("sent", "text"),
     [

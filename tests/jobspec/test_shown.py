@@ -65,6 +65,7 @@ def test_groups_read_back_as_a_nomad_server_stored_them():
     assert group == expected
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("version", [4, LATEST_VERSION])
 @pytest.mark.parametrize(
     ("release", "name"), [(one, name) for one in RELEASED for name in RELEASED[one]]

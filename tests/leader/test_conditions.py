@@ -1,5 +1,7 @@
 """The leader marks a condition as unknown when its life time is over, and else rests."""
 
+import pytest
+
 from nodestate.errors import OutcomeUnknownError
 from nodestate.leader.conditions import NODES_PER_COMMAND_MAX, REST_S
 from nodestate.leader.term import IDLE_S_MAX
@@ -64,6 +66,7 @@ async def test_nothing_is_proposed_for_what_is_renewed_or_purged(world, services
     assert (statuses(world), world.proposed(ExpireConditions)) == (["unhealthy"], [])
 
 
+@pytest.mark.slow
 async def test_the_next_leader_ends_many_at_once_though_a_write_is_lost(
     world, services
 ):

@@ -125,6 +125,7 @@ async def test_each_of_many_registrations_is_complete_and_names_the_deployment(w
     }
 
 
+@pytest.mark.slow
 async def test_a_clock_that_jumps_ahead_fails_no_deployment_and_collects_nothing(world):
     cluster = await Led(world).start(service())
     cluster.register(service("new", auto_revert=True))

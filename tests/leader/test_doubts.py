@@ -21,6 +21,7 @@ from tests.leader.worlds import World, started
 DOWN_S = 25.0
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("count", "silent_count", "is_doubted"),
     [(1, 1, False), (2, 1, False), (2, 2, True), (3, 2, True), (4, 2, False), (4, 3, True)],
@@ -41,6 +42,7 @@ async def test_more_than_half_of_the_nodes_and_at_least_two_raise_a_doubt(
         assert command.doubt_ns == (600 * 10**9 if is_doubted else 0)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "settings", "is_doubted"),
     [
@@ -113,6 +115,7 @@ async def test_a_straggler_is_waited_for_when_the_others_are_back():
         assert fleet.doubted & fleet.down == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_back_first", [False, True])
 async def test_a_straggler_is_waited_for_under_a_new_leader(are_back_first):
     async with living() as fleet:
@@ -293,6 +296,7 @@ def at_state_8():
     return World(replica=FakeReplica(version=8))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.INITIALIZING])
 async def test_a_returned_node_loses_its_mark_though_most_are_still_away(status):
     async with living(at_state_8()) as fleet:
@@ -377,6 +381,7 @@ async def test_a_closed_node_counts_until_its_work_has_ended(client_status, doub
         assert fleet.doubted == doubted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
 async def test_after_an_outage_one_unheard_node_is_doubted(count):
     async with living() as fleet:
@@ -401,6 +406,7 @@ async def test_a_node_that_was_heard_after_an_outage_dies_alone():
         assert (fleet.down, fleet.doubted) == ({1}, set())
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("silent_s", "term_s", "is_doubted"),
     [(0, 12.0, True), (0, 24.0, False), (12, 27.0, True), (12, 40.0, False)],
@@ -457,6 +463,7 @@ async def test_a_long_grace_hides_no_cut_of_agents_without_signs_of_life():
         assert fleet.doubted & fleet.down == {1}
 
 
+@pytest.mark.slow
 async def test_scripts_that_send_no_heartbeats_within_their_grace_are_no_cut():
     async with living(heartbeat_grace_s=60.0) as fleet:
         await fleet.join(1, 2)

@@ -67,6 +67,7 @@ async def test_a_job_that_is_over_goes_in_its_time_and_all_of_it(world, services
     assert world.metrics.count(COLLECTED, "evaluations") == 2
 
 
+@pytest.mark.slow
 async def test_a_node_long_down_goes_after_a_day(world, services):
     world.register(1, status=NodeStatus.DOWN)
     await world.clock.step(23.9 * HOUR_S)
@@ -78,6 +79,7 @@ async def test_a_node_long_down_goes_after_a_day(world, services):
     assert world.metrics.count(COLLECTED, "nodes") == 1
 
 
+@pytest.mark.slow
 async def test_how_often_is_a_setting():
     world = World(config=replace(SHORT, gc_interval_s=300, gc_nodes_after_s=0))
     task = asyncio.create_task(world.services().run())
@@ -107,6 +109,7 @@ async def test_a_quiet_cluster_writes_nothing(world, services):
     assert world.replica.applied_index() == written
 
 
+@pytest.mark.slow
 async def test_much_goes_in_batches_with_rests_between(world, services, monkeypatch):
     monkeypatch.setattr(housekeeping, "REST_S_MIN", 1.0)
     count = 2 * RECORDS_PER_COMMAND_MAX + 1

@@ -99,6 +99,7 @@ async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
     assert world.down() == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.row("HB1")
 @pytest.mark.parametrize(
@@ -118,6 +119,7 @@ async def test_the_ttl_grows_with_the_fleet(world, count, low_s, high_s, jitter)
     assert ttl_s == pytest.approx(low_s if jitter == 0 else high_s)
 
 
+@pytest.mark.slow
 @pytest.mark.row("HB6")
 async def test_a_new_leader_gives_every_node_a_full_period(world):
     world.register(1, 2)

@@ -73,6 +73,7 @@ async def test_the_next_leader_ends_what_came_due_without_one(world, services):
     assert world.node(1).scheduling_eligibility == "eligible"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wait_s", "grace_s"), [(600, 300), (20, 20)])
 async def test_a_new_leader_gives_a_node_that_has_shut_down_time_to_return(
     world, services, wait_s, grace_s

@@ -106,6 +106,7 @@ async def test_a_launch_that_could_not_be_written_is_made_after_a_pause(world, c
     assert clocked.launches() == [60]
 
 
+@pytest.mark.slow
 async def test_a_launch_costs_nothing_for_the_jobs_that_are_not_due(
     world, clocked, monkeypatch
 ):
@@ -126,6 +127,7 @@ async def test_a_launch_costs_nothing_for_the_jobs_that_are_not_due(
     assert ({*asked}, clocked.launches()) == ({(MINUTELY,)}, [180, 240])
 
 
+@pytest.mark.slow
 async def test_many_launches_of_one_second_share_entries(world, clocked):
     count = launcher.LAUNCHES_PER_COMMAND_MAX + 1
     for number in range(count):
@@ -136,6 +138,7 @@ async def test_many_launches_of_one_second_share_entries(world, clocked):
     assert (clocked.launches(), len(world.proposed(LaunchJobs))) == ([60] * count, 2)
 
 
+@pytest.mark.slow
 async def test_launches_go_on_when_a_clock_that_was_far_ahead_is_set_back(
     world, clocked
 ):

@@ -281,6 +281,7 @@ async def test_a_stream_of_writes_to_a_node_does_not_starve_its_steps(
 # Clocks
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("off_s", [-DAY_S, -30, 30, DAY_S])
 async def test_the_clock_of_the_server_that_took_a_report_does_not_count(fleet, off_s):
     fleet.start(for_=MINUTE, recover_after=MINUTE)
@@ -497,6 +498,7 @@ async def test_a_node_is_not_drained_of_lost_work_that_has_no_room(fleet):
     assert (len(fleet.running(1)), fleet.drained()) == (1, [])
 
 
+@pytest.mark.slow
 @around(HARMLESS_RETURNS_VERSION)
 async def test_a_dead_node_without_room_is_repaired_once(fleet, version, is_new):
     fleet.put_repair_job()
@@ -524,6 +526,7 @@ async def test_a_missing_repair_job_is_named_while_a_dead_node_lacks_room(fleet)
     assert fleet.drained() == [1]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("end", ["down", "ineligible", "purged"])
 async def test_sticky_work_moves_once_its_node_is_no_longer_waited_for(fleet, end):
     fleet.start(2)
@@ -623,6 +626,7 @@ async def test_no_drain_begins_while_nodes_are_being_closed(fleet, monkeypatch):
     assert fleet.steps() == [Step.CLOSE] * 5 + [Step.DRAIN] * 5
 
 
+@pytest.mark.slow
 async def test_previews_back_off_while_writes_bring_no_room(fleet, previews):
     fleet.start(2, **DRAINING)
     await fleet.run_on([0, 1], service("web", 2))
@@ -635,6 +639,7 @@ async def test_previews_back_off_while_writes_bring_no_room(fleet, previews):
     assert (len(previews), fleet.steps()) == (5, [Step.CLOSE, Step.POSTPONE])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["disk", "memory"])
 async def test_two_nodes_do_not_count_on_the_same_room(fleet, name):
     fleet.start(4, **DRAINING)
@@ -649,6 +654,7 @@ async def test_two_nodes_do_not_count_on_the_same_room(fleet, name):
     assert (len(fleet.drained()), fleet.state.blocked_evaluations()) == (1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("free_count", [3, 0, 1, 5])
 async def test_as_many_nodes_are_drained_at_once_as_have_room(

@@ -193,6 +193,7 @@ def test_a_queue_is_not_skipped_if_earlier_vacancies_were_not_searched():
     assert after_skipping(cluster, blocked, after_index).seen_index() < after_index
 
 
+@pytest.mark.slow
 async def test_priority_comes_first_and_then_age_across_all_sizes(office):
     office.add(roomy(1, cpu=400))
     await register_in_order(
@@ -326,6 +327,7 @@ def reject_plans(office, monkeypatch, rounds):
     monkeypatch.setattr(office.world.proposer, "propose_as_leader", reject)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("rounds", "is_placed"), [(1, True), (3, True), (4, False)])
 async def test_a_job_that_lost_its_nodes_to_others_is_soon_tried_again_but_not_for_ever(
     office, monkeypatch, rounds, is_placed

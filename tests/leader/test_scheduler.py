@@ -492,6 +492,7 @@ async def test_a_job_is_not_planned_again_until_the_copies_of_its_result_are_wri
     assert office.statuses() == ["complete", "complete", "complete", "blocked"]
 
 
+@pytest.mark.slow
 async def test_copies_of_long_placement_failures_fit_into_entries(office):
     unmet = Constraint(l_target="${meta.rack}", operand="=", r_target="x" * 900)
     groups = [group(f"g{n}", count=1) for n in range(100)]

@@ -104,6 +104,7 @@ async def test_leadership_moves_and_the_timers_with_it(world, services):
     assert world.metrics.gauges[EXPECTED]() == 2
 
 
+@pytest.mark.slow
 async def test_a_second_term_in_a_row_begins_anew(world, services):
     """Whatever happened between the terms, the timers of the first mean nothing."""
     world.register(1)
@@ -174,6 +175,7 @@ async def test_cancelling_leaves_no_task_behind(world):
     assert service_tasks() == set()
 
 
+@pytest.mark.slow
 async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
     """What it fails over is in the state, and would end each new leader too."""
     _, task = await started(world)

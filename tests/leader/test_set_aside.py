@@ -354,6 +354,7 @@ async def test_a_record_that_raises_is_set_aside_until_it_works(
     assert (site.said(), await site.troubles()) == ({}, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["_review", "_on_suspicion_timer"])
 async def test_a_node_that_raises_stops_no_timer_of_another(site, defect, step):
     defect.put(contacts.Contacts, step, lambda _, __, key: key == BAD_NODE)
@@ -464,6 +465,7 @@ async def test_a_job_that_is_changed_is_planned_at_once(site, defect):
     assert (len(site.live()), site.said()) == (1, {})
 
 
+@pytest.mark.slow
 async def test_retries_slow_down_and_write_nothing_until_the_record_changes(
     world, site, defect
 ):

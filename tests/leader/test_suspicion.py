@@ -227,6 +227,7 @@ async def test_after_an_election_a_node_is_down_as_soon_as_before(fleet):
     assert fleet.down == {1}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("settings", "down_s"),
     [
@@ -284,6 +285,7 @@ async def test_only_a_heartbeat_brings_the_next_one_forward(is_beat, overdue_s):
         assert await after(fleet, overdue_s) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["script", "nomad"])
 async def test_a_long_grace_delays_the_suspicion_of_agents_without_signs(kind):
     async with living(heartbeat_grace_s=40.0) as fleet:

@@ -26,6 +26,7 @@ async def queue_up(office, kind=JobType.BATCH, priority=50):
     await register_in_order(office, *waiting, *daemons)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", ARRIVALS)
 @pytest.mark.parametrize("kind", [JobType.BATCH, JobType.SERVICE])
 async def test_system_jobs_get_a_nodes_room_before_queued_work(office, how, kind):

@@ -93,6 +93,7 @@ def test_time_that_goes_back_takes_nothing_twice(timers):
     assert timers.take_due(116.0, ALL) == [B]
 
 
+@pytest.mark.slow
 @given(
     strategies.lists(
         strategies.tuples(

@@ -131,6 +131,7 @@ def test_a_role_that_was_not_broken_means_the_server_that_has_it_now(pretend):
     assert cluster.find_broken("leader").name == "server2"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("act", "said"),
     [

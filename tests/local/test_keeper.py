@@ -45,6 +45,7 @@ def watched(tmp_path, monkeypatch):
     return seen
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("looks", "told"),
     [

@@ -20,6 +20,7 @@ from tests.manual.test_documentation import commands_of, text_of
 PAGE = "docs/integrate/nodes-api.md"
 
 
+@pytest.mark.slow
 def test_the_table_has_each_requests_permission_and_whether_it_blocks():
     rows = re.findall(r"(?m)^\| \[`(\w+) (\S+)`\S+ \| (.+) \| (\w+) \|", text_of(PAGE))
     paths = describe(ROUTES)["paths"]

@@ -41,6 +41,7 @@ def handshake(server, ca, name):
     client.do_handshake()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_a_server_that_is_set_up_by_hand_is_trusted_on_each_port(
     number, tmp_path, monkeypatch

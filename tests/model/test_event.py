@@ -121,6 +121,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tag", EVENTS)
 def test_an_event_reads_back_by_its_tag(tag):
     content = MSGPACK.encode(EVENTS[tag])

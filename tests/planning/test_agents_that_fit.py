@@ -29,6 +29,7 @@ def nodes(*attributes):
     return [roomy(number, attributes=one) for number, one in enumerate(attributes, 1)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "task",
     [

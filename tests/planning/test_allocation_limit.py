@@ -43,6 +43,7 @@ def test_a_full_node_takes_a_replacement(kind):
     assert [one.job_version for one in cluster.rest().live()] == [1]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "system"])
 @pytest.mark.parametrize(
     ("change", "version"), [({}, 0), ({"Priority": 60}, 1), ({"command": "new"}, 0)]

@@ -83,6 +83,7 @@ def test_sticky_work_does_not_wait_for_an_ineligible_node():
     assert places(cluster.register(job(user="new", **STICKY)).rest()) == [(2, 1)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("silence", ["lose", "cut"])
 @pytest.mark.parametrize(
     ("block", "user"), [({}, "new"), (FENCED, ""), (PATIENT, ""), (FENCED, "new")]

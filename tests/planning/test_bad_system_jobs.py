@@ -72,6 +72,7 @@ def others(cluster):
 # Nodes that go away
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", DEPARTURES)
 def test_a_node_that_goes_away_before_its_verdict_fails_the_deployment(how):
     cluster = DEPARTURES[how](updating()).rest()
@@ -168,6 +169,7 @@ def groups(cluster):
     return [one.task_group for one in sorted(cluster.live(), key=home)]
 
 
+@pytest.mark.sweep
 @pytest.mark.usefixtures("_rosters")
 @pytest.mark.parametrize("change", [lambda one: one, renamed], ids=["same", "renamed"])
 def test_a_mistyped_datacenter_stops_nothing_and_is_reported(change):
@@ -220,6 +222,7 @@ def test_a_job_without_an_update_block_leaves_a_datacenter_at_once():
     assert versions(changing(old, replace(old, datacenters=("x",)))) == []
 
 
+@pytest.mark.sweep
 @pytest.mark.usefixtures("_rosters")
 @pytest.mark.parametrize(
     "new", [renamed(system("old")), replace(system("old"), name="other")]
@@ -252,6 +255,7 @@ def failed(old=None, new=None, version=8):
     return cluster.judge(cluster.unjudged()[0], is_healthy=False).rest()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_rosters")
 def test_new_and_returning_nodes_get_the_stable_version():
     cluster = silence(updating()).rest()
@@ -260,6 +264,7 @@ def test_new_and_returning_nodes_get_the_stable_version():
     assert versions(cluster.register(system("newer")).rest()) == [2, 2, 2, 2]
 
 
+@pytest.mark.sweep
 @pytest.mark.usefixtures("_rosters")
 @pytest.mark.parametrize("goes_down", [False, True])
 def test_a_version_that_shuts_its_node_down_does_not_start_again_there(goes_down):
@@ -329,6 +334,7 @@ def is_tried_again(cluster):
     return cluster.register(system("new")).job.version == 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", CLOSINGS)
 def test_the_same_file_is_tried_again_once_the_failing_node_is_closed(how):
     cluster = updating()
@@ -340,6 +346,7 @@ def test_the_same_file_is_tried_again_once_the_failing_node_is_closed(how):
     assert cluster.register(system("new")).job.version == 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("how", DEPARTURES)
 def test_the_same_file_takes_no_second_node_when_the_first_is_just_gone(how):
     cluster = DEPARTURES[how](updating()).rest()

@@ -181,6 +181,7 @@ def test_a_successor_may_have_the_instances_at_once():
     assert (new.previous_allocation, ids_of(new)) == (old.id, [["0", "1"]])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "system"])
 @pytest.mark.parametrize("sick", [(), ["1"], ["0", "1"]])
 def test_an_update_in_place_keeps_the_instance(sick, kind):

@@ -40,6 +40,7 @@ def outcome(cluster, *, shows_ids):
     return [*lines, f"score {scores['devices']}"] if "devices" in scores else lines
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("case", CASES, ids=lambda case: str(CASES.index(case) + 2))
 def test_a_job_is_placed_as_by_nomad(case):
     """The id of a case is its line."""

@@ -299,6 +299,7 @@ def test_other_jobs_on_a_disconnected_node_are_lost_at_once():
     assert cluster.statuses() == ["unknown", "lost", "running"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("wanted", "status", "expected"),
     [
@@ -404,6 +405,7 @@ def test_without_replace_it_stays_unknown_until_an_operator_stops_it():
     assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "act",
     [
@@ -423,6 +425,7 @@ def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
     assert cluster.evaluations("pending") == []
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_each_instance_runs_once_in_the_end(seed):

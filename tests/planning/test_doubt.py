@@ -63,6 +63,7 @@ def test_work_that_must_not_run_twice_is_not_replaced(fields):
     assert not cluster.stopped()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("order", [(1, 2, 3), (3, 2, 1)])
 @pytest.mark.parametrize("fields", [STATELESS, SYSTEM, *AWAITED])
 def test_a_cut_of_all_nodes_stops_and_places_nothing(fields, order):
@@ -371,6 +372,7 @@ def updating(kind="service"):
     return cluster.report(*cluster.stopped(), client_status="complete").lead()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["service", "system"])
 def test_a_deployment_outlasts_a_cut_that_is_longer_than_its_deadline(kind):
     cluster = updating(kind).cut(1, 2, 3).lead()

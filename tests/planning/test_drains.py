@@ -335,6 +335,7 @@ def test_a_plan_with_any_part_is_not_empty(part):
     assert not DrainPlan(**{part: ("x",)}).is_empty
 
 
+@pytest.mark.slow
 @given(
     there=st.lists(
         st.tuples(

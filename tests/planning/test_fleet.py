@@ -187,6 +187,7 @@ def assert_is_true_of(state, of, ready, findings):
     assert repr((ready, findings)) == repr(anew)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=25)
 @given(

@@ -77,6 +77,7 @@ def four():
     return running(service("old", 4))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("wanted", "expected"),
     [

@@ -289,6 +289,7 @@ def failed(cluster):
     return cluster.fail(cluster.copy).lead()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("begun", "lack", "is_advancing", "prospect"),
     [

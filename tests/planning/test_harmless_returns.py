@@ -42,6 +42,7 @@ def test_a_service_that_lacks_nothing_takes_nothing_back(version, is_new):
     assert numbers(cluster.back(1).rest()) == ([1] if is_new else [0])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("silence", ["lose", "cut"])
 @pytest.mark.parametrize(
     ("count", "left"), [(2, [3, 4]), (3, [0, 3, 4]), (4, [0, 1, 3, 4])]
@@ -53,6 +54,7 @@ def test_a_service_gets_back_as_many_instances_as_it_lacks(silence, count, left)
     assert numbers(cluster.back(1).rest()) == left
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("roster_min", [0, 64])
 @pytest.mark.parametrize("fields", [STICKY, NEVER_TWO])
 @pytest.mark.parametrize(("count", "left"), [(1, [2]), (2, [2, 3]), (3, [0, 2, 3])])
@@ -66,6 +68,7 @@ def test_a_scale_down_in_a_doubt_keeps_the_instances_that_serve(
     assert numbers(cluster.back(1).after(60)) == left
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STICKY, NEVER_TWO, IN_PLACE])
 def test_scaling_down_and_up_starts_no_second_copy_of_an_unknown_instance(fields):
     cluster = scale(spread_over(1, 1, **fields).cut(1).rest(), 1).add(roomy(3))
@@ -121,6 +124,7 @@ def without_the_first(count, **fields):
     return cluster.set_eligibility(1, "eligible").set_eligibility(2, "eligible")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("roster_min", [0, 64])
 @pytest.mark.parametrize("count", [1, 2])
 @pytest.mark.parametrize(
@@ -217,6 +221,7 @@ def listening(**fields):
     return cluster.register(job(**PORT, **fields)).rest()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("silence", ["lose", "cut"])
 @pytest.mark.parametrize("fields", [STATELESS, STICKY, BATCH, SYSTEM])
 def test_work_on_an_address_that_is_gone_is_replaced_at_once(silence, fields):

@@ -68,6 +68,7 @@ def test_a_copy_without_reported_checks_is_not_healthy_before_its_allocation():
     assert cluster.state.services[instance(cluster.copy.id).id].health is UNSET
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "end",
     [

@@ -488,6 +488,7 @@ GONE_AT_NS = (START_NS // SECOND_NS + DAY_S) * SECOND_NS
 PURGE_IT = "down for over an hour; purge it if it is gone for good"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("rule", "changes", "expected"),
     [

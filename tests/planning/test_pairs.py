@@ -20,6 +20,7 @@ def hold(cluster, drain, owner="me"):
     return cluster.do(SetHold, key=cluster.key(0), owner=owner, drain=drain).lead()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize(
     ("wish", "again", "version", "waits"),

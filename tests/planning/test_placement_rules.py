@@ -54,6 +54,7 @@ def test_the_pool_is_a_target():
     assert homes(cluster) == ["node-2"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "count"),
     [("false", 2), ("0", 2), ("F", 2), ("", 1), ("true", 1), ("no", 1)],
@@ -77,6 +78,7 @@ def test_a_system_job_runs_all_its_groups_despite_distinct_hosts():
     assert homes(run(wanted, roomy(1))) == ["node-1", "node-1"]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("percent", "count"), [(20, 4), (50, 9), (60, 10), (80, 14)])
 def test_values_that_a_spread_does_not_name_share_the_rest(percent, count):
     """The counts are Nomad 1.6.3's: anti-affinity keeps them below the share."""

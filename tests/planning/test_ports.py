@@ -92,6 +92,7 @@ def test_dynamic_ports_are_distinct_and_lead_where_they_should():
     assert (first.to, same.to, other.to) == (0, same.value, 8080)
 
 
+@pytest.mark.sweep
 @pytest.mark.row("RK14")
 @pytest.mark.parametrize(
     "free", [DYNAMIC_PORT_MIN, DYNAMIC_PORT_MIN + 4321, DYNAMIC_PORT_MAX]
@@ -142,6 +143,7 @@ def test_what_is_no_network_has_no_addresses(cidr):
     assert addresses_of(cidr) == ()
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(20_000, 20_009), max_size=10, unique=True),
     st.lists(st.integers(20_000, 20_009), max_size=3),

@@ -175,6 +175,7 @@ def test_a_drain_waits_until_another_instance_has_recovered(update):
     assert cluster.tell(PASSING, other).stopped() == [0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("at_once", [1, 2])
 @WITH_AND_WITHOUT_UPDATES
@@ -281,6 +282,7 @@ def test_moved_work_is_missing_while_its_checks_fail(is_first):
 # Previews
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("checks", "number", "strategy", "expected"),
     [
@@ -324,6 +326,7 @@ def test_checks_that_fail_everywhere_let_an_update_stop_one(three):
     assert three.rest().versions() == [1, 1, 1]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("then", "expected"), [(PASSING, [0]), (FAILING, [1])])
 def test_an_update_waits_while_several_instances_recover(three, then, expected):
     three.tell(RECOVERING, *three.first).register(web("new", 3))

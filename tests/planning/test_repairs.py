@@ -100,6 +100,7 @@ BY_PERSON = {
 ENDS = BY_RULE | BY_PERSON
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("namespace", ["default", "ops"])
 @pytest.mark.parametrize("end", ENDS)
 def test_a_repair_that_waits_for_room_is_stopped_with_its_hold(end, namespace):
@@ -111,6 +112,7 @@ def test_a_repair_that_waits_for_room_is_stopped_with_its_hold(end, namespace):
     assert (shop.is_held(), shop.stops(), shop.state.allocations) == (False, [True], {})
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("end", ENDS)
 def test_a_failed_repair_is_not_rescheduled_after_its_hold(end):
     shop = Workshop(3).rest()
@@ -231,6 +233,7 @@ def drained(job_type=JobType.SYSTEM, **drain):
     return shop
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_cured", [False, True])
 @pytest.mark.parametrize("job_type", [JobType.SYSTEM, JobType.SERVICE, JobType.BATCH])
 def test_a_repair_waits_until_the_drained_tasks_have_stopped(job_type, is_cured):

@@ -195,6 +195,7 @@ def test_a_disconnect_uses_up_an_attempt():
 # `stop_after_client_disconnect` holds the replacement back
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["service", "batch"])
 @pytest.mark.parametrize(
     "meanwhile",

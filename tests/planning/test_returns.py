@@ -412,6 +412,7 @@ def test_work_that_was_taken_back_is_updated_like_any_other():
 # The 30 s after a return
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STATELESS, *AWAITED])
 def test_the_first_node_of_a_site_that_returns_lets_the_other_follow(fields):
     cluster = running(job(**fields), 2).lose(1, 2).rest().back(2).after(29)

@@ -389,6 +389,7 @@ def test_a_drain_does_not_count_on_an_unhealthy_allocation():
     assert cluster.serving() == 3
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "overtake",
     [

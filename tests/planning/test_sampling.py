@@ -237,6 +237,7 @@ def work(monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "fields",
@@ -261,6 +262,7 @@ def test_four_times_the_fleet_and_the_job_is_about_four_times_the_work(work, fie
     assert totals[1] < 4 * 1.5 * totals[0]
 
 
+@pytest.mark.slow
 def test_a_spread_visits_no_more_nodes_than_none(work):
     state = fleet_of(200)
     place(state, group(count=400))
@@ -271,6 +273,7 @@ def test_a_spread_visits_no_more_nodes_than_none(work):
     assert work["visit"] <= plain
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 def test_a_plan_meets_a_full_node_once(work, size):
     state = fleet_of(size, filling(range(3, size + 1)))

@@ -31,6 +31,7 @@ def live_ids(cluster):
     return [one.id for one in cluster.live()]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("silent", "drained"), [(1, 2), (2, 1)])
 @pytest.mark.parametrize(
     ("fields", "has_spare"),
@@ -50,6 +51,7 @@ def test_an_unknown_instance_outlasts_an_instance_on_a_draining_node(
     assert live_ids(cluster) == [staying.id]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("silent", "drained"), [(1, 2), (2, 1)])
 @pytest.mark.parametrize("silent_s", [0, 60])
 def test_a_disconnected_instance_outlasts_an_instance_on_a_draining_node(
@@ -64,6 +66,7 @@ def test_a_disconnected_instance_outlasts_an_instance_on_a_draining_node(
     assert live_ids(cluster) == [staying.id]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("count", [0, 1])
 def test_without_a_drain_a_disconnected_instance_is_scaled_away(count):
     cluster = spread_over(1, 1, **STICKY, **PATIENT).lose(2).rest()
@@ -101,6 +104,7 @@ def test_an_unknown_instance_outlasts_an_instance_that_a_user_has_stopped():
     assert numbers(scale(cluster, 1)) == [0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("user", ["", "new"])
 def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_numbers(user):
     cluster = spread_over(4, 6, **STICKY).drain(1)
@@ -110,6 +114,7 @@ def test_instances_that_the_drain_has_yet_to_mark_go_before_higher_numbers(user)
     assert {3, 9} & set(numbers(cluster)) == {9}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fields", [STICKY, STATELESS])
 def test_of_two_unknown_instances_the_one_on_a_draining_node_goes(fields):
     cluster = spread_over(1, 1, **fields).cut(1, 2).rest().drain(1)
@@ -140,6 +145,7 @@ def test_a_disconnected_canary_with_a_number_beyond_the_count_is_stopped():
     assert canary.id not in live_ids(cluster)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("fields", "number"), [(STICKY, 1), (STATELESS, 0)])
 def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields, number):
     cluster = spread_over(1, 1, **fields)
@@ -154,6 +160,7 @@ def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields, n
     assert (successor.previous_allocation == staying.id) is (fields is STICKY)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("count", [0, 1])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_scale_up_brings_back_no_number_beyond_the_count(is_lost, count):
@@ -174,6 +181,7 @@ def test_a_higher_number_that_outlasted_a_scale_down_keeps_its_disk_at_a_scale_u
     assert staying.id in {one.previous_allocation for one in cluster.live()}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("count", [0, 1])
 def test_a_scale_up_brings_back_no_disconnected_number_beyond_the_count(count):
     cluster = spread_over(2, 1, **STICKY, **PATIENT).lose(2).rest()

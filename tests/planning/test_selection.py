@@ -334,6 +334,7 @@ def test_the_choices_are_the_same_for_ever():
     ]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(3))
 def test_equals_are_not_always_taken_in_the_order_of_their_keys(seed):
     nodes = [node(number) for number in range(1, 30)]
@@ -438,6 +439,7 @@ def fleets(draw):
     return state_of(nodes, allocations)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=150)
 @given(

@@ -76,6 +76,7 @@ class Rebooting(Rolling):
         return self.do(EndHolds, keys=(self.key(0),)).rest()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("drain", [DRAIN, None])
 @pytest.mark.parametrize(
     ("kind", "fields", "has_spare"),

@@ -256,6 +256,7 @@ def test_the_old_allocation_outlasts_each_copy_that_goes(lose, disconnect_ns):
     assert cluster.deployment.status == "successful"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "end",
     [

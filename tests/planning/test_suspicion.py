@@ -155,6 +155,7 @@ def test_a_rule_finds_no_room_on_a_suspected_node():
 # Updates
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("number", [0, 1])
 def test_a_suspected_instance_uses_up_an_updates_limit_and_is_not_replaced(number):
     cluster = suspect(Checked(web(count=3), here=1 + number), number)
@@ -173,6 +174,7 @@ def test_a_large_jobs_roster_learns_of_a_suspicion():
     assert sorted(cluster.versions()) == [1, 1, 2]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("number", [0, 1], ids=["itself", "another"])
 def test_a_plan_from_before_the_suspicion_takes_no_instance_down(number):
     cluster = Checked(web(count=2), here=1).set_eligibility(1, "ineligible")
@@ -194,6 +196,7 @@ def test_no_canary_on_a_suspected_node_is_promoted_automatically():
     assert hear(cluster, 1).lead().progress.promoted
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("end", "after"), [(hear, (3, [1, 1, 1])), (lose, (2, [1, 1]))]
 )
@@ -215,6 +218,7 @@ def test_a_system_deployment_takes_no_next_turn_beside_a_suspected_one():
 # Drains
 
 
+@pytest.mark.sweep
 @WITH_AND_WITHOUT_UPDATES
 @pytest.mark.parametrize("number", [0, 1], ids=["itself", "another"])
 def test_a_suspected_instance_uses_up_a_drains_limit(update, number):

@@ -89,6 +89,7 @@ def test_a_failure_reverts_only_the_nodes_that_were_updated():
     assert untouched < {one.id for one in cluster.live()}
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "fields", "newcomers"),
     [(FailDeployment, {}, 0), (PauseDeployment, {"is_paused": True}, 1)],
@@ -160,6 +161,7 @@ def test_a_step_past_a_full_node_is_not_dropped_for_other_news():
     assert versions(cluster) == [1, 0, 0]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_closed", [False, True], ids=["full", "closed"])
 @pytest.mark.parametrize(
     ("version", "expected"),
@@ -210,6 +212,7 @@ def test_nodes_that_no_longer_fit_run_on_until_the_new_version_is_healthy():
     assert outcome(cluster.rest()) == ("successful", 1, [2])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("attributes", "update", "wait_s", "is_presumed"),
     [

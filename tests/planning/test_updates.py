@@ -180,6 +180,7 @@ texts = st.none() | st.dictionaries(st.sampled_from("abc"), st.sampled_from("01"
 levels = st.tuples(texts, texts, texts)
 
 
+@pytest.mark.slow
 @given(levels, levels)
 def test_meta_is_compared_as_if_it_were_put_together(old, new):
     def of(job_meta, group_meta, task_meta):
@@ -193,6 +194,7 @@ def test_meta_is_compared_as_if_it_were_put_together(old, new):
     assert is_destructive(of(*old), of(*new), "web") is (seen(old) != seen(new))
 
 
+@pytest.mark.slow
 def test_thousands_of_tasks_with_thousands_of_texts_are_compared_at_once():
     """To put the texts together for each task took 20 seconds."""
     (task,) = group().tasks

@@ -42,6 +42,7 @@ def scaled_down_and_up(site):
     site.register(with_count(site.wanted, 0)).lead().register(site.wanted)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("fields", [SINGLE, STICKY])
 @pytest.mark.parametrize(
     "replace_it",

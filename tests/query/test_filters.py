@@ -171,6 +171,7 @@ def test_filters_are_kept_and_forgotten():
     assert compile_filter("Name == kept") is not kept
 
 
+@pytest.mark.slow
 @given(strategies.text(alphabet='NameMt.[]{}"`()=! andortisemp0ly_,\\/\n', max_size=60))
 def test_any_text_is_a_filter_or_a_request_error(text):
     try:
@@ -199,6 +200,7 @@ WEB = Job(
 )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("text", "is_true"),
     [

@@ -65,6 +65,7 @@ def test_members_stay_sorted():
     assert ABC.without("B").ids() == ("A", "C")
 
 
+@pytest.mark.slow
 @given(member_sets, member_sets)
 def test_any_two_majorities_around_a_permitted_change_have_a_server_in_common(
     before, after

@@ -172,6 +172,7 @@ def arguments_of(calls, owner, method):
     return [args for one, _, name, args in calls if one is owner and name == method]
 
 
+@pytest.mark.slow
 @with_cluster(3)
 async def test_an_acknowledged_write_is_appended_and_applied_through_pysyncobj(
     cluster, follower

@@ -83,6 +83,7 @@ async def test_who_the_members_are(cluster, leader):
         assert member.peer_address
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_leadership_is_handed_over_from_anywhere(on, cluster):
     before = cluster.leader().server_id
@@ -98,6 +99,7 @@ async def test_leadership_is_handed_over_from_anywhere(on, cluster):
     assert cluster.leader().server_id == after
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_leadership_goes_to_whom_it_is_given(on, cluster):
     for name in ("server2", "server3", "server2", "server2"):
@@ -147,6 +149,7 @@ async def test_the_leader_removes_itself(on, cluster):
     await register(cluster.leader())
 
 
+@pytest.mark.slow
 @with_cluster(4, founders=3)
 async def test_a_new_server_is_added_as_a_learner_and_is_given_a_vote(cluster):
     new = cluster.configs["server4"]
@@ -163,6 +166,7 @@ async def test_a_new_server_is_added_as_a_learner_and_is_given_a_vote(cluster):
     assert [one.server_id for one in server.replica.servers()] == [*cluster.configs]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("gone_s", [0.2, 1.0, 5.0])
 @with_cluster()
 async def test_a_server_that_was_removed_is_added_again(gone_s, cluster, follower):
@@ -178,6 +182,7 @@ async def test_a_server_that_was_removed_is_added_again(gone_s, cluster, followe
     await until(lambda: all_vote(cluster))
 
 
+@pytest.mark.slow
 @with_cluster(4, founders=3)
 async def test_a_server_that_moved_is_in_the_log_where_it_is_now(cluster):
     """So it is known there, should all of them stop at once and its disk be lost."""
@@ -229,6 +234,7 @@ async def test_no_member_is_where_a_server_of_another_cluster_is(on, name, clust
     assert on_leader(cluster).membership().index == 1
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("server_id", "address", "reason"),
@@ -345,6 +351,7 @@ def all_have_all(cluster):
     return len(ends) == 1 and applied == ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_set", [True, False])
 @with_cluster(4)
 async def test_a_dead_member_is_removed_where_that_is_set(
@@ -381,6 +388,7 @@ async def test_a_spare_takes_the_place_of_a_dead_voter(monkeypatch, cluster, fol
     await until(lambda: voters() == set(cluster.configs) - {follower.server_id})
 
 
+@pytest.mark.slow
 @with_cluster(4, founders=3)
 async def test_a_learner_votes_once_it_has_been_well_for_as_long_as_is_set(cluster):
     await set_autopilot(cluster, server_stabilization_time=5 * NANOSECONDS)
@@ -400,6 +408,7 @@ async def test_a_learner_votes_once_it_has_been_well_for_as_long_as_is_set(clust
     await until(votes)
 
 
+@pytest.mark.slow
 @with_cluster(5, founders=3)
 async def test_learners_that_are_due_together_are_promoted_one_per_pass(
     monkeypatch, cluster, leader
@@ -612,6 +621,7 @@ async def test_a_server_that_still_owes_an_acknowledgement_is_sent_its_removal(
     await until(lambda: len(follower.administration.membership().members) == 2)
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_a_server_that_missed_its_removal_knows_it_from_being_refused(
     leader, follower
@@ -629,6 +639,7 @@ async def test_a_server_that_missed_its_removal_knows_it_from_being_refused(
 # Operators' requests that overlap with a snapshot or an election
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_step", ["write", "prune"])
 @with_cluster(propose_timeout_s=30.0)
 async def test_a_backup_has_a_write_that_an_unfinished_snapshot_lacks(

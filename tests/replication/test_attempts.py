@@ -367,6 +367,7 @@ def test_a_boot_id_is_renewed_once():
     assert proposals.begin().origin.boot_id == "boot2"
 
 
+@pytest.mark.slow
 def test_nobody_gets_further_ahead_than_is_remembered():
     proposals = known_book()
     first = proposals.begin()

@@ -142,6 +142,7 @@ async def test_the_first_record_of_a_kind_is_saved_early_and_displaces_no_backup
     assert len(rig.files()) == 2
 
 
+@pytest.mark.slow
 async def test_a_kind_that_any_backup_has_waits_for_the_interval(rig):
     await rig.after(0)
     await rig.client.variables.delete("app/db")
@@ -156,6 +157,7 @@ async def test_a_kind_that_any_backup_has_waits_for_the_interval(rig):
     assert rig.files() == before
 
 
+@pytest.mark.slow
 async def test_early_backups_that_miss_their_record_are_bounded(rig, monkeypatch):
     monkeypatch.setattr(directory, "filled_tables", lambda _: set())
 
@@ -186,6 +188,7 @@ async def test_a_clock_that_was_ahead_puts_no_backup_off_and_keeps_no_old_one(ri
     assert (len(rig.files()), ahead.exists()) == (2, False)
 
 
+@pytest.mark.slow
 async def test_no_file_of_an_operator_another_server_or_cluster_is_removed(rig):
     await rig.after(0)
     (first,) = rig.files()
@@ -217,6 +220,7 @@ def flip(path, seed):
     os.utime(path, (seed, seed))  # the file system's clock may not have moved
 
 
+@pytest.mark.slow
 async def test_a_deleted_backup_is_replaced_within_a_minute(rig):
     wait_s = await rig.after(0)
     shutil.rmtree(rig.path)
@@ -226,6 +230,7 @@ async def test_a_deleted_backup_is_replaced_within_a_minute(rig):
     assert (wait_s, len(rig.files()), rig.gauge("files")) == (60, 1, 1)
 
 
+@pytest.mark.slow
 async def test_a_deleted_backup_does_not_count_without_a_leader(rig, monkeypatch):
     await rig.after(0)
     monkeypatch.setattr(rig.replica, "is_caught_up", lambda: False)
@@ -236,6 +241,7 @@ async def test_a_deleted_backup_does_not_count_without_a_leader(rig, monkeypatch
         assert rig.gauge("files") == count
 
 
+@pytest.mark.slow
 async def test_backups_do_not_count_while_their_volume_is_away(rig, tmp_path):
     rig.path.mkdir()
     rig.restart(backup_dir=str(rig.path / "on a volume"))
@@ -250,6 +256,7 @@ async def test_backups_do_not_count_while_their_volume_is_away(rig, tmp_path):
     assert (rig.gauge("files"), rig.gauge("failing")) == (1, 0)
 
 
+@pytest.mark.slow
 async def test_a_damaged_backup_is_replaced_and_displaces_no_sound_one(rig):
     await rig.after(0)
     (sound,) = rig.files()
@@ -266,6 +273,7 @@ async def test_a_damaged_backup_is_replaced_and_displaces_no_sound_one(rig):
     assert len(told) == len(set(told)) > 0
 
 
+@pytest.mark.slow
 async def test_an_unchanged_backup_is_not_read_at_every_scan(rig, monkeypatch):
     await rig.after(0)
     await rig.after(60)
@@ -348,6 +356,7 @@ async def test_a_failure_shows_costs_no_backup_and_is_tried_again(
     assert (rig.files() != before, rig.gauge("failing")) == (True, 0)
 
 
+@pytest.mark.slow
 async def test_a_copy_ends_when_others_fill_the_disk_meanwhile(rig, monkeypatch):
     def usage(_):
         return SimpleNamespace(free=0 if any(rig.path.glob(".*")) else 1 << 40)
@@ -359,6 +368,7 @@ async def test_a_copy_ends_when_others_fill_the_disk_meanwhile(rig, monkeypatch)
     assert (rig.files(), rig.gauge("failing")) == ([], 1)
 
 
+@pytest.mark.slow
 async def test_a_server_that_starts_without_a_leader_shows_its_backups_age(
     rig, monkeypatch
 ):
@@ -395,6 +405,7 @@ async def test_a_disk_that_hangs_holds_up_no_write_and_no_snapshot(rig, monkeypa
     assert rig.log.calls[-1].kwargs["error"] == schedule.NO_ANSWER
 
 
+@pytest.mark.slow
 async def test_a_server_saves_a_backup_by_its_settings_alone(tmp_path):
     path = tmp_path / "backups"
     running = RunningServer(
@@ -506,6 +517,7 @@ async def test_sealed_keys_open_with_the_private_key_and_not_without(sealed):
     assert root_key not in sealed.read_bytes()
 
 
+@pytest.mark.slow
 async def test_a_backup_has_the_keys_of_peers_from_before_and_after_its_snapshot(
     rig, sealed, monkeypatch
 ):
@@ -539,6 +551,7 @@ async def test_a_keyring_adds_what_the_sealed_keys_lack(rig, sealed, monkeypatch
         assert (await operator(f"snapshot {verb} {flags}", rig.url)).code == 0
 
 
+@pytest.mark.slow
 async def test_import_takes_the_keyring_that_the_other_commands_take(rig, sealed):
     await operator("snapshot save -keyring saved plain.snap", rig.url)
 
@@ -558,6 +571,7 @@ async def test_a_file_of_the_other_kind_is_refused_with_its_flag(rig, sealed):
         assert "KEY-1" not in private.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["import", "restore"])
 async def test_one_file_and_the_private_key_make_a_new_cluster(
     sealed, tmp_path, monkeypatch, way
@@ -583,6 +597,7 @@ async def test_one_file_and_the_private_key_make_a_new_cluster(
         await running.end()
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("content", "said"),
@@ -605,6 +620,7 @@ async def test_a_wrong_private_key_is_refused_and_not_shown(rig, sealed, content
         assert "KEY-1" not in ran.err
 
 
+@pytest.mark.slow
 async def test_a_private_key_is_refused_in_place_of_a_file_or_without_sealed_keys(
     rig, sealed
 ):

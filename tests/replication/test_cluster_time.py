@@ -115,6 +115,7 @@ async def test_a_clock_that_is_wrong_when_the_cluster_forms_is_outvoted(by_s):
     await cluster.stop()
 
 
+@pytest.mark.slow
 @either_way
 @with_cluster()
 async def test_a_majority_of_clocks_moves_the_time(cluster, by_s):
@@ -124,6 +125,7 @@ async def test_a_majority_of_clocks_moves_the_time(cluster, by_s):
     assert errors_s(cluster) == {by_s}
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_once_the_time_is_set_each_peer_is_asked_once_per_poll(cluster, leader):
     await asyncio.sleep(SETTLE_S)
@@ -146,6 +148,7 @@ async def test_a_single_server_goes_by_its_own_clock(cluster, leader, by_s):
     assert (await write(leader)).index
 
 
+@pytest.mark.slow
 @either_way
 @with_cluster()
 async def test_two_that_disagree_keep_the_time_they_had(
@@ -158,6 +161,7 @@ async def test_two_that_disagree_keep_the_time_they_had(
     assert errors_s(cluster) == {0}
 
 
+@pytest.mark.slow
 @either_way
 @with_cluster()
 async def test_a_starting_server_takes_the_time_of_a_running_one(cluster, by_s):
@@ -172,6 +176,7 @@ async def test_a_starting_server_takes_the_time_of_a_running_one(cluster, by_s):
     assert errors_s(cluster) == {0}
 
 
+@pytest.mark.slow
 @either_way
 @with_cluster()
 async def test_the_log_decides_between_two_that_start_and_disagree(
@@ -188,6 +193,7 @@ async def test_the_log_decides_between_two_that_start_and_disagree(
     assert (await write(await leader_of(cluster))).index
 
 
+@pytest.mark.slow
 @either_way
 @with_cluster()
 async def test_what_a_starting_server_stamped_wrongly_is_not_proposed(

@@ -103,6 +103,7 @@ async def test_a_mended_snapshot_is_not_written_again(cluster, leader):
     assert disk.sync_count == sync_count
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("harm", HARMS)
 @with_cluster(**SMALL)
@@ -118,6 +119,7 @@ async def test_a_peer_joins_a_leader_whose_snapshot_is_damaged(
         assert has_sound_snapshots(disk)
 
 
+@pytest.mark.slow
 @with_cluster(**SLOW)
 async def test_a_snapshot_that_nobody_reads_is_mended_within_a_minute(
     cluster, follower
@@ -159,6 +161,7 @@ async def test_a_restore_puts_the_mending_off(cluster, leader):
     assert has_sound_snapshots(disk)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 @with_cluster(**SMALL)

@@ -106,6 +106,7 @@ def _file(module):
     return path
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_each_schedule_of_the_audit_is_played(schedule):
     module, function = SCHEDULES[schedule].split("::")

@@ -46,6 +46,7 @@ async def test_while_one_of_three_is_dead_only_that_server_is_changed(
     await register(leader)
 
 
+@pytest.mark.slow
 @with_cluster(5)
 async def test_living_servers_are_removed_for_as_long_as_a_majority_remains(
     cluster, leader

@@ -252,6 +252,7 @@ def test_nothing_of_it_can_be_read_on_the_way():
     assert b"secret" not in dialled.seal(b"secret" * 100)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
@@ -290,6 +291,7 @@ def tampered(name, sent):
     }[name]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "delivered"),
     [

@@ -124,6 +124,7 @@ async def test_both_ends_know_who_the_other_is(site):
     await dialled.until(lost_count=1)
 
 
+@pytest.mark.slow
 async def test_closing_sends_the_rest_first(site):
     dialled, connection = await dial(site.port)
     await site.until(accepted=1)
@@ -220,6 +221,7 @@ class Tampering:
         }[self._name]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("tampering", "delivered"),
@@ -255,6 +257,7 @@ async def test_whoever_is_in_between_can_only_end_it(site, proxy, tampering, del
     await assert_a_peer_still_gets_through(site)
 
 
+@pytest.mark.slow
 async def test_a_recorded_conversation_is_refused_when_it_is_repeated(site, proxy):
     dialled, connection = await dial(await proxy.start())
     connection.write(b"take a vote")
@@ -273,6 +276,7 @@ async def test_a_recorded_conversation_is_refused_when_it_is_repeated(site, prox
     await assert_a_peer_still_gets_through(site)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("record_number", range(3))
 async def test_a_handshake_that_is_changed_on_the_way_comes_to_nothing(
@@ -362,6 +366,7 @@ def stranger(tmp_path, kind):
     return context
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     "kind",
@@ -398,6 +403,7 @@ async def test_strangers_get_no_word_in_whatever_certificate_they_have(tmp_path,
     await end(site)
 
 
+@pytest.mark.slow
 async def test_a_server_with_another_key_is_refused_by_either_end(site):
     with pytest.raises(PeerRefusedError, match="TLS: "):
         await dial(site.port, keyed("server2", OTHER_KEY))
@@ -434,6 +440,7 @@ async def test_a_certificate_that_is_not_taken_is_told_to_who_showed_it():
     await end(site)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "noise",
     [
@@ -522,6 +529,7 @@ async def test_a_connection_outlives_the_time_for_its_handshake(site, monkeypatc
     await dialled.until(lost_count=1)
 
 
+@pytest.mark.slow
 async def test_a_flood_of_half_open_connections_keeps_no_peer_out(site, monkeypatch):
     monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 600)
     callers = [await silent(site.port) for _ in range(TLS_HANDSHAKES_MAX + 5)]
@@ -601,6 +609,7 @@ async def test_dialling_who_hangs_up_is_an_os_error():
 # New certificates
 
 
+@pytest.mark.slow
 async def test_new_connections_use_what_was_reloaded_and_old_ones_live_on(tmp_path):
     old, new = make_authority(), make_authority()
     tls = PeerTls(ServerConfig(**peer_settings(tmp_path, server_pair(old), old)))

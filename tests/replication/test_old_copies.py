@@ -17,6 +17,7 @@ from tests.replication.fakes import HandCluster
 COMPACTING = {"snapshot_entries": 4, "snapshot_tail_entries": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, COMPACTING], ids=["log", "snapshot"])
 @in_virtual_time
 async def test_the_follower_catches_up_under_the_same_leader(settings):

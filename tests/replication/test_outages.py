@@ -52,6 +52,7 @@ async def test_a_restart_of_all_servers_is_an_outage(count):
         assert await longest_term_s(cluster) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("away_s", "expected_s"), [(3.0, math.inf), (LONG_S, 0)])
 @with_cluster()
 async def test_a_frozen_majority_is_an_outage_only_if_that_lasts(
@@ -69,6 +70,7 @@ async def test_a_frozen_majority_is_an_outage_only_if_that_lasts(
     assert await longest_term_s(cluster) == expected_s
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_a_handover_and_a_rolling_restart_are_no_outage(cluster, leader):
     await register(leader)

@@ -94,6 +94,7 @@ async def all_the_same(cluster):
     return len({encode_state(one.replica.state()) for one in servers(cluster)}) == 1
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_reads_between_the_steps_see_all_of_a_plan_or_nothing(cluster, leader):
     command, seen = await large_plan(leader), defaultdict(list)

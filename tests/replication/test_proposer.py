@@ -302,6 +302,7 @@ def _raise(state, command):
     raise ZeroDivisionError
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_a_command_that_is_too_large_is_refused_on_any_server(cluster, follower):
     command = registration(NodeKey("n" * (9 << 20)))

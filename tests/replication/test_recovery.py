@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from nodestate.ports import Recovery
 from nodestate.storage.applied import APPLIED_FILE, AppliedFile
 from tests.replication.clusters import KEY, isolate, register, until, with_cluster
@@ -96,6 +98,7 @@ async def test_an_entry_that_was_served_before_its_sync_is_waited_for(
     await assert_recovers_with_its_peers(cluster, replica, index)
 
 
+@pytest.mark.slow
 @with_cluster(3)
 async def test_a_mark_does_not_commit_an_entry_of_another_term(cluster, leader):
     index = await served_by(leader, leader)
@@ -114,6 +117,7 @@ async def test_a_mark_does_not_commit_an_entry_of_another_term(cluster, leader):
     assert replica.recovery() is Recovery.BEHIND_MARK
 
 
+@pytest.mark.slow
 @with_cluster(3)
 async def test_after_a_power_cut_a_server_waits_for_a_leader_over_further_restarts(
     cluster, leader, follower

@@ -143,6 +143,7 @@ async def test_a_server_with_an_emptied_directory_comes_back_as_a_learner_and_th
     assert server.spawner.error is None
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "message",
     [
@@ -403,6 +404,7 @@ async def test_events_are_remembered_over_a_restart_from_a_snapshot(cluster, lea
     assert event_indexes(again) == told
 
 
+@pytest.mark.slow
 @with_cluster(3, snapshot_entries=10, snapshot_tail_entries=1)
 async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
     cluster, follower
@@ -428,6 +430,7 @@ async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
     ]
 
 
+@pytest.mark.slow
 @with_cluster(3, snapshot_entries=10, snapshot_tail_entries=1)
 async def test_an_observer_follows_a_state_that_came_with_a_snapshot(cluster, follower):
     name = follower.server_id
@@ -638,6 +641,7 @@ class CountedIndex(int):
     __hash__ = int.__hash__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_cancelled", [False, True])
 async def test_many_that_end_together_are_not_looked_for_one_by_one(are_cancelled):
     clock, count = FakeClock(), 1000
@@ -707,6 +711,7 @@ async def test_a_leader_that_lags_in_applying_says_how_old_its_state_is(
     assert 1 < engine.state_age_s() < 1.5
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_idle_servers_skip_ticks_and_the_leader_skips_no_heartbeat(
     cluster, leader

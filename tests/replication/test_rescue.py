@@ -162,6 +162,7 @@ async def on_files(tmp_path):
     disk.close()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("number", [1, 2])
 @pytest.mark.parametrize(
     ("harm", "told"),

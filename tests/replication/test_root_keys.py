@@ -114,6 +114,7 @@ async def test_keys_that_no_variable_uses_outlive_emptied_servers(cluster, leade
         assert key_ids(cluster, name) == {variable.key_id, of_old_backup.key_id}
 
 
+@pytest.mark.slow
 @with_cluster(5, founders=3)
 async def test_a_learner_that_cannot_store_the_key_waits_and_holds_up_no_other(cluster):
     await first_variable(cluster)
@@ -143,6 +144,7 @@ async def test_no_removal_leaves_a_key_without_a_majority(cluster, leader):
     await leader.administration.remove_server(holder, deadline_s=3.0)
 
 
+@pytest.mark.slow
 @with_cluster(4)
 async def test_a_dead_server_stays_until_the_rest_has_the_key(cluster, monkeypatch):
     monkeypatch.setattr(administration, "DEAD_AFTER_S", 2.0)
@@ -158,6 +160,7 @@ async def test_a_dead_server_stays_until_the_rest_has_the_key(cluster, monkeypat
     await until(lambda: dead not in voters(cluster))
 
 
+@pytest.mark.slow
 @with_cluster(4, founders=3)
 async def test_a_key_that_no_server_has_holds_up_no_change(cluster):
     await first_variable(cluster, Cipher(bytes(32)))
@@ -314,6 +317,7 @@ async def test_a_server_that_was_away_fetches_a_key_that_nothing_uses(cluster, l
     await until(lambda: key_ids(cluster, away) == {variable.key_id})
 
 
+@pytest.mark.slow
 @with_cluster(5)
 async def test_a_removal_that_waited_for_keys_undoes_no_other(cluster, leader):
     await first_variable(cluster)

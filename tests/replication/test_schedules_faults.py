@@ -220,6 +220,7 @@ async def test_a_kill_between_a_snapshot_and_the_shortened_log_loses_nothing():
     assert (again.term(), again.voted_for()) == (3, "B")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_power_loss", [False, True])
 async def test_a_kill_anywhere_in_a_compaction_loses_nothing(has_power_loss):
     """d5: at every step of it, what is above the snapshot is there again."""
@@ -452,6 +453,7 @@ async def fall_behind_and_install(cluster, leader, follower):
     return filled
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("loses_power", [False, True])
 @with_cluster(snapshot_tail_entries=2, segment_bytes=4096)
@@ -491,6 +493,7 @@ async def test_a_follower_that_was_just_heard_is_not_left_behind(
     assert cluster.judge.counts["snapshots installed"] == 0
 
 
+@pytest.mark.slow
 @with_cluster(snapshot_tail_entries=2)
 async def test_installed_snapshots_do_not_pile_up(cluster, leader, follower):
     for _ in range(KEPT + 1):
@@ -501,6 +504,7 @@ async def test_installed_snapshots_do_not_pile_up(cluster, leader, follower):
     assert sum(name.endswith(".snap") for name in names) == KEPT
 
 
+@pytest.mark.slow
 @with_cluster(**SNAPSHOTS_SOON)
 async def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered(
     cluster, leader, follower
@@ -523,6 +527,7 @@ async def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered(
     assert not follower.replica.proposals._by_index
 
 
+@pytest.mark.slow
 @with_cluster(**SNAPSHOTS_SOON)
 async def test_a_deposed_leaders_proposal_is_made_again_behind_a_snapshot(cluster):
     """h6: its entry was replaced by what is in the snapshot."""

@@ -94,6 +94,7 @@ async def test_founders_that_lost_their_disks_form_no_second_cluster_after_other
     assert cluster.leader() is None
 
 
+@pytest.mark.slow
 @with_cluster(4, founders=3)
 async def test_a_member_that_joined_and_lost_its_disk_needs_no_setting_to_come_back(
     cluster,
@@ -148,6 +149,7 @@ async def test_a_moved_server_announces_its_new_address(cluster):
     await until(lambda: has_node(cluster.servers[moved]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_everyone_moved", [True, False])
 @with_cluster()
 async def test_a_moved_server_rejoins_at_its_new_address_after_losing_its_disk(
@@ -167,6 +169,7 @@ async def test_a_moved_server_rejoins_at_its_new_address_after_losing_its_disk(
     await until(lambda: has_node(back))
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_each_machine_is_replaced_by_a_new_one_somewhere_else(cluster):
     """The last of them begins with a log that knows none of those that are there now."""
@@ -189,6 +192,7 @@ async def replace_machine(cluster, name, place):
     await take_in(cluster, await cluster.start(place), config)
 
 
+@pytest.mark.slow
 @with_cluster(5, founders=3)
 async def test_a_machine_is_replaced_though_an_earlier_replaced_machine_answers_again(
     cluster,
@@ -201,6 +205,7 @@ async def test_a_machine_is_replaced_though_an_earlier_replaced_machine_answers_
     await replace_machine(cluster, "server2", "server5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [["server1", "server2"], ["server2", "server1"]])
 @with_cluster(5, founders=3)
 async def test_a_cluster_elects_a_leader_though_replaced_machines_answer_first(
@@ -216,6 +221,7 @@ async def test_a_cluster_elects_a_leader_though_replaced_machines_answer_first(
     await leader_of(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_restarted", [False, True])
 @with_cluster(4, founders=3)
 async def test_a_replacement_server_can_be_added_before_it_starts(
@@ -239,6 +245,7 @@ async def test_a_replacement_server_can_be_added_before_it_starts(
     await until(new.replica.engine.has_vote)
 
 
+@pytest.mark.slow
 @with_cluster(4, founders=3)
 async def test_peers_switch_to_a_replacement_server_though_the_old_server_still_answers(
     cluster, leader

@@ -304,6 +304,7 @@ async def play(seed):
         await process.die()
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_a_snapshot_install_survives_random_faults_and_completes_after_them(

@@ -90,6 +90,7 @@ def test_a_follower_does_not_answer_until_its_new_term_is_durable(cluster):
     assert a.engine.follower("C") == (a.match_index("C"), 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader_among_them", [True, False])
 @with_cluster()
 async def test_only_writes_wait_when_two_of_three_disks_hang(
@@ -160,6 +161,7 @@ def test_a_leader_refuses_proposals_over_the_limit_of_uncommitted_bytes(
     assert len(a.bodies()) == 70
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_writes_over_the_uncommitted_limit_wait_and_are_applied_once(
     monkeypatch, cluster, follower
@@ -179,6 +181,7 @@ async def test_writes_over_the_uncommitted_limit_wait_and_are_applied_once(
     assert not cluster.judge.violations
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sync_s", [0.6, 2.0])
 @with_cluster()
 async def test_a_leader_is_elected_with_disks_slower_than_the_election_timeout(
@@ -220,6 +223,7 @@ def test_a_server_whose_disk_hangs_starts_no_election_and_knows_no_leader(cluste
     assert len(cluster.waiting("B", "C")) == 2  # it asks whether it could win
 
 
+@pytest.mark.slow
 @with_cluster()
 async def test_with_one_disk_of_three_that_hangs_nothing_waits(cluster, leader):
     """Not even if it is the leader's: the others are a majority."""

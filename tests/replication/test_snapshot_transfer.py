@@ -788,6 +788,7 @@ async def test_an_empty_file_is_no_snapshot(follower):
     assert not reply.is_installed
 
 
+@pytest.mark.slow
 async def test_at_most_one_chunk_waits(follower):
     adding = follower.store.hold("add")
     follower.put(0)
@@ -865,6 +866,7 @@ async def test_a_slow_disk_is_no_idle_leader(follower):
     assert (await follower.take(ENDS[1])).is_installed
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("step", ["add", "verify", "load", "keep"])
 async def test_a_server_that_follows_no_more_lets_go(follower, step):
     reached = await follower.take_all_until(step)

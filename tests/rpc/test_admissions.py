@@ -108,6 +108,7 @@ async def test_node_write_registers_a_node_and_opens_no_variable(site, name):
             await agent.call("Variables.Read", AuthToken=token, Path="nomad/jobs/web")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [PERSON, AGENT])
 async def test_only_an_agent_is_shown_the_token_of_who_asks_it(site, name):
     site = await site()
@@ -227,6 +228,7 @@ async def test_a_connection_to_the_http_port_proves_no_agent(site):
     attached.cancel()
 
 
+@pytest.mark.slow
 async def test_a_wait_that_began_under_a_purged_node_gets_no_tokens(site):
     site = await site()
     await site.add_node(OTHER_SECRET)
@@ -244,6 +246,7 @@ async def test_a_wait_that_began_under_a_purged_node_gets_no_tokens(site):
     assert await waiting == []
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "attributes"), [(AGENT, {}), (UNNAMED, OF_NOMAD), (None, OF_NOMAD)]
 )
@@ -266,6 +269,7 @@ async def test_a_connected_agents_task_keeps_its_token_through_the_upgrade(
     assert (await site.get("/v1/vars", from_secret(later))).status == 403
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "attributes"), [(PERSON, OF_NOMAD), (UNNAMED, {}), (None, {})]
 )
@@ -284,6 +288,7 @@ async def test_the_upgrade_voids_what_a_node_of_node_write_has_computed(
     assert await tokens(agent, id_) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [5, 6])
 async def test_a_token_outlasts_a_restore_into_a_new_cluster(site, version):
     old, new = await site(has_tls=False, version=version), await site(has_tls=False)

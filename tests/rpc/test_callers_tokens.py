@@ -97,6 +97,7 @@ async def test_no_token_goes_down_a_websocket(start, version):
         assert not await is_sent_token(server, agent)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", [None, UNNAMED, AGENT])
 async def test_a_node_of_a_join_token_gets_no_token_on_the_rpc_port(start, name):
     server = await start(has_tls=name is not None)
@@ -107,6 +108,7 @@ async def test_a_node_of_a_join_token_gets_no_token_on_the_rpc_port(start, name)
     assert load(pieces_of(server.state)).admissions == server.state.admissions
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("proof", ["token", "certificate", "later certificate"])
 async def test_a_node_that_joined_over_http_gets_no_token(start, monkeypatch, proof):
     server = await start()
@@ -135,6 +137,7 @@ async def test_nomads_agent_gets_the_token_but_not_a_person_with_its_secret(
     assert await is_sent_token(server, agent) is (name != PERSON)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("attributes", "pool", "is_sent"),
     [(OURS, "", False), (NOMADS, "default", False), (NOMADS, "", True)],
@@ -161,6 +164,7 @@ async def test_before_the_upgrade_our_agent_gets_no_token_on_any_connection(star
     assert not await is_sent_token(server, agent)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "attributes",
     [

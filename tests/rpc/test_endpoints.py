@@ -150,6 +150,7 @@ async def test_an_agent_waits_for_a_single_writer_until_an_operator_frees_it(ser
     assert (after["Alloc"], after["Index"] > before["Index"]) == (None, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_cut_off", "limit_s"), [(False, 135), (True, 105)])
 async def test_an_agent_waits_for_its_predecessor_until_the_limit(
     served, is_cut_off, limit_s
@@ -228,6 +229,7 @@ async def test_a_server_that_loses_the_cluster_ends_waits_with_an_error(served):
         await asyncio.wait_for(waiting, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("saved_version", [3, LATEST_VERSION])
 async def test_indexes_rise_over_a_restore_into_a_shorter_log(serve, saved_version):
@@ -389,6 +391,7 @@ async def test_with_acls_no_stranger_joins_and_a_token_shows_its_own_policies(se
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["deleted", "expired", "malformed", "own agent"])
 async def test_a_void_token_is_no_error_after_which_the_agent_would_keep_it(
     serve, tmp_path, kind

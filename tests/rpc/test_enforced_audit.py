@@ -137,6 +137,7 @@ async def test_users_and_new_nodes_are_refused(failing):
     assert len(served.api.proposer.commands) == before
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("is_enforced", "path", "body", "is_awaited"),
     [

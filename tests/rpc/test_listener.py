@@ -139,6 +139,7 @@ def test_an_accept_that_is_cancelled_as_it_succeeds_ends_its_connection(monkeypa
     uvloop.run(accept())
 
 
+@pytest.mark.slow
 async def test_a_connect_can_be_cancelled_in_its_tls_handshake():
     async def cancel(reader, writer):
         await reader.readexactly(2)  # the byte for TLS, and the first of the handshake
@@ -168,6 +169,7 @@ async def test_a_connection_too_many_waits_for_one_to_end(serve, limit):
     await served.join()
 
 
+@pytest.mark.slow
 async def test_a_call_of_any_size_is_answered_in_bounded_memory(serve):
     agent = await (await serve(rpc_buffered_bytes_max=4 << 20)).connect()
 
@@ -212,6 +214,7 @@ def defects(served):
     return [line for line in served.api.logs if line["level"] == "error"]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("layer", ["connection", "frames", "messages"])
 async def test_arbitrary_bytes_cost_their_connection_only(served, layer):
@@ -268,6 +271,7 @@ def with_odd_values(chance, value):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("method", ENDPOINTS)
 async def test_arbitrary_arguments_are_answered(served, method):
@@ -318,6 +322,7 @@ async def test_with_tls_only_a_certificate_of_the_authority_lets_in(with_tls):
     assert served.api.replica.state().nodes
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("acl_enabled", [False, True])
 async def test_only_an_agents_certificate_joins_as_a_node(with_tls, acl_enabled):

@@ -51,6 +51,7 @@ def restore(served):
         served.api.replica.apply(command)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("version", [4, 5])
 @pytest.mark.parametrize("status", ["running", "failed"])
 async def test_an_agent_fetches_an_allocation_again_after_a_reconnect(
@@ -172,6 +173,7 @@ async def refused(agent):
         await agent.call("Node.GetClientAllocs", MinQueryIndex=FOREIGN)
 
 
+@pytest.mark.slow
 async def test_a_foreign_agent_is_held_off_until_it_is_restarted(served):
     agent, api = await served.join(**AS_NOMAD), served.api
     id_ = await served.place()

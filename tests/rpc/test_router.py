@@ -70,6 +70,7 @@ async def test_a_reply_is_shown_as_json_and_an_error_has_its_status(site):
     assert (stat.status, cat.status, cat.text) == (404, 400, "escapes")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("prefix", ["/v1/allocation", "/v1/client/allocation"])
 async def test_check_results_are_at_both_of_nomads_paths(site, prefix):
     results = {"a": {"Status": "success"}}
@@ -87,6 +88,7 @@ async def test_a_directory_of_any_size_is_listed(site):
         assert await answer.json() == files
 
 
+@pytest.mark.slow
 async def test_an_answer_that_is_too_large_names_the_limit(site):
     site.agent.replies["ClientStats.Stats"] = {"HostStats": "x" * MESSAGE_BYTES_MAX}
 
@@ -236,6 +238,7 @@ async def test_exec_relays_both_ways_and_interrupts_an_abandoned_terminal(site):
     assert await stream.receive() is None
 
 
+@pytest.mark.slow
 async def test_exec_ends_with_a_caller_whose_input_is_not_read(site):
     site.agent.streams["Allocations.Exec"] = []
     path, ended = EXEC.format(site.allocation).replace("true", "false"), asyncio.Event()
@@ -473,6 +476,7 @@ async def test_without_the_announced_handshake_the_caller_is_anonymous(
             assert (await stream.receive())["Stdin"]["Data"] == text
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("first", [b"a-secret", b"\xff", b'{"auth_token": "\xff"}'])
 async def test_a_first_message_that_is_no_json_runs_nothing(secured, first):
     http = await http_session(secured)

@@ -105,6 +105,7 @@ async def cuts(served):
     return {one["Message"]: one["Details"] for one in events if "cut" in one["Message"]}
 
 
+@pytest.mark.slow
 async def test_a_report_of_any_length_is_taken_in_bounded_memory(serve):
     served = await serve(rpc_buffered_bytes_max=2 << 20)
     agent = await served.join()
@@ -189,6 +190,7 @@ async def test_a_group_of_257_tasks_is_reported_whole(served):
     assert await cuts(served) == {}
 
 
+@pytest.mark.slow
 async def test_a_reply_of_any_length_is_sent_in_bounded_memory(serve):
     served = await serve(rpc_buffered_bytes_max=1 << 20)
     agent = await served.join()
@@ -202,6 +204,7 @@ async def test_a_reply_of_any_length_is_sent_in_bounded_memory(serve):
     assert reply["Index"] > 0
 
 
+@pytest.mark.slow
 async def test_an_agent_that_asks_for_too_many_ids_gets_all_of_its_allocations(served):
     agent = await served.join()
     first, last = await placed(served, 2)

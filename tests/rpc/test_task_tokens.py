@@ -231,6 +231,7 @@ async def claims_in(guarded, id_):
     return claims_of(state, signer.token("app"))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("id_", ["web/dispatch-1", "web/periodic-1", "web-manual"])
 async def test_a_submitted_parent_is_dropped(task, id_):
     guarded, _, _ = task
@@ -242,6 +243,7 @@ async def test_a_submitted_parent_is_dropped(task, id_):
     assert (await claims_in(guarded, id_)).job_id == id_
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("id_", "kind"),
     [
@@ -288,6 +290,7 @@ async def test_a_childs_task_counts_as_one_of_the_submitted_job(
     assert (await claims_in(guarded, ids[-1])).job_id == "a/dispatch-b"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("first", "second", "path"),
     [

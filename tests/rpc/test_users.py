@@ -67,6 +67,7 @@ async def test_a_user_evaluates_and_purges_another_node(served):
             await agent.call(method, NodeID=NODE_ID, AuthToken="")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", ["Node.Evaluate", "Node.Deregister"])
 @pytest.mark.parametrize("token", ["", SECRET])
 async def test_an_agent_lends_a_user_no_right_to_its_node(serve, method, token):
@@ -108,6 +109,7 @@ async def test_nodes_are_listed_by_prefix_filter_and_page(served):
     assert await listed(NextToken=second) == ([second], "")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", OVER_HTTP)
 async def test_without_acls_only_a_nodes_connection_serves_users(
     served, method, monkeypatch
@@ -170,6 +172,7 @@ async def test_a_user_gets_only_readable_allocations_and_no_tasks_token(serve):
     assert not any("SignedIdentities" in one for one in found)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("method", ["Node.List", "Node.GetNode", "Node.GetAllocs"])
 async def test_a_wait_ends_when_its_token_is_deleted(serve, method):
     served = await serve(acl_enabled=True)

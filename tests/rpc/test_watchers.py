@@ -175,6 +175,7 @@ async def with_acls(make_world, request):
     return await make_world(request.param, acl_enabled=True)
 
 
+@pytest.mark.sweep
 async def test_a_service_wakes_for_its_own_instances(world):
     def other(number):
         return world.register(world.instance("db", number))
@@ -189,6 +190,7 @@ async def test_a_service_wakes_for_its_own_instances(world):
         await world.register(removed=[world.instance("db", n) for n in range(3)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owner", ["job/web", "allocation/{}"])
 async def test_the_services_of_a_job_or_allocation_wake_for_their_own(
     make_world, owner
@@ -255,6 +257,7 @@ async def test_a_choice_wakes_only_if_it_changes_also_after_a_takeover(make_worl
     )
 
 
+@pytest.mark.slow
 async def test_a_choice_from_the_last_page_misses_no_change(with_acls):
     world, choice = with_acls, Choice(1, "k")
     others = [world.instance("web", number) for number in range(30)]
@@ -269,6 +272,7 @@ async def test_a_choice_from_the_last_page_misses_no_change(with_acls):
     )
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("protocol", "offset"), [("http", 0), ("rpc", 0), ("rpc", 10**15)]
 )
@@ -290,6 +294,7 @@ async def test_a_server_that_is_behind_the_client_misses_no_change(
     assert await asking == await world.ask(read)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("namespace", ["default", "*"])
 async def test_a_templates_list_of_services_wakes_for_names_and_tags(
     make_world, namespace
@@ -324,6 +329,7 @@ async def test_any_other_list_of_services_wakes_for_each_instance(with_acls, nam
     assert (await asking)[0] == (await world.ask(read, index))[0] > index
 
 
+@pytest.mark.slow
 async def test_a_variable_wakes_for_its_lock_and_not_for_a_renewal(with_acls):
     world, lock = with_acls, {"TTL": "1h"}
 
@@ -356,6 +362,7 @@ async def test_a_variable_wakes_for_itself_whether_it_exists_or_not(world):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("namespace", ["default", "*"])
 async def test_a_list_of_variables_wakes_for_its_prefix(world, namespace):
@@ -372,6 +379,7 @@ async def test_a_list_of_variables_wakes_for_its_prefix(world, namespace):
         )
 
 
+@pytest.mark.slow
 async def test_a_list_of_variables_does_not_wake_for_hidden_ones(with_acls):
     await with_acls.check(
         variables(""),
@@ -380,6 +388,7 @@ async def test_a_list_of_variables_does_not_wake_for_hidden_ones(with_acls):
     )
 
 
+@pytest.mark.slow
 async def test_a_list_wakes_for_a_path_that_has_opened_to_its_task(with_acls):
     world, state = with_acls, with_acls.api.replica.state()
     web = state.jobs["default", "web"]
@@ -397,6 +406,7 @@ async def test_a_list_wakes_for_a_path_that_has_opened_to_its_task(with_acls):
     assert (await asking)[1] != before
 
 
+@pytest.mark.slow
 async def test_a_new_root_key_is_no_change_of_a_list(with_acls):
     world, state = with_acls, with_acls.api.replica.state()
     await world.write(OWN)
@@ -408,6 +418,7 @@ async def test_a_new_root_key_is_no_change_of_a_list(with_acls):
     (await world.waiting(variables(""), index)).cancel()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("is_restored", [False, True])
 async def test_new_rights_wake_a_list(with_acls, is_restored):
     world = with_acls
@@ -422,6 +433,7 @@ async def test_new_rights_wake_a_list(with_acls, is_restored):
     )
 
 
+@pytest.mark.slow
 async def test_the_end_of_its_task_ends_a_selective_wait(with_acls):
     world, read = with_acls, service("none", Choose="1|k")
     asking = await world.waiting(read, (await world.ask(read))[0])
@@ -441,6 +453,7 @@ READS = [service("web"), service("web", Choose="1|k"), names()]
 READS += [variable(OWN), variables(OWN)]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("how", ["restore", "install"])
 async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
@@ -479,6 +492,7 @@ async def test_a_replaced_state_is_news_and_is_followed(with_acls, how):
     await check(register)
 
 
+@pytest.mark.slow
 async def test_a_change_that_is_forgotten_is_not_missed(with_acls, monkeypatch):
     monkeypatch.setattr(changes, "CHANGES_MAX", 4)
     world = with_acls

@@ -124,6 +124,7 @@ def test_times_are_written_as_an_agent_reads_them():
     assert codec.encode(Timestamp(0)).hex() == "c40f01" + "00" * 12 + "ffff"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "value",
     [

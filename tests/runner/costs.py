@@ -16,7 +16,7 @@ from tests.runner import sweeps
 
 MARKS = ("release", "slow", "sweep")
 """A test counts for the first of these marks that it has."""
-QUICK_S_MAX = 0.2
+QUICK_S_MAX = 0.1
 """For all cases of a test together."""
 
 

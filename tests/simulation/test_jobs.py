@@ -89,6 +89,7 @@ def test_a_drain_moves_what_is_on_a_node():
     assert verdict.counts["event allocation.placed"] >= 4
 
 
+@pytest.mark.slow
 def test_a_node_that_perishes_is_found_out_and_replaced():
     verdict = play_one(small(Perish(at_ms=2500, node="n1"), Perish(at_ms=2500, node="n2")))  # fmt: skip
 
@@ -97,6 +98,7 @@ def test_a_node_that_perishes_is_found_out_and_replaced():
     assert verdict.counts["event allocation.placed"] == 4
 
 
+@pytest.mark.slow
 def test_a_task_that_fails_is_replaced():
     verdict = play_one(small(*(FailTask(at_ms=3500, node=one) for one in ("n1", "n2"))))
 
@@ -104,6 +106,7 @@ def test_a_task_that_fails_is_replaced():
     assert verdict.counts["event allocation.placed"] > 2
 
 
+@pytest.mark.slow
 def test_a_silent_agent_loses_its_work_and_is_seen_to_come_back():
     watch = Follow(at_ms=2000, op=2, server="server1", node="", wait_ms=1000)
     hush = Hush(at_ms=2500, node="n1", for_ms=8000)
@@ -116,6 +119,7 @@ def test_a_silent_agent_loses_its_work_and_is_seen_to_come_back():
     assert 4 <= verdict.counts["event allocation.placed"] <= 6
 
 
+@pytest.mark.slow
 def test_the_agent_of_a_purged_node_registers_again():
     verdict = play_one(small(PurgeNode(at_ms=2500, op=2, server="server1", node="n1")))
 
@@ -124,6 +128,7 @@ def test_the_agent_of_a_purged_node_registers_again():
     assert verdict.counts["event node.registered"] == 3 + len(SPARES)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @either_agent
 def test_a_task_that_completes_while_it_is_wanted_is_replaced(is_nomad):

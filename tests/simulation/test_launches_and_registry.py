@@ -135,6 +135,7 @@ def test_a_launch_beside_a_child_is_found_where_overlap_is_prohibited(
     assert result(cluster, LAUNCHED_ONCE) is Result.VIOLATED
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("steps_s", "expected"),
     [

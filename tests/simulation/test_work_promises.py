@@ -107,6 +107,7 @@ def test_an_ended_task_that_is_shown_as_running_is_found():
     assert text.startswith(f"{hidden.name} has ended")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("block", "limit"),
     [({}, 1), ({"Update": {"MaxParallel": 2}}, 2), ({"Update": {"MaxParallel": 0}}, 4)],

@@ -300,6 +300,7 @@ async def two_moments():
     return older, file_contents(disk)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("lost_bytes", [200, 1024, 4096, 8192])
 @pytest.mark.parametrize("how", ["zeroed", "cut off", "as it was"])
 async def test_a_lost_end_is_damage_though_nothing_in_the_journal_shows_it(
@@ -437,6 +438,7 @@ async def test_a_snapshot_takes_the_place_of_a_log_that_lacks_its_last_entry(
     assert open_journal(disk, snapshot=snapshot).last_index() == snapshot.index + 1
 
 
+@pytest.mark.slow
 async def test_the_mark_of_a_snapshot_that_takes_over_may_need_a_segment():
     file_counts = set()
     for body_bytes in range(820, 960):

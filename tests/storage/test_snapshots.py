@@ -126,6 +126,7 @@ async def test_the_size_of_the_state_is_known_after_writing_and_after_loading(di
     )
 
 
+@pytest.mark.slow
 async def test_what_was_written_is_there_after_a_restart(disk):
     info = await store_on(disk).write(meta(), full_state())
 
@@ -144,6 +145,7 @@ async def test_the_same_state_is_the_same_file_everywhere():
     assert len({disk.read_file(snapshot_name(10, 2)) for disk in disks}) == 1
 
 
+@pytest.mark.slow
 async def test_a_state_of_many_frames_comes_back(disk, monkeypatch):
     monkeypatch.setattr(snapshots, "FRAME_BYTES", 1000)
     monkeypatch.setattr(snapshots, "READ_BYTES", 777)
@@ -213,6 +215,7 @@ async def test_others_have_their_turn_by_time_and_by_count(
     assert clock.sleeps == [0, 0] * (count + sorting_count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [SnapshotStore.load, SnapshotStore.load_now])
 async def test_a_frame_of_a_release_without_a_bound_is_read(monkeypatch, load):
     store = store_on(MemoryDisk())
@@ -303,6 +306,7 @@ LOADS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("load", LOADS, ids=["sliced", "at once"])
 async def test_a_damaged_file_is_refused_with_its_name_and_what_to_do(load):
@@ -472,6 +476,7 @@ async def written(state):
     return disk.read_file(info.name) or b""
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("size", [50, 100_000])
 async def test_what_is_received_is_what_was_sent(disk, size):

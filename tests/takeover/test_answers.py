@@ -69,6 +69,7 @@ def serve(api, imported):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("folder", "count"), [(RECORDED, 68), (BUSY, 48)])
 async def test_every_answer_is_nomads(listed, folder, count):
     answers = json.loads((folder / "answers.json").read_text())

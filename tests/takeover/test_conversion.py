@@ -64,6 +64,7 @@ def check(state):
     assert pieces_of(load(pieces_of(state))) == pieces_of(state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", [RECORDED, BUSY])
 def test_state_keeps_the_invariants_and_needs_no_change(folder):
     imported = recorded(folder)
@@ -94,6 +95,7 @@ def test_order_of_records_does_not_matter(edited):
     assert pieces_of(edited.imported().state) == before
 
 
+@pytest.mark.slow
 def test_unchanged_job_files_make_no_new_version():
     state, is_same = recorded(BUSY).state, {}
     for path in FILES.glob("[01]*.json"):
@@ -108,6 +110,7 @@ def test_unchanged_job_files_make_no_new_version():
     assert len(is_same) == 17
 
 
+@pytest.mark.slow
 def test_what_nomad_adds_to_a_record_when_it_is_read_is_no_loss(edited):
     losses = edited.imported().report.losses
     edited.first(POLICY)["RulesJSON"] = {"Raw": "node {}"}
@@ -132,6 +135,7 @@ def test_node_is_known_by_its_secret(edited):
     assert state.nodes_with_secret(secret_digest(secret)) == state.node_keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pool", "kept"), [("", "default"), ("gpu", "gpu")])
 def test_node_stays_in_its_pool_or_gets_the_default(edited, pool, kept):
     edited.first(NODE)["NodePool"] = pool
@@ -169,6 +173,7 @@ def test_live_tasks_keep_the_tokens_that_nomad_signed():
     assert state.admissions == dict.fromkeys(state.nodes, Admission(is_agent=True))
 
 
+@pytest.mark.slow
 def test_version_that_only_an_allocation_has_is_kept(edited):
     edited.drop(VERSION, ID="web")
 
@@ -233,6 +238,7 @@ def test_deployment_that_nomad_has_yet_to_cancel_is_cancelled(edited):
     assert statuses == {0: "successful", 1: "cancelled", 2: "running"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_stopped", "version", "why"),
     [(True, 2, "stopped"), (False, 1, "newer version")],
@@ -272,6 +278,7 @@ def test_allocations_of_an_earlier_job_of_that_name_are_not_counted(edited):
     assert summary.summary["g"].running == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("status", ["running", "failed"])
 def test_group_that_nomad_left_out_of_a_deployment_is_still_scheduled(edited, status):
     deployment = edited.first(DEPLOYMENT, JobID="web", JobVersion=2)
@@ -286,6 +293,7 @@ def test_group_that_nomad_left_out_of_a_deployment_is_still_scheduled(edited, st
     assert state.deployments[deployment["ID"]].task_groups["g"].auto_revert
 
 
+@pytest.mark.slow
 def test_disconnect_that_nomad_has_yet_to_evaluate_is_completed(tmp_path):
     edited = Edited(tmp_path, BUSY)
     edited.first(ALLOCATION, JobID="away")["ClientStatus"] = "running"
@@ -375,6 +383,7 @@ def test_nil_in_a_map_or_list_of_records_is_left_out(edited):
     assert [one.message for one in node.events] == ["kept"]
 
 
+@pytest.mark.slow
 def test_allocation_from_before_nomad_0_9_keeps_its_resources_and_ports(edited):
     for allocation in edited.all(ALLOCATION):
         del allocation["AllocatedResources"]
@@ -399,6 +408,7 @@ def test_unknown_allocation_says_since_when(edited):
     assert (since.value, since.time.ns) == ("unknown", sent["ModifyTime"])
 
 
+@pytest.mark.slow
 def test_tokens_that_an_old_nomad_left_in_a_job_are_dropped(edited):
     for job in edited.copies_of("web"):
         job |= {"ConsulToken": "hunter2", "VaultToken": "hunter2"}
@@ -486,6 +496,7 @@ def deep(depth):
     return json.loads("[" * depth + "]" * depth)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("kind", "change", "text"),

@@ -63,6 +63,7 @@ def test_only_the_indexes_that_agents_see_change(state):
     assert Path("copy").stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 def test_the_tar_ends_without_padding_and_has_the_index_of_the_table(state):
     hand_back(BACKUP, "copy", latest=state)
 
@@ -72,6 +73,7 @@ def test_the_tar_ends_without_padding_and_has_the_index_of_the_table(state):
     assert b"allocs\xa5Value\xce" + index.to_bytes(4) in tar
 
 
+@pytest.mark.slow
 def test_what_has_ended_since_is_ended_and_gets_an_evaluation(state):
     plain, web, system = (live(state, name) for name in ("plain", "web", "sys"))
     state.put(State.allocations, replace(plain, client_status="failed"))
@@ -104,6 +106,7 @@ def test_what_has_ended_since_is_ended_and_gets_an_evaluation(state):
     assert [line[-3:] for line in ran.out.splitlines()[1:3]] == ["= 3", "= 1"]
 
 
+@pytest.mark.slow
 def test_a_job_gets_one_evaluation_however_many_allocations_have_ended(state):
     for _ in range(2):
         state.put(State.allocations, replace(live(state, "web"), desired_status="stop"))
@@ -114,6 +117,7 @@ def test_a_job_gets_one_evaluation_however_many_allocations_have_ended(state):
     assert len(evaluations) == len(state.evaluations) + 1
 
 
+@pytest.mark.slow
 def test_what_has_started_since_is_running(edited):
     state = edited.imported().state
     id_ = live(state, "plain").id

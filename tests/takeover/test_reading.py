@@ -95,6 +95,7 @@ def test_unzipped_or_repacked_archive_is_read(tmp_path, is_packed_again):
     assert imported.report == recorded().report
 
 
+@pytest.mark.slow
 def test_records_may_span_the_pieces_that_are_read(monkeypatch):
     whole = recorded().report
     monkeypatch.setattr(archive, "READ_BYTES", 37)
@@ -145,6 +146,7 @@ BAD_FILES = {
 }  # fmt: skip
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", BAD_FILES)
 def test_bad_file_is_refused(tmp_path, name):
     content, text = BAD_FILES[name]
@@ -163,6 +165,7 @@ BAD_RECORDS = {
 }  # fmt: skip
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", BAD_RECORDS)
 def test_bad_record_is_refused(edited, name):
     content, text = BAD_RECORDS[name]
@@ -171,6 +174,7 @@ def test_bad_record_is_refused(edited, name):
     assert text in refusal(edited.write(content))
 
 
+@pytest.mark.slow
 def test_long_record_is_refused_before_it_is_whole(edited, monkeypatch):
     monkeypatch.setattr(archive, "RECORD_BYTES_MAX", 1 << 20)
 
@@ -179,6 +183,7 @@ def test_long_record_is_refused_before_it_is_whole(edited, monkeypatch):
     assert "has over 1048576 bytes" in refusal(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [NODE, ALLOCATION])
 def test_record_of_too_many_values_is_refused(edited, monkeypatch, kind):
     monkeypatch.setattr(records, "VALUES_MAX", 10_000)
@@ -201,6 +206,7 @@ def test_what_is_no_file_is_refused(tmp_path):
     assert refusal(tmp_path) == refusal(tmp_path / "pipe") == "it is not a regular file"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("given", [".", "server", "server/keystore", "file"])
 def test_keystore_is_a_data_directory_or_any_part_of_it(tmp_path, given):
     (folder := tmp_path / "server/keystore").mkdir(parents=True)
@@ -268,6 +274,7 @@ def test_an_imported_lock_is_held_by_nobody_until_it_runs_out(tmp_path):
     assert (lease.lock, lease.id_sha256) == (old.lock, b"")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["ed888dc-v3", "1855ed5-v3", "1855ed5-v4"])
 def test_snapshot_of_a_release_keeps_its_indexes(tmp_path, name):
     logs = recordings.read(name).values()
@@ -301,6 +308,7 @@ def test_our_variables_need_the_keyring(tmp_path):
     assert "has no key" in refusal(path, KEY_FILE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, INDEX_MAX])
 def test_snapshot_with_an_impossible_index_is_refused(tmp_path, index):
     content = own_file(pieces_of(recorded().state), index)

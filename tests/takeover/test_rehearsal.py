@@ -117,6 +117,7 @@ def test_a_cluster_without_variables_gets_no_key(edited):
     assert (imported.root_keys, imported.state.root_keys) == ((), {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_acls", [None, False])
 def test_the_only_token_is_a_new_one(has_acls):
     made = read_rehearsal(OF_NOMAD, has_acls=has_acls)

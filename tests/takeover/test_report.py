@@ -48,6 +48,7 @@ def test_what_has_no_table_here_is_named():
     assert not report.risks
 
 
+@pytest.mark.slow
 def test_deadlines_that_run_on_are_noted(edited):
     edited.first(SCHEDULER)["PauseEvalBroker"] = True
     for job in edited.copies_of("web"):
@@ -252,6 +253,7 @@ def test_policy_that_does_not_parse_here_is_a_loss(edited):
     assert found(edited.imported().report.losses) == {"ACL policies": ("readers",)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job_id", ["", "*"])
 def test_policy_for_all_tasks_of_a_namespace_is_named(edited, job_id):
     edited.first(POLICY)["JobACL"] = {"Namespace": "default", "JobID": job_id}
@@ -259,6 +261,7 @@ def test_policy_for_all_tasks_of_a_namespace_is_named(edited, job_id):
     assert found(edited.imported().report.notes)["ACL policies"] == ("readers",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job_id", "names"), [("usesvar", ["usesvar.g[0]"]), ("web", [])]
 )
@@ -272,6 +275,7 @@ def test_policy_of_a_job_that_does_not_parse_endangers_its_templates(
     assert [one.name for one in edited.imported().report.risks] == names
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("settings", "lost"),
     [

@@ -117,6 +117,7 @@ async def test_directory_of_a_running_server_is_not_touched(tmp_path, imported):
     assert tree(tmp_path) == ["lock"]
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", ["a/b/data", "."])
 @pytest.mark.parametrize("is_cancelled", [False, True])

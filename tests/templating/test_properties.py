@@ -92,6 +92,7 @@ def test_any_format_prints_or_is_refused(form, operand):
         assert text.startswith("\n<")
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(st.text().filter(lambda text: "{{" not in text))
 def test_text_without_an_action_stays_as_it_is(text):
@@ -111,6 +112,7 @@ def test_any_bytes_come_back_from_quotes_and_from_base64(string):
     assert text_of(f"{{{{ {quoted} | base64Encode | base64Decode }}}}") == text
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @given(
     DOCUMENTS, st.sampled_from(sorted(one for one in FUNCTIONS if "JSON" in one)[1:])
@@ -134,6 +136,7 @@ def test_quotient_and_remainder_make_up_the_number(number, divisor):
     assert text_of(text) == str(number)
 
 
+@pytest.mark.slow
 @given(st.text("abé"), st.text("abé", min_size=1, max_size=2), st.text("xy"))
 def test_three_ways_to_replace_agree(text, old, new):
     ways = (

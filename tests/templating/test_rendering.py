@@ -117,6 +117,7 @@ def test_an_item_in_place_of_a_string_gets_a_hint():
     assert error.cause.endswith("an item's text is its .Value")
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("name", sorted(FUNCTIONS))
 def test_no_error_of_a_function_shows_a_value(name):
@@ -230,6 +231,7 @@ def test_a_long_chain_of_else_if_is_not_deep():
     assert rendered(text).text == "last"
 
 
+@pytest.mark.slow
 def test_a_thousand_instances_fit_the_limits():
     web = [
         Service(f"{at}", "web", "10.0.0.1", at, tags=("a", "b")) for at in range(1000)

@@ -83,6 +83,7 @@ def test_work_outlasts_a_forced_drain_until_the_delay_is_ended(cluster, busy):
     assert running_on(cluster, busy) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(("between", "left"), [(5, 0), (0, 1)])
 def test_only_a_delay_of_zero_forgets_when_a_delay_began(cluster, between, left):
@@ -99,6 +100,7 @@ def test_only_a_delay_of_zero_forgets_when_a_delay_began(cluster, between, left)
     assert running_on(cluster, node_id) == left
 
 
+@pytest.mark.slow
 def test_the_stop_of_a_job_is_not_delayed(cluster, busy):
     with cluster.slow_drain():
         cluster.client.jobs.stop("web")
@@ -122,6 +124,7 @@ def test_a_slow_drain_needs_a_time(cluster):
         pass
 
 
+@pytest.mark.slow
 def test_a_reboot_shows_in_holds_and_changes_nothing_else(cluster, busy):
     nodes = cluster.client.nodes
     with cluster.slow_drain():
@@ -136,6 +139,7 @@ def test_a_reboot_shows_in_holds_and_changes_nothing_else(cluster, busy):
     assert after.holds[0].ready_index > before.holds[0].ready_index
 
 
+@pytest.mark.slow
 def test_only_a_node_with_a_simulated_agent_can_be_rebooted(cluster, busy):
     bare = cluster.add_node(Name="bare")
     stopped = cluster.run_agents(name_prefix="stopped")
@@ -149,6 +153,7 @@ def test_only_a_node_with_a_simulated_agent_can_be_rebooted(cluster, busy):
     assert busy not in {one.id for one in cluster.client.nodes.list()}
 
 
+@pytest.mark.slow
 def test_a_reboot_does_not_end_a_silence(cluster, busy):
     with cluster.silence(f'ID == "{busy}"'):
         cluster.reboot(busy)

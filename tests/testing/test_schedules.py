@@ -84,6 +84,7 @@ def asks_once(cluster, faults):
         SyncClient(cluster.url).nodes.list()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("test", "replay", "text"),
     [
@@ -131,6 +132,7 @@ def test_bad_arguments_are_refused():
         given_faults(asks_once)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_the_leader_is_found_though_a_server_comes_back_during_the_election(seed):

@@ -153,6 +153,7 @@ def awaits_an_answer(bed):
     yield from watches(bed)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("daemon", "first_s", "second_s"),
     [
@@ -195,6 +196,7 @@ def dies(bed):
     return 1
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("daemon", "verdict", "end"),
     [

@@ -86,6 +86,7 @@ def test_an_early_call_is_found_although_its_arguments_vary(other):
     assert judged(program, SLOW) == ("finding", harm)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("lines", "harm"),
     [

@@ -46,6 +46,7 @@ def search(line):
     return run_command(["test", *line.split()])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("reaction", "line", "verdict", "end"),
     [
@@ -67,6 +68,7 @@ def test_a_purge_is_judged_by_the_other_nodes(bed, reaction, line, verdict, end)
     assert run["Text"].endswith(end)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("faults", "verdict"),
     [("all", "warning"), ("all,closed", "warning"), ("all,purge", "finding")],

@@ -121,6 +121,7 @@ def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):
     assert skipped.get("message") == f"warning: {last['Text']}"
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "more"),
     [
@@ -150,6 +151,7 @@ def test_a_command_needs_no_write_unless_only_writes_are_to_fail(search, flags, 
     assert (ran.code, "it makes no write" in ran.out) == (code, True), ran
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("flags", ["", "-json", "-stub ssh", "-check true"])
 @pytest.mark.parametrize(
     ("program", "is_warned"), [("reads", True), ("misreads", False)]
@@ -172,6 +174,7 @@ def test_the_lack_of_a_write_is_told_before_the_command_runs_again():
     assert run_counts == [1]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("program", ["closes_two", "misreads", "ignores"])
 def test_a_replay_line_gives_a_finding_even_of_a_warning(search, program):
     found = search(f"-- {program}")

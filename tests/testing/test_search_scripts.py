@@ -128,6 +128,7 @@ def test_a_message_is_never_too_early(judged, line, verdict):
     assert judged("slow_drain@1", reboots(line))[0] == verdict
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "usual", "after_error", "flags", "verdict"),
     [
@@ -232,6 +233,7 @@ def calls_in_each_round(line, usual, slow, *, reads=True):
     return program
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("trial", ["slow_drain@1", "504@1"])
 @pytest.mark.parametrize(
     "program",
@@ -247,6 +249,7 @@ def test_a_call_in_each_round_of_a_wait_is_no_bug(judged, trial, program):
     assert judged(trial, program) == PASSED
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("line", "usual", "slow", "harm"),
     [
@@ -322,6 +325,7 @@ def lists(after_error):
     return program
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("after_error", "flags", "outcome"),
     [
@@ -376,6 +380,7 @@ def test_output_that_cannot_be_compared_is_named(search, printed, gap):
 # Work on the drained node
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("flags", "verdict"),
     [

@@ -198,6 +198,7 @@ def test_schedules_of_faults_begin_with_the_snapshot():
     assert seen == ["eligible"] * 2
 
 
+@pytest.mark.slow
 def test_a_snapshot_without_nodes_will_do_and_another_file_is_named(tmp_path):
     path = tmp_path / "empty.snap"
     with simulated_cluster(1) as cluster, path.open("wb") as file:
@@ -209,6 +210,7 @@ def test_a_snapshot_without_nodes_will_do_and_another_file_is_named(tmp_path):
         simulated_cluster(snapshot=tmp_path / "none.snap").__enter__()
 
 
+@pytest.mark.slow
 def test_nodes_are_added_beside_those_that_another_test_has_added(tmp_path):
     path = tmp_path / "added.snap"
     with simulated_cluster(1) as cluster, path.open("wb") as file:

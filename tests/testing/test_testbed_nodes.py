@@ -123,6 +123,7 @@ def test_each_node_of_a_fixture_has_its_own_reserved_address():
     assert found == {f"198.18.0.{number}" for number in range(1, 7)}
 
 
+@pytest.mark.slow
 def test_after_a_rewind_nodes_keep_their_addresses_and_new_nodes_get_others():
     with simulated_cluster(1) as cluster:
         cluster.run_agents(2)

@@ -116,6 +116,7 @@ def blocks_the_loop(cluster):
     asyncio.run(tool())
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("tool", "text"),
     [

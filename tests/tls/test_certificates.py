@@ -159,6 +159,7 @@ def test_an_authority_that_was_kept_issues_on():
     certificate_of(pair).verify_directly_issued_by(certificate_of(kept))
 
 
+@pytest.mark.slow
 def test_what_is_no_authority_is_refused_without_its_key():
     one, other = make_authority(), make_authority()
     leaf = server_pair(one)

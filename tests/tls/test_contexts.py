@@ -81,6 +81,7 @@ def test_older_versions_of_tls_are_refused():
         meet(one, two)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("mine", "yours"),
     [
@@ -96,6 +97,7 @@ def test_while_keys_are_exchanged_both_are_accepted(mine, yours):
     assert meet(two, one) == ("server1", "server2")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mine", "yours"), [([KEY], [OTHER_KEY]), ([KEY], [OTHER_KEY, KEY])]
 )
@@ -104,6 +106,7 @@ def test_another_key_is_not_accepted(mine, yours):
         meet(keyed(*mine), keyed(*yours))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_key_file_has_one_key_in_each_line(tmp_path, encoding):
     path = write_secret(tmp_path / "key", f"{KEY}\n{OTHER_KEY}\n".encode(encoding))
@@ -191,6 +194,7 @@ def test_a_server_of_another_region_is_refused():
         meet(one, two)
 
 
+@pytest.mark.slow
 @pytest.mark.sweep
 @pytest.mark.parametrize(
     ("dns_names", "reason"),
@@ -217,6 +221,7 @@ def test_a_certificate_of_the_right_authority_must_name_one_server(
         one.peer_name(server)
 
 
+@pytest.mark.slow
 def test_a_certificate_with_a_name_that_is_no_text_is_refused(tmp_path):
     ca = derived_authority(bytes(32))
     one = certified(tmp_path / "1", server_pair(ca), ca)
@@ -242,6 +247,7 @@ def test_a_name_is_kept_as_it_is(tmp_path):
         assert one.peer_name(server) == name
 
 
+@pytest.mark.slow
 def test_a_client_without_a_certificate_is_refused():
     with pytest.raises(ssl.SSLError, match=r"(?i)peer.did.not.return.a.cert"):
         shake_hands(keyed(KEY).contexts.accepting, client_context(skip_verify=True))
@@ -255,6 +261,7 @@ def own_certificate_is_refused(directory, pair, *trusted, **names):
     return text.partition('": ')[2]
 
 
+@pytest.mark.slow
 def test_what_peers_would_refuse_is_refused_at_start(tmp_path):
     ca, other = make_authority(), make_authority()
 
@@ -319,6 +326,7 @@ def test_a_file_without_authorities_is_refused(tmp_path, content, reason):
         PeerTls(ServerConfig(**settings))
 
 
+@pytest.mark.slow
 def test_reloading_takes_what_is_there_now(tmp_path):
     old, new = make_authority(), make_authority()
     one = certified(tmp_path, server_pair(old), old)
@@ -338,6 +346,7 @@ def test_reloading_takes_what_is_there_now(tmp_path):
     assert meet(one, two) == ("server2", "server1")
 
 
+@pytest.mark.slow
 def test_reloading_what_cannot_be_used_changes_nothing(tmp_path):
     ca = make_authority()
     one = certified(tmp_path, server_pair(ca), ca)
@@ -393,6 +402,7 @@ def test_a_client_knows_the_server_by_its_authority(tmp_path):
         shake_hands(accepting, unaware)
 
 
+@pytest.mark.slow
 def test_tls_1_2_is_for_clients_only(tmp_path):
     accepting = http_context(http_settings(tmp_path, make_authority()))
     assert accepting is not None
