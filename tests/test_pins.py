@@ -71,7 +71,8 @@ def test_only_macs_are_held_to_older_versions(system, machine, release, capped):
         "python_version": "3.14",
     }
 
-    found = {x.name for x in DEPENDENCIES if x.marker and x.marker.evaluate(facts)}
+    limited = [x for x in DEPENDENCIES if "<" in str(x.specifier)]
+    found = {x.name for x in limited if x.marker and x.marker.evaluate(facts)}
 
     assert found == capped
 
