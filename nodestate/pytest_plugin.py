@@ -9,9 +9,8 @@ pytest finds this by itself wherever nodestate is installed. Each run of its loa
 module, so that what a server needs is only loaded by the first test that wants one.
 """
 
-import os
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
 SERVERS: Final = 3
 MARKER: Final = "nodestate_from"
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
-_HOST: Final = "127.0.0.1"
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -34,48 +32,27 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
-@contextmanager
-def _bypassing_proxies() -> Iterator[None]:
-    """Add the servers' host to both spellings of `no_proxy`: tools differ in which they read."""
-    before = {name: os.environ.get(name) for name in ("no_proxy", "NO_PROXY")}
-    during = {}
-    for name, value in before.items():
-        # Twice, to tell our value from the plain host that a user's fixture may set.
-        hosts = value or before[name.swapcase()] or f"{_HOST},{_HOST}"
-        # A star means every host only while it stands alone.
-        is_covered = hosts == "*" or _HOST in hosts.split(",")
-        during[name] = hosts if is_covered else f"{hosts},{_HOST}"
-    os.environ.update(during)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            if os.environ.get(name) != during[name]:
-                continue  # a fixture of wider scope has set it, for later tests too
-            if value is None:
-                del os.environ[name]
-            else:
-                os.environ[name] = value
-
-
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, Any, None]:
     """Bypass proxies before a test's first fixture: some clients read `no_proxy` only once."""
     with ExitStack() as stack:
         if "_nodestate_environment" in getattr(item, "fixturenames", ()):
-            stack.enter_context(_bypassing_proxies())
+            from nodestate.no_proxy import bypassing_proxies  # noqa: PLC0415  see above
+
+            stack.enter_context(bypassing_proxies())
         yield
 
 
 @pytest.fixture
 def _nodestate_environment() -> Iterator[None]:
+    from nodestate.no_proxy import bypassing_proxies  # noqa: PLC0415  see above
     from nodestate.portable import IS_WINDOWS, NEEDS_WSL  # noqa: PLC0415  see above
 
     if IS_WINDOWS:
         pytest.fail(NEEDS_WSL, pytrace=False)
     # Again, because an earlier fixture may have replaced `no_proxy`, and the hook above does not
     # see a call of `getfixturevalue`.
-    with _bypassing_proxies():
+    with bypassing_proxies():
         yield
 
 

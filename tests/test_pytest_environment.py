@@ -1,11 +1,13 @@
-"""The fixtures behind a company's proxy, and on Windows. No server runs here."""
+"""The fixtures behind a company's proxy, and on Windows."""
 
-import importlib
 import os
+from urllib.request import proxy_bypass_environment
 
 import pytest
 
 from nodestate import portable, pytest_plugin
+from nodestate.no_proxy import bypassing_proxies
+from nodestate.testing import given_faults, schedules, simulated_cluster
 
 pytest_plugins = ["pytester"]
 
@@ -16,9 +18,8 @@ NAMES = ("no_proxy", "NO_PROXY")
 def plain_environment(monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     for name in NAMES:
-        monkeypatch.setenv(
-            name, ""
-        )  # so that the end of the test restores its absence too
+        # Set first, so that the end of the test restores its absence too.
+        monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
 
 
@@ -45,15 +46,35 @@ def test_each_spelling_keeps_its_hosts(monkeypatch, before, during):
         if value is not None:
             monkeypatch.setenv(name, value)
 
-    with pytest_plugin._bypassing_proxies():
+    with bypassing_proxies():
         assert tuple(map(os.getenv, NAMES)) == during
 
     assert tuple(map(os.getenv, NAMES)) == before
 
 
+def test_only_the_spelling_that_a_user_has_set_stays():
+    with bypassing_proxies():
+        os.environ["no_proxy"] = "a"
+
+    assert tuple(map(os.getenv, NAMES)) == ("a", None)
+
+
+def test_schedules_bypass_proxies(monkeypatch):
+    def start(*_, **__):
+        raise LookupError(proxy_bypass_environment("127.0.0.1"))
+
+    monkeypatch.setattr(schedules, "running_cluster", start)
+
+    with pytest.raises(LookupError, match="True"):
+        given_faults()(lambda cluster, faults: (cluster, faults))()
+
+
+def test_virtual_time_bypasses_proxies():
+    with simulated_cluster(1):
+        assert proxy_bypass_environment("127.0.0.1")
+
+
 def test_wider_fixtures_bypass_proxies_and_other_tests_do_not(pytester):
-    # An inner run unloads what it imports, and compiled modules cannot be loaded twice.
-    importlib.import_module("nodestate.testing.faults")
     tests = """
         import os, pytest
 

@@ -22,6 +22,7 @@ from typing_extensions import override
 
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import Setting
+from nodestate.no_proxy import bypassing_proxies
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
@@ -218,7 +219,7 @@ def given_faults(  # noqa: PLR0913  all but the kinds are options
         @functools.wraps(test)
         def run_all(*args: Any, **kwargs: Any) -> None:
             __tracebackhide__ = True
-            with ExitStack() as running:
+            with bypassing_proxies(), ExitStack() as running:
                 if virtual_time:
                     empty: _EmptyCluster = functools.partial(
                         simulated_cluster,

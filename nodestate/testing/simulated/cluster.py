@@ -26,6 +26,7 @@ from nodestate.local.processes import (
 )
 from nodestate.local.switches import SwitchedClock, SwitchedNetwork
 from nodestate.logs import LogFeed
+from nodestate.no_proxy import bypassing_proxies
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.simulated.disk import MemoryDisk
@@ -76,7 +77,7 @@ def simulated_cluster(
     rng = random.Random(seed)  # noqa: S311  no secrets
     loop = SocketLoop(SimulatedNetwork(rng))  # type: ignore[abstract]  # no pipes, no UDP
     ports = _ports(3 * count)
-    with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
+    with bypassing_proxies(), tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         laid_out, rehearsal = lay_out_from(
             snapshot, Path(name), count, {**SETTINGS, **(settings or {})}, ports[count:]
         )
