@@ -240,6 +240,8 @@ def test_every_command_of_a_page_works(programs, tmp_path, page):
     # curl exits with 0 at any status, unless it is told otherwise.
     environment["CURL_HOME"] = str(tmp_path)
     (tmp_path / ".curlrc").write_text("fail\n")
+    if " -stub " in text_of(page):
+        environment["TMPDIR"] = str(tmp_path)  # the stubs outlive the search
     written = tmp_path / "written"
 
     # A file: whoever is left running would keep a pipe open.

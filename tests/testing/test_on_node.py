@@ -72,7 +72,10 @@ def testbed(harmless):
         running.listening_at(FixedPort(port)),
     ):
         running.set_up([])
+        stubs = Path(printed(running, "command -v aws")).parent
+        assert stubs.name.startswith("nodestate-stubs-")
         yield running
+    shutil.rmtree(stubs)
 
 
 def printed(testbed, script):
