@@ -87,8 +87,8 @@ def test_errors_of_both_loops_have_the_words_of_linux(number, winerror, expected
     assert system_reason(error) == expected
 
 
-@pytest.mark.parametrize("alive", ["c", ""])
-async def test_slow_refusals_leave_time_for_each_server(monkeypatch, alive):
+@pytest.mark.parametrize(("alive", "refusal_s"), [("c", 2.05), ("", 2.05), ("", 1.05)])
+async def test_slow_refusals_leave_time_for_each_server(monkeypatch, alive, refusal_s):
     monkeypatch.setattr(transport, "REFUSAL_S_MAX", 2.5)
     clock = FakeClock()
     asked = []
@@ -97,7 +97,7 @@ async def test_slow_refusals_leave_time_for_each_server(monkeypatch, alive):
         asked.append(address)
         if address == alive:
             return Reply(200, {}, b"")
-        clock.pause(2.05)
+        clock.pause(refusal_s)
         raise UnreachableError("refused")
 
     calls = transport.Transport(
@@ -131,6 +131,17 @@ def test_the_wait_for_a_lost_lock_wakes_for_ctrl_c(monkeypatch, timeout_s, expec
 
     assert not lock.wait_until_lost(timeout_s)
     assert waits == expected
+
+
+def test_no_directory_is_opened_for_a_sync(monkeypatch, tmp_path):
+    monkeypatch.setattr(portable, "IS_WINDOWS", True)
+
+    portable.sync_directory(tmp_path / "cannot be opened")
+
+
+def test_elsewhere_a_wait_is_one_call():
+    assert portable.wait_interruptibly(dict) == {}
+    assert portable.wait_interruptibly(dict, 5) == {"timeout": 5}
 
 
 def test_a_blocking_call_wakes_for_ctrl_c(monkeypatch):
