@@ -2,21 +2,25 @@
 
 Its loads are long enough to contain the history's transactions, which the short rounds of
 `loads` may miss. Then 64 clients send each kind of write to the same 3,072 empty nodes: a fixed
-number of writes, so that all sides reach the next kind with the same state.
+number of writes, so that all sides reach the next kind with the same state. Last, they evaluate
+new nodes that have work: only there does Nomad write an evaluation to its log.
 
 With `--versus no-history`, the ratio of the p99 shows what the history costs.
 """
 
 import asyncio
 import json
+from contextlib import closing
 from functools import partial
 from typing import Final
 
 from cluster.bench.cluster import BenchCluster, eligibility_writes, node_path, put
-from cluster.bench.load import Load, LoadPlan, Request
+from cluster.bench.load import Load, LoadPlan, Request, in_parallel
 from cluster.bench.report import Report, clients_text
 from cluster.bench.rounds import Measured, Round, Rounds, measure_in_rounds
 from cluster.bench.scheduling import memory_at_rest_mib
+from cluster.bench.steps import Run
+from cluster.workload.fleet import node_id
 
 CLIENTS: Final = (1, 64, 256)
 NODES_PER_LOAD: Final = 1024
@@ -24,6 +28,9 @@ NODES_PER_LOAD: Final = 1024
 LOAD_S: Final = 7.0
 QUICK_LOAD_S: Final = 2.0
 KIND_CLIENTS: Final = 64
+BUSY_NODES: Final = 512
+EVALUATIONS_PER_BUSY_NODE: Final = 12
+PLACING_S_MAX: Final = 300.0
 DRAIN_DEADLINE_NS: Final = 3600 * 10**9
 HISTORY_PATH: Final = "/v1/history?per_page=1"
 
@@ -51,8 +58,35 @@ def _play(load_s: float, cluster: BenchCluster) -> Round:
         load = _run(cluster, LoadPlan(writes, KIND_CLIENTS), list_path)
         title = f"kind {kind}, {clients_text(KIND_CLIENTS)}"
         found |= _figures(f"writes_{kind}", title, load)
+    load = _evaluate_busy_nodes(cluster, range(node_count, node_count + BUSY_NODES))
+    title = f"kind evaluate, nodes with work, {clients_text(KIND_CLIENTS)}"
+    found |= _figures("writes_evaluate_busy", title, load)
     check_history(cluster)
     return found
+
+
+def _evaluate_busy_nodes(cluster: BenchCluster, numbers: range) -> Load:
+    """Give each new node a job of its own, so that each request creates one evaluation."""
+
+    async def place(run: Run, number: int) -> None:
+        pin = {
+            "LTarget": "${node.unique.id}",
+            "Operand": "=",
+            "RTarget": node_id(number),
+        }
+        await run.place({f"on-{number}": 1}, Constraints=[pin])
+
+    async def place_all() -> None:
+        run = Run(cluster, len(numbers))
+        with closing(run.leader):
+            async with asyncio.timeout(PLACING_S_MAX):
+                await in_parallel((place(run, one) for one in numbers), KIND_CLIENTS)
+
+    cluster.register(numbers)
+    asyncio.run(place_all())
+    writes = [Request("PUT", f"{node_path(one)}/evaluate") for one in numbers]
+    plan = LoadPlan(writes * EVALUATIONS_PER_BUSY_NODE, KIND_CLIENTS)
+    return _run(cluster, plan, "/v1/evaluations")
 
 
 def writes_by_kind(node_count: int) -> dict[str, tuple[list[Request], str]]:
