@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster.checkers.log import LINEARIZABLE, NO_LOSS
+from cluster.checkers.servers import ALIKE
 from nodestate.cli.main import DESCRIPTION
 from scripts.reference import DOCS, PAGES
 from scripts.released import public_modules
@@ -67,6 +69,12 @@ def test_every_script_that_the_readme_names_exists():
 
     assert {"scripts/run", "scripts/test"} <= named
     assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
+
+
+def test_the_readme_quotes_promises_that_a_storm_judges():
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+
+    assert re.findall(r"(?m)^held +(.*) \(", readme) == [NO_LOSS, LINEARIZABLE, ALIKE]
 
 
 def test_every_page_and_file_that_the_documentation_links_to_exists():
