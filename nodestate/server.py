@@ -47,6 +47,7 @@ from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
 from nodestate.replication.rescue_advice import import_advice
+from nodestate.replication.wipes import set_rescue_aside
 from nodestate.rpc.connection import MemoryBudget
 from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
@@ -421,6 +422,8 @@ async def serve(
 
     Whenever `reload` is set, keys and certificates are read again.
     """
+    logger = structlog.get_logger().bind(server_id=config.name)
+    set_rescue_aside(Path(config.data_dir), logger)
     async with asyncio.TaskGroup() as group:
         spawner = TaskSpawner(group)
         server = Server(config, spawner, logs, parts)

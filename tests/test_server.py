@@ -99,6 +99,33 @@ async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_pa
 
 
 @pytest.mark.slow
+async def test_a_server_that_was_wiped_while_it_ran_starts_empty(tmp_path):
+    config, data = quick_config(tmp_path), tmp_path / "data"
+    running = RunningServer(config)
+    async with Client(await running.url()) as client:
+        await client.agents.register(node_body())
+    data.rename(tmp_path / "gone")
+    await running.end()
+    (snapshot,) = data.glob("*.snap")
+    (data / "server.toml").touch()
+
+    # The second start must keep what the first has written.
+    for node_count in (0, 1):
+        running = RunningServer(config)
+        await asyncio.wait(
+            [running.task, running.address], return_when=asyncio.FIRST_COMPLETED
+        )
+        assert not running.task.done(), running.task.exception()
+        async with Client(await running.url()) as client:
+            assert len(await client.nodes.list()) == node_count
+            await client.agents.register(node_body())
+        await running.end()
+
+    assert (data / "rescued" / snapshot.name).exists()
+    assert (data / "server.toml").exists()
+
+
+@pytest.mark.slow
 async def test_a_leader_whose_disk_fails_ends(tmp_path, monkeypatch):
     """It has followers, but nothing runs any more that could hand over to them."""
     files = lay_out(tmp_path, settings={**QUICK, **STEADY, "propose_timeout_s": 1.0})

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from nodestate.local.processes import ServerFiles
-from nodestate.wire.doctor import JOURNAL_LOST
+from nodestate.wire.doctor import JOURNAL_LOST, STARTS_EMPTY
 
 _SHOWN_FIELDS: Final = ("event", "error", "file")
 
@@ -33,6 +33,8 @@ class LogAlarms:
                 return
             if JOURNAL_LOST.encode() in line:
                 yield f"Error: {self._name}: {_for_people(line)}"
+            elif STARTS_EMPTY.encode() in line:
+                yield f"Warning: {self._name}: {_for_people(line)}"
 
     def close(self) -> None:
         self._log.close()

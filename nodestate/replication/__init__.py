@@ -21,8 +21,8 @@ What holds here:
 - No member gets a vote without the root keys, and no member is removed unless a majority of the
   remaining voters has those keys (`administration`).
 - Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
-  `storage.disk`, `storage.backups` and `network` touch the system, and `rescue_advice` after a
-  refused start.
+  `storage.disk`, `storage.backups` and `network` touch the system, `wipes` before a start, and
+  `rescue_advice` after a refused start.
 
 Tasks: the journal's writer, the replica's tick, the timekeeper, the keyring's task, one dialler
 per peer, the checks of journal and snapshot, and one task for each clock that is being read and

@@ -15,6 +15,7 @@ from nodestate.clock import Clock
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.ports import Disk, Metrics
 from nodestate.replication.snapshotting import NOT_IN_TIME, Snapshotting
+from nodestate.replication.wipes import mark_if_wiped
 from nodestate.storage.journal import Journal
 from nodestate.wire.doctor import JOURNAL_LOST, RESCUE_ADVICE
 
@@ -68,7 +69,7 @@ class JournalGuard:
             return
         if is_thrown_away():
             # After `kill $pid; rm -r folder`, a snapshot would bring the folder back, with
-            # the keyring in it, and the next cluster there would not start.
+            # the keyring in it.
             self._logger.error(NOT_SAVED, error=THROWN_AWAY)
         else:
             await self._save(self._snapshots.save_at_stop)
@@ -89,6 +90,7 @@ class JournalGuard:
 
     async def _take_directory(self) -> None:
         self._disk.reclaim()
+        mark_if_wiped(self._disk)
         await self._journal.mend_durable_file()
 
     async def _write_while_serving(self) -> str:

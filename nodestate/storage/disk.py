@@ -10,7 +10,7 @@ import fcntl
 import mmap
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -167,6 +167,16 @@ class SystemDisk:
         path = self._path_of(name)
         with _as_journal_error("remove", path):
             path.unlink(missing_ok=True)
+            sync_directory(self._path)
+
+    def move_files(self, names: Iterable[str], folder_name: str) -> None:
+        """Move files durably into a folder inside the directory."""
+        folder = self._path_of(folder_name)
+        with _as_journal_error("move files to", folder):
+            folder.mkdir(DIRECTORY_MODE, exist_ok=True)
+            for name in names:
+                self._path_of(name).replace(folder / name)
+            sync_directory(folder)
             sync_directory(self._path)
 
     async def discard_file(self, name: str) -> None:

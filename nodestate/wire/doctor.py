@@ -27,6 +27,9 @@ CHECKS: Final = frozenset({
 HEAL_ADVICE: Final = "The cluster is one of 'nodestate up'. To end all its faults:"
 JOURNAL_LOST: Final = "journal is not in its place"
 """How a server's log lines about that begin; `nodestate up` prints them."""
+STARTS_EMPTY: Final = (
+    "data directory was removed: the server starts empty, with its last state aside"
+)
 RESCUE_ADVICE: Final = (
     "Do not kill this server: it tries to save its state now, and when it is stopped."
     " If a majority of the servers is sound, replace this server: stop it, and start it"

@@ -35,18 +35,15 @@ def delete_data(directory):
 
 
 @pytest.mark.parametrize(
-    ("count", "harm", "waits"),
+    ("count", "waits"),
     [
-        (3, delete_logs, False),
-        pytest.param(3, delete_data, True, marks=pytest.mark.release),
-        pytest.param(1, delete_logs, True, marks=pytest.mark.release),
+        (3, False),
+        pytest.param(1, True, marks=pytest.mark.release),
     ],
 )
-def test_the_refused_start_says_how_to_get_every_write_back(
-    tmp_path, count, harm, waits
-):
+def test_the_refused_start_says_how_to_get_every_write_back(tmp_path, count, waits):
     with running_up(tmp_path, f"-data-dir={FOLDER}", f"-servers={count}") as up:
-        harm(tmp_path / FOLDER)
+        delete_logs(tmp_path / FOLDER)
         if waits:
             until(lambda: up.output().count(".snap") >= count, WORK_DEADLINE_S)
             said = run_command(["doctor", f"-address={up.addresses}"])
@@ -73,6 +70,30 @@ def test_the_refused_start_says_how_to_get_every_write_back(
 
     with running_up(tmp_path, f"-data-dir={FOLDER}") as up:
         assert "kiln" in ask(up.addresses, "node status")
+        assert "high" in ask(up.addresses, "var get", "oven")
+
+
+@pytest.mark.release
+def test_a_wiped_cluster_starts_empty_and_keeps_every_write_aside(tmp_path):
+    with running_up(tmp_path, "-data-dir=u") as up:
+        delete_data(tmp_path / "u")
+        until(lambda: up.output().count(".snap") >= 3, WORK_DEADLINE_S)
+        ask(up.addresses, "var put", "oven", "heat=high")
+        up.process.send_signal(signal.SIGINT)
+        assert up.process.wait(DONE_S) == 0
+
+    with running_up(tmp_path, "-data-dir=u") as up:
+        assert "oven" not in ask(up.addresses, "var list")
+        until(lambda: up.output().count("starts empty") == 3, WORK_DEADLINE_S)
+
+    aside = (tmp_path / "u/data").rename(tmp_path / "aside")
+    snapshot = max(aside.glob("*/rescued/*.snap"), key=lambda path: path.name)
+    keyring = snapshot.with_name("keyring")
+    subprocess.run(
+        [*NODESTATE, "operator", "import", "-config=server1.toml", f"-keyring={keyring}", snapshot],
+        cwd=tmp_path / "u", timeout=DONE_S, check=True,
+    )  # fmt: skip
+    with running_up(tmp_path, "-data-dir=u") as up:
         assert "high" in ask(up.addresses, "var get", "oven")
 
 

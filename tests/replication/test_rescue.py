@@ -8,6 +8,7 @@ from structlog.testing import CapturingLogger
 
 from nodestate.errors import CorruptRecordError
 from nodestate.replication.rescue import CHECK_S, NOT_SAVED
+from nodestate.replication.wipes import mark_if_wiped, set_rescue_aside
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.journal import segment_name
 from nodestate.storage.snapshot_format import parse_name
@@ -107,6 +108,23 @@ async def test_a_server_that_is_thrown_away_in_its_stop_saves_nothing(cluster, l
     await guard.check_at_stop(is_thrown_away=lambda: True)
 
     assert not saved_indexes(disk)
+
+
+@pytest.mark.parametrize("left", ["identity", FIRST])
+def test_a_directory_that_has_lost_only_some_files_is_not_wiped(left):
+    disk = MemoryDisk()
+    disk.replace_file(left, b"")
+    mark_if_wiped(disk)
+    assert disk.names() == [left]
+
+
+def test_data_that_was_put_back_after_a_wipe_stays(tmp_path):
+    for name in ("wiped", "identity", FIRST):
+        (tmp_path / name).touch()
+
+    set_rescue_aside(tmp_path, CapturingLogger())
+
+    assert {one.name for one in tmp_path.iterdir()} == {"identity", FIRST, "lock"}
 
 
 async def write(journal, count):

@@ -1,0 +1,60 @@
+"""Lets a server start empty whose whole data directory was removed while it ran.
+
+The server cannot know whether the removal was meant, so it saves its state all the same. A
+snapshot without a journal would refuse the next start, which therefore moves those files aside.
+"""
+
+import os
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.ports import Disk
+from nodestate.replication.formation import IDENTITY_FILE
+from nodestate.storage.applied import APPLIED_FILE
+from nodestate.storage.disk import SystemDisk
+from nodestate.storage.journal import DURABLE_FILE, present_segments
+from nodestate.storage.snapshot_events import EVENT_FILE_NAME
+from nodestate.storage.snapshot_format import parse_name
+from nodestate.wire.doctor import STARTS_EMPTY
+
+WIPED_FILE: Final = "wiped"
+RESCUED_FOLDER: Final = "rescued"
+STATE_FILES: Final = (APPLIED_FILE, DURABLE_FILE, EVENT_FILE_NAME, KEYRING_FILE)
+ADVICE: Final = (
+    "If the removal was a mistake and no majority of the servers has the data, give the newest"
+    " snapshot and the keyring in that folder to 'nodestate operator import'. Otherwise delete"
+    " the folder."
+)
+
+
+def mark_if_wiped(disk: Disk) -> None:
+    """Call before a rescue writes its first file."""
+    names = disk.names()
+    if IDENTITY_FILE not in names and not present_segments(names):
+        disk.replace_file(WIPED_FILE, b"")
+
+
+def set_rescue_aside(directory: Path, logger: structlog.stdlib.BoundLogger) -> None:
+    """Call before a server opens its files. Leaves a directory without the mark alone."""
+    # `Path.exists` raises for a forbidden directory, which the server's start explains better.
+    if not os.path.exists(directory / WIPED_FILE):  # noqa: PTH110  see above
+        return
+    with closing(SystemDisk(directory)) as disk:
+        disk.lock()
+        names = disk.names()
+        # With an identity, somebody has put the data back, and the server may have voted.
+        if IDENTITY_FILE not in names:
+            disk.move_files(filter(_holds_state, names), RESCUED_FOLDER)
+            folder = directory / RESCUED_FOLDER
+            logger.warning(STARTS_EMPTY, file=str(folder), advice=ADVICE)
+        # Last, so that a start that is cut off here is completed by the next.
+        disk.remove_file(WIPED_FILE)
+
+
+def _holds_state(name: str) -> bool:
+    is_numbered = bool(parse_name(name) or present_segments([name]))
+    return is_numbered or name in STATE_FILES
