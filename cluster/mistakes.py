@@ -19,14 +19,19 @@ WRITE_VERBS: Final = (
 
 def mistakes_in(scenario: Scenario) -> Iterator[tuple[ops.Operation, str]]:
     """Yield each such operation, with what is wrong."""
-    has_hosts = scenario.has_hosts
+    # The judges of machines cannot follow work on an enlisted node, where `run_job` puts some.
+    has_run_job = any(isinstance(one, ops.RunJob) for one in scenario.operations)
+    needs_machines = scenario.has_aims or (scenario.has_hosts and has_run_job)
     machines: set[str] = set()
     numbers: set[int] = set()
     for one in sorted(scenario.operations, key=lambda one: one.at_ms):
         if mistake := _mistake_of(one):
             yield one, mistake
-        elif isinstance(one, ops.Enlist) and has_hosts:
-            yield one, "beside machines, run_tasks or aims, use add_machine"
+        elif isinstance(one, ops.Enlist) and needs_machines:
+            yield (
+                one,
+                "with aims, or run_job beside machines or run_tasks, use add_machine",
+            )
         elif isinstance(one, ops.AddMachine):
             if one.node in machines:
                 yield one, "that machine was added before"

@@ -215,7 +215,10 @@ def replay(arguments: argparse.Namespace) -> int:
     defaults = {one.name: one.default for one in fields(ServerConfig)}
     for name, value in scenario.settings.items():
         if isinstance(value, str) and type(defaults[name]) in (int, float):
-            raise ClusterError(f"{path}: settings.{name}: {value!r} is no number")
+            mistake = f"{path}: settings.{name}: {value!r} is no number"
+            if arguments.strict:
+                raise ClusterError(mistake)
+            print(f"warning: {mistake}, so a server may fail", file=sys.stderr)
     print(encode_scenario(scenario))
     trace: Trace | None = [] if arguments.trace else None
     histories: list[History] = []

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 
 ASK = 'server = "leader", at_ms'
 MACHINE = 'at_ms = 0, do = "add_machine", node = "m1"'
+ENLIST = 'at_ms = 0, do = "enlist", node = "e", cpu = 900'
 TASKS = f'{ASK} = 3000, op = 1, do = "run_tasks", job = "j", tasks = [{{ name = "a" }}]'
 JOB = (
     f'{ASK} = 3000, op = 1, do = "run_job", job = "j", kind = "service", count = 1,'
@@ -42,11 +43,13 @@ SHUTDOWN = 'at_ms = 5000, do = "end_agent", node = "m1", how = "shutdown"'
         ([MACHINE, TASKS.replace('"a"', '"a", command = "task run_s=x"')], "numbers"),
         ([f'{ASK} = 3000, op = 1, do = "stop_job", job = "j"'], "no such job"),
         (
-            ['at_ms = 0, do = "enlist", node = "e", cpu = 900', JOB, AIM + '"close"'],
+            [ENLIST, JOB, AIM + '"close"'],
             "use add_machine",
         ),
         ([MACHINE, JOB, AIM + '"scale_up"'], "only jobs of run_tasks"),
         ([MACHINE, TASKS, AIM + '"fail_task"'], "aim at 0 ms: no task runs"),
+        ([MACHINE, ENLIST, JOB], "use add_machine"),
+        ([MACHINE, ENLIST, TASKS], "in all: held"),
         ([MACHINE, FOLLOW], "in all: held"),
         ([MACHINE, FOLLOW, RULE, ILL], "node_rule.step"),
         ([SAVE, WRITE + '"register"', RESTORE, READ], "restore.finish"),
@@ -67,7 +70,7 @@ def test_the_verdict_names_what_could_not_be_played_or_judged(operations, named)
     "operations",
     [
         [MACHINE, WRITE + '"register"'],
-        ['at_ms = 0, do = "enlist", node = "e", cpu = 900', JOB, WRITE + '"register"'],
+        [ENLIST, JOB, WRITE + '"register"'],
         [MACHINE, FOLLOW, TASKS, SHUTDOWN],
     ],
 )

@@ -10,7 +10,7 @@ import pytest
 import structlog
 
 from cluster import scenario as scenarios
-from cluster.__main__ import main
+from cluster.__main__ import _parser, main
 from cluster.history import History
 from cluster.play import Player
 from cluster.simulation import storm
@@ -120,6 +120,16 @@ def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
 def test_a_text_for_a_numeric_setting_is_no_violation(capsys):
     assert replay(ALONE + 'settings = { snapshot_entries = "9" }', "--strict") == 2
     assert "'9' is no number" in capsys.readouterr().err
+
+
+def test_a_text_for_a_setting_that_does_no_harm_is_only_warned_of(capsys):
+    assert replay(ALONE + 'settings = { history_bytes_max = "100000000" }') == 0
+    assert "is no number" in capsys.readouterr().err
+
+
+def test_count_leaves_clients_its_abbreviation():
+    assert _parser().parse_args(["storm", "--c", "3"]).clients == 3
+    assert _parser().parse_args(["storm"]).clients == 12
 
 
 def test_the_examples_are_played_in_full():
