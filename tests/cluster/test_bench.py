@@ -356,12 +356,22 @@ def test_a_cluster_is_grown_to_seven_voters():
 def test_writes_are_compared_with_and_without_the_history(measure):
     tiny = {"CLIENTS": (2,), "NODES_PER_LOAD": 4, "QUICK_LOAD_S": 0.1}
 
-    found = measure("writes", writes, "--versus=no-history", KIND_CLIENTS=2, **tiny)
+    found = measure(
+        "writes", writes, "--versus=no-history", KIND_CLIENTS=2, BUSY_NODES=2, **tiny
+    )
 
     assert found["writes_2_p99_ratio_no-history"] == pytest.approx(
         found["writes_2_p99_this"] / found["writes_2_p99_no-history"]
     )
-    for load in "2", "eligibility", "drain", "purge", "evaluate", "variable":
+    for load in (
+        "2",
+        "eligibility",
+        "drain",
+        "purge",
+        "evaluate",
+        "evaluate_busy",
+        "variable",
+    ):
         assert found[f"writes_{load}_rate_this"] > 0
 
 

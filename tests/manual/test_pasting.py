@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = ("README.md", "docs/start/*.md", "docs/integrate/*.md")
+PAGES = ("README.md", "docs/start/*.md", "docs/integrate/*.md", "docs/internals/lab.md")
 
 _BLOCK = re.compile(r"(?ms)^ *```(sh|bash|zsh|shell|console)\n(.*?)^ *```")
 _LITERAL_DOCUMENT = re.compile(r"(?ms)<<-? *'(\w+)'([^\n]*)\n.*?^\s*\1$")
