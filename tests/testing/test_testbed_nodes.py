@@ -101,7 +101,7 @@ def test_closed_nodes_are_counted_from_the_end_of_the_reset(testbed, monkeypatch
     monkeypatch.setattr("nodestate.testing.testbed.states_since", measured)
     nodes.set_eligibility("simulated-00000", "ineligible")
     with monkeypatch.context() as patched:
-        patched.setattr(testbed.cluster, "rewind", lambda: None)
+        patched.setattr(testbed.cluster, "rewind", lambda **_: None)
         patched.setattr(testbed, "_add_nodes", lambda: None)
         testbed.reset()
     assert testbed.maintenance().closed == 1
