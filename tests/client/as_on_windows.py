@@ -32,6 +32,8 @@ def take_away():
     for module, names in NAMES.items():
         for name in names.split():
             vars(importlib.import_module(module)).pop(name, None)
+    # From Python 3.14 on, asyncio looks at the platform when it makes its first loop.
+    asyncio.new_event_loop().close()
     sys.platform = "win32"
 
 
