@@ -27,6 +27,7 @@ CHECKS: Final = frozenset({
 HEAL_ADVICE: Final = "The cluster is one of 'nodestate up'. To end all its faults:"
 JOURNAL_LOST: Final = "journal is not in its place"
 """How a server's log lines about that begin; `nodestate up` prints them."""
+SAVING_AT_STOP: Final = "saving the state before the stop"
 STARTS_EMPTY: Final = (
     "data directory was removed: the server starts empty, with its last state aside"
 )
@@ -37,6 +38,10 @@ RESCUE_ADVICE: Final = (
     " saved, stop all servers, and give their newest snapshot and the keyring to"
     " 'nodestate operator import'. A refused start prints that command."
 )
+
+
+def advice_for_loss(_loss: str) -> str:
+    return RESCUE_ADVICE
 
 
 class Finding(Record, frozen=True, kw_only=True):
