@@ -52,6 +52,7 @@ RELEASES = (
     Release("2a48d51", "0.6.0", 9),
     Release("93be210", "0.7.0", 10),
     Release("ccd4e69", "0.8.0", 10),
+    Release("ee97fea", "0.9.0", 11),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {
