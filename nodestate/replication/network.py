@@ -143,6 +143,7 @@ class TlsStream:
 KEEPALIVE_IDLE_S: Final = 5
 KEEPALIVE_INTERVAL_S: Final = 2
 KEEPALIVE_COUNT: Final = 3
+"""After a power cut, a server can move only once these probes have ended its old connections."""
 UNACKED_MS_MAX: Final = 5000
 """A connection is closed as dead when sent bytes stay unacknowledged for this long."""
 LOOK_UP_S_MAX: Final = 120.0

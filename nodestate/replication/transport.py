@@ -161,6 +161,8 @@ class Incoming:
 
     def __init__(self, owner: IncomingOwner, clock: Clock) -> None:
         self.peer_id = ""
+        self.hello: Hello | None = None
+        """The peer's `Hello`, once it is accepted."""
         self._owner = owner
         self._clock = clock
         self._connection: Connection | None = None
@@ -232,6 +234,7 @@ class Incoming:
             self._finish()
             return
         self.peer_id = hello.server_id
+        self.hello = hello
 
     def _expire(self) -> None:
         self._reject(f"no handshake within {HANDSHAKE_S_MAX} s")
@@ -467,8 +470,9 @@ class PeerTransport:
         """Check a `Hello`'s protocol and server name, and then let the `Handshake` decide.
 
         An unknown peer is refused without asking the `Handshake` if its address is malformed, or
-        `PEERS_MAX` peers are known. If the peer is accepted, this link replaces the peer's older
-        incoming link, and an unknown peer is dialled from now on.
+        `PEERS_MAX` peers are known. So is a copy of a peer that still runs. If the peer is accepted,
+        this link replaces the peer's older incoming link, and an unknown peer is dialled from now
+        on.
         """
         if hello.protocol != PROTOCOL_VERSION:
             return HelloRefusal(
@@ -483,6 +487,8 @@ class PeerTransport:
         known = self._peers.get(hello.server_id)
         if known is None and (address is None or len(self._peers) >= PEERS_MAX):
             return HelloRefusal(f"{hello.server_id!r} is no server of this cluster")
+        if refusal := self._refuse_copy(hello):
+            return refusal
         answer = self._handshake.judge_hello(hello)
         if isinstance(answer, Welcome):
             if known is None and address is not None:
@@ -519,6 +525,24 @@ class PeerTransport:
         self._half_open.discard(link)
         if self._incoming.get(link.peer_id) is link:
             del self._incoming[link.peer_id]
+
+    def _refuse_copy(self, hello: Hello) -> HelloRefusal | None:
+        """Refuse a move while the same data directory has a link from another address.
+
+        The outgoing link proves nothing, because one server may answer at both addresses. After
+        a power cut, TCP's keep-alive ends the old link, and the moved server's next try succeeds.
+        """
+        link = self._incoming.get(hello.server_id)
+        running = None if link is None else link.hello
+        if running is None or not hello.has_moved:
+            return None
+        if running.incarnation != hello.incarnation or running.address == hello.address:
+            return None
+        return HelloRefusal(
+            f"{hello.server_id!r} is still connected from another address: stop the copy at "
+            f"{hello.address}. To move the server instead, stop the old server at "
+            f"{running.address}"
+        )
 
     def _declare(self, metrics: Metrics) -> None:
         refused_count = metrics.counter(

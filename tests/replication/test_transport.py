@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import FrameError, PeerRefusedError
@@ -325,6 +326,48 @@ async def test_a_new_connection_silences_the_old_one_of_the_same_peer(lone, netw
     assert lone.inbox.messages == [("server2", vote(1)), ("server2", vote(3))]
     assert old.was_lost
     assert not new.was_lost
+
+
+ORIGINAL = Hello(PROTOCOL_VERSION, "server2", "incarnation", None, "127.0.0.1:2")
+MOVED = replace(ORIGINAL, address="127.0.0.1:9", has_moved=True)
+
+
+async def test_a_move_is_refused_until_the_link_from_the_old_address_ends(
+    lone, network, monkeypatch
+):
+    original = await stranger(network, encode_frame(ORIGINAL))
+    with monkeypatch.context() as patch:
+        patch.delattr(Greeter, "judge_hello")  # the handshake would record the move
+        copy = await stranger(network, encode_frame(MOVED))
+    original.say(encode_frame(vote(1)))
+    await settle()
+
+    (refusal,) = answer_reader().feed(bytes(copy.received))
+    assert "stop the copy at 127.0.0.1:9" in refusal.reason
+    assert "stop the old server at 127.0.0.1:2" in refusal.reason
+    assert lone.inbox.messages == [("server2", vote(1))]
+
+    for link in list(network.connections):
+        link.abort()
+    await settle()
+
+    assert not (await stranger(network, encode_frame(MOVED))).was_lost
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        pytest.param(MOVED, MOVED, id="a moved server dials again"),
+        pytest.param(MOVED, ORIGINAL, id="the original dials after its copy"),
+        pytest.param(ORIGINAL, replace(MOVED, incarnation="other"), id="no copy"),
+    ],
+)
+async def test_the_handshake_judges_any_other_second_link(lone, network, first, second):
+    old = await stranger(network, encode_frame(first))
+
+    new = await stranger(network, encode_frame(second))
+
+    assert (old.was_lost, new.was_lost) == (True, False)
 
 
 async def test_what_the_old_connection_had_already_received_is_not_delivered(
