@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from nodestate.local.processes import ServerFiles
+from nodestate.local.stopping import shows_saving
 from nodestate.wire.doctor import JOURNAL_LOST, STARTS_EMPTY
 
 _SHOWN_FIELDS: Final = ("event", "error", "file")
@@ -35,6 +36,9 @@ class LogAlarms:
                 yield f"Error: {self._name}: {_for_people(line)}"
             elif STARTS_EMPTY.encode() in line:
                 yield f"Warning: {self._name}: {_for_people(line)}"
+
+    def is_saving(self) -> bool:
+        return shows_saving(self._log)
 
     def close(self) -> None:
         self._log.close()

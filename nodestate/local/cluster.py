@@ -47,6 +47,7 @@ from nodestate.local.processes import (
     read_server_files,
     take_free_ports,
 )
+from nodestate.local.stopping import is_saving, wait_for_stop
 from nodestate.local.switches import LOCK_NAME
 from nodestate.portable import writing_whole
 from nodestate.texts import read_text
@@ -252,7 +253,12 @@ class LocalCluster:
         if keeper := self.keeper_pid():
             self._require_namespace("pid")  # or that number is a stranger's here
             os.kill(keeper, SIGTERM)
-            if not wait_until(lambda: not self.keeper_pid(), KEEPER_STOP_S):
+            if not wait_for_stop(
+                lambda: not self.keeper_pid(),
+                self._saving_pids,
+                self.say,
+                KEEPER_STOP_S,
+            ):
                 raise ClusterError(f"process {keeper} does not stop its servers")
         left_behind = self.pids()
         for name, pid in left_behind.items():
@@ -492,8 +498,18 @@ class LocalCluster:
         with suppress(ProcessLookupError):
             os.kill(pid, SIGCONT)
             os.kill(pid, SIGTERM)
-            if not wait_until(lambda: pid not in self.pids().values()):
+            if not wait_for_stop(
+                lambda: pid not in self.pids().values(), self._saving_pids, self.say
+            ):
                 os.kill(pid, SIGKILL)
+
+    def _saving_pids(self) -> dict[str, int]:
+        pids = self.pids()
+        return {
+            files.name: pids[files.name]
+            for files in self.servers
+            if files.name in pids and is_saving(files, pids[files.name])
+        }
 
 
 def hosts_in(address: str) -> list[str]:

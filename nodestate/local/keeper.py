@@ -38,8 +38,8 @@ from nodestate.local.processes import (
     is_port_free,
     program_off_path,
     program_to_type,
-    stop_all,
 )
+from nodestate.local.stopping import wait_for_stop
 from nodestate.local.switches import SWITCHES_VARIABLE
 
 WATCH_S: Final = 0.25
@@ -104,7 +104,7 @@ class Keeper:
                 await keeping
         finally:
             self._begin_to_stop()
-            stop_all(self._processes)
+            self._stop_servers()
             self._tell_alarms()
             for alarms in self._alarms.values():
                 alarms.close()
@@ -162,6 +162,25 @@ class Keeper:
         for process in self._processes:
             if process.is_running:
                 process.thaw()  # or it would get neither farewells nor SIGTERM
+
+    def _stop_servers(self) -> None:
+        def has_stopped() -> bool:
+            self._tell_alarms()
+            return not any(process.is_running for process in self._processes)
+
+        def saving_pids() -> dict[str, int]:
+            return {
+                process.files.name: process.pid
+                for process, alarms in self._alarms.items()
+                if process.is_running and alarms.is_saving()
+            }
+
+        for process in self._processes:
+            process.terminate()
+        wait_for_stop(has_stopped, saving_pids, self._say)
+        for process in self._processes:
+            if process.is_running:
+                process.kill()
 
     def _check_alive(self) -> None:
         for process in self._processes:
