@@ -74,7 +74,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     `match_index` is how much of the log it has durably, and `contact_s` how long ago it
     answered; elsewhere, and for the leader itself, both are `None`. `is_reached` says
     whether the server that was asked has a connection to it now, or is it. `release` is
-    the version of nodestate that it ran when it was last reached.
+    the version of nodestate that it ran when it was last reached. `has_other_directory` is set
+    for a voter that answers with another incarnation, and so cannot use its vote.
     """
 
     server_id: str
@@ -84,6 +85,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     is_voter: bool
     is_leader: bool
     is_reached: bool = True
+    has_other_directory: bool = False
     release: str = UNKNOWN_RELEASE
     match_index: int | None = None
     contact_s: float | None = None

@@ -399,6 +399,7 @@ class LocalCluster:
                 within_s=SERVING_S,
                 check=lambda: self._expect_running(servers),
                 pids=lambda: self.pids().values(),
+                advise=self.say,
             )
 
     def pids(self) -> dict[str, int]:

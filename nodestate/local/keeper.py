@@ -124,6 +124,7 @@ class Keeper:
                     within_s=SERVING_S,
                     check=self._check_alive,
                     pids=lambda: [one.pid for one in self._processes],
+                    advise=self._say,
                 )
             except TimeoutError as error:
                 raise ClusterError(str(error)) from error

@@ -13,10 +13,12 @@ from nodestate.client import Client
 from nodestate.client.chunks import failing_at_bad_chunks
 from nodestate.errors import system_reason
 from nodestate.local.processes import ServerFiles, StartDeadline
+from nodestate.wire.doctor import MAJORITY_LOST, Diagnosis
 
 ASK_S: Final = 2.0
 STANDING_S: Final = 1.0
 POLL_S: Final = 0.05
+DIAGNOSIS_INTERVAL_S: Final = 3.0
 VOTING_S_MAX: Final = 120.0
 VOTING_POLL_S: Final = 0.1
 DOWN: Final = "down"
@@ -101,6 +103,32 @@ async def ask_leader(
     return None
 
 
+async def _ask_about_lost_majority(
+    session: aiohttp.ClientSession, servers: Iterable[ServerFiles]
+) -> str:
+    """Return the advice of `doctor` if most servers have lost their data, or else ""."""
+    for files in servers:
+        try:
+            async with session.get(f"{files.url}/v1/status/doctor") as answer:
+                diagnosis = msgspec.json.decode(await answer.read(), type=Diagnosis)
+        except (
+            aiohttp.ClientError,
+            HttpProcessingError,
+            TimeoutError,
+            msgspec.DecodeError,
+        ):
+            continue
+        for one in diagnosis.findings:
+            if one.title.startswith(MAJORITY_LOST):
+                advice = one.advice.replace("SETTINGS", files.command[-1])
+                return (
+                    f"{one.title}. {advice}\n  {one.command}\n"
+                    f"Run both commands in {files.directory}. The save needs running servers:"
+                    " if they have stopped, start them again, and use another terminal."
+                )
+    return ""
+
+
 async def wait_for_leader(
     session: aiohttp.ClientSession,
     servers: Sequence[ServerFiles],
@@ -108,26 +136,37 @@ async def wait_for_leader(
     within_s: float,
     check: Callable[[], None] = lambda: None,
     pids: Callable[[], Iterable[int]] = tuple,
+    advise: Callable[[str], None] | None = None,
 ) -> ServerFiles:
     """Return the leader once every server serves and all agree on it.
 
     `check` is called before each round and may raise. Time in which one of `pids` is at work
     does not count for `within_s`. Raises `TimeoutError` with what each server said last.
+    If no leader can come, `advise` is told the way out, once. The wait goes on, because that
+    way needs running servers.
     """
     deadline = StartDeadline(within_s, pids)
+    now_s = asyncio.get_running_loop().time
+    diagnosed_s = now_s()
+    advice = ""
     while True:
         check()
         answers = await asyncio.gather(*(ask_server(session, one) for one in servers))
         for files in servers:
             if set(answers) == {ServerAnswer(files.peer)}:
                 return files
+        if advise and not advice and now_s() - diagnosed_s > DIAGNOSIS_INTERVAL_S:
+            advice = await _ask_about_lost_majority(session, servers)
+            diagnosed_s = now_s()
+            if advice:
+                advise(f"Error: {advice}")
         if deadline.is_over():
             said = "; ".join(
                 f"{files.name}: {answer.problem or f'follows {answer.leader}'}"
                 for files, answer in zip(servers, answers, strict=True)
             )
             raise TimeoutError(
-                f"no leader on all servers within {within_s:g} s ({said})"
+                f"no leader on all servers within {within_s:g} s ({said})\n{advice}".rstrip()
             )
         await asyncio.sleep(POLL_S)
 

@@ -15,6 +15,7 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
 from nodestate.raft.members import Configuration
 from nodestate.raft.messages import Formation
+from nodestate.storage.snapshot_format import NEWER
 
 COMMAND: Final = 0
 NOOP: Final = 1
@@ -28,6 +29,9 @@ BODY_BYTES_MAX: Final = (8 << 20) - (64 << 10)
 COMPRESSED_BYTES_MIN: Final = 16 << 10
 """Smaller commands are not compressed. Compression saves memory: the log since the last snapshot
 is kept there, and a large plan shrinks to a tenth."""
+
+FROM_NEWER_RELEASE: Final = f"{NEWER}, so run that version"
+"""Said of an entry with an unknown kind, command or value. Damage fails a checksum earlier."""
 
 COMMAND_MARK: Final = bytes([COMMAND])
 NOOP_BODY: Final = bytes([NOOP])
@@ -160,6 +164,10 @@ def decode_body(body: bytes) -> Body:
             return _formation_decoder.decode(payload)
         if kind == CONFIGURATION:
             return _configuration_decoder.decode(payload)
+    except msgspec.ValidationError as error:
+        raise JournalError(
+            f"entry of kind {kind} cannot be read: {FROM_NEWER_RELEASE} ({error})"
+        ) from error
     except (
         msgspec.MsgspecError,
         NotImplementedError,  # what msgspec says to an extension type
@@ -168,7 +176,7 @@ def decode_body(body: bytes) -> Body:
         zstandard.ZstdError,
     ) as error:
         raise JournalError(f"entry of kind {kind} cannot be read: {error}") from error
-    raise JournalError(f"entry of unknown kind {kind}")
+    raise JournalError(f"entry of unknown kind {kind}: {FROM_NEWER_RELEASE}")
 
 
 def check_proposed(body: bytes) -> None:

@@ -270,6 +270,11 @@ class Administration:
         for entry in engine.configuration().members:
             match_index, contact_s = engine.follower(entry.server_id) or (None, None)
             addresses = self._replica.peers.address_of(entry)
+            if entry.server_id == own_id:
+                is_other = not engine.has_vote()
+            else:
+                reached = self._replica.peers.reached_by_dialling(entry.server_id)
+                is_other = reached not in {None, entry.incarnation}
             members.append(
                 Member(
                     server_id=entry.server_id,
@@ -280,6 +285,7 @@ class Administration:
                     is_leader=entry.server_id == leader_id,
                     is_reached=entry.server_id == own_id
                     or self._replica.peers.is_connected(entry.server_id),
+                    has_other_directory=entry.is_voter and is_other,
                     release=self._replica.peers.release_of(entry.server_id),
                     match_index=match_index,
                     contact_s=contact_s,

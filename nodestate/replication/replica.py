@@ -88,6 +88,7 @@ from nodestate.storage.snapshot_events import EventFile
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore, release
 from nodestate.watch import Watch, WatchKey
+from nodestate.wire.doctor import EMPTY_ADVICE
 
 STATUS_S_MAX: Final = 0.01
 """How long a computed status is reused."""
@@ -524,10 +525,13 @@ class Replica:
             self._applied_bytes += byte_count
             if index % self._config.digest_entries == 0 and self._is_caught_up:
                 self._agreement.on_applied_index(index, self._state)
-        except BaseException:
+        except BaseException as error:
             assert self._journal is not None
             term = self._journal.term_at(index)
-            self._logger.critical("entry could not be applied", index=index, term=term)
+            event = "entry could not be applied"  # the manual calls this one a bug
+            if entries.FROM_NEWER_RELEASE in str(error):
+                event = "entry was written by a newer version"
+            self._logger.critical(event, index=index, term=term)
             raise
 
     def _apply_command(
@@ -930,8 +934,8 @@ class Replica:
             logger.warning(
                 "no vote in the cluster",
                 cluster_id=formation.cluster_id,
-                advice="a member with an empty directory is taken in by itself; any"
-                " other server has to be added by an operator",
+                advice=f"{EMPTY_ADVICE} If there is no leader, 'nodestate doctor' names the"
+                " servers that have the data. A server that is no member has to be added.",
             )
         self._woken.set()
 

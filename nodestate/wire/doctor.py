@@ -38,10 +38,29 @@ RESCUE_ADVICE: Final = (
     " saved, stop all servers, and give their newest snapshot and the keyring to"
     " 'nodestate operator import'. A refused start prints that command."
 )
+ACCESS_ADVICE: Final = (
+    "Give the data directory and its files back to the server's user, who must also be able"
+    " to enter the folders above it. Delete nothing: the server then recovers by itself."
+)
+MAJORITY_LOST: Final = "No leader can be elected"
+"""How that finding's title begins; `nodestate up` prints the finding."""
+PUT_BACK_ADVICE: Final = (
+    "If a data directory was only moved, or its volume is not mounted: stop that server, put"
+    " the directory back (never an older copy), and start the server."
+)
+EMPTY_ADVICE: Final = (
+    "A member with an empty data directory gets its vote back only from a leader, and a"
+    f" leader needs a majority that has kept its data. {PUT_BACK_ADVICE}"
+)
 
 
-def advice_for_loss(_loss: str) -> str:
-    return RESCUE_ADVICE
+def is_access_denied(loss: str) -> bool:
+    return "Permission denied" in loss or "Operation not permitted" in loss
+
+
+def advice_for_loss(loss: str) -> str:
+    """Say what to do about a journal that is not in its place, for the cause `loss`."""
+    return ACCESS_ADVICE if is_access_denied(loss) else RESCUE_ADVICE
 
 
 class Finding(Record, frozen=True, kw_only=True):

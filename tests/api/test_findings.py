@@ -9,10 +9,11 @@ from nodestate.raft.members import VOTERS_MAX
 
 SILENT = {"answers": False}
 NO_SPARE = "If one more server fails, nothing can be changed"
+EMPTIED = {"has_other_directory": True, "replication_log_entries": 1}
 SAVING = {"backup_interval_seconds": 60, "backup_files": 1}
 
 
-def diagnosis(*changes, count=3, is_local=False):
+def diagnosis(*changes, count=3, is_local=False, has_leader=True):
     """Judge a sound cluster whose first servers differ, in fields or gauges, by `changes`."""
     servers = []
     for number, change in enumerate([*changes, *[{}] * (count - len(changes))]):
@@ -23,7 +24,7 @@ def diagnosis(*changes, count=3, is_local=False):
     facts = Facts(
         now_s=0.0,
         asked=servers[-1].name,
-        leader=servers[-1].name,
+        leader=servers[-1].name if has_leader else "",
         servers=tuple(servers),
         is_formed=True,
         is_member=True,
@@ -130,3 +131,39 @@ def test_no_survival_is_promised_while_a_journal_is_lost(lost_count):
     assert diagnosis(*lost).summary == (
         f"s2 leads. {lost_count} of 3 servers would fail at a restart."
     )
+
+
+@pytest.mark.parametrize(
+    ("changes", "ending"),
+    [
+        ([EMPTIED, EMPTIED, {}], "s0 and s1 is gone, and s2 has the last copy"),
+        (
+            [*[EMPTIED] * 3, SILENT, {"replication_commit_index": 9}],
+            "s4 may have the newest copy",
+        ),
+        (
+            [*[EMPTIED] * 3, {}, {"replication_commit_index": 9}],
+            "s4 has the newest copy",
+        ),
+        ([EMPTIED, SILENT, {}], "so it has no leader; the data of s0 is gone"),
+        ([{}, SILENT, EMPTIED], "s2 has an empty data directory, and no leader"),
+        ([EMPTIED, {}, {}], "a majority answers"),
+        # A new cluster, and disks that were replaced while the asked server was away.
+        ([{"replication_log_entries": 1}] * 3, "a majority answers"),
+        ([EMPTIED, EMPTIED | {"replication_log_entries": 9}, {}], "a majority answers"),
+        (
+            [EMPTIED, EMPTIED | {"replication_commit_index": 9}, {}],
+            "a majority answers",
+        ),
+    ],
+)
+def test_an_emptied_voter_is_named_and_does_not_count(changes, ending):
+    found = diagnosis(*changes, count=len(changes), has_leader=False)
+
+    assert found.findings[0].title.endswith(ending)
+
+
+def test_without_the_cause_of_a_lost_journal_permissions_come_first():
+    found = diagnosis({"replication_journal_lost": 1, "checkup": None})
+
+    assert "Permission denied" in found.findings[0].advice.split(".")[0]

@@ -34,8 +34,10 @@ class Up:
 
 
 @contextmanager
-def running_up(directory, *flags, program=NODESTATE, environment=None):
-    """Run `up` on free ports, until it is ready."""
+def running_up(
+    directory, *flags, program=NODESTATE, environment=None, awaited="Ctrl-C"
+):
+    """Run `up` on free ports, until it prints `awaited`: by default, until it is ready."""
     path = directory / "up.txt"
     with path.open("wb") as output:
         process = subprocess.Popen(
@@ -52,7 +54,7 @@ def running_up(directory, *flags, program=NODESTATE, environment=None):
             up = Up(process, path)
             # With `-demo`, the start takes half a minute of processor time.
             until(
-                lambda: "Ctrl-C" in up.output() or process.poll() is not None,
+                lambda: awaited in up.output() or process.poll() is not None,
                 WORK_DEADLINE_S,
             )
             assert process.poll() is None, up.output()

@@ -74,6 +74,31 @@ def test_the_refused_start_says_how_to_get_every_write_back(tmp_path, count, wai
 
 
 @pytest.mark.release
+def test_up_leads_out_of_two_empty_directories(tmp_path):
+    with running_up(tmp_path, "-data-dir=u") as up:
+        addresses = up.addresses
+        ask(addresses.split(",")[2], "var put", "oven", "heat=high")
+    for name in ("server1", "server2"):
+        shutil.rmtree(tmp_path / "u/data" / name)
+
+    def follow(pattern):
+        words = re.search(pattern, up.output())[0].split()
+        place = re.search(r"Run both commands in (.*?)\. ", up.output())[1]
+        subprocess.run([*NODESTATE, *words], cwd=place, timeout=DONE_S, check=True)
+
+    with running_up(tmp_path, "-data-dir=u", awaited="another terminal") as up:
+        assert "server1 and server2 is gone, and server3 has the last" in up.output()
+        assert "local heal" not in run_command(["doctor", f"-address={addresses}"]).out
+        follow("operator snapshot save .*")
+    for folder in list(tmp_path.glob("u/data/server?")):
+        folder.rename(f"{folder}.old")
+    follow("operator import [^']*")
+
+    with running_up(tmp_path, "-data-dir=u") as up:
+        assert "high" in ask(up.addresses, "var get", "oven")
+
+
+@pytest.mark.release
 def test_a_wiped_cluster_starts_empty_and_keeps_every_write_aside(tmp_path):
     with running_up(tmp_path, "-data-dir=u") as up:
         delete_data(tmp_path / "u")

@@ -102,6 +102,16 @@ def test_an_unknown_command_is_an_error():
         entries.decode_body(body)
 
 
+def test_only_a_well_formed_entry_is_blamed_on_a_newer_version():
+    body = entries.encode_command(ORIGIN, COMMAND)
+    unknown = body.replace(b"node.purge", b"node.purgf")
+
+    for one, is_newer in ((unknown, True), (b"\x09", True), (body[:-1], False)):
+        with pytest.raises(JournalError) as raised:
+            entries.decode_body(one)
+        assert ("written by a newer version" in str(raised.value)) == is_newer
+
+
 def test_a_pickle_is_not_run():
     with pytest.raises(JournalError):
         entries.decode_body(b"\x00cos\nsystem\n(S'true'\ntR.")

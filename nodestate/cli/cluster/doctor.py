@@ -94,11 +94,16 @@ def _combined(answers: dict[str, Diagnosis | NodestateError]) -> Diagnosis:
     """Take one server's findings, and add those about the addresses.
 
     A server that is cut off reaches none of the others, so one with a leader is believed first.
+    A server that is removed or empty may not know the members, so it is believed last.
     """
     told = [one for one in answers.values() if isinstance(one, Diagnosis)]
     chosen = min(
         told,
-        key=lambda one: (not one.leader, one.leader != one.server),
+        key=lambda one: (
+            not one.leader,
+            one.leader != one.server,
+            bool(_as_stranger(one)),
+        ),
         default=Diagnosis(summary="No server has told how the cluster is."),
     )
     severity = WARNING if told else CRITICAL
@@ -109,13 +114,18 @@ def _combined(answers: dict[str, Diagnosis | NodestateError]) -> Diagnosis:
     ]
     # The other members know nothing of a server that is none of them.
     strangers = [
-        finding
-        for one in told
-        if one is not chosen
-        for finding in one.findings
-        if finding.check in {"no-member", "no-leader"} and finding.server
+        finding for one in told if one is not chosen for finding in _as_stranger(one)
     ]
     return replace(chosen, findings=(*chosen.findings, *strangers, *failures))
+
+
+def _as_stranger(diagnosis: Diagnosis) -> list[Finding]:
+    """Return the findings by which the asked server says that it has no part in the cluster."""
+    return [
+        one
+        for one in diagnosis.findings
+        if one.check in {"no-member", "no-leader"} and one.server
+    ]
 
 
 def _about_address(address: str, error: NodestateError, severity: str) -> Finding:

@@ -15,9 +15,13 @@ from nodestate.model.text import NANOSECONDS, Timestamp, format_duration
 from nodestate.ports import UNKNOWN_RELEASE
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.wire.doctor import (
+    ACCESS_ADVICE,
     CRITICAL,
+    EMPTY_ADVICE,
     HEAL_ADVICE,
+    MAJORITY_LOST,
     NOTE,
+    PUT_BACK_ADVICE,
     RESCUE_ADVICE,
     SEVERITIES,
     UNKNOWN,
@@ -25,6 +29,7 @@ from nodestate.wire.doctor import (
     Diagnosis,
     Finding,
     ServerShown,
+    is_access_denied,
 )
 
 DAY_S: Final = 86_400
@@ -36,6 +41,7 @@ BACKUP_INTERVALS_MAX: Final = 2
 
 READ_LOG: Final = "journalctl -u nodestate -n 50"
 RESTART: Final = "systemctl restart nodestate"
+SAVE_STALE: Final = "nodestate operator snapshot save -stale -keyring last.keyring"
 _PORTS: Final = {"api": "http", "replication": "peer", "rpc": "rpc"}
 
 
@@ -59,6 +65,21 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_lag_unknown: bool = False
     """Set for the asked server, if the leader did not tell it how the members follow."""
     fault: str = ""
+    has_other_directory: bool = False
+    """Set if the asked server's log does not list this server's present data directory."""
+
+    @property
+    def is_emptied(self) -> bool:
+        """Say whether the server has a new data directory, with only the log's first entry.
+
+        Another directory alone proves nothing: the asked server's log may be too old to know
+        that the disk was replaced.
+        """
+        return (
+            self.has_other_directory
+            and self.gauge("replication_log_entries") == 1
+            and self.gauge("replication_commit_index") <= 1
+        )
 
     @property
     def is_away(self) -> bool:
@@ -100,6 +121,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     is_permitted: bool
     is_local: bool = False
     """Whether `nodestate up` keeps the cluster."""
+    scheme: str = "http"
+    configured_addresses: tuple[str, ...] = ()
+    """The HTTP addresses of the servers in the asked server's settings."""
     about_nodes: tuple[Finding, ...] = ()
     """Those of `rule_findings`, which take many steps."""
 
@@ -122,9 +146,27 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
         return len(self.voters) // 2 + 1
 
     @property
+    def voters_with_data(self) -> list[ServerFacts]:
+        """Return the voters that are not known to be emptied."""
+        return [one for one in self.voters if not one.is_emptied]
+
+    @property
+    def has_lost_majority(self) -> bool:
+        return not self.leader and 0 < len(self.voters_with_data) < self.quorum
+
+    @property
+    def is_left_empty(self) -> bool:
+        """Say whether the asked server is emptied, and has no leader to copy from."""
+        return not self.leader and self.own.is_emptied
+
+    @property
     def spare_count(self) -> int:
         """Return how many more voters may fail; negative without a majority."""
-        well = [one for one in self.voters if not (one.is_away or self.is_behind(one))]
+        well = [
+            one
+            for one in self.voters_with_data
+            if not (one.is_away or self.is_behind(one))
+        ]
         return len(well) - self.quorum
 
 
@@ -177,11 +219,11 @@ def _is_leader_in_reach(facts: Facts) -> bool:
 def _for_local_cluster(findings: list[Finding], facts: Facts) -> Iterator[Finding]:
     """Fit the advice to a throwaway cluster, which has no systemd and needs no backups."""
     heal = f"nodestate local heal -address=http://{facts.own.http_address}"
+    healed = {"server-away", "no-spare"}
+    if not (facts.has_lost_majority or facts.is_left_empty):
+        healed.add("no-leader")
     for one in findings:
-        if (
-            one.check in {"server-away", "no-leader", "no-spare"}
-            and one.severity != NOTE
-        ):
+        if one.check in healed and one.severity != NOTE:
             yield msgspec.structs.replace(one, advice=HEAL_ADVICE, command=heal)
         elif one.check != "backups-off":
             yield one
@@ -233,7 +275,7 @@ def _newest_backup(facts: Facts) -> str:
 
 
 def _members(facts: Facts) -> Iterator[Finding]:
-    if not facts.is_member:
+    if not facts.is_member or facts.is_left_empty:
         return  # the members refuse it, and it would blame them
     has_room_for_voter = len(facts.voters) < VOTERS_MAX
     for server in facts.servers:
@@ -314,6 +356,17 @@ def _leader(facts: Facts) -> Iterator[Finding]:
             " ports. A server with join = true waits for add-peer. On each machine:",
             command=READ_LOG,
         )
+    elif facts.is_left_empty:
+        # Empty servers refuse each other, and know only the cluster's first members.
+        urls = ",".join(f"{facts.scheme}://{one}" for one in facts.configured_addresses)
+        yield Finding(
+            check="no-leader",
+            severity=CRITICAL,
+            server=facts.asked,
+            title=f"{facts.asked} has an empty data directory, and no leader",
+            advice=f"{EMPTY_ADVICE} To learn which servers have the data, ask all:",
+            command=f"nodestate doctor -address={urls or 'ADDRESSES'}",
+        )
     elif not facts.is_member:
         yield Finding(
             check="no-member",
@@ -324,10 +377,51 @@ def _leader(facts: Facts) -> Iterator[Finding]:
             command=f"nodestate operator raft add-peer -peer-id {facts.asked}"
             " -peer-address HOST:PORT -peer-http HOST:PORT",
         )
+    elif facts.has_lost_majority:
+        yield _lost_majority(facts)
     elif not facts.leader:
         yield _no_leader(facts)
     elif facts.spare_count <= 0:
         yield _no_spare(facts)
+
+
+def _lost_majority(facts: Facts) -> Finding:
+    left = facts.voters_with_data
+    best = max(left, key=lambda one: one.gauge("replication_commit_index"))
+    copy = "last" if len(left) == 1 else "newest"
+    has = "has" if all(one.answers for one in left) else "may have"
+    advice = (
+        f"Keep the data directory of {best.name}. {PUT_BACK_ADVICE}"
+        f" If the data is lost, rebuild the cluster from the {copy} copy, which may lack the last"
+        " writes: save it, stop all servers, add .old to the name of each data directory, run"
+        " 'nodestate operator import -config SETTINGS -keyring last.keyring last.snap' for"
+        " one server only, and start all servers."
+    )
+    flags = f"-address={facts.scheme}://{best.http_address}"
+    if facts.has_acls:
+        host, _, port = best.http_address.rpartition(":")
+        advice += (
+            f" With ACLs, a save needs a leader. So first stop {best.name}, and run it as its"
+            " user, without ACLs and for its own machine only: 'NODESTATE_ACL_ENABLED=false"
+            f" NODESTATE_HTTP=127.0.0.1:{port} NODESTATE_RPC=127.0.0.1:0 nodestate agent"
+            " -config SETTINGS'. For that run only, comment out any acl_bootstrap_sha256."
+            " Save on that machine."
+        )
+        flags = f"-address={facts.scheme}://127.0.0.1:{port}"
+        if facts.scheme == "https":
+            flags += f" -tls-server-name={host.strip('[]')}"
+    return Finding(
+        check="no-leader",
+        severity=CRITICAL,
+        title=f"{MAJORITY_LOST}: the data of {_emptied_names(facts)} is gone, and"
+        f" {best.name} {has} the {copy} copy",
+        advice=f"{advice} To save the copy:",
+        command=f"{SAVE_STALE} {flags} last.snap",
+    )
+
+
+def _emptied_names(facts: Facts) -> str:
+    return " and ".join(one.name for one in facts.servers if one.is_emptied)
 
 
 def _no_leader(facts: Facts) -> Finding:
@@ -346,14 +440,19 @@ def _no_leader(facts: Facts) -> Finding:
             command=READ_LOG,
         )
     source = "what is left. To save that"
-    command = "nodestate operator snapshot save -stale last.snap"
+    command = f"{SAVE_STALE} last.snap"
+    title = f"{facts.asked} reaches no majority, so it has no leader"
+    if emptied := _emptied_names(facts):
+        title += f"; the data of {emptied} is gone"
+        address = f"{facts.scheme}://{facts.own.http_address}"
+        command = f"{SAVE_STALE} -address={address} last.snap"
     if facts.has_acls:  # then a save needs a leader
         source = f"the newest backup or snapshot. On the machine of {facts.asked}"
         command = "ls -lt BACKUP_DIR DATA_DIR/snapshot-*.snap"
     return Finding(
         check="no-leader",
         severity=CRITICAL,
-        title=f"{facts.asked} reaches no majority, so it has no leader",
+        title=title,
         advice=f"Tasks keep running. Writes need {_counted(-facts.spare_count, 'more server')}:"
         " start those that do not answer, or mend the network. If their disks are lost,"
         f" rebuild the cluster from {source}:",
@@ -491,12 +590,22 @@ def _journal(server: ServerFacts, _: Facts) -> Iterator[Finding]:
     if server.has_lost_journal:
         title = f"The journal of {server.name} is not in its place"
         loss = server.checkup.journal_loss if server.checkup else ""
+        advice = f"{RESCUE_ADVICE} First of all, save a copy elsewhere:"
+        command = "nodestate operator snapshot save -keyring backup.keyring backup.snap"
+        if is_access_denied(loss):
+            advice = f"{ACCESS_ADVICE} On its machine, as root:"
+            command = "chown -R USER DATA_DIR && chmod -R u+rwX DATA_DIR"
+        elif not loss:  # the caller may not know the cause
+            advice = (
+                "If the server's log says 'Permission denied', only give the files back to"
+                f" the server's user. {advice}"
+            )
         yield Finding(
             check="journal",
             severity=CRITICAL,
             title=f"{title}: {loss}" if loss else title,
-            advice=f"{RESCUE_ADVICE} First of all, save a copy elsewhere:",
-            command="nodestate operator snapshot save -keyring backup.keyring backup.snap",
+            advice=advice,
+            command=command,
         )
 
 

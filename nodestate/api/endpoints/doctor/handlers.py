@@ -161,6 +161,8 @@ def _facts(
         has_variables=is_current and is_permitted and bool(state.root_keys),
         is_permitted=is_permitted,
         is_local=services.is_local,
+        scheme="https" if config.has_http_tls else "http",
+        configured_addresses=tuple(one.http for one in config.servers if one.http),
     )
 
 
@@ -190,6 +192,8 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
         name=name,
         is_voter=any(one.server_id == name and one.is_voter for one in members),
         answers=True,
+        has_other_directory=bool(members)
+        and all(one.has_other_directory for one in members if one.server_id == name),
         release=__version__,
         gauges=gauges,
         is_lag_unknown=health is None,
@@ -236,6 +240,7 @@ async def _ask_peer(services: Services, member: Member) -> ServerFacts:
         name=member.server_id,
         is_voter=member.is_voter,
         answers=gauges is not None,
+        has_other_directory=member.has_other_directory,
         release=member.release,
         gauges=gauges or {},
         checkup=checkup,
