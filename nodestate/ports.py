@@ -434,6 +434,14 @@ class Spawner(Protocol):
         """Run it; an exception out of it stops the server."""
 
 
+class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A server's name, its data directory's incarnation, and its cluster's id."""
+
+    server_id: str
+    incarnation: str
+    cluster_id: str = ""
+
+
 class FileStamp(NamedTuple):
     """What tells a preallocated file from a copy of it, and from a part of it."""
 
@@ -515,16 +523,26 @@ class StagedFile(Protocol):
 
 
 class Disk(Protocol):
-    """A server's data directory. Whatever goes wrong is a `JournalError`."""
+    """A server's data directory. Whatever goes wrong is a `JournalError`.
+
+    Names are those in the directory that was locked, wherever it has been moved. Only
+    `is_path_foreign`, `reclaim` and `stamp_of` look at the path, as the next start will.
+    """
 
     def lock(self) -> None:
         """Keep every other server out of the directory; harmless if already done."""
 
+    def set_owner(self, owner: DirectoryIdentity) -> None:
+        """From now on, add or remove no file beside a foreign identity."""
+
+    def is_path_foreign(self) -> bool:
+        """Say whether the directory at the path has another's identity; on any thread."""
+
     def reclaim(self) -> None:
-        """Create and lock the directory again, if it was removed or replaced."""
+        """Go on in the directory at the path, made and locked if need be, unless it is foreign."""
 
     async def stamp_of(self, name: str) -> FileStamp | None:
-        """Return the stamp of the file that has this name, or `None` if there is none."""
+        """Return the stamp of the file of this name at the path, or `None` if there is none."""
 
     def names(self) -> list[str]:
         """Return the names of the files, sorted, without what was left half made."""

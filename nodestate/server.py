@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 import uvloop
 
-from nodestate import __version__, metrics as nodestate_metrics, systemd
+from nodestate import __version__, errors, metrics as nodestate_metrics, systemd
 from nodestate.api import server as api_server
 from nodestate.api.call import Services
 from nodestate.api.server import HttpListener
@@ -46,7 +46,7 @@ from nodestate.replication.leader_calls import CHECKUP, METRICS, TUNNELS
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
-from nodestate.replication.rescue_advice import import_advice
+from nodestate.replication.rescue_advice import rescue_advice
 from nodestate.replication.wipes import set_rescue_aside
 from nodestate.rpc.connection import MemoryBudget
 from nodestate.rpc.listener import RpcListener
@@ -54,6 +54,7 @@ from nodestate.rpc.router import Router
 from nodestate.rpc.server import RpcServer
 from nodestate.rpc.tunnels import Tunnels
 from nodestate.storage.disk import MakeRoom, SystemDisk
+from nodestate.storage.identity import LostIdentityError
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.tls.contexts import PeerTls
 from nodestate.watch import Watch
@@ -154,6 +155,7 @@ class Server:
         self._watch = Watch()
         self._history_file = parts.make_history_file(Path(config.data_dir))
         self._disk = parts.make_disk(Path(config.data_dir), self._make_room)
+        self._history_file.is_path_foreign = self._disk.is_path_foreign
         history = None
         if config.history_enabled:
             history = History(
@@ -469,7 +471,9 @@ def run(
         uvloop.run(_serve_until_signalled(config, logger, logs, greet, parts))
     except Exception as error:  # noqa: BLE001  the process's top: report, then end
         _report(
-            error, logger, lambda: import_advice(_data_dirs(config, parts), settings)
+            error,
+            logger,
+            lambda one: rescue_advice(one, _data_dirs(config, parts), settings),
         )
         return EXIT_FAILED
     return EXIT_OK
@@ -521,7 +525,7 @@ def _data_dirs(config: ServerConfig, parts: Parts) -> list[Path]:
 def _report(
     error: BaseException,
     logger: structlog.stdlib.BoundLogger,
-    rescue: Callable[[], str],
+    rescue: Callable[[Exception], str],
 ) -> None:
     """Log what ended the server: a line for what we foresaw, a traceback for the rest."""
     if isinstance(error, BaseExceptionGroup):
@@ -530,9 +534,13 @@ def _report(
     elif isinstance(error, NodestateError):
         if getattr(error.__cause__, "errno", None) == errno.EADDRINUSE:
             logger = logger.bind(advice=PORT_IN_USE)
-        elif isinstance(error, CorruptRecordError):
-            logger = logger.bind(advice=rescue())
-        logger.error("server failed", kind=type(error).__name__, error=str(error))
+        elif isinstance(error, CorruptRecordError | LostIdentityError):
+            logger = logger.bind(advice=rescue(error))
+        # Programs may match `kind`, so it is always a class of the public module.
+        kind = next(
+            one for one in type(error).__mro__ if one.__module__ == errors.__name__
+        )
+        logger.error("server failed", kind=kind.__name__, error=str(error))
         systemd.failed(str(error))
     else:
         logger.error("server failed", exc_info=error)

@@ -258,7 +258,7 @@ async def test_what_ends_a_server_is_told_in_lines_and_the_unforeseen_with_its_t
                 "several", [JournalError("cannot write x"), ValueError("unforeseen")]
             ),
             structlog.get_logger(),
-            rescue=lambda: "",
+            rescue=str,
         )
 
     assert [line["event"] for line in lines] == ["server failed", "server failed"]

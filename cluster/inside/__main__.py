@@ -15,7 +15,7 @@ from nodestate.config.sources import load_config
 from nodestate.history.file import HistoryFile
 from nodestate.local.switches import with_switches
 from nodestate.raft.core import Engine
-from nodestate.storage import disk
+from nodestate.storage import directory, disk
 
 
 def run() -> int:
@@ -32,7 +32,6 @@ def run() -> int:
     )
     parts = server.Parts(
         clock=LabClock(orders),
-        make_disk=lambda folder, make_room: disk.SystemDisk(LabPath(folder), make_room),
         make_history_file=lambda folder: HistoryFile(LabPath(folder)),
         make_network=LabNetwork,
     )
@@ -40,6 +39,7 @@ def run() -> int:
     with (
         patch.object(Engine, "_apply_committed", lambda engine: delay.apply(engine)),  # noqa: PLW0108  only a function gets `self`
         _broken_on_purpose(os.environ.get(FLAW_VARIABLE, "")),
+        patch.object(directory, "os", calls),
         patch.object(disk, "os", calls),
         patch.object(portable, "os", calls),
     ):

@@ -31,31 +31,65 @@ class LabCalls:
         self._orders = orders
         self.shadow = shadow
         self._names: dict[int, str] = {}
-        self._directories: set[int] = set()
+        self._directories: dict[int, pathlib.Path] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
 
-    def open(self, path: pathlib.Path, flags: int, mode: int = 0o777) -> int:
+    def open(
+        self,
+        path: str | pathlib.Path,
+        flags: int,
+        mode: int = 0o777,
+        *,
+        dir_fd: int | None = None,
+    ) -> int:
+        found = self._path_of(path, dir_fd)
         if flags & os.O_CREAT:
-            self.obey(Action.CREATE, path.name)
-        descriptor = os.open(path, flags, mode)
+            self.obey(Action.CREATE, found.name)
+        descriptor = os.open(path, flags, mode, dir_fd=dir_fd)
         if flags & os.O_DIRECTORY:
-            self._directories.add(descriptor)
+            self._directories[descriptor] = found
         else:
-            self._names[descriptor] = path.name
+            self._names[descriptor] = found.name
         return descriptor
 
     def close(self, descriptor: int) -> None:
-        self._directories.discard(descriptor)
+        self._directories.pop(descriptor, None)
         self._names.pop(descriptor, None)
         os.close(descriptor)
 
-    def rename(self, name: str, new_name: str) -> None:
+    def replace(
+        self,
+        source: str | pathlib.Path,
+        target: str | pathlib.Path,
+        *,
+        src_dir_fd: int | None = None,
+        dst_dir_fd: int | None = None,
+    ) -> None:
+        """Rename, keeping the replaced file for a simulated power cut."""
+        name = self._path_of(source, src_dir_fd).name
+        replaced = self._path_of(target, dst_dir_fd)
+        self.shadow.before_replace(replaced)
         for descriptor, known in tuple(self._names.items()):
             if known == name:
-                self._names[descriptor] = new_name
-        self.shadow.rename(name, new_name)
+                self._names[descriptor] = replaced.name
+        self.shadow.rename(name, replaced.name)
+        os.replace(source, target, src_dir_fd=src_dir_fd, dst_dir_fd=dst_dir_fd)
+
+    def unlink(self, path: str | pathlib.Path, *, dir_fd: int | None = None) -> None:
+        found = self._path_of(path, dir_fd)
+        self.obey(Action.REMOVE, found.name)
+        self.shadow.before_remove(found)
+        if found.name.startswith(JOURNAL):
+            self.shadow.archive(found)
+        os.unlink(path, dir_fd=dir_fd)
+
+    def _path_of(self, path: str | pathlib.Path, dir_fd: int | None) -> pathlib.Path:
+        # The lab moves no directory under its server, so a descriptor's path stays right.
+        if dir_fd is None:
+            return pathlib.Path(path)
+        return self._directories[dir_fd] / path
 
     def pwrite(self, descriptor: int, data: Any, offset: int) -> int:
         name = self._names.get(descriptor, "")
@@ -99,27 +133,24 @@ class LabCalls:
 
 
 class LabPath(pathlib.PosixPath):
-    """A path whose renames and removals obey the orders, and can be undone."""
+    """A path whose renames and removals go through `LabCalls`; for the history's file."""
 
     calls: "LabCalls"
     """Set once in a process, before the first path is made."""
 
     @override
     def replace(self, target: "str | os.PathLike[str]") -> "LabPath":
-        """Rename, keeping the replaced file for a simulated power cut."""
         replaced = LabPath(target)
-        self.calls.shadow.before_replace(replaced)
-        self.calls.rename(self.name, replaced.name)
-        super().replace(target)
+        self.calls.replace(self, replaced)
         return replaced
 
     @override
     def unlink(self, missing_ok: bool = False) -> None:
-        self.calls.obey(Action.REMOVE, self.name)
-        self.calls.shadow.before_remove(self)
-        if self.name.startswith(JOURNAL):
-            self.calls.shadow.archive(self)
-        super().unlink(missing_ok=missing_ok)
+        try:
+            self.calls.unlink(self)
+        except FileNotFoundError:
+            if not missing_ok:
+                raise
 
 
 def die() -> None:

@@ -45,12 +45,14 @@ from nodestate.portable import started_pool, sync_all
 T = TypeVar("T")
 
 FILE_NAME: Final = "history.sqlite"
+LOG_NAME: Final = f"{FILE_NAME}-wal"
 COPY_NAME: Final = f"{FILE_NAME}.tmp"
 """A start removes files with this suffix."""
 FORMAT: Final = 1
 UNINDEXED_FORMAT: Final = 2
 """Of a file with unindexed chunks: 0.2.0 discards it, and does not pass over those."""
 DISPLACED: Final = "the disk was full, and the journal or a snapshot needed its room"
+FOREIGN: Final = "its path leads to another server's data"
 FILE_MODE: Final = 0o600
 PAGE_BYTES: Final = 4096
 POSTING_BYTES: Final = 24
@@ -177,6 +179,8 @@ class HistoryFile:
         self._unused_bytes = 0
         self._free_bytes = 0
         self._frozen_bytes = 0  # what is kept while the disk is short; else 0
+        self.is_path_foreign: Callable[[], bool] = lambda: False
+        """SQLite works by path, so the file rests while another server's data is there."""
         self.unindexed: frozenset[int] = frozenset()
         """The first indexes of the chunks that wait for `index`."""
         self.byte_count = 0
@@ -293,7 +297,7 @@ class HistoryFile:
             try:
                 self._is_displaced |= self.is_there
                 self._delete()
-            except OSError:
+            except (HistoryError, OSError):
                 pass  # the writer fails again, and tells its own error
             finally:
                 self._lock.release()
@@ -354,8 +358,13 @@ class HistoryFile:
         if self._is_displaced:
             raise DisplacedHistoryError(DISPLACED)
 
+    def _check_path(self) -> None:
+        if self.is_path_foreign():
+            raise HistoryError(FOREIGN)
+
     def _check_in_place(self) -> None:
         self._check_displaced()
+        self._check_path()
         with suppress(FileNotFoundError):
             if self._path is None or self._path.stat().st_ino == self._inode:
                 return
@@ -367,6 +376,7 @@ class HistoryFile:
 
     def _open(self, cluster_id: str) -> list[Span]:
         self._check_displaced()
+        self._check_path()
         if self._path is not None:
             self._disconnect()
             # SQLite would let everybody read it. It gives its other file this one's mode.
@@ -612,6 +622,7 @@ class HistoryFile:
         try:
             _touch_and_sync(copy, os.O_CREAT | os.O_TRUNC | os.O_RDWR)
             self._execute("VACUUM INTO ?", str(copy.absolute()))
+            self._check_path()  # the copy may have taken long
             _touch_and_sync(copy, os.O_RDWR)
             self._empty_log()
             self._disconnect()
@@ -648,6 +659,7 @@ class HistoryFile:
         self._delete()
 
     def _delete(self) -> None:
+        self._check_path()
         self._disconnect()
         self.byte_count = self._unused_bytes = self._frozen_bytes = 0
         for path in self._paths():
@@ -655,7 +667,7 @@ class HistoryFile:
 
     def _paths(self) -> list[Path]:
         """Return the write-ahead log and the file, in the order in which they are deleted."""
-        return [Path(f"{self._path}-wal"), self._path] if self._path else []
+        return [Path(self._path.parent, LOG_NAME), self._path] if self._path else []
 
     def _disconnect(self) -> None:
         with self._closing:

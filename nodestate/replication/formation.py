@@ -1,4 +1,4 @@
-"""The identity of a data directory, and the one-time formation of a cluster.
+"""The one-time formation of a cluster.
 
 Each data directory has a random id, its incarnation. Entry 1 lists the servers with their
 incarnations, and a server may vote only with the incarnation that the log has. A server with an
@@ -7,41 +7,21 @@ leader that lacks a committed entry. Such a server rejoins as a learner, and is 
 has caught up.
 """
 
-import zlib
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-import msgspec
-from msgspec.structs import replace
-
-from nodestate.clock import IdSource
-from nodestate.errors import FormationError, JournalError
-from nodestate.ports import Disk, ServerAddress
+from nodestate.errors import CorruptRecordError, FormationError, JournalError
+from nodestate.ports import DirectoryIdentity, ServerAddress
 from nodestate.raft import entries
 from nodestate.raft.messages import Formation
+from nodestate.storage.identity import check_cluster
 from nodestate.storage.records import Entry
 
-IDENTITY_FILE: Final = "identity"
 FIRST_TERM: Final = 1
 NOT_FORMED: Final = "no cluster has formed yet"
 NOT_MEMBER: Final = "an empty data directory: the cluster has to take it in first"
 
-_FORMAT: Final = 1
 _IS_IN_CLUSTER: Final = " is in cluster "
-
-
-class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A server's name, its data directory's incarnation, and its cluster's id."""
-
-    server_id: str
-    incarnation: str
-    cluster_id: str = ""
-
-
-class _IdentityFile(msgspec.Struct, frozen=True):
-    format: int
-    identity: DirectoryIdentity
-    checksum: int
 
 
 class PeerClaim(NamedTuple):
@@ -58,76 +38,6 @@ def is_of_another_cluster(refusal: str) -> bool:
     return _IS_IN_CLUSTER in refusal
 
 
-def load_identity(
-    disk: Disk, server_id: str, ids: IdSource, *, has_log: bool
-) -> DirectoryIdentity:
-    """Return the data directory's identity; an empty directory gets a new one, durably.
-
-    Raises FormationError if the identity file is damaged, or is another server's. Also raises it
-    if there is a log but no identity file, or if the file names a cluster but the log is gone.
-    """
-    content = disk.read_file(IDENTITY_FILE)
-    if content is not None:
-        identity = decode_identity(content)
-        if identity.server_id != server_id:
-            raise FormationError(
-                f"the data directory belongs to server {identity.server_id!r},"
-                f" not to {server_id!r}"
-            )
-        if identity.cluster_id and not has_log:
-            raise FormationError(
-                f"the data directory belongs to cluster {identity.cluster_id}, but its"
-                " log is gone: restore it, or empty the directory, and the cluster will"
-                " take the server back as a learner"
-            )
-        return identity
-    if has_log:
-        raise FormationError(
-            f"the data directory has a log but no file {IDENTITY_FILE!r}:"
-            " restore the whole directory, or replace this server"
-        )
-    identity = DirectoryIdentity(server_id, ids.new_id())
-    disk.replace_file(IDENTITY_FILE, encode_identity(identity))
-    return identity
-
-
-def record_cluster(
-    disk: Disk, identity: DirectoryIdentity, cluster_id: str
-) -> DirectoryIdentity:
-    """Durably record the directory's cluster, and return the identity with that cluster.
-
-    If the log is lost later, the directory is then not mistaken for a new one.
-    """
-    if identity.cluster_id == cluster_id:
-        return identity
-    formed = replace(identity, cluster_id=cluster_id)
-    disk.replace_file(IDENTITY_FILE, encode_identity(formed))
-    return formed
-
-
-def encode_identity(identity: DirectoryIdentity) -> bytes:
-    """Return the content of an identity file: one line of JSON with a checksum."""
-    checksum = zlib.crc32(msgspec.json.encode(identity))
-    return msgspec.json.encode(_IdentityFile(_FORMAT, identity, checksum)) + b"\n"
-
-
-def decode_identity(content: bytes) -> DirectoryIdentity:
-    """Read the content of an identity file; raises FormationError if it is damaged."""
-    try:
-        file = msgspec.json.decode(content, type=_IdentityFile)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise FormationError(f"file {IDENTITY_FILE!r} is damaged: {error}") from error
-    if file.format != _FORMAT:
-        raise FormationError(f"file {IDENTITY_FILE!r} has unknown format {file.format}")
-    found = zlib.crc32(msgspec.json.encode(file.identity))
-    if found != file.checksum:
-        raise FormationError(
-            f"file {IDENTITY_FILE!r} is damaged:"
-            f" checksum {found:08x}, expected {file.checksum:08x}"
-        )
-    return file.identity
-
-
 def first_entry(formation: Formation) -> Entry:
     """Return entry 1, which counts as committed on every server that has it."""
     return Entry(entries.encode_formation(formation), 1, FIRST_TERM)
@@ -139,6 +49,14 @@ def read_first_entry(entry: Entry) -> Formation:
     if not isinstance(body, Formation):
         raise JournalError(f"entry {entry.index} is no formation")
     return body
+
+
+def check_first_entry(own: DirectoryIdentity | None, entry: Entry) -> None:
+    """Refuse another cluster's journal like a damaged one: the same advice leads out."""
+    try:
+        check_cluster(own, "the journal", read_first_entry(entry).cluster_id)
+    except FormationError as error:
+        raise CorruptRecordError(str(error)) from error
 
 
 class FormationState:

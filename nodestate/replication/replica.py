@@ -69,10 +69,9 @@ from nodestate.replication.cluster_changes import leader_change, member_changes
 from nodestate.replication.formation import (
     NOT_MEMBER,
     FormationState,
+    check_first_entry,
     first_entry,
-    load_identity,
     read_first_entry,
-    record_cluster,
 )
 from nodestate.replication.leader_calls import HISTORY, KEYRING, PeerRequests, Reads
 from nodestate.replication.outages import LastOutage
@@ -82,6 +81,12 @@ from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.rescue import JournalGuard
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
 from nodestate.storage.applied import AppliedFile
+from nodestate.storage.identity import (
+    check_cluster,
+    load_identity,
+    read_identity,
+    record_cluster,
+)
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import LogBase
 from nodestate.storage.snapshot_events import EventFile
@@ -337,11 +342,15 @@ class Replica:
         self._disk.lock()
         self._store = SnapshotStore(self._disk, self._clock)
         snapshot = self._store.newest()
+        own = read_identity(self._disk, self._server_id)
+        if snapshot is not None:
+            check_cluster(own, snapshot.name, snapshot.cluster_id)
         self._journal = Journal.open(
             self._disk,
             snapshot=None
             if snapshot is None
             else LogBase(snapshot.index, snapshot.term),
+            check_first=partial(check_first_entry, own),
             segment_bytes=self._config.segment_bytes,
             clock=self._clock,
             metrics=self._metrics,
@@ -901,6 +910,7 @@ class Replica:
         self.journal_guard = JournalGuard(
             self._journal,
             self.snapshots,
+            own,
             disk=self._disk,
             metrics=metrics,
             logger=logger,

@@ -2,6 +2,9 @@
 
 Writes to a deleted file succeed, so nothing else would tell before the next start. The server
 goes on serving: one command may have hit every server, and then memory has the last copy.
+
+An orderly stop leaves a directory that starts, or a snapshot to import. If the path has become
+another server's, nothing is written there: the state goes to where the own directory was moved.
 """
 
 import asyncio
@@ -11,18 +14,26 @@ from typing import Final
 
 import structlog
 
+from nodestate import systemd
 from nodestate.clock import Clock
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.ports import Disk, Metrics
+from nodestate.ports import DirectoryIdentity, Disk, Metrics
 from nodestate.replication.snapshotting import NOT_IN_TIME, Snapshotting
-from nodestate.replication.wipes import mark_if_wiped
+from nodestate.replication.wipes import is_wiped, mark_if_wiped
+from nodestate.storage.identity import IDENTITY_FILE, encode_identity
 from nodestate.storage.journal import Journal
-from nodestate.wire.doctor import JOURNAL_LOST, RESCUE_ADVICE
+from nodestate.wire.doctor import (
+    FOREIGN_PATH,
+    JOURNAL_LOST,
+    SAVING_AT_STOP,
+    advice_for_loss,
+)
 
 CHECK_S: Final = 10.0
 SAVE_S_MAX: Final = 300.0
 SAVED: Final = f"{JOURNAL_LOST}, but the state is saved"
 NOT_SAVED: Final = f"{JOURNAL_LOST}, and the state is not saved"
+WIPED: Final = "the data directory was removed"
 THROWN_AWAY: Final = "the data directory and the settings were both removed"
 
 
@@ -33,6 +44,7 @@ class JournalGuard:
         self,
         journal: Journal,
         snapshots: Snapshotting,
+        identity: DirectoryIdentity,
         *,
         disk: Disk,
         metrics: Metrics,
@@ -40,6 +52,7 @@ class JournalGuard:
     ) -> None:
         self._journal = journal
         self._snapshots = snapshots
+        self._identity = encode_identity(identity)
         self._disk = disk
         self._logger = logger
         self._is_saved = False
@@ -66,27 +79,58 @@ class JournalGuard:
         """Call once the server's tasks have ended, so that no write follows the snapshot."""
         await self._check()
         if not self.loss:
+            self._note(await self._make_fit_to_start())
+        if not self.loss:
             return
         if is_thrown_away():
             # After `kill $pid; rm -r folder`, a snapshot would bring the folder back, with
             # the keyring in it.
             self._logger.error(NOT_SAVED, error=THROWN_AWAY)
         else:
-            await self._save(self._snapshots.save_at_stop)
+            await self._save(self._write_at_stop)
+
+    async def _make_fit_to_start(self) -> str:
+        """Write again what a start needs beside the journal; return why that is not enough."""
+        try:
+            if is_wiped(self._disk.names()):
+                return WIPED
+            if change := await self._journal.find_change():
+                return change
+            await self._journal.mend_durable_file()
+            # Only now: beside an old journal, the identity would allow a second vote.
+            if self._disk.read_file(IDENTITY_FILE) != self._identity:
+                self._disk.replace_file(IDENTITY_FILE, self._identity)
+                self._logger.warning(
+                    "file was lost, and is written again", file=IDENTITY_FILE
+                )
+            if not await self._snapshots.is_newest_sound():
+                async with asyncio.timeout(SAVE_S_MAX):
+                    await self._write_at_stop()
+        except (JournalError, SnapshotError, TimeoutError) as error:
+            return str(error) or NOT_IN_TIME
+        return ""
 
     async def _check(self) -> None:
+        was_lost = bool(self.loss)
         loss = await self._journal.find_loss()
+        self._note(FOREIGN_PATH if self._disk.is_path_foreign() else loss)
+        if self.loss:
+            return
+        # The journal may have been moved into a new directory, or back into its old one.
+        with suppress(JournalError):
+            self._disk.reclaim()
+            if was_lost:
+                await self._journal.mend_durable_file()
+
+    def _note(self, loss: str) -> None:
         if loss == self.loss:
             return
         self.loss = loss
         self._is_saved = False
         if loss:
-            self._logger.error(JOURNAL_LOST, error=loss, advice=RESCUE_ADVICE)
+            self._logger.error(JOURNAL_LOST, error=loss, advice=advice_for_loss(loss))
         else:
             self._logger.info("journal is whole again")
-            # A directory that was moved back has neither our lock nor our file `durable`.
-            with suppress(JournalError):
-                await self._take_directory()
 
     async def _take_directory(self) -> None:
         self._disk.reclaim()
@@ -96,6 +140,12 @@ class JournalGuard:
     async def _write_while_serving(self) -> str:
         saved = await self._snapshots.save(deadline_s=SAVE_S_MAX)
         return saved.name
+
+    async def _write_at_stop(self) -> str:
+        # `nodestate up` and systemd would otherwise kill a server that is slow to stop.
+        self._logger.error(SAVING_AT_STOP)
+        systemd.extend_timeout(SAVE_S_MAX)
+        return await self._snapshots.save_at_stop()
 
     async def _save(self, write: Callable[[], Awaitable[str]]) -> None:
         """Write a snapshot. The keyring writes its own file again, once there is a directory."""

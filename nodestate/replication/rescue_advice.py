@@ -1,4 +1,4 @@
-"""The import that rescues a cluster whose servers refuse their journals."""
+"""The ways out for a cluster whose servers refuse their data directories."""
 
 import shlex
 import sys
@@ -6,17 +6,33 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.storage.applied import APPLIED_FILE
+from nodestate.storage.journal import DURABLE_FILE, ShortJournalError
 from nodestate.storage.snapshot_format import parse_name
+
+
+def rescue_advice(
+    error: Exception, data_dirs: Sequence[Path], settings: Path | None
+) -> str:
+    """Say how to get the most data back after a refused start."""
+    by_import = import_advice(data_dirs, settings)
+    saved_index = max((index for (index, _), _ in _snapshots_in(data_dirs)), default=0)
+    # A rescue's snapshot has what the journal lacks. Without `durable`, the server would
+    # start from that snapshot, but with an old vote.
+    if not isinstance(error, ShortJournalError) or error.last_index <= saved_index:
+        return by_import
+    return (
+        "If every server's data directory was put back from a copy that was made while it ran,"
+        f" as by tar, and no snapshot or backup is beyond index {error.last_index}: stop all"
+        f" servers, delete the files {DURABLE_FILE!r} and {APPLIED_FILE!r} on each, and start"
+        " all servers. Writes after the copy are lost. In any other case, keep those files."
+        f" {by_import}"
+    )
 
 
 def import_advice(data_dirs: Sequence[Path], settings: Path | None) -> str:
     """Say how to build a new cluster from the newest snapshot in these directories."""
-    found = [
-        (position, path.absolute())
-        for directory in data_dirs
-        for path in directory.glob("*")
-        if (position := parse_name(path.name))
-    ]
+    found = _snapshots_in(data_dirs)
     if not found:
         return (
             "If no majority is sound, give a backup or another server's newest snapshot"
@@ -41,3 +57,13 @@ def import_advice(data_dirs: Sequence[Path], settings: Path | None) -> str:
         " Writes after that snapshot are lost, so if another server has a snapshot or a"
         " backup with a higher index, import that one."
     )
+
+
+def _snapshots_in(data_dirs: Sequence[Path]) -> list[tuple[tuple[int, int], Path]]:
+    """Return each snapshot's index and term, and its path."""
+    return [
+        (position, path.absolute())
+        for directory in data_dirs
+        for path in directory.glob("*")
+        if (position := parse_name(path.name))
+    ]

@@ -489,6 +489,11 @@ class Snapshotting:
             index=info.index, term=info.term, name=info.name, byte_count=info.byte_count
         )
 
+    async def is_newest_sound(self) -> bool:
+        """Check the newest snapshot now; true also if there is none."""
+        await self._check()
+        return not self._store.is_newest_damaged()
+
     async def save_at_stop(self) -> str:
         """Like `save`, but after the server's tasks have ended; return the file's name."""
         await self._check()

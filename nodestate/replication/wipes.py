@@ -5,17 +5,20 @@ snapshot without a journal would refuse the next start, which therefore moves th
 """
 
 import os
-from contextlib import closing
+from collections.abc import Collection
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
 import structlog
 
 from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.errors import JournalError
+from nodestate.history import file as history
 from nodestate.ports import Disk
-from nodestate.replication.formation import IDENTITY_FILE
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.disk import SystemDisk
+from nodestate.storage.identity import IDENTITY_FILE
 from nodestate.storage.journal import DURABLE_FILE, present_segments
 from nodestate.storage.snapshot_events import EVENT_FILE_NAME
 from nodestate.storage.snapshot_format import parse_name
@@ -23,12 +26,31 @@ from nodestate.wire.doctor import STARTS_EMPTY
 
 WIPED_FILE: Final = "wiped"
 RESCUED_FOLDER: Final = "rescued"
-STATE_FILES: Final = (APPLIED_FILE, DURABLE_FILE, EVENT_FILE_NAME, KEYRING_FILE)
+STATE_FILES: Final = (
+    APPLIED_FILE,
+    DURABLE_FILE,
+    EVENT_FILE_NAME,
+    KEYRING_FILE,
+    history.FILE_NAME,
+    history.LOG_NAME,
+)
 ADVICE: Final = (
     "If the removal was a mistake and no majority of the servers has the data, give the newest"
     " snapshot and the keyring in that folder to 'nodestate operator import'. Otherwise delete"
     " the folder."
 )
+
+
+def is_wiped(names: Collection[str]) -> bool:
+    """With an identity, somebody has put the data back, and the server may have voted."""
+    return WIPED_FILE in names and IDENTITY_FILE not in names
+
+
+def is_wiped_and_unused(directory: Path) -> bool:
+    with suppress(JournalError), closing(SystemDisk(directory)) as disk:
+        disk.lock_to_read()
+        return is_wiped(disk.names())
+    return False
 
 
 def mark_if_wiped(disk: Disk) -> None:
@@ -45,14 +67,19 @@ def set_rescue_aside(directory: Path, logger: structlog.stdlib.BoundLogger) -> N
         return
     with closing(SystemDisk(directory)) as disk:
         disk.lock()
-        names = disk.names()
-        # With an identity, somebody has put the data back, and the server may have voted.
-        if IDENTITY_FILE not in names:
-            disk.move_files(filter(_holds_state, names), RESCUED_FOLDER)
+        if is_wiped(disk.names()):
             folder = directory / RESCUED_FOLDER
             logger.warning(STARTS_EMPTY, file=str(folder), advice=ADVICE)
-        # Last, so that a start that is cut off here is completed by the next.
-        disk.remove_file(WIPED_FILE)
+        clear_mark(disk)
+
+
+def clear_mark(disk: SystemDisk) -> None:
+    """Move a wiped directory's state into `RESCUED_FOLDER`, and remove the mark."""
+    names = disk.names()
+    if is_wiped(names):
+        disk.move_files(filter(_holds_state, names), RESCUED_FOLDER)
+    # Last, so that a start that is cut off here is completed by the next.
+    disk.remove_file(WIPED_FILE)
 
 
 def _holds_state(name: str) -> bool:

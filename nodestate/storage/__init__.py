@@ -1,6 +1,7 @@
 """What a server keeps on its disk: the journal and the snapshots.
 
-`disk` is the only module that writes the data directory; `backups` copies snapshots out of it.
+`disk` is the only module that writes the data directory, through the descriptor in `directory`;
+`identity` says whose the directory is, and `backups` copies snapshots out of it.
 `journal` is the write-ahead log, `records` its
 format; `snapshots` is the store of snapshot files, `snapshot_format` their format, and
 `snapshot_events` keeps the newest events beside them; `applied` marks how far the server got

@@ -21,12 +21,8 @@ from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import filled_tables
 from nodestate.portable import forget_cached, sync_all, sync_data, sync_directory
 from nodestate.ports import SavedSnapshot
-from nodestate.storage.disk import (
-    DIRECTORY_MODE,
-    FILE_MODE,
-    STAGED_BYTES_UNSYNCED_MAX,
-    UNFINISHED_SUFFIX,
-)
+from nodestate.storage.directory import DIRECTORY_MODE, FILE_MODE
+from nodestate.storage.disk import STAGED_BYTES_UNSYNCED_MAX, UNFINISHED_SUFFIX
 from nodestate.storage.snapshot_format import (
     OPENING_BYTES_MAX,
     OWN_FRAME_BYTES_MAX,

@@ -1,6 +1,6 @@
 """The real disk: a data directory of one server.
 
-Only this module writes there. Every `OSError` becomes a `JournalError` that names the
+Only this module writes there, apart from the history. Every `OSError` becomes a `JournalError` that names the
 file and what was tried.
 """
 
@@ -12,7 +12,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -28,7 +28,8 @@ from nodestate.portable import (
     sync_data,
     sync_directory,
 )
-from nodestate.ports import DiskFile, FileStamp
+from nodestate.ports import DirectoryIdentity, DiskFile, FileStamp
+from nodestate.storage.directory import DIRECTORY_MODE, Directory
 from nodestate.storage.writer import WriterThread
 
 log = structlog.get_logger(__name__)
@@ -37,14 +38,13 @@ T = TypeVar("T")
 
 LOCK_NAME: Final = "lock"
 UNFINISHED_SUFFIX: Final = ".tmp"
-FILE_MODE: Final = 0o600
-DIRECTORY_MODE: Final = 0o700
 OTHERS_MASK: Final = 0o077
 ZEROS_BYTES: Final = 1 << 20
 """Bytes of a new file written between syncs; one large sync would delay the journal's."""
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
 """Bytes of a snapshot written between syncs, for the same reason."""
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+_ANEW: Final = os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 MakeRoom = Callable[[], None]
 
@@ -63,6 +63,8 @@ class SystemDisk:
         self._absolute_path = path
         self._make_room = make_room
         self._lock: int | None = None
+        # The last is in use. Earlier ones stay open, since a thread may still work in them.
+        self._directories: list[Directory] = []
         self._writer = WriterThread()
         self._maker = started_pool(1, "journal-maker")
         self._snapshot_writer = started_pool(1, "snapshot-writer")
@@ -73,49 +75,96 @@ class SystemDisk:
         if self._lock is not None:
             return
         with _as_journal_error("lock", self._path):
-            self._path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
             self._absolute_path = self._path.absolute()
-            lock = os.open(
-                self._path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE
-            )
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError as error:
-                os.close(lock)
-                raise JournalError(
-                    f"data directory {self._path} is in use by another server"
-                ) from error
-            self._lock = lock
-            _close_to_others(self._path)
-            with _as_journal_error("sync", self._path):
-                sync_directory(self._path)
-            for leftover in self._path.glob(f"*{UNFINISHED_SUFFIX}"):
-                leftover.unlink()
+            self._take_path(owner=None)
+            for name in self._directory.names():
+                if name.endswith(UNFINISHED_SUFFIX):
+                    self._directory.remove(name)
+
+    def set_owner(self, owner: DirectoryIdentity) -> None:
+        self._directory.owner = owner
+
+    def is_path_foreign(self) -> bool:
+        owner = self._directory.owner
+        with (
+            suppress(OSError),
+            closing(Directory(self._current_path(), owner)) as found,
+        ):
+            return found.is_foreign()
+        return False
 
     def reclaim(self) -> None:
-        """Create and lock the directory again, if it was removed or replaced."""
+        """Take the directory at the path, if ours or its lock was removed or replaced."""
+        self._path = self._current_path()
+        with suppress(OSError):
+            lock = (self._path / LOCK_NAME).stat()
+            if self._directory.is_at(self._path) and self._holds(lock):
+                return
+        if not self.is_path_foreign():
+            with _as_journal_error("lock", self._path):
+                self._take_path(self._directory.owner)
+
+    def _current_path(self) -> Path:
         try:
             Path.cwd()
         except FileNotFoundError:
-            # Nothing can be created below a working directory that was removed.
-            self._path = self._absolute_path
+            # Nothing can be found or created below a working directory that was removed.
+            return self._absolute_path
+        return self._path
+
+    def _take_path(self, owner: DirectoryIdentity | None) -> None:
+        if not self._path.is_dir():
+            # A rescue makes a link's removed target again. A start does not: the target
+            # may be on a volume that is not mounted.
+            target = Path(os.path.realpath(self._path)) if owner else self._path
+            target.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+        directory = Directory(self._path, owner)
+        try:
+            self._move_lock_to(directory)
+        except BaseException:
+            directory.close()
+            raise
+        self._directories.append(directory)
+        _close_to_others(self._path)
+        with _as_journal_error("sync", self._path):
+            directory.sync()
+
+    def _move_lock_to(self, directory: Directory) -> None:
+        lock = directory.open(LOCK_NAME, os.O_RDWR | os.O_CREAT)
+        if self._holds(os.fstat(lock)):  # it was moved there with the other files
+            os.close(lock)
+            return
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            os.close(lock)
+            raise JournalError(
+                f"data directory {self._path} is in use by another server"
+            ) from error
+        self._unlock()
+        self._lock = lock
+
+    def _holds(self, lock: os.stat_result) -> bool:
+        return self._lock is not None and os.path.samestat(os.fstat(self._lock), lock)
+
+    def _unlock(self) -> None:
         if self._lock is not None:
-            with suppress(OSError):
-                if os.path.samestat(
-                    os.fstat(self._lock), (self._path / LOCK_NAME).stat()
-                ):
-                    return
             os.close(self._lock)
             self._lock = None
-        self.lock()
+
+    @property
+    def _directory(self) -> Directory:
+        assert self._directories, "the directory is not locked"
+        return self._directories[-1]
 
     def lock_to_read(self) -> None:
         """Lock a directory against servers, to read it; changes nothing in it."""
         with _as_journal_error("lock", self._path):
             if not self._path.is_dir():
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+            self._directories.append(Directory(self._path))
             try:
-                lock = os.open(self._path / LOCK_NAME, os.O_RDONLY | os.O_CLOEXEC)
+                lock = self._directory.open(LOCK_NAME, os.O_RDONLY)
             except FileNotFoundError:
                 # No server has ever run here: this is a copy.
                 return
@@ -132,13 +181,13 @@ class SystemDisk:
         """Return the names of the files, without the lock and unfinished ones."""
         with _as_journal_error("list", self._path):
             return sorted(
-                file.name
-                for file in self._path.iterdir()
-                if file.name != LOCK_NAME and file.suffix != UNFINISHED_SUFFIX
+                name
+                for name in self._directory.names()
+                if name != LOCK_NAME and not name.endswith(UNFINISHED_SUFFIX)
             )
 
     async def stamp_of(self, name: str) -> FileStamp | None:
-        """Look a name up without blocking the event loop."""
+        """Look a name up at the path, without blocking the event loop."""
         path = self._path_of(name)
         with _as_journal_error("find", path):
             try:
@@ -149,35 +198,30 @@ class SystemDisk:
 
     def read_file(self, name: str) -> bytes | None:
         """Return the whole file, or `None` if there is none."""
-        path = self._path_of(name)
-        with _as_journal_error("read", path):
-            try:
-                return path.read_bytes()
-            except FileNotFoundError:
-                return None
+        with _as_journal_error("read", self._path_of(name)):
+            return self._directory.read(name)
 
     def replace_file(self, name: str, content: bytes) -> None:
         """Replace the whole file atomically and durably."""
-        path = self._path_of(name)
-        with _as_journal_error("write", path):
-            _with_room(self._make_room, _replace, path, content)
+        with _as_journal_error("write", self._path_of(name)):
+            _with_room(self._make_room, _replace, self._directory, name, content)
 
     def remove_file(self, name: str) -> None:
         """Remove a file durably."""
-        path = self._path_of(name)
-        with _as_journal_error("remove", path):
-            path.unlink(missing_ok=True)
-            sync_directory(self._path)
+        directory = self._directory
+        with _as_journal_error("remove", self._path_of(name)):
+            directory.remove(name)
+            directory.sync()
 
     def move_files(self, names: Iterable[str], folder_name: str) -> None:
-        """Move files durably into a folder inside the directory."""
+        """Move files durably into a folder inside the directory; call right after `lock`."""
         folder = self._path_of(folder_name)
         with _as_journal_error("move files to", folder):
             folder.mkdir(DIRECTORY_MODE, exist_ok=True)
             for name in names:
-                self._path_of(name).replace(folder / name)
+                self._directory.rename(name, f"{folder_name}/{name}")
             sync_directory(folder)
-            sync_directory(self._path)
+            self._directory.sync()
 
     async def discard_file(self, name: str) -> None:
         """Remove a file without blocking the event loop: a whole segment takes long."""
@@ -205,14 +249,17 @@ class SystemDisk:
         """Open a file for reading and writing."""
         path = self._path_of(name)
         with _as_journal_error("open", path):
-            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            descriptor = self._directory.open(name, os.O_RDWR)
         return self._file(path, descriptor)
 
     def map_file(self, name: str) -> "MappedSystemFile":
         """Map a small file into memory."""
-        path = self._path_of(name)
-        with _as_journal_error("map", path), path.open("r+b") as file:
-            return MappedSystemFile(mmap.mmap(file.fileno(), 0))
+        with _as_journal_error("map", self._path_of(name)):
+            descriptor = self._directory.open(name, os.O_RDWR)
+            try:
+                return MappedSystemFile(mmap.mmap(descriptor, 0))
+            finally:
+                os.close(descriptor)
 
     def boot_id(self) -> bytes:
         """Return the id of this boot of the machine."""
@@ -222,16 +269,18 @@ class SystemDisk:
         """Begin a file that gets its name when it is finished."""
         self._staged_count += 1
         return StagedSystemFile(
-            self._path_of(name),
-            self._path_of(f"{name}.{self._staged_count}{UNFINISHED_SUFFIX}"),
+            self._directory,
+            name,
+            f"{name}.{self._staged_count}{UNFINISHED_SUFFIX}",
             self._snapshot_writer,
             self._make_room,
         )
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
         """Read a part of a file on the snapshots' thread."""
-        path = self._path_of(name)
-        return await self.compute(lambda: _read_piece(path, offset, length))
+        read = partial(_read_piece, self._directory, name, offset, length)
+        with _as_journal_error("read", self._path_of(name)):
+            return await self.compute(read)
 
     async def compute(self, work: Callable[[], T]) -> T:
         """Run `work` on the snapshots' thread."""
@@ -243,16 +292,18 @@ class SystemDisk:
         self._writer.shutdown()
         self._maker.shutdown()
         self._snapshot_writer.shutdown()
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        self._unlock()
+        while self._directories:
+            self._directories.pop().close()
 
     def _file(self, path: Path, descriptor: int) -> "SystemFile":
         return SystemFile(path, descriptor, self._writer, self._make_room)
 
     def _allocated(self, path: Path, bytes_allocated: int) -> int:
         with _as_journal_error("create", path):
-            return _with_room(self._make_room, _allocate, path, bytes_allocated)
+            return _with_room(
+                self._make_room, _allocate, self._directory, path.name, bytes_allocated
+            )
 
     def _path_of(self, name: str) -> Path:
         assert name == Path(name).name, name
@@ -365,13 +416,15 @@ class StagedSystemFile:
 
     def __init__(
         self,
-        path: Path,
-        unfinished: Path,
+        directory: Directory,
+        name: str,
+        unfinished: str,
         writer: ThreadPoolExecutor,
         make_room: MakeRoom,
     ) -> None:
         self._make_room = make_room
-        self._path = path
+        self._directory = directory
+        self._name = name
         self._unfinished = unfinished
         self._writer = writer
         self._descriptor: int | None = None
@@ -427,8 +480,8 @@ class StagedSystemFile:
     def _finish(self) -> None:
         with self._working() as descriptor:
             sync_all(descriptor)
-            self._unfinished.replace(self._path)
-            sync_directory(self._path.parent)
+            self._directory.rename(self._unfinished, self._name)
+            self._directory.sync()
         self._close()
 
     def _abandon(self) -> None:
@@ -438,17 +491,18 @@ class StagedSystemFile:
         self._close()
         # If this fails, the next start removes it.
         with suppress(OSError):
-            self._unfinished.unlink(missing_ok=True)
+            self._directory.remove(self._unfinished)
 
     @contextmanager
     def _working(self) -> Iterator[int]:
         """Yield the descriptor; after an error the file cannot be used any more."""
+        path = self._directory.path / self._unfinished
         if self._is_over:
-            raise JournalError(f"{self._unfinished} is over and not tried again")
-        with _as_journal_error("write", self._unfinished):
+            raise JournalError(f"{path} is over and not tried again")
+        with _as_journal_error("write", path):
             if self._descriptor is None:
                 self._descriptor = _with_room(
-                    self._make_room, _create_unfinished, self._unfinished
+                    self._make_room, self._directory.open, self._unfinished, _ANEW
                 )
             self._is_over = True
             yield self._descriptor
@@ -502,20 +556,6 @@ def _journal_error(action: str, path: Path, error: OSError) -> JournalError:
     return JournalError(f"cannot {action} {path}: {system_reason(error)}")
 
 
-def _unfinished(path: Path) -> Path:
-    return path.with_name(path.name + UNFINISHED_SUFFIX)
-
-
-def _create_unfinished(unfinished: Path) -> int:
-    flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-    return os.open(unfinished, flags, FILE_MODE)
-
-
-def _finish(path: Path) -> None:
-    _unfinished(path).replace(path)
-    sync_directory(path.parent)
-
-
 def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) -> T:
     """Do work that may be repeated. Not a bare sync: after a failed one the data may be gone."""
     try:
@@ -527,29 +567,33 @@ def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) 
     return work(*arguments)
 
 
-def _replace(path: Path, content: bytes) -> None:
-    descriptor = _create_unfinished(_unfinished(path))
+def _replace(directory: Directory, name: str, content: bytes) -> None:
+    unfinished = name + UNFINISHED_SUFFIX
+    descriptor = directory.open(unfinished, _ANEW)
     try:
         _write_all(descriptor, content, 0)
         sync_all(descriptor)
     finally:
         os.close(descriptor)
-    _finish(path)
+    directory.rename(unfinished, name)
+    directory.sync()
 
 
-def _allocate(path: Path, bytes_allocated: int) -> int:
+def _allocate(directory: Directory, name: str, bytes_allocated: int) -> int:
     """Create a file of zeros: syncs are slower on blocks that were never written."""
-    descriptor = _create_unfinished(_unfinished(path))
+    unfinished = name + UNFINISHED_SUFFIX
+    descriptor = directory.open(unfinished, _ANEW)
     try:
         for offset in range(0, bytes_allocated, ZEROS_BYTES):
             length = min(ZEROS_BYTES, bytes_allocated - offset)
             _write_all(descriptor, bytes(length), offset)
             sync_data(descriptor)
         sync_all(descriptor)
-        _finish(path)
+        directory.rename(unfinished, name)
+        directory.sync()
     except BaseException:
         os.close(descriptor)
-        _unfinished(path).unlink(missing_ok=True)
+        directory.remove(unfinished)
         raise
     return descriptor
 
@@ -559,13 +603,12 @@ def _close_unwanted(future: Future[int]) -> None:
         os.close(future.result())
 
 
-def _read_piece(path: Path, offset: int, length: int) -> bytes:
-    with _as_journal_error("read", path):
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            return _read_all(descriptor, offset, length)
-        finally:
-            os.close(descriptor)
+def _read_piece(directory: Directory, name: str, offset: int, length: int) -> bytes:
+    descriptor = directory.open(name, os.O_RDONLY)
+    try:
+        return _read_all(descriptor, offset, length)
+    finally:
+        os.close(descriptor)
 
 
 def _read_all(descriptor: int, offset: int, length: int) -> bytes:

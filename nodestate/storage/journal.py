@@ -15,6 +15,7 @@ at a time. The log then begins after its base, the last entry that was dropped.
 
 import asyncio
 import re
+import zlib
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -82,12 +83,27 @@ def present_segments(names: Sequence[str]) -> list[int]:
 class SegmentUse(msgspec.Struct, gc=False):
     """A segment's file: its number, its stamp, and the highest index in it.
 
-    Truncated entries and snapshot marks count; it is 0 if there are none.
+    Truncated entries and snapshot marks count; it is 0 if there are none. `checksum` is that
+    of the first `written_bytes`, which end before the closing mark.
     """
 
     number: int
     stamp: FileStamp
     highest_index: int
+    written_bytes: int = 0
+    checksum: int = 0
+
+    def note_written(self, data: bytes | memoryview) -> None:
+        self.written_bytes += len(data)
+        self.checksum = zlib.crc32(data, self.checksum)
+
+
+class ShortJournalError(CorruptRecordError):
+    """The journal is in order up to `last_index`, but the file `durable` knows of more."""
+
+    def __init__(self, text: str, last_index: int) -> None:
+        super().__init__(text)
+        self.last_index = last_index
 
 
 class Recovered:
@@ -227,7 +243,11 @@ class _SegmentRead(NamedTuple):
     scan: SegmentScan
 
 
-def recover(disk: Disk, snapshot: LogBase | None = None) -> Recovered:
+def recover(
+    disk: Disk,
+    snapshot: LogBase | None = None,
+    check_first: Callable[[Entry], None] = lambda _: None,
+) -> Recovered:
     """Read every segment, cut a torn tail, and make what was kept durable.
 
     A bad record after everything that is known to have been durable is a torn tail: it
@@ -238,6 +258,8 @@ def recover(disk: Disk, snapshot: LogBase | None = None) -> Recovered:
     `snapshot` is where the newest durable and verified snapshot ends. The log that is
     recovered begins at or before that. If installing the snapshot was interrupted, the log
     may end before it or hold other entries: then the snapshot replaces it.
+
+    `check_first` gets entry 1, if the log still has it, and may raise before anything is changed.
     """
     recovered = Recovered()
     last: _SegmentRead | None = None
@@ -250,6 +272,8 @@ def recover(disk: Disk, snapshot: LogBase | None = None) -> Recovered:
                 last = segment
             elif not segment.scan.is_blank:
                 torn_at_start = segment
+        if recovered.entries and recovered.entries[0].index == 1:
+            check_first(recovered.entries[0])
         _check_base(recovered, numbers, snapshot)
         _check_durable(disk, recovered)
         # Nothing is written before all of it has been read and found to be in order.
@@ -312,12 +336,13 @@ def _check_durable(disk: Disk, recovered: Recovered) -> None:
         # The journal itself is in order, and one damaged file proves nothing against it.
         log.warning("file cannot be read", file=DURABLE_FILE, reason=durable.reason)
     elif recovered.position < durable:
-        _refuse(
+        text = _refusal(
             segment_name(max(recovered.number, FIRST_SEGMENT)),
             recovered.offset,
             f"the journal ends with position {recovered.position}, but was durable up"
             f" to {durable}, says file {DURABLE_FILE!r}",
         )
+        raise ShortJournalError(text, recovered.base.index + len(recovered.entries))
 
 
 def _read_segment(
@@ -344,6 +369,7 @@ def _read_segment(
         recovered.file.close()
     recovered.file, recovered.offset = file, scan.end
     recovered.replay(number, file.stamp(), scan.records)
+    recovered.segments[-1].note_written(memoryview(data)[: scan.end])
     return segment
 
 
@@ -461,11 +487,17 @@ def _log_cut(segment: _SegmentRead) -> None:
 
 
 def _refuse(name: str, offset: int, reason: str) -> Never:
-    raise CorruptRecordError(f"{name}, byte {offset}: {reason}; {_ADVICE}")
+    raise CorruptRecordError(_refusal(name, offset, reason))
+
+
+def _refusal(name: str, offset: int, reason: str) -> str:
+    return f"{name}, byte {offset}: {reason}; {_ADVICE}"
 
 
 ROUND_BYTES_MAX: Final = 16 << 20
 """At most this much goes into one write, unless a single record is larger."""
+COMPARED_BYTES: Final = 4 << 20
+"""How much of a segment is read at once, to compare it with what was written."""
 DURABLE_SYNC_S: Final = 1.0
 """How long after a change the file `durable` is synced.
 
@@ -547,6 +579,7 @@ class Journal:
         disk: Disk,
         *,
         snapshot: LogBase | None = None,
+        check_first: Callable[[Entry], None] = lambda _: None,
         segment_bytes: int,
         clock: Clock,
         metrics: Metrics,
@@ -560,7 +593,7 @@ class Journal:
         `JournalError` if the disk cannot be used.
         """
         disk.lock()
-        recovered = recover(disk, snapshot)
+        recovered = recover(disk, snapshot, check_first)
         journal = cls(
             disk, recovered, segment_bytes=segment_bytes, clock=clock, metrics=metrics
         )
@@ -709,34 +742,66 @@ class Journal:
     async def find_loss(self) -> str:
         """Describe the first needed segment that is not in its place, or return ""."""
         for segment in tuple(self._segments):
-            loss = await self._loss_of(segment_name(segment.number), segment.stamp)
+            # On sshfs and overlayfs, only an open file keeps its inode number.
+            is_open = segment.number == self._number
+            name = segment_name(segment.number)
+            loss = await self._loss_of(name, segment.stamp, is_open=is_open)
             # Judged after the wait, during which a compaction may have begun.
             if loss and segment.number > self._discarded_number:
                 return loss
         return ""
 
+    async def find_change(self) -> str:
+        """Describe the first segment whose content this journal did not write, or return "".
+
+        `cp` over a file keeps its stamp. This reads all segments: call it once `run` has ended.
+        """
+        known = {one.number: one for one in self._segments}
+        for number in present_segments(self._disk.names()):
+            name = segment_name(number)
+            if number in known:
+                is_ours = await self._has_what_was_written(known[number])
+            else:
+                start = await self._disk.read_piece(name, 0, SEGMENT_BYTES_MIN)
+                is_blank = start == bytes(SEGMENT_BYTES_MIN)
+                is_ours = is_blank and number == self._number + 1
+            if not is_ours:
+                return f"{name} is not as this server left it"
+        return ""
+
+    async def _has_what_was_written(self, segment: SegmentUse) -> bool:
+        name = segment_name(segment.number)
+        checksum = 0
+        for offset in range(0, segment.written_bytes, COMPARED_BYTES):
+            length = min(COMPARED_BYTES, segment.written_bytes - offset)
+            piece = await self._disk.read_piece(name, offset, length)
+            checksum = zlib.crc32(piece, checksum)
+        return checksum == segment.checksum
+
     async def mend_durable_file(self) -> None:
-        """Write the file `durable` again, if it is not in its place.
+        """Write the file `durable` again, if it is not in its place or has another position.
 
         If the whole directory was replaced by a copy, the copy's journal and `durable` agree.
         The next start would then succeed without the later entries and votes.
         """
         displaced = self._durable_file
-        if await self._loss_of(DURABLE_FILE, displaced.stamp()):
-            self._disk.replace_file(
-                DURABLE_FILE, encode_durable(self._durable_position)
-            )
+        loss = await self._loss_of(DURABLE_FILE, displaced.stamp())
+        content = encode_durable(self._durable_position)
+        if loss or displaced.read(0, len(content)) != content:
+            self._disk.replace_file(DURABLE_FILE, content)
             self._durable_file = self._disk.open_file(DURABLE_FILE)
             displaced.close()
 
-    async def _loss_of(self, name: str, expected: FileStamp) -> str:
+    async def _loss_of(
+        self, name: str, expected: FileStamp, *, is_open: bool = True
+    ) -> str:
         try:
             found = await self._disk.stamp_of(name)
         except JournalError as error:
             return str(error)
         if found is None:
             return f"{name} is gone"
-        if found.inode != expected.inode:
+        if is_open and found.inode != expected.inode:
             return f"{name} was replaced by another file"
         if found.byte_count != expected.byte_count:
             return f"{name} no longer has {expected.byte_count} bytes"
@@ -905,6 +970,7 @@ class Journal:
         await file.write_and_sync(offset, writing.data, trailer=writing.mark, note=note)
         self._sync_timing.observe(self._clock.monotonic_s() - started_s)
         self._written_bytes.add(len(writing.data))
+        self._segments[-1].note_written(writing.data)
         self._durable_position = writing.last_position
         if offset == 0:
             self._sparing_number = self._number
@@ -929,6 +995,7 @@ class Journal:
         writing = self._take_round()
         assert not self._buffer
         self._file.write_and_sync_now(offset, writing.data, trailer=writing.mark)
+        self._segments[-1].note_written(writing.data)
         self._durable_position = writing.last_position
         if offset == 0:
             self._sparing_number = self._number

@@ -369,6 +369,8 @@ def _order(name: str) -> tuple[int, int]:
 def _check_identity(meta: SnapshotMeta, wanted: SnapshotMeta) -> None:
     if (meta.index, meta.term) != (wanted.index, wanted.term):
         raise SnapshotError(f"it is the one of entry {meta.index}, term {meta.term}")
+    if wanted.cluster_id and meta.cluster_id != wanted.cluster_id:
+        raise SnapshotError(f"it is of another cluster, {meta.cluster_id}")
 
 
 @contextmanager

@@ -23,6 +23,7 @@ from nodestate.errors import ConfigError, JournalError, system_reason
 from nodestate.fsm.state import State
 from nodestate.metrics import MetricsRegistry
 from nodestate.portable import sync_directory
+from nodestate.ports import DirectoryIdentity
 from nodestate.raft.members import (
     ClusterImage,
     Configuration,
@@ -30,21 +31,18 @@ from nodestate.raft.members import (
     encode_image,
 )
 from nodestate.raft.messages import Formation
-from nodestate.replication.formation import (
-    FIRST_TERM,
-    IDENTITY_FILE,
-    DirectoryIdentity,
-    encode_identity,
-    first_entry,
-)
+from nodestate.replication.formation import FIRST_TERM, first_entry
 from nodestate.replication.peers import servers_of
-from nodestate.storage.disk import DIRECTORY_MODE, LOCK_NAME, SystemDisk
+from nodestate.replication.wipes import RESCUED_FOLDER, clear_mark, is_wiped
+from nodestate.storage.directory import DIRECTORY_MODE
+from nodestate.storage.disk import LOCK_NAME, SystemDisk
+from nodestate.storage.identity import IDENTITY_FILE, encode_identity
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshot_format import SnapshotMeta
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.takeover.reading import Imported
 
-_NO_DATA: Final = frozenset({LOCK_NAME, "lost+found"})
+_NO_DATA: Final = frozenset({LOCK_NAME, RESCUED_FOLDER, "lost+found"})
 
 
 def check_target(config: ServerConfig) -> None:
@@ -56,12 +54,12 @@ def check_target(config: ServerConfig) -> None:
         )
     directory = Path(config.data_dir).absolute()
     try:
-        has_data = any(one.name not in _NO_DATA for one in directory.iterdir())
+        names = {one.name for one in directory.iterdir()}
     except FileNotFoundError:
         return
     except OSError as error:
         raise ConfigError(f"data_dir {directory}: {system_reason(error)}") from error
-    if has_data:
+    if names - _NO_DATA and not is_wiped(names):
         raise ConfigError(
             f"data_dir {directory} is not empty, and an import only writes a new one:"
             " all servers of the new cluster must start without data of their own"
@@ -125,6 +123,8 @@ def _in_place(directory: Path, config: ServerConfig) -> Iterator[SystemDisk]:
     try:
         disk.lock()
         check_target(config)  # a server may have used it before the lock was taken
+        clear_mark(disk)
+        before &= set(directory.iterdir())
     except BaseException:
         disk.close()
         raise
@@ -136,7 +136,8 @@ def _in_place(directory: Path, config: ServerConfig) -> Iterator[SystemDisk]:
                 os.chown(file, owner.st_uid, owner.st_gid)
     except BaseException:
         for file in set(directory.iterdir()) - before:
-            file.unlink()
+            if file.name != RESCUED_FOLDER:
+                file.unlink()
         raise
 
 

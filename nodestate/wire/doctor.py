@@ -27,6 +27,12 @@ CHECKS: Final = frozenset({
 HEAL_ADVICE: Final = "The cluster is one of 'nodestate up'. To end all its faults:"
 JOURNAL_LOST: Final = "journal is not in its place"
 """How a server's log lines about that begin; `nodestate up` prints them."""
+FOREIGN_PATH: Final = "data_dir now leads to another server's data"
+FOREIGN_ADVICE: Final = (
+    "Stop this server, but do not kill it. It leaves that data alone. If its own directory was"
+    " only moved, it saves its state there: its log says whether the state is saved. Check"
+    " which directory is at data_dir before the next start."
+)
 SAVING_AT_STOP: Final = "saving the state before the stop"
 STARTS_EMPTY: Final = (
     "data directory was removed: the server starts empty, with its last state aside"
@@ -60,6 +66,8 @@ def is_access_denied(loss: str) -> bool:
 
 def advice_for_loss(loss: str) -> str:
     """Say what to do about a journal that is not in its place, for the cause `loss`."""
+    if loss == FOREIGN_PATH:
+        return FOREIGN_ADVICE
     return ACCESS_ADVICE if is_access_denied(loss) else RESCUE_ADVICE
 
 

@@ -217,6 +217,20 @@ def test_a_rehearsal_on_a_port_in_use_does_not_bind_the_directory(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_rehearsal_takes_the_folder_of_a_wiped_cluster(tmp_path):
+    kept = tmp_path / "kept"
+    flags = "-servers=1", f"-data-dir={kept}"
+    with running_up(tmp_path, *flags):
+        (kept / "data/server1").rename(tmp_path / "gone")
+
+    with running_up(tmp_path, *flags, f"-from={OF_NOMAD}") as up:
+        token = (kept / "rehearsal.token").read_text().strip()
+        with SyncClient(up.addresses, token=token) as client:
+            assert len(client.nodes.list()) == 1
+    assert any(kept.glob("data/server1/rescued/*.snap"))
+
+
+@pytest.mark.slow
 @pytest.mark.unforked
 def test_a_rehearsal_loses_a_datacenter_is_kept_and_has_no_secret(tmp_path):
     kept, dc1 = tmp_path / "kept", '-filter=Datacenter == "dc1"'

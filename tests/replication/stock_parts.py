@@ -17,7 +17,7 @@ from nodestate.fsm import requests
 from nodestate.raft import entries
 from nodestate.raft.messages import FrameReader
 from nodestate.raft.pysyncobj import SyncObjBase
-from nodestate.replication import formation, replica as replicas, transport
+from nodestate.replication import replica as replicas, transport
 from nodestate.replication.attempts import Appender, Attempt, PendingProposals
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
@@ -75,7 +75,7 @@ def take_damage_for_the_end(patch):
 
 def take_a_lost_log_for_none(patch):
     """Begin anew where the log and the vote are gone (F6)."""
-    load = formation.load_identity
+    load = replicas.load_identity
 
     def load_any(*arguments, has_log):
         try:

@@ -4,21 +4,22 @@ import msgspec
 import pytest
 
 from nodestate.errors import FormationError, JournalError
-from nodestate.ports import ServerAddress
+from nodestate.ports import DirectoryIdentity, ServerAddress
 from nodestate.raft import entries
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import (
-    IDENTITY_FILE,
     NOT_FORMED,
     NOT_MEMBER,
-    DirectoryIdentity,
     FormationState,
     PeerClaim,
+    first_entry,
+    read_first_entry,
+)
+from nodestate.storage.identity import (
+    IDENTITY_FILE,
     decode_identity,
     encode_identity,
-    first_entry,
     load_identity,
-    read_first_entry,
     record_cluster,
 )
 from nodestate.storage.records import Entry

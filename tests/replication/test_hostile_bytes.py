@@ -12,7 +12,7 @@ from nodestate.raft.messages import (
     hello_reader,
     message_reader,
 )
-from nodestate.replication.formation import IDENTITY_FILE, load_identity
+from nodestate.storage.identity import IDENTITY_FILE, load_identity
 from nodestate.storage.journal import recover, segment_name
 from nodestate.storage.snapshot_format import SnapshotMeta, snapshot_name
 from nodestate.storage.snapshots import SnapshotStore

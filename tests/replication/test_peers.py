@@ -11,7 +11,7 @@ from nodestate import __version__
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import ServerAddress
+from nodestate.ports import DirectoryIdentity, ServerAddress
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,
@@ -20,11 +20,7 @@ from nodestate.raft.messages import (
     HelloRefusal,
     Welcome,
 )
-from nodestate.replication.formation import (
-    NOT_FORMED,
-    DirectoryIdentity,
-    FormationState,
-)
+from nodestate.replication.formation import NOT_FORMED, FormationState
 from nodestate.replication.peers import (
     FAREWELL_S,
     NO_MEMBER,

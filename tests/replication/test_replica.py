@@ -31,13 +31,14 @@ from nodestate.raft.messages import (
     StateDigest,
     VoteReply,
 )
-from nodestate.replication.formation import IDENTITY_FILE, read_first_entry
+from nodestate.replication.formation import read_first_entry
 from nodestate.replication.replica import (
     STATUS_S_MAX,
     AppliedWaiters,
     ChangeWaiters,
     StatusCache,
 )
+from nodestate.storage.identity import IDENTITY_FILE
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.fsm.saving import restoring
 from tests.replication.clusters import (

@@ -7,9 +7,11 @@ import pytest
 from structlog.testing import CapturingLogger
 
 from nodestate.errors import CorruptRecordError
+from nodestate.ports import DirectoryIdentity
 from nodestate.replication.rescue import CHECK_S, NOT_SAVED
 from nodestate.replication.wipes import mark_if_wiped, set_rescue_aside
 from nodestate.storage.disk import SystemDisk
+from nodestate.storage.identity import encode_identity
 from nodestate.storage.journal import segment_name
 from nodestate.storage.snapshot_format import parse_name
 from nodestate.testing.simulated.disk import MemoryDisk
@@ -110,6 +112,24 @@ async def test_a_server_that_is_thrown_away_in_its_stop_saves_nothing(cluster, l
     assert not saved_indexes(disk)
 
 
+@with_cluster(1, **SLOW)
+async def test_a_stop_writes_a_lost_identity_again_unless_wiped(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    guard = leader.replica.journal_guard
+    identity = disk.read_file("identity")
+    disk.remove_file("identity")
+
+    await guard.check_at_stop()
+    assert disk.read_file("identity") == identity
+    assert not saved_indexes(disk)
+
+    disk.remove_file("identity")
+    disk.replace_file("wiped", b"")
+    await guard.check_at_stop()
+    assert "identity" not in disk.names()
+    assert saved_indexes(disk)
+
+
 @pytest.mark.parametrize("left", ["identity", FIRST])
 def test_a_directory_that_has_lost_only_some_files_is_not_wiped(left):
     disk = MemoryDisk()
@@ -187,7 +207,6 @@ async def on_files(tmp_path):
     [
         (lambda path: path.unlink(), "is gone"),
         (lambda path: path.rename(f"{path}.1"), "is gone"),
-        (lambda path: shutil.copy(path.rename(f"{path}.1"), path), "was replaced"),
         (lambda path: path.write_bytes(b""), "no longer has"),
     ],
 )
@@ -198,6 +217,84 @@ async def test_each_needed_segment_is_checked(on_files, tmp_path, number, harm, 
     harm(tmp_path / "data" / segment_name(number))
 
     assert f"{segment_name(number)} {told}" in await journal.find_loss()
+
+
+@pytest.mark.parametrize(("number", "is_told"), [(1, False), (2, True)])
+async def test_only_the_open_segment_must_keep_its_inode(
+    on_files, tmp_path, number, is_told
+):
+    _, journal, _ = on_files
+    path = tmp_path / "data" / segment_name(number)
+
+    shutil.copy(path.rename(f"{path}.1"), path)
+
+    assert ("was replaced" in await journal.find_loss()) == is_told
+    assert await journal.find_change() == ""
+
+
+@pytest.mark.parametrize(
+    ("number", "content", "is_told"),
+    [
+        (1, bytes(1024), True),
+        (2, b"x", True),
+        (3, bytes(1024), False),
+        (3, b"", True),
+        (3, b"x" * 1024, True),
+        (4, bytes(1024), True),
+    ],
+    ids=range(6),
+)
+async def test_only_a_blank_next_segment_may_differ(
+    on_files, tmp_path, number, content, is_told
+):
+    _, journal, _ = on_files
+
+    (tmp_path / "data" / segment_name(number)).write_bytes(content)
+
+    assert (segment_name(number) in await journal.find_change()) == is_told
+
+
+async def test_a_journal_knows_its_content_after_a_restart(monkeypatch):
+    monkeypatch.setattr("nodestate.storage.journal.COMPARED_BYTES", 700)
+    disk = MemoryDisk()
+    for _ in range(2):
+        journal = open_journal(disk)
+        async with writing(journal):
+            await write(journal, 12)
+        assert await journal.find_change() == ""
+
+
+async def test_files_that_were_moved_to_a_new_directory_are_followed(
+    on_files, tmp_path
+):
+    disk, _, _ = on_files
+    old = (tmp_path / "data").rename(tmp_path / "old")
+    shutil.copytree(old, tmp_path / "data", copy_function=shutil.move)
+
+    disk.reclaim()
+    disk.replace_file("new", b"")
+
+    assert (tmp_path / "data/new").exists()
+
+
+@pytest.mark.parametrize(
+    ("found", "is_foreign"),
+    [(("i", "c"), False), (("i", ""), False), (("i", "d"), True), (("j", "c"), True)],
+)
+async def test_no_foreign_directory_is_reclaimed(on_files, tmp_path, found, is_foreign):
+    disk, _, _ = on_files
+    disk.set_owner(DirectoryIdentity("a", "i", "c"))
+    data = tmp_path / "data"
+    data.rename(tmp_path / "moved")
+    data.mkdir()
+    (data / "identity").write_bytes(encode_identity(DirectoryIdentity("a", *found)))
+
+    disk.reclaim()
+    disk.replace_file("new", b"")
+
+    assert disk.is_path_foreign() == is_foreign
+    assert (tmp_path / "moved/new").exists() == is_foreign
+    assert (data / "lock").exists() != is_foreign
 
 
 async def test_a_copy_that_took_the_directorys_place_does_not_start(on_files, tmp_path):

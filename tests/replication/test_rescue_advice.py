@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.replication.rescue_advice import import_advice
+from nodestate.replication.rescue_advice import import_advice, rescue_advice
+from nodestate.storage.journal import ShortJournalError
 
 OLDER = f"snapshot-{9:020}-2.snap"
 NEWER = f"snapshot-{10:020}-2.snap"
@@ -46,3 +47,18 @@ def test_no_file_is_named_that_the_server_lacks(tmp_path):
     words = command_in(advice_for(tmp_path, f"a/{OLDER}"))
 
     assert words[-3:] == ["-config", "SETTINGS", f"{tmp_path}/a.old/{OLDER}"]
+
+
+@pytest.mark.parametrize(
+    ("files", "last_index", "is_advised"),
+    [([], 0, False), ([], 1, True), ([NEWER], 10, False), ([NEWER], 11, True)],
+)
+def test_durable_is_to_go_only_if_the_journal_has_the_most(
+    tmp_path, files, last_index, is_advised
+):
+    for name in files:
+        (tmp_path / name).touch()
+
+    advice = rescue_advice(ShortJournalError("", last_index), [tmp_path], None)
+
+    assert ("delete the files" in advice) == is_advised

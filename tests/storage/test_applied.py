@@ -119,7 +119,9 @@ def test_a_real_mark_survives_sigkill(tmp_path):
         "import os, pathlib, sys\n"
         "from nodestate.storage.applied import AppliedFile\n"
         "from nodestate.storage.disk import SystemDisk\n"
-        "file = AppliedFile(SystemDisk(pathlib.Path(sys.argv[1])), 'i1')\n"
+        "disk = SystemDisk(pathlib.Path(sys.argv[1]))\n"
+        "disk.lock()\n"
+        "file = AppliedFile(disk, 'i1')\n"
         "file.record(9, 2)\n"
         "os.kill(os.getpid(), 9)\n"
     )
@@ -127,6 +129,7 @@ def test_a_real_mark_survives_sigkill(tmp_path):
     assert ended.returncode == -signal.SIGKILL
 
     disk = SystemDisk(tmp_path)
+    disk.lock()
     file = AppliedFile(disk, "i1")
     file.close()
     disk.close()

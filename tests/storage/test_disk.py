@@ -591,7 +591,7 @@ def test_a_folder_that_cannot_be_synced_is_not_blamed_on_the_lock(
     def refuse(_):
         raise OSError(errno.EINVAL, os.strerror(errno.EINVAL))
 
-    monkeypatch.setattr("nodestate.storage.disk.sync_directory", refuse)
+    monkeypatch.setattr("nodestate.storage.directory.sync_all", refuse)
     with (
         closing(SystemDisk(tmp_path)) as disk,
         pytest.raises(JournalError, match=r"^cannot sync "),

@@ -165,6 +165,7 @@ async def test_the_founder_is_the_only_voter(tmp_path, imported):
     await seed_directory(config, imported)
 
     with closing(disk.SystemDisk(first.data_dir)) as seeded:
+        seeded.lock_to_read()
         image = decode_image(SnapshotStore(seeded, FakeClock()).newest().configuration)
     members = image.configuration.members
     assert [one.is_voter for one in members] == [True, False, False]

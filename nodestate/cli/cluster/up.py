@@ -138,7 +138,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
         if not configs:
             _forget_if_unused(directory)  # an earlier rehearsal may have left its token
         _check_rehearsal(session, directory)
-        if not configs:
+        if not configs or vars(args)["from"]:
             stack.callback(_forget_if_unused, directory)
             configs = _found_cluster(session, directory)
         cluster = LocalCluster(configs, directory, session.console.output)
@@ -215,11 +215,21 @@ def _check_rehearsal(session: Session, directory: Path) -> None:
             "A rehearsal takes neither -node nor -demo nor -nodes: it has only the "
             "snapshot's nodes, and none of its tasks may really run"
         )
-    if snapshot and (any(directory.glob(CONFIGS)) or _has_data(directory)):
+    has_cluster = any(directory.glob(CONFIGS)) or _has_data(directory)
+    if snapshot and has_cluster and not _is_wiped(directory):
         raise CommandError(
             f"{args.data_dir} has a cluster already, and -from only starts a new one",
             hint="leave -from out to go on with that cluster, or name another -data-dir",
         )
+
+
+def _is_wiped(directory: Path) -> bool:
+    """Say whether each server has stopped after its data was removed under it."""
+    # Imported late: help and completion do not need the server's storage.
+    from nodestate.replication.wipes import is_wiped_and_unused  # noqa: PLC0415
+
+    folders = [one for one in directory.glob("data/server*") if one.is_dir()]
+    return bool(folders) and all(map(is_wiped_and_unused, folders))
 
 
 def _has_data(directory: Path) -> bool:
@@ -253,6 +263,8 @@ def _found_cluster(session: Session, directory: Path) -> list[Path]:
         return write_configs(directory, count, port, has_rpc=False, settings=settings)
     if rehearsal is None:
         return write_configs(directory, count, port, has_rpc=True)
+    for path in directory.glob(CONFIGS):  # a wiped cluster may have had more servers
+        path.unlink()
     write_secret(directory, rehearsal.secret)
     configs = write_configs(
         directory, count, port, has_rpc=False, settings=rehearsal.settings

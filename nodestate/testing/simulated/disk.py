@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from nodestate.errors import JournalError
-from nodestate.ports import DiskFile, FileStamp
+from nodestate.ports import DirectoryIdentity, DiskFile, FileStamp
 
 T = TypeVar("T")
 
@@ -63,6 +63,12 @@ class MemoryDisk:
         self.free(self.staged_bytes)
         self.staged_bytes = 0
         self._replaced.clear()
+
+    def set_owner(self, owner: DirectoryIdentity) -> None:
+        """Do nothing: no other directory can take this one's place."""
+
+    def is_path_foreign(self) -> bool:
+        return False
 
     def reclaim(self) -> None:
         """Do nothing: only files can be removed here, not the directory."""

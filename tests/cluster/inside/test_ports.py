@@ -16,7 +16,7 @@ from cluster.inside.ports import CLOCK_ORDER, LabCalls, LabClock, LabPath
 from cluster.inside.power_loss import PAGE_BYTES, Shadow, lose_power
 from nodestate import portable
 from nodestate.errors import JournalError
-from nodestate.storage import disk
+from nodestate.storage import directory, disk
 from nodestate.storage.disk import SystemDisk
 
 ALWAYS, NEVER = 0.0, 0.9
@@ -41,6 +41,7 @@ def orders(tmp_path, monkeypatch):
     # The lab's faults run only on Linux, and see only its syncs.
     monkeypatch.delattr(fcntl, "F_FULLFSYNC", raising=False)
     monkeypatch.setattr(os, "fdatasync", os.fsync, raising=False)
+    monkeypatch.setattr(directory, "os", calls)
     monkeypatch.setattr(disk, "os", calls)
     monkeypatch.setattr(portable, "os", calls)
     monkeypatch.setattr(LabPath, "calls", calls, raising=False)
@@ -49,7 +50,7 @@ def orders(tmp_path, monkeypatch):
 
 @pytest.fixture
 def data(tmp_path, orders):
-    opened = SystemDisk(LabPath(tmp_path / "data"))
+    opened = SystemDisk(tmp_path / "data")
     opened.lock()
     yield opened
     opened.close()
@@ -129,7 +130,7 @@ def test_a_power_cut_undoes_names_until_the_directory_is_synced(
 ):
     data.replace_file("old", b"before")
     data.replace_file("gone", b"still here")
-    monkeypatch.setattr(disk, "sync_directory", lambda _: None)
+    monkeypatch.setattr(directory.Directory, "sync", lambda _: None)
     data.replace_file("old", b"after")
     data.replace_file("new", b"never was")
     data.remove_file("gone")

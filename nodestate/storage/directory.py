@@ -1,0 +1,83 @@
+"""An open directory. Its files are reached through its descriptor, never by their paths.
+
+Somebody may move a data directory under its server, and give the path to another cluster's.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from nodestate.portable import sync_all
+from nodestate.ports import DirectoryIdentity
+from nodestate.storage.identity import IDENTITY_FILE, is_foreign
+
+FILE_MODE: Final = 0o600
+DIRECTORY_MODE: Final = 0o700
+FOREIGN: Final = "the directory now has another server's data"
+
+
+class Directory:
+    """Errors are `OSError`. `path` is where the directory was opened, for messages.
+
+    With an `owner`, no name is added or removed while the directory is foreign: a mount point
+    is emptied and filled again rather than moved.
+    """
+
+    def __init__(self, path: Path, owner: DirectoryIdentity | None = None) -> None:
+        self.path = path
+        self.owner = owner
+        self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+
+    def is_at(self, path: Path) -> bool:
+        return os.path.samestat(os.fstat(self._descriptor), path.stat())
+
+    def is_foreign(self) -> bool:
+        if self.owner is None:
+            return False
+        try:
+            return is_foreign(self.read(IDENTITY_FILE), self.owner)
+        except OSError:
+            # Only a valid identity proves it. A bad sector must not end all writing.
+            return False
+
+    def names(self) -> list[str]:
+        return os.listdir(self._descriptor)  # noqa: PTH208  no path
+
+    def read(self, name: str) -> bytes | None:
+        """Return the whole file, or `None` if there is none."""
+        try:
+            descriptor = self.open(name, os.O_RDONLY)
+        except FileNotFoundError:
+            return None
+        try:
+            with os.fdopen(descriptor, "rb", buffering=0, closefd=False) as file:
+                return file.readall()
+        finally:
+            os.close(descriptor)
+
+    def open(self, name: str, flags: int) -> int:
+        if flags & os.O_CREAT:
+            self._refuse_if_foreign()
+        return os.open(name, flags | os.O_CLOEXEC, FILE_MODE, dir_fd=self._descriptor)
+
+    def rename(self, name: str, new_name: str) -> None:
+        self._refuse_if_foreign()
+        here = self._descriptor
+        os.replace(name, new_name, src_dir_fd=here, dst_dir_fd=here)
+
+    def remove(self, name: str) -> None:
+        """Remove a file; harmless if there is none."""
+        self._refuse_if_foreign()
+        with suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=self._descriptor)
+
+    def sync(self) -> None:
+        sync_all(self._descriptor)
+
+    def close(self) -> None:
+        os.close(self._descriptor)
+
+    def _refuse_if_foreign(self) -> None:
+        if self.is_foreign():
+            raise OSError(FOREIGN)
