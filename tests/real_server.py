@@ -109,6 +109,12 @@ def encode_body(body):
     return (body if isinstance(body, str) else json.dumps(body)).encode()
 
 
+class ServerEndedError(AssertionError):
+    def __init__(self, log):
+        super().__init__(f"the server ended:\n{log}")
+        self.log = log
+
+
 class RealServer(HttpClient):
     """A running process; `settings` are lines of its configuration file."""
 
@@ -178,7 +184,7 @@ class RealServer(HttpClient):
                 if '"server started"' in line:
                     return str(json.loads(line)["http_address"])
             if not self._process.is_running:
-                raise AssertionError(f"the server ended:\n{self.log()}")
+                raise ServerEndedError(self.log())
         raise AssertionError(f"not started after {START_S} s:\n{self.log()}")
 
 
