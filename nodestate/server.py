@@ -28,7 +28,12 @@ from nodestate.config.backup_keys import warnings_about_backup_keys
 from nodestate.config.listening import warnings_about_loopback
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
-from nodestate.errors import ConfigError, CorruptRecordError, NodestateError
+from nodestate.errors import (
+    ConfigError,
+    CorruptRecordError,
+    JournalError,
+    NodestateError,
+)
 from nodestate.fsm.erasures import last_erasure_index
 from nodestate.history.erasing import ERASED_DESCRIPTION, ERASED_GAUGE
 from nodestate.history.file import HistoryFile
@@ -58,6 +63,7 @@ from nodestate.storage.identity import LostIdentityError
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.tls.contexts import PeerTls
 from nodestate.watch import Watch
+from nodestate.wire.doctor import ACCESS_ADVICE, is_access_denied
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -536,6 +542,8 @@ def _report(
             logger = logger.bind(advice=PORT_IN_USE)
         elif isinstance(error, CorruptRecordError | LostIdentityError):
             logger = logger.bind(advice=rescue(error))
+        elif isinstance(error, JournalError) and is_access_denied(str(error)):
+            logger = logger.bind(advice=ACCESS_ADVICE)
         # Programs may match `kind`, so it is always a class of the public module.
         kind = next(
             one for one in type(error).__mro__ if one.__module__ == errors.__name__

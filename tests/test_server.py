@@ -21,6 +21,7 @@ from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
 from nodestate.logs import LogFeed
 from nodestate.storage import disk
+from nodestate.storage.identity import LostIdentityError
 from tests.build import NODE_ID, node_body
 from tests.cluster.running import STEADY
 
@@ -265,6 +266,21 @@ async def test_what_ends_a_server_is_told_in_lines_and_the_unforeseen_with_its_t
     assert lines[0]["error"] == "cannot write x"
     assert "exc_info" not in lines[0]
     assert isinstance(lines[1]["exc_info"], ValueError)
+
+
+@pytest.mark.parametrize(
+    ("error", "kind", "advice"),
+    [
+        (JournalError("cannot lock x: Permission denied"), "JournalError", "Give the"),
+        (LostIdentityError("gone"), "FormationError", "import"),
+    ],
+)
+def test_a_refused_start_has_a_public_kind_and_advice(error, kind, advice):
+    with structlog.testing.capture_logs() as lines:
+        server._report(error, structlog.get_logger(), rescue=lambda _: "import")
+
+    assert lines[0]["kind"] == kind
+    assert lines[0]["advice"].startswith(advice)
 
 
 @pytest.mark.parametrize(("connections_max", "is_told"), [(2816, False), (2817, True)])

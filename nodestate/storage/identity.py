@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodestate.clock import IdSource
 from nodestate.errors import FormationError
 from nodestate.ports import DirectoryIdentity, Disk
+from nodestate.storage.snapshot_format import NEWER
 
 IDENTITY_FILE: Final = "identity"
 _FORMAT: Final = 1
@@ -33,10 +34,7 @@ def read_identity(disk: Disk, server_id: str) -> DirectoryIdentity | None:
     content = disk.read_file(IDENTITY_FILE)
     if content is None:
         return None
-    try:
-        identity = decode_identity(content)
-    except FormationError as error:
-        raise LostIdentityError(f"{error}; {_ADVICE}") from error
+    identity = decode_identity(content)
     if identity.server_id != server_id:
         raise FormationError(
             f"the data directory belongs to server {identity.server_id!r},"
@@ -126,13 +124,17 @@ def decode_identity(content: bytes) -> DirectoryIdentity:
     try:
         file = msgspec.json.decode(content, type=_IdentityFile)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise FormationError(f"file {IDENTITY_FILE!r} is damaged: {error}") from error
+        raise LostIdentityError(
+            f"file {IDENTITY_FILE!r} is damaged: {error}; {_ADVICE}"
+        ) from error
     if file.format != _FORMAT:
-        raise FormationError(f"file {IDENTITY_FILE!r} has unknown format {file.format}")
+        raise FormationError(
+            f"file {IDENTITY_FILE!r} has unknown format {file.format}: {NEWER}"
+        )
     found = zlib.crc32(msgspec.json.encode(file.identity))
     if found != file.checksum:
-        raise FormationError(
+        raise LostIdentityError(
             f"file {IDENTITY_FILE!r} is damaged:"
-            f" checksum {found:08x}, expected {file.checksum:08x}"
+            f" checksum {found:08x}, expected {file.checksum:08x}; {_ADVICE}"
         )
     return file.identity

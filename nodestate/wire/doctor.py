@@ -46,7 +46,8 @@ RESCUE_ADVICE: Final = (
 )
 ACCESS_ADVICE: Final = (
     "Give the data directory and its files back to the server's user, who must also be able"
-    " to enter the folders above it. Delete nothing: the server then recovers by itself."
+    " to enter the folders above it. Delete nothing: a running server then recovers by itself,"
+    " and a stopped one starts."
 )
 MAJORITY_LOST: Final = "No leader can be elected"
 """How that finding's title begins; `nodestate up` prints the finding."""

@@ -22,13 +22,13 @@ from nodestate.wire.doctor import (
     MAJORITY_LOST,
     NOTE,
     PUT_BACK_ADVICE,
-    RESCUE_ADVICE,
     SEVERITIES,
     UNKNOWN,
     WARNING,
     Diagnosis,
     Finding,
     ServerShown,
+    advice_for_loss,
     is_access_denied,
 )
 
@@ -590,7 +590,7 @@ def _journal(server: ServerFacts, _: Facts) -> Iterator[Finding]:
     if server.has_lost_journal:
         title = f"The journal of {server.name} is not in its place"
         loss = server.checkup.journal_loss if server.checkup else ""
-        advice = f"{RESCUE_ADVICE} First of all, save a copy elsewhere:"
+        advice = f"{advice_for_loss(loss)} First of all, save a copy elsewhere:"
         command = "nodestate operator snapshot save -keyring backup.keyring backup.snap"
         if is_access_denied(loss):
             advice = f"{ACCESS_ADVICE} On its machine, as root:"
