@@ -321,7 +321,7 @@ class HttpCall(Caller):
     async def warn_before_version(self, version: int, field: str) -> None:
         """Warn of a field that is dropped until every server knows a state version."""
         await self.wait_for_version(version)
-        if self.services.view.state().version < version:
+        if not await self.cluster_has(version):
             self.warn(f"{no_effect('field', field)} until every server is upgraded")
 
     def warn(self, text: str) -> None:
@@ -480,9 +480,9 @@ class HttpCall(Caller):
             await self.wait_for_leader()
 
     @override
-    async def propose(self, command: Command) -> Accepted:
+    async def _submit(self, command: Command) -> Accepted:
         with self.gate:
-            return await Caller.propose(self, command)
+            return await super()._submit(command)
 
     async def propose_without_key(self, command: Command) -> Accepted:
         """Propose what must not be replayed, or a write's early part: the last has the key."""

@@ -8,7 +8,6 @@ from nodestate.api.request import BODY_LENGTH
 from nodestate.api.shapes import encode
 from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
-from nodestate.fsm.state import State
 from nodestate.jobspec.rules import check_counts
 from nodestate.model.job import JobKey, JobSource, version_key
 from nodestate.model.versions import NAMESPACES_VERSION
@@ -33,9 +32,9 @@ async def read_registration(call: HttpCall) -> JobSent:
     return sent
 
 
-def why_not_kept(state: State, sent: SubmissionSent) -> str:
+async def why_not_kept(call: HttpCall, sent: SubmissionSent) -> str:
     """Return the warning for a submission that the job is registered without, or `""`."""
-    if state.version < NAMESPACES_VERSION:
+    if not await call.cluster_has(NAMESPACES_VERSION):
         return "The job's source is not kept until every server is upgraded."
     flags = sent.variable_flags or {}
     texts = (sent.source, sent.variables, sent.format, *flags, *flags.values())

@@ -64,11 +64,11 @@ NO_SHUTDOWN_DELAY: Final = flag(
 )
 
 
-def skips_shutdown_delay(call: HttpCall) -> bool:
+async def skips_shutdown_delay(call: HttpCall) -> bool:
     """Read `?no_shutdown_delay`. During an upgrade the stop goes on without it, as before."""
     if not call.lenient_flag(NO_SHUTDOWN_DELAY.name):
         return False
-    if call.services.view.state().version < NAMESPACES_VERSION:
+    if not await call.cluster_has(NAMESPACES_VERSION):
         ignored = no_effect("parameter", NO_SHUTDOWN_DELAY.name)
         call.warn(f"{ignored} until all servers are upgraded")
         return False

@@ -38,6 +38,8 @@ from nodestate.calls.permissions import (
 from nodestate.calls.problems import (
     MISSING_NODE_ID,
     NO_LEADER,
+    VERSION_NOT_AGREED,
+    VERSION_NOT_LEARNED,
     Problem,
     ProblemError,
     refused,
@@ -71,7 +73,13 @@ from nodestate.model.acl import (
     TASK_PREFIX,
     ACLToken,
 )
-from nodestate.model.command import AGENT_PREFIX, ANONYMOUS, Command, Permit
+from nodestate.model.command import (
+    AGENT_PREFIX,
+    ANONYMOUS,
+    Command,
+    Permit,
+    SetDrain,
+)
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import node_key
@@ -84,6 +92,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
+from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.observers import Observer
 from nodestate.planning.randomness import NodeOrder, shuffled
 from nodestate.ports import (
@@ -220,6 +229,15 @@ class Backend:
         if self.agents is not None:
             self.agents.detach_all()
         self.watch.wake_all()
+
+    def knows_version(self) -> bool:
+        """Say whether the replica's state version can be taken for the cluster's.
+
+        A replica that is empty, or replays its log, has a version that the cluster has left. And
+        no release stays at version 0: a new cluster leaves it once all servers have connected.
+        """
+        version = self.view.state().version
+        return version >= LATEST_VERSION or (version > 0 and self.view.is_caught_up())
 
     def leader_address(self) -> str:
         """Return the leader's peer address, empty if no leader is known."""
@@ -534,7 +552,18 @@ class Caller(ABC):
         the command proposed again; that check may raise `PermissionDeniedError`. Too many writes
         under way raise `ProblemError` too. After a `NoLeaderError` nothing was changed; after an
         `OutcomeUnknownError` the command may have been applied.
+
+        A command that would lose a field first waits in `learn_version`.
         """
+        if self.reason:
+            command = msgspec.structs.replace(command, note=self.reason)
+        services = self.services
+        if not services.knows_version() and _would_lose_field(services.view, command):
+            await self.learn_version()
+        return await self._submit(command)
+
+    async def _submit(self, command: Command) -> Accepted:
+        """Do the part of `propose` that counts as a write under way, and may hold up others."""
         services = self.services
         limit = services.config.proposals_max
         if services.writing_count >= limit:
@@ -543,8 +572,6 @@ class Caller(ABC):
         try:
             if refuse_unknown(services.view.state(), command) is not None:
                 await self.wait_for_version(command.version_needed)
-            if self.reason:
-                command = msgspec.structs.replace(command, note=self.reason)
             if self._identity is WITHOUT_ACLS and not command.is_of_agent:
                 # Even without ACLs, a change that comes with the node's own SecretID is
                 # recorded as the agent's.
@@ -578,6 +605,35 @@ class Caller(ABC):
         finally:
             services.writing_count -= 1
 
+    async def learn_version(self) -> None:
+        """Wait until the replica knows the cluster's state version, or raise a 503.
+
+        After a wait the permission is checked again.
+        """
+        services = self.services
+        if services.knows_version():
+            return
+        while not services.knows_version():
+            if self.is_out_of_time() or services.is_stopping:
+                is_new = services.view.is_caught_up()
+                problem = VERSION_NOT_AGREED if is_new else VERSION_NOT_LEARNED
+                if not self.is_over_http:
+                    # Nomad's agents repeat a call that fails with this text.
+                    problem = Problem(503, f"{NO_LEADER}: {problem.text}")
+                raise ProblemError(problem)
+            await self.pause()
+        self.permit_again()
+
+    async def cluster_has(self, version: int) -> bool:
+        """Say whether the cluster has a state version; ask before dropping a part of a write.
+
+        If the replica's version is lower, this waits and raises as `learn_version` does.
+        """
+        view = self.services.view
+        if view.state().version < version:
+            await self.learn_version()
+        return view.state().version >= version
+
     async def require_version(self, version: int) -> None:
         """Wait briefly for the state to reach `version`; refuse the request if it does not."""
         await self.wait_for_version(version)
@@ -602,6 +658,15 @@ class Caller(ABC):
         used = self.idempotency()
         known = self.services.view.state().idempotency_keys
         return used is not None and (self.asked_by(), used.key) in known
+
+
+def _would_lose_field(view: StateView, command: Command) -> bool:
+    """Say whether the command sets a field that the replica's state version lacks."""
+    version = view.state().version
+    if isinstance(command, SetDrain) and version == 0 and view.is_caught_up():
+        # Every plain drain sets this field, but a new cluster has no `StartFirst` to keep.
+        command = msgspec.structs.replace(command, keeps_start_first=False)
+    return without_newer_fields(command, version) != command
 
 
 @lru_cache(maxsize=NODE_KEYS_KEPT_MAX)

@@ -83,6 +83,19 @@ NOT_RECOVERED: Final = {
     }.items()
 }
 """Errors by stage of recovery. Each begins with `NO_LEADER`, so that agents try another server."""
+VERSION_NOT_LEARNED: Final = Problem(
+    503,
+    "this server has not caught up since its start, and cannot store all fields of "
+    "this write yet: try again, or ask another server",
+    _RETRY,
+)
+VERSION_NOT_AGREED: Final = Problem(
+    503,
+    "this new cluster cannot store all fields of this write until all its servers have "
+    "been connected at once: start the missing servers, or remove them with "
+    "'nodestate operator raft remove-peer'",
+    _RETRY,
+)
 # After a defect, it is unknown whether the write was applied.
 INTERNAL: Final = Problem(500, INTERNAL_ERROR, outcome=OUTCOME_IS_UNKNOWN)
 

@@ -410,7 +410,7 @@ async def update(
         one.is_consuls for one in instances
     ):
         await make_fresh(caller)
-        if backend.view.state().version < SERVICE_HEALTH_VERSION:
+        if not await caller.cluster_has(SERVICE_HEALTH_VERSION):
             # This state version stores no provider. Consul's instances would look like Nomad's,
             # and change the templates that list services.
             instances = [one for one in instances if not one.is_consuls]
@@ -430,7 +430,7 @@ async def update(
         await agents.refuse_wrong_secret(caller, command.key, command.secret_sha256)
         if backend.view.state().version < SERVICES_VERSION:
             await make_fresh(caller)  # this server may only be behind
-            if backend.view.state().version < SERVICES_VERSION:
+            if not await caller.cluster_has(SERVICES_VERSION):
                 return 0
         return (await caller.propose(command)).index
     except ProblemError as error:

@@ -183,8 +183,8 @@ async def register(call: RpcCall) -> Message:
             # This is a user's `node meta apply`. The agent retries, and its heartbeats go on.
             call.check_audit_log()
     await call.wait_for_leader()
-    if call.services.view.state().version < DEPLOYMENTS_VERSION:
-        # A new or half-upgraded cluster cannot store the node's networks yet.
+    if not await call.cluster_has(DEPLOYMENTS_VERSION):
+        # A half-upgraded cluster cannot store the node's networks yet.
         raise NoLeaderError(NO_LEADER)
     written = await agents.register(call, sent, is_restart=is_restart)
     assert sent is not None

@@ -601,11 +601,10 @@ async def write_policy(call: HttpCall) -> Reply:
         rules=text,
         job_acl=JobACL(**scope) if any(scope.values()) else None,
     )
-    state = call.services.view.state()
-    if scope.get("job_id") == ALL_JOBS and state.version >= ALL_JOBS_VERSION:
+    if scope.get("job_id") == ALL_JOBS and await call.cluster_has(ALL_JOBS_VERSION):
         policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
     # What an earlier release has accepted may be written again, for the same tasks.
-    known = state.acl_policies.get(policy.name)
+    known = call.services.view.state().acl_policies.get(policy.name)
     has_same_tasks = known is not None and known.job_acl == policy.job_acl
     _warn_of(call, policy, rules.check_policy(policy, may_lack_job=has_same_tasks))
     command = UpsertPolicies(

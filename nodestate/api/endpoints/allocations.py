@@ -277,7 +277,7 @@ async def stop_allocation(call: HttpCall) -> Reply:
     command = MarkAllocations(
         ids=(await _permitted_id(call),),
         transition=DesiredTransition(
-            migrate=True, no_shutdown_delay=skips_shutdown_delay(call) or None
+            migrate=True, no_shutdown_delay=await skips_shutdown_delay(call) or None
         ),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),

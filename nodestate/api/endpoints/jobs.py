@@ -501,7 +501,7 @@ async def register_job(call: HttpCall) -> Reply:
         # An older state takes a job of any namespace.
         await call.wait_for_version(NAMESPACES_VERSION)
     if sent.submission is not None:
-        if warning := job_sources.why_not_kept(services.view.state(), sent.submission):
+        if warning := await job_sources.why_not_kept(call, sent.submission):
             submission = submission.with_warning(warning)
         else:
             source = job_sources.source_of(sent.submission)
@@ -561,7 +561,7 @@ async def submitted_job(
     submission = await _with_launch_warning(call, submission)
     if (earlier := without_later_fields(job)) != job:
         await call.wait_for_version(LATER_FIELDS_VERSION)
-        if call.services.view.state().version < LATER_FIELDS_VERSION:
+        if not await call.cluster_has(LATER_FIELDS_VERSION):
             job, submission = earlier, submission.with_warning(NO_LATER_FIELDS_YET)
     job = replace(job, consul_token="", vault_token="")
     if isinstance(sent, dict) and value_at(sent, "CreateIndex"):
@@ -721,7 +721,7 @@ async def deregister_job(call: HttpCall) -> Reply:
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
-        no_shutdown_delay=skips_shutdown_delay(call),
+        no_shutdown_delay=await skips_shutdown_delay(call),
         eval_priority=eval_priority,
         at_ns=services.clock.now_ns(),
         seed=services.ids.new_seed(),

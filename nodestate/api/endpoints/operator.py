@@ -250,8 +250,13 @@ async def _tell_history(
 ) -> None:
     """Put who asks, and why, into the log; the change goes on even if that fails."""
     services = call.services
-    is_known = services.view.state().version >= AskOfMember.since
-    if is_known and (call.reason or call.asked_by() != ANONYMOUS):
+    if not call.reason and call.asked_by() == ANONYMOUS:
+        return
+    if not services.knows_version():
+        # Not `learn_version`: a new cluster may get its version only by this very change.
+        await call.wait_for_version(AskOfMember.since)
+        call.restart_clock()
+    if services.view.state().version >= AskOfMember.since:
         command = AskOfMember(
             at_ns=services.clock.now_ns(),
             asked_by=call.asked_by(),
@@ -261,7 +266,7 @@ async def _tell_history(
         )
         with contextlib.suppress(NodestateError):
             await services.proposer.propose(command, deadline_s=call.remaining_s() / 4)
-        call.permit_again()
+    call.permit_again()
 
 
 async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -> T:
@@ -498,7 +503,7 @@ async def write_scheduler(call: HttpCall) -> Reply:
     preemption = Preemption(**asdict(sent.preemption_config))
     if preemption != Preemption():
         warning = no_effect("field", "PreemptionConfig")
-        if call.services.view.state().version < PREEMPTION_SWITCHES_VERSION:
+        if not await call.cluster_has(PREEMPTION_SWITCHES_VERSION):
             warning += ", and is not kept until all servers are upgraded"
             preemption = Preemption()
         call.warn(warning)
