@@ -1,0 +1,317 @@
+"""The promises of `docs/reference/scheduling.md`, each with the manual's exceptions.
+
+The judge reads the records that the API shows, and what the agents really run. It must call no
+rule of `planning/` or `fsm/`: a wrong rule would then judge itself.
+"""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from nodestate.model.command import EvaluateJob
+from tests.planning.rolling import home
+from tests.planning.stories.world import Task, is_canary, label, revision_of
+
+
+class Promise(StrEnum):
+    ONCE = "no number runs twice"
+    COUNT = "with room, the count is reached"
+    NO_SURPLUS = "no more than the count runs"
+    STAYS_FINISHED = "finished batch work stays finished"
+    GETS_FINISHED = "batch work gets finished"
+    STAYS_AWAY = "a number that was scaled away stays away"
+    DISK = "a sticky instance finds its disk"
+    AT_REST = "planning again at rest changes nothing"
+    CANARY = "a promoted canary stays"
+    DEPLOYED = "a deployment succeeds if all is healthy"
+
+
+class BrokenPromiseError(Exception):
+    """Its arguments are the promise, and what was seen."""
+
+
+@dataclass
+class Referee:
+    """Watches a story as it is played, and judges the promises that depend on its past."""
+
+    instances: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The group's numbers, each with the allocations that ran it last, and so have its data."""
+    scaled_away: frozenset[int] = frozenset()
+    canary_ids: tuple[str, ...] = ()
+    """The canaries that served at the last rest."""
+
+    def fork(self):
+        return Referee(self.instances.copy(), self.scaled_away, self.canary_ids)
+
+    def see_plan(self, world, plan, *, is_stale):
+        for placement in plan.placements:
+            new = world.state.allocations.get(placement.id)
+            if new is None or is_canary(new):
+                continue
+            # A plan cannot know of an event that came after it.
+            count = (
+                world.state.job_of(new).task_groups[0].count
+                if is_stale
+                else world.count
+            )
+            if new.index in self.scaled_away and new.index >= count:
+                raise BrokenPromiseError(Promise.STAYS_AWAY, f"{label(new)} is placed")
+            if world.scene.is_sticky and not is_stale:
+                self._check_disk(world, new)
+                self._check_displaced_disks(world, new)
+
+    def _disks(self, world, number):
+        """Batch work that has finished needs its data no more."""
+        ids = self.instances.get(number, ())
+        if world.scene.is_batch and any(
+            world.tasks[id_] is Task.FINISHED for id_ in ids
+        ):
+            return []
+        return [world.state.allocations[id_] for id_ in ids]
+
+    def _check_disk(self, world, new):
+        """A replacement stays on the node and gets the data, if the node is eligible and has room."""
+        disks = self._disks(world, new.index)
+        previous = world.state.allocations.get(new.previous_allocation)
+        while previous and previous.id not in world.tasks:
+            previous = world.state.allocations.get(previous.previous_allocation)
+        # Of two copies after a disconnect, either may be the one that goes on.
+        for old in [previous] if previous in disks else disks:
+            if home(old) == home(new) and old is not previous:
+                raise BrokenPromiseError(
+                    Promise.DISK,
+                    f"{label(new)} does not name the allocation with its data",
+                )
+            if home(old) != home(new) and _has_room(world, home(old)):
+                raise BrokenPromiseError(
+                    Promise.DISK,
+                    f"{label(new)} is placed, but {label(old)} has the data",
+                )
+
+    def _check_displaced_disks(self, world, new):
+        """A service's instance keeps its number and its disk, even beyond the count."""
+        wanted = _numbers(world.live())
+        if (
+            world.scene.is_batch
+            or new.index in self.instances
+            or len(wanted) < world.count
+        ):
+            return
+        for number in sorted(self.instances.keys() - wanted):
+            for old in self._disks(world, number):
+                if home(old) == home(new) or _has_room(world, home(old)):
+                    raise BrokenPromiseError(
+                        Promise.DISK,
+                        f"{label(new)} is placed instead of {label(old)}, which has data",
+                    )
+
+    def see_start(self, world, new):
+        for old in world.allocations():
+            if old.name != new.name or is_canary(new) or is_canary(old):
+                continue
+            task = world.tasks.get(old.id)
+            if task is Task.RUNS and not _may_overlap(world, old):
+                raise BrokenPromiseError(
+                    Promise.ONCE, f"{label(new)} starts while {label(old)} runs"
+                )
+            # Any new version runs finished work again. So may the silence of the work's node.
+            is_done = task is Task.FINISHED and old.client_status == "complete"
+            if world.scene.is_batch and is_done and old.job_version == new.job_version:
+                raise BrokenPromiseError(
+                    Promise.STAYS_FINISHED,
+                    f"{label(new)} starts, but {label(old)} has finished",
+                )
+        if not is_canary(new):
+            self.instances[new.index] = (*self.instances.get(new.index, ()), new.id)
+
+    def see_rest(self, world):
+        self._check_promotion(world)
+        self.canary_ids = tuple(one.id for one in _serving(world) if is_canary(one))
+        started = [
+            x
+            for x in world.allocations()
+            if x.id in world.tasks and not (x.is_terminal or is_canary(x))
+        ]
+        for number in _numbers(started):
+            self.instances[number] = tuple(x.id for x in started if x.index == number)
+        # The manual leaves some choice of which numbers go. Once others fill the count, it is made.
+        count = _wanted_count(world)
+        wanted = _numbers(world.live())
+        if len(wanted) >= count:
+            self.scaled_away |= self.instances.keys() - wanted
+            self.instances = {
+                n: ids for n, ids in self.instances.items() if n in wanted
+            }
+        self.scaled_away -= set(range(count))
+
+    def _check_promotion(self, world):
+        for one in map(world.state.allocations.get, self.canary_ids):
+            is_promoted = not is_canary(one) and one.job_version == world.job.version
+            is_left_alone = world.is_heard(one) and not (
+                one.is_migrating or world.job.stop
+            )
+            if is_promoted and is_left_alone and world.tasks[one.id] is Task.KILLED:
+                raise BrokenPromiseError(Promise.CANARY, f"{label(one)} is stopped")
+
+
+def _may_overlap(world, old):
+    """Nothing waits for a silent node, and a stateless service waits for no lost allocation."""
+    if not world.is_heard(old) or old.client_status == "unknown":
+        return True
+    return old.client_status == "lost" and not (
+        world.scene.is_batch or world.scene.is_sticky
+    )
+
+
+def check_rest(world):
+    """Judge a world at rest, and what becomes of a copy if nothing more goes wrong."""
+    _check_surplus(world)
+    future = world.fork()
+    future.ask(EvaluateJob)
+    before, after = _orders(world), _orders(future.settle())
+    if changed := [
+        label(x) for x in future.allocations() if before.get(x.id) != after.get(x.id)
+    ]:
+        raise BrokenPromiseError(
+            Promise.AT_REST, f"job eval changes {', '.join(changed)}"
+        )
+    if world.job.stop:
+        return
+    if world.scene.is_batch:
+        _check_work_gets_finished(world.fork())
+    else:
+        _check_count(world)
+        _check_deployment(world)
+
+
+def _orders(world):
+    return {
+        one.id: (one.desired_status, one.job_version) for one in world.allocations()
+    }
+
+
+def _check_surplus(world):
+    serving = [one for one in _serving(world) if not is_canary(one)]
+    seen = f"there run {', '.join(map(label, serving))}"
+    if len(_numbers(serving)) < len(serving):
+        raise BrokenPromiseError(Promise.ONCE, seen)
+    if len(serving) > _wanted_count(world):
+        raise BrokenPromiseError(Promise.NO_SURPLUS, seen)
+
+
+def _check_count(world):
+    """Reschedule delays, and nodes that have just returned, excuse a gap for a while."""
+    if _lacks_instances(world) and _lacks_instances(
+        later := world.fork().pass_time(120).rest()
+    ):
+        serving = ", ".join(map(label, _serving(later))) or "nothing"
+        raise BrokenPromiseError(
+            Promise.COUNT, f"the count is {world.count}, and there runs {serving}"
+        )
+
+
+def _lacks_instances(world):
+    numbers = _numbers(_serving(world)) | _excused_numbers(world)
+    return (
+        len(numbers) < world.count
+        and _has_any_room(world)
+        and not _awaits_operator(world)
+    )
+
+
+def _awaits_operator(world):
+    """With an `update` block, new instances wait for a promotion, and a failure ends all."""
+    if not world.scene.has_canary:
+        return False
+    group = world.deployment.task_groups["g"]
+    if world.deployment.status == "failed":
+        return True
+    present = _numbers(_serving(world)) | _excused_numbers(world)
+    lacks_only_new = world.referee.instances.keys() <= present
+    return group.desired_canaries > 0 and not group.promoted and lacks_only_new
+
+
+def _excused_numbers(world):
+    """Return the numbers that the manual lets stand still, although a node has room."""
+    scene = world.scene
+    excused = []
+    for one in world.allocations():
+        is_instance = one.id in world.referee.instances.get(one.index, ())
+        node = world.node(home(one))
+        awaits_boot = (
+            scene.is_sticky and node and node.holds and not one.is_server_terminal
+        )
+        needs_attempt = one.is_unknown or (
+            one.client_status == "failed" and is_instance
+        )
+        # A failed deployment reschedules none of its allocations.
+        deployment = world.state.deployments.get(one.deployment_id)
+        has_attempt = scene.has_attempts and not (
+            deployment and deployment.status == "failed"
+        )
+        # Without attempts, batch work that is moved at a moment without room does not run again.
+        is_moved_work = scene.is_batch and one.is_migrating and not one.next_allocation
+        if awaits_boot or ((needs_attempt or is_moved_work) and not has_attempt):
+            excused.append(one)
+    return _numbers(excused)
+
+
+def _check_deployment(world):
+    current = [x for x in _serving(world) if x.job_version == world.job.version]
+    is_all_well = len(_numbers(current)) == len(world.live()) == world.count
+    if is_all_well and world.state.deployments and world.deployment.status == "running":
+        status = world.fork().pass_time(3600).rest().deployment.status
+        if status != "successful":
+            raise BrokenPromiseError(
+                Promise.DEPLOYED, f"an hour later its status is {status}"
+            )
+
+
+def _check_work_gets_finished(world):
+    """Let all work finish. Each number within the count must then have run the present task."""
+    for _ in range(10):
+        serving = _serving(world)
+        world.tasks |= {one.id: Task.FINISHED for one in serving}
+        finished = _numbers(
+            one
+            for one in world.allocations()
+            if world.tasks.get(one.id) is Task.FINISHED
+            and revision_of(world.state.job_of(one)) == revision_of(world.job)
+        )
+        owed = set(range(world.count)) - finished - _excused_numbers(world)
+        if not owed:
+            return
+        if not _serving(world.rest()) and not _serving(world.pass_time(120).rest()):
+            break
+    if _has_any_room(world):
+        raise BrokenPromiseError(
+            Promise.GETS_FINISHED, f"[{min(owed)}] never finishes the present task"
+        )
+
+
+def _wanted_count(world):
+    return 0 if world.job.stop else world.count
+
+
+def _serving(world):
+    return list(filter(world.is_heard, world.running()))
+
+
+def _numbers(allocations):
+    return {one.index for one in allocations if not is_canary(one)}
+
+
+def _has_any_room(world):
+    return any(_has_room(world, number) for number in range(len(world.machines)))
+
+
+def _has_room(world, number):
+    node = world.node(number)
+    if node is None or (node.status, node.scheduling_eligibility) != (
+        "ready",
+        "eligible",
+    ):
+        return False
+    return (
+        sum(not one.is_client_terminal for one in world.on(number))
+        < world.scene.rooms[number]
+    )

@@ -1,0 +1,94 @@
+"""When two worlds at rest count as equal, so that the search goes on from only one of them.
+
+Ids become positions, times become seconds from now, and a log index becomes the job version in
+whose time it lies. A field that is missing here can hide a story, but causes no false alarm.
+"""
+
+from bisect import bisect
+
+from tests.planning.stories.world import is_canary, revision_of
+from tests.planning.works import SECOND_NS
+
+
+def key_of(world):
+    state = world.state
+    allocations = world.allocations()
+    jobs = sorted(state.job_versions.values(), key=lambda one: one.version)
+    deployments = sorted(state.deployments.values(), key=lambda one: one.create_index)
+    places = {one.id: place for place, one in enumerate(allocations + deployments)}
+    job_indexes = [one.job_modify_index for one in jobs]
+    instances = world.referee.instances
+    return (
+        tuple(
+            (
+                x.version,
+                x.stop,
+                x.stable,
+                x.priority,
+                x.task_groups[0].count,
+                revision_of(x),
+            )
+            for x in jobs
+        ),
+        tuple(_of_node(world, number, places) for number in range(len(world.machines))),
+        tuple(_of_allocation(world, one, places, job_indexes) for one in allocations),
+        tuple(_of_deployment(world, one) for one in deployments),
+        frozenset(
+            (x.status, _seconds(world, x.wait_until.ns))
+            for x in state.evaluations.values()
+            if not x.is_terminal
+        ),
+        frozenset(
+            (number, places[id_]) for number in instances for id_ in instances[number]
+        ),
+        world.referee.scaled_away,
+    )
+
+
+def _seconds(world, time_ns):
+    """No delay that counts from a past time lasts a minute, unless an evaluation waits for it."""
+    return max(-60, round((time_ns - world.now_ns) / SECOND_NS))
+
+
+def _of_node(world, number, places):
+    node = world.node(number)
+    if node is None:
+        return None
+    silence = world.state.silences.get(world.key(number))
+    kept = silence.job_versions if silence else {}
+    return (
+        world.machines[number],
+        node.status,
+        node.scheduling_eligibility,
+        node.drain_strategy and _seconds(world, node.drain_strategy.force_deadline.ns),
+        tuple((one.owner, _seconds(world, one.until.ns)) for one in node.holds or ()),
+        _seconds(world, silence.returned_ns if silence else 0),
+        frozenset((places[id_], version) for id_, version in kept.items()),
+        bool(kept) and silence.last_drain == node.last_drain,
+    )
+
+
+def _of_allocation(world, one, places, job_indexes):
+    return (
+        (one.name, one.node_name, one.job_version, world.tasks.get(one.id)),
+        (one.desired_status, one.desired_description, one.desired_transition),
+        (one.client_status, one.is_healthy, is_canary(one)),
+        (bool(one.waits_for), bool(one.followup_eval_id), bool(one.alloc_states)),
+        tuple(
+            map(
+                places.get,
+                (one.previous_allocation, one.next_allocation, one.deployment_id),
+            )
+        ),
+        bisect(job_indexes, one.alloc_modify_index),
+    )
+
+
+def _of_deployment(world, one):
+    group = one.task_groups["g"]
+    progress = (
+        group.desired_total,
+        group.healthy_allocs,
+        _seconds(world, group.require_progress_by.ns),
+    )
+    return one.job_version, one.status, group.promoted, one.is_active and progress

@@ -1,0 +1,41 @@
+"""Every short story of a tiny cluster keeps the manual's promises, but for the known failures.
+
+The parts are in `stories/`. To search deeper, print what `distinct(search(scene, depth))` yields.
+"""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.planning.stories.scenes import SCENES
+from tests.planning.stories.search import Violation, distinct, replay, search
+
+LISTED = tomllib.loads((Path(__file__).parent / "stories/known.toml").read_text())
+KNOWN = [Violation(**one) for one in LISTED.get("failure", ())]
+
+
+@pytest.mark.parametrize("name", SCENES)
+@pytest.mark.parametrize(
+    "is_release",
+    [
+        pytest.param(False, id="short", marks=pytest.mark.slow),
+        pytest.param(True, id="longer", marks=pytest.mark.release),
+    ],
+)
+def test_every_story_keeps_the_promises(name, is_release):
+    scene = SCENES[name]
+    depth = scene.release_depth if is_release else scene.depth
+
+    found = list(distinct(search(scene, depth), KNOWN))
+
+    if found:
+        pytest.fail("\n".join(map(str, found)), pytrace=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("known", KNOWN, ids=lambda one: one.scene)
+def test_a_known_failure_still_occurs(known):
+    _, found = replay(SCENES[known.scene], known.story)
+
+    assert str(found) == str(known), f"remove this from known.toml:\n{known}"
