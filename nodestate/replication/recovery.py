@@ -6,11 +6,15 @@ from a leader's. Without an exact mark, as after a power cut, the server cannot 
 shown. It then waits until it has applied everything that was committed when it started.
 """
 
+import structlog
+
 from nodestate.ports import Recovery
 from nodestate.raft.core import Engine
 from nodestate.storage.applied import AppliedFile
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import LogBase
+
+log = structlog.get_logger(__name__)
 
 
 class RecoveryTracker:
@@ -24,6 +28,7 @@ class RecoveryTracker:
         self._file = file
         self._journal = journal
         self.marked_index = 0
+        self._marked_term = 0
         self.commit_index = 0
         self.is_done = False
         self.stage = Recovery.NO_MARK
@@ -35,6 +40,7 @@ class RecoveryTracker:
         if journal.holds(LogBase(mark.at_index, mark.term)):
             self.commit_index = mark.at_index
         self.marked_index = mark.at_index
+        self._marked_term = mark.term
         self.stage = Recovery.BEHIND_MARK if mark.is_exact else Recovery.POWER_LOST
 
     def advance(self, engine: Engine, index: int, *, is_caught_up: bool) -> None:
@@ -44,6 +50,17 @@ class RecoveryTracker:
         must also be caught up and know the age of its state. Call whenever the applied index moves,
         before any read can see it. Until `is_done`, call at every tick too.
         """
+        term = self._journal.term_at(index)
+        if index < self.marked_index and term > self._marked_term:
+            # Terms never fall along a log, so the marked entry will never come: the servers
+            # run on copies, and `tar` has read the mark later than the journals.
+            log.warning(
+                "the cluster has lost writes that this server had served",
+                served_index=self.marked_index,
+                index=index,
+            )
+            self.marked_index = 0
+            self.stage = Recovery.NO_MARK
         if not self.is_done:
             # A deposed leader can make a follower seem caught up. The state's age is known
             # only from a leader that a majority has answered lately.
@@ -53,7 +70,7 @@ class RecoveryTracker:
                 return
             self.is_done = True
             self.stage = Recovery.DONE
-        self._file.record(index, self._journal.term_at(index))
+        self._file.record(index, term)
 
     def close(self) -> None:
         self._file.close()

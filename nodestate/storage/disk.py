@@ -1,7 +1,7 @@
 """The real disk: a data directory of one server.
 
-Only this module writes there, apart from the history. Every `OSError` becomes a `JournalError` that names the
-file and what was tried.
+Only this module writes there, apart from the history. Every `OSError` becomes a `JournalError`
+that names the file and what was tried.
 """
 
 import asyncio

@@ -117,6 +117,35 @@ async def test_a_mark_does_not_commit_an_entry_of_another_term(cluster, leader):
     assert replica.recovery() is Recovery.BEHIND_MARK
 
 
+@with_cluster(1)
+async def test_a_mark_that_the_cluster_has_lost_is_not_waited_for(cluster, leader):
+    index = await served_by(leader, leader)
+    engine = leader.replica.engine
+    cluster.kill(leader.server_id, has_power_loss=False)
+    # As if `tar` had read the file some writes later than the journal.
+    file = AppliedFile(cluster.disks[leader.server_id], engine._incarnation)
+    file.record(index + 100, engine.term())
+
+    replica = await restart_alone(cluster, leader)
+
+    await until(lambda: replica.recovery() is Recovery.DONE and replica.is_caught_up())
+    assert replica.state().node(KEY)
+
+
+@with_cluster(3)
+async def test_a_mark_of_the_present_term_is_waited_for(cluster, leader, follower):
+    index = await served_by(follower, leader)
+    engine = follower.replica.engine
+    cluster.kill(follower.server_id, has_power_loss=False)
+    file = AppliedFile(cluster.disks[follower.server_id], engine._incarnation)
+    file.record(index + 100, engine.term())
+
+    replica = (await cluster.start(follower.server_id)).replica
+
+    await until(lambda: replica.applied_index() >= index)
+    assert replica.recovery() is Recovery.BEHIND_MARK
+
+
 @pytest.mark.slow
 @with_cluster(3)
 async def test_after_a_power_cut_a_server_waits_for_a_leader_over_further_restarts(
