@@ -6,7 +6,7 @@ System and sysbatch jobs are in `system_reconcile`.
 
 import itertools
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
@@ -14,7 +14,6 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from nodestate.fsm.availability import is_canary
 from nodestate.fsm.disconnects import (
     has_ended_early,
     is_in_doubt,
@@ -505,10 +504,12 @@ class _Classified:
     ended early or was left for its agent to stop. `retries_ns` are when the reschedule
     delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
     which is the instance. `gaps` are the numbers of the instances that need a successor.
+    `covered` are finished numbers of batch work, whose places higher numbers have.
     """
 
     __slots__ = (
         "away",
+        "covered",
         "ended",
         "gaps",
         "kept",
@@ -533,11 +534,12 @@ class _Classified:
         self.vacated: dict[str, Allocation] = {}
         self.retries_ns: list[int] = []
         self.gaps: set[int] = set()
+        self.covered: set[int] = set()
 
     def counted(self) -> list[Allocation]:
         return [*self.kept, *self.migrating, *self.now]
 
-    def without_copy(self, view: WorkView, group: TaskGroup) -> Steps[list[Allocation]]:
+    def without_copy(self, view: WorkView) -> Steps[list[Allocation]]:
         """Take out the `outgoing` whose copy neither runs nor has a successor to come."""
         if not self.outgoing:
             return []
@@ -546,9 +548,7 @@ class _Classified:
             self.counted() + self.away,
         )
         copies += (
-            one
-            for one in self.vacated.values()
-            if one.client_status == COMPLETE and not _is_scaled_away(view, one, group)
+            one for one in self.vacated.values() if one.client_status == COMPLETE
         )
         ids = {one.id for one in copies}
         alone = [one for one in self.outgoing if one.next_allocation not in ids]
@@ -567,8 +567,9 @@ class _Classified:
 
     def drop(self, allocations: Sequence[Allocation]) -> Steps[None]:
         ids = set((yield from mapped(attrgetter("id"), allocations)))
-        for members in (self.kept, self.migrating, self.now, self.outgoing):
+        for members in (self.kept, self.migrating, self.now, self.away):
             members[:] = yield from filtered(lambda one: one.id not in ids, members)
+        self.vacated = {x.name: x for x in self.vacated.values() if x.id not in ids}
         self.later = yield from filtered(
             lambda one: one.allocation.id not in ids, self.later
         )
@@ -604,31 +605,28 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         found.stops += yield from mapped(lost_stop, sets.lost)
         found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
-        if job.type.runs_to_completion:
-            removed = yield from _removed_numbers(
-                inputs, sets, job, group, groups[group.name]
-            )
-            yield from sets.drop(removed)
-            yield from stop_all(inputs, removed, found)
-        yield from _stop_surplus(inputs, sets, found, group)
-        yield from _stop_absent_surplus(inputs, sets, found, group)
-        alone = yield from sets.without_copy(inputs.view, group)
+        left = yield from _unreplaced(job, groups[group.name])
+        found.unreplaced |= {one.name: one for one in left}
+        places = Places(inputs, job, group, sets)
+        losers = yield from places.assign(groups[group.name], left)
+        found.stops += yield from mapped(partial(_stop_or_lose, inputs), losers)
+        found.changes_of(group.name).stopped += len(losers)
+        alone = yield from sets.without_copy(inputs.view)
         yield from stop_all(inputs, alone, found)
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
         yield from _update(inputs, sets, found, group, versions)
-        yield from _find_gaps(inputs, sets, job, group, groups[group.name])
         yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
         yield from _place(inputs, sets, found, group, job)
         found.later += sets.later
         found.kept[group.name] = sets.kept
-    if found.placements:
-        left = yield from _unreplaced(job, allocations)
-        found.unreplaced = {one.name: one for one in left}
     return found
 
 
 def _unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocation]]:
     """Return the newest allocation of each name, if it was moved or lost and had no room."""
+    stopped = yield from filtered(attrgetter("desired_description"), allocations)
+    if not (yield from filtered(attrgetter("is_unreplaced"), stopped)):
+        return []
     own = yield from filtered(
         lambda one: (
             one.job_create_index == job.create_index
@@ -639,21 +637,6 @@ def _unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocatio
     own_names = yield from mapped(attrgetter("name"), own)
     newest = dict(zip(own_names, own, strict=True))
     return (yield from filtered(attrgetter("is_unreplaced"), list(newest.values())))
-
-
-def _is_scaled_away(view: WorkView, one: Allocation, group: TaskGroup) -> bool:
-    """Say whether a lower count has removed the allocation's number.
-
-    A service that is scaled from 2 to 1 while `[0]` is lost goes on with `[1]`. That instance
-    then runs a version whose count does not include it, and needs a successor like any other.
-    """
-    if 0 <= one.index < group.count:
-        return False
-    if one.job_type is not JobType.SERVICE or is_canary(one) or not group.count:
-        return True
-    own_job = view.job_of(one)
-    own_group = own_job.group(group.name) if own_job else None
-    return own_group is None or one.index < own_group.count
 
 
 def _classify(
@@ -706,12 +689,6 @@ def _classify_unknown(
         sets.kept.append(allocation)
     elif absence is Absence.LOST:
         sets.lost.append(allocation)
-    elif _is_scaled_away(inputs.view, allocation, group):
-        # `_stop_absent_surplus` may keep it in place of an instance that is leaving.
-        may_stay = allocation.job_type is JobType.SERVICE and not (
-            allocation.next_allocation or is_canary(allocation)
-        )
-        (sets.away if may_stay else sets.lost).append(allocation)
     elif allocation.next_allocation:
         sets.away.append(allocation)
     elif policy is None or not may_reschedule(allocation, policy):
@@ -810,7 +787,7 @@ def _follow_copies(
         else:
             found.stops.append(_stop_or_lose(inputs, one, StopReason.MIGRATING))
             found.changes_of(group.name).stopped += 1
-    if alone := (yield from sets.without_copy(inputs.view, group)):
+    if alone := (yield from sets.without_copy(inputs.view)):
         sets.migrating += alone
         # A disconnected copy would be one too many when its node returns.
         ids = {one.next_allocation for one in alone}
@@ -845,115 +822,200 @@ def is_leaving(view: WorkView, one: Allocation) -> bool:
     return node is not None and node.is_draining and not stays(view, one)
 
 
-def _scale_down_order(
-    view: WorkView, group: TaskGroup, instances: list[Allocation]
-) -> Steps[list[Allocation]]:
-    """Move the instances that a service can best spare to the front, and keep the order otherwise.
+class Places:
+    """Decides which instances a group has.
 
-    First come those that are leaving anyway: if the scale-down stopped another instance, the drain
-    would still stop these. Next come unknown instances, which may be dead. With `replace = false`
-    nothing moves: a later scale-up would start a second copy of a stopped unknown instance.
+    Every instance claims a place, whether it runs, has failed or is gone. The best `count` claims
+    win, and every loser is stopped. Places that are left go to the lowest free numbers.
+
+    "Exactly 0 to count - 1" would be simpler, but stops healthy services and repeats finished work.
     """
 
-    def rank(one: Allocation) -> tuple[bool, bool]:
-        if one.job_type is not JobType.SERVICE or not group.on_disconnect.replace:
-            return True, True
-        return not is_leaving(view, one), not one.is_unknown
+    def __init__(
+        self, inputs: ReconcilerInput, job: Job, group: TaskGroup, sets: _Classified
+    ) -> None:
+        self._inputs = inputs
+        self._job = job
+        self._group = group
+        self._sets = sets
+        self._numbers = range(group.count)
+        self._steady_count = inputs.steady_in(group).total
+        self._open_count = group.count - self._steady_count
+        self._outgoing = {one.next_allocation: one for one in sets.outgoing}
+        self._lost_ids = {one.id for one in sets.lost}
 
-    return (yield from ordered(instances, rank))
+    def assign(
+        self, allocations: list[Allocation], unreplaced: list[Allocation]
+    ) -> Steps[list[Allocation]]:
+        """Take the losers out of `sets`, fill in its `gaps`, and return what is to be stopped."""
+        sets = self._sets
+        absent = [*unreplaced, *sets.vacated.values(), *sets.lost, *sets.away]
+        if not absent and self._has_place_for_all():
+            return []
+        taken = yield from sets.taken()
+        gone = yield from filtered(
+            lambda one: (
+                not one.next_allocation and one.index >= 0 and one.index not in taken
+            ),
+            absent,
+        )
+        gone_by_number = dict((yield from mapped(lambda one: (one.index, one), gone)))
+        claims = [*sets.counted(), *gone_by_number.values()]
+        claimed = taken | gone_by_number.keys()
+        losers: list[Allocation] = []
+        won = claimed
+        if (
+            len(claims) > self._open_count
+            or max(claimed, default=0) not in self._numbers
+        ):
+            if self._job.type.runs_to_completion:
+                winners = yield from self._winners_of_batch(claims, taken, allocations)
+            else:
+                winners = yield from self._winners_of_service(claims)
+            won = set((yield from mapped(attrgetter("index"), winners)))
+            ids = {one.id for one in winners}
+            losers = yield from filtered(lambda one: one.id not in ids, claims)
+        sets.gaps = won - taken
+        # An unknown original goes with its number. On its return it would otherwise displace
+        # a healthy instance, although its own machine may just have booted.
+        losers += yield from filtered(
+            lambda one: (
+                one.index not in won
+                and (one.index in claimed or one.index not in self._numbers)
+            ),
+            sets.away,
+        )
+        if not losers:
+            return []
+        yield from sets.drop(losers)
+        distinct = {one.id: one for one in reversed(losers)}
+        return (yield from filtered(self._needs_stop, list(distinct.values())))
+
+    def _has_place_for_all(self) -> bool:
+        """Say whether no claim can lose, without the cost of reading a large job's numbers."""
+        counted = self._sets.counted()
+        return (
+            self._job.type is JobType.SERVICE
+            and len(counted) <= self._open_count
+            and FAILED not in map(attrgetter("client_status"), counted)
+        )
+
+    def _needs_stop(self, loser: Allocation) -> bool:
+        # A failed loser is stopped too, or it would take the next place that becomes free.
+        is_stopped = loser.is_server_terminal or loser.id in self._lost_ids
+        return not is_stopped and loser.client_status != COMPLETE
+
+    def _winners_of_service(self, claims: list[Allocation]) -> Steps[list[Allocation]]:
+        versions = self._inputs.view.versions_of(self._job.key)
+        first, second = yield from _in_turn(claims, self._rank_in_service)
+        winners: list[Allocation] = []
+        for count, one in enumerate(first + second, 1):
+            if count % STEP_RECORDS == 0:
+                yield
+            place = self._steady_count + len(winners)
+            if place >= self._group.count:
+                break
+            # A scale-up, or a run after a stop, brings back no number beyond the count.
+            is_called_off = (
+                self._instance(one).is_terminal
+                and one.index not in self._numbers
+                and not _has_always_had(place, one, versions)
+            )
+            if not is_called_off:
+                winners.append(one)
+        return winners
+
+    def _instance(self, claim: Allocation) -> Allocation:
+        """Return the outgoing allocation in place of its copy that has ended."""
+        return self._outgoing.get(claim.id, claim) if claim.is_terminal else claim
+
+    def _rank_in_service(self, claim: Allocation) -> tuple[int, ...]:
+        """Order: staying, unknown, leaving, ended."""
+        one = self._instance(claim)
+        if one.is_terminal or one.id in self._lost_ids:
+            # An instance that ended before a scale-down must not take the place of one that
+            # has served since, whose disk and fence are what counts. The version alone does not
+            # tell while an update waits. The index of a stop is no help: a node's return raises it.
+            has_failed = one.client_status == FAILED and not one.is_server_terminal
+            has_just_ended = one.id in self._lost_ids or (
+                has_failed and one.modify_index > self._job.job_modify_index
+            )
+            return True, -one.job_version, not has_just_ended, has_failed
+        if not self._group.on_disconnect.replace:
+            # A later scale-up would start a second copy of a stopped unknown instance.
+            return False, one.is_migrating
+        # If a scale-down spared a leaving instance, the drain would still stop that one.
+        return (
+            False,
+            is_leaving(self._inputs.view, one),
+            one.is_unknown,
+            one.is_migrating,
+        )
+
+    def _winners_of_batch(
+        self, claims: list[Allocation], taken: set[int], allocations: list[Allocation]
+    ) -> Steps[list[Allocation]]:
+        """Let a number beyond the count stay only in place of a lower one that has finished.
+
+        Each number may have its own share of the work, which the job would otherwise end without.
+        """
+        versions = VersionComparer(self._job, self._inputs.view)
+        done = yield from filtered(
+            lambda one: self._has_finished(one) and not versions.needs_replacement(one),
+            allocations,
+        )
+        done_ids = {one.id for one in done}
+        first, _ = yield from _in_turn(
+            claims, lambda one: (one.index, one.id not in done_ids, one.is_terminal)
+        )
+        within = yield from filtered(
+            lambda one: (
+                one.index in self._numbers
+                and (one.index in taken or one.id not in done_ids)
+            ),
+            first,
+        )
+        beyond = yield from filtered(
+            lambda one: one.index not in self._numbers and one.index in taken, first
+        )
+        finished = set((yield from mapped(attrgetter("index"), done)))
+        finished -= set((yield from mapped(attrgetter("index"), within)))
+        spare = sorted((x for x in finished if x in self._numbers), reverse=True)
+        self._sets.covered = set(spare[: len(beyond)])
+        return within + beyond[: len(spare)]
+
+    def _has_finished(self, one: Allocation) -> bool:
+        if one.is_server_terminal:  # killed tasks are reported as complete too
+            return has_done_its_work(self._inputs.view, one)
+        return one.client_status == COMPLETE and not self._inputs.has_ended_early(one)
 
 
-def _removed_numbers(
-    inputs: ReconcilerInput,
-    sets: _Classified,
-    job: Job,
-    group: TaskGroup,
-    allocations: list[Allocation],
-) -> Steps[list[Allocation]]:
-    """Return the live batch work beyond the count that must give way to lower numbers.
-
-    Each number may have its own share of the work. If `[2]` stayed in place of a `[0]` that was
-    moved or lost, the job would end without that share.
-    """
-    counted = sets.counted()
-    beyond = yield from filtered(
-        lambda one: one.index >= group.count and not one.is_terminal, counted
-    )
-    if not beyond:
-        return []
-    earlier = yield from _unreplaced(job, allocations)
-    unfinished = yield from filtered(
-        lambda one: one.index < group.count and not has_done_its_work(inputs.view, one),
-        [*sets.lost, *sets.away, *sets.vacated.values(), *earlier],
-    )
-    owed = {one.index for one in unfinished} - (yield from sets.taken())
-    excess = inputs.steady_in(group).total + len(counted) + len(owed) - group.count
-    return (yield from _highest_first(beyond))[: max(0, excess)]
+def _in_turn(
+    claims: list[Allocation], rank: Callable[[Allocation], tuple[int, ...]]
+) -> Steps[tuple[list[Allocation], list[Allocation]]]:
+    """Sort by rank and number; return the best claim of each name, and the other claims."""
+    best: dict[str, Allocation] = {}
+    others: list[Allocation] = []
+    ranked = yield from ordered(claims, lambda one: (rank(one), _by_number(one)))
+    for count, one in enumerate(ranked, 1):
+        if count % STEP_RECORDS == 0:
+            yield
+        if best.setdefault(one.name, one) is not one:
+            others.append(one)
+    return list(best.values()), others
 
 
-def _stop_surplus(
-    inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
-) -> Steps[None]:
-    """Scale down: skip reschedules, then stop instances in `_scale_down_order`."""
-    kept, migrating, now = sets.kept, sets.migrating, sets.now
-    if sets.outgoing:
-        # While its copy has ended, an outgoing allocation is the instance.
-        ended = yield from filtered(attrgetter("is_terminal"), kept + now)
-        ids = {one.id for one in (*ended, *sets.vacated.values())}
-        olds = {x.next_allocation: x for x in sets.outgoing if x.next_allocation in ids}
-        kept = yield from filtered(lambda one: one.id not in olds, kept)
-        now = yield from filtered(lambda one: one.id not in olds, now)
-        migrating = [*migrating, *olds.values()]
-    room = group.count - inputs.steady_in(group).total - len(kept) - len(migrating)
-    if len(now) <= room:
-        return
-    surplus = max(0, -room)
-    # Terminal ones go first; otherwise the next evaluation would stop their replacements.
-    over = yield from filtered(attrgetter("is_terminal"), kept)
-    dropped = (yield from _highest_first(over))[:surplus]
-    running = yield from filtered(lambda one: not one.is_terminal, kept)
-    stopped = yield from _highest_first(migrating)
-    stopped += yield from _highest_first(running)
-    stopped = yield from _scale_down_order(inputs.view, group, stopped)
-    del stopped[surplus - len(dropped) :]
-    stopped += (yield from _highest_first(now))[: len(now) - max(0, room)]
-    if copy_ids := {one.next_allocation for one in stopped if one.is_outgoing}:
-        stopped += yield from filtered(lambda one: one.id in copy_ids, sets.counted())
-    yield from sets.drop(stopped + dropped)
-    found.stops += yield from mapped(lambda one: _stop_or_lose(inputs, one), stopped)
-    found.changes_of(group.name).stopped += len(stopped)
-
-
-def _stop_absent_surplus(
-    inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
-) -> Steps[None]:
-    """Stop a service's unknown instances whose replacement a lower count has cancelled.
-
-    On its return such an instance would displace a healthy one with a higher number, although its
-    own machine may just have booted. A serving instance that goes before it in `_scale_down_order`
-    is left to its drain, and the unknown instance stays.
-    """
-    if not sets.away:
-        return
-    taken = yield from sets.taken()
-    unreplaced = yield from filtered(
-        lambda one: (
-            not one.next_allocation
-            and one.index not in taken
-            and one.job_type is JobType.SERVICE
-        ),
-        sets.away,
-    )
-    serving = yield from filtered(
-        lambda one: not (one.is_terminal or one.is_unknown), sets.counted()
-    )
-    by_number = {one.index: one for one in unreplaced}
-    absent = yield from _highest_first(list(by_number.values()))
-    instances = yield from _scale_down_order(inputs.view, group, absent + serving)
-    excess = max(0, inputs.steady_in(group).total + len(instances) - group.count)
-    surplus_numbers = {one.index for one in instances[:excess]}
-    surplus = yield from filtered(lambda one: one.index in surplus_numbers, unreplaced)
-    yield from stop_all(inputs, surplus, found)
+def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
+    """Say whether each version after the allocation's own has had this place, counted from 0."""
+    for later in versions:
+        if (
+            later.create_index == ended.job_create_index
+            and later.version > ended.job_version
+        ):
+            group = later.group(ended.task_group)
+            if later.stop or group is None or group.count <= place:
+                return False
+    return True
 
 
 def _stop_or_lose(
@@ -964,20 +1026,6 @@ def _stop_or_lose(
     """Return a stop without replacement; as lost if the node is gone."""
     is_lost = not allocation.is_terminal and inputs.is_gone(allocation)
     return lost_stop(allocation) if is_lost else stop(allocation, reason)
-
-
-def _highest_first(allocations: list[Allocation]) -> Steps[list[Allocation]]:
-    """Sort by number, the highest first; duplicates of a name come last."""
-    seen: set[str] = set()
-    first: list[Allocation] = []
-    again: list[Allocation] = []
-    ascending = yield from ordered(allocations, _by_number)
-    for count, allocation in enumerate(reversed(ascending), 1):
-        if count % STEP_RECORDS == 0:
-            yield
-        (again if allocation.name in seen else first).append(allocation)
-        seen.add(allocation.name)
-    return first + again
 
 
 def _update(
@@ -1014,69 +1062,6 @@ def _update(
         else:
             found.updates.append(InPlace(allocation, group, request))
             changes.updated_in_place += 1
-
-
-def _find_gaps(
-    inputs: ReconcilerInput,
-    sets: _Classified,
-    job: Job,
-    group: TaskGroup,
-    allocations: list[Allocation],
-) -> Steps[None]:
-    """Choose which of the instances that are gone get a successor, as many as the group lacks.
-
-    The latest job version goes first. An instance that was lost before a scale-down would
-    otherwise take the place of one that has served since, whose disk and fence are what counts.
-
-    A sticky service may have gone on with a number beyond its count, whose update was still to
-    come. Such an instance goes last, but before a new number with an empty disk. A scale-up does
-    not bring back an instance that had ended, or was unknown, at the scale-down.
-    """
-    lack = group.count - inputs.steady_in(group).total - len(sets.counted())
-    if lack <= 0:
-        return
-    taken = yield from sets.taken()
-    earlier = yield from _unreplaced(job, allocations)
-    is_scaled_away = partial(_is_scaled_away, inputs.view, group=group)
-    has_disks = job.type is JobType.SERVICE and group.ephemeral_disk.sticky
-    lower_index = _index_of_lower_count(inputs.view, job, group) if has_disks else 0
-
-    def has_wanted_disk(one: Allocation) -> bool:
-        had_ended = one.is_terminal and one.alloc_modify_index < lower_index
-        was_unknown = bool(one.alloc_states) and one.job_modify_index < lower_index
-        return has_disks and not (is_canary(one) or had_ended or was_unknown)
-
-    gone = yield from filtered(
-        lambda one: (
-            not one.next_allocation
-            and one.index not in taken
-            and (not is_scaled_away(one) or has_wanted_disk(one))
-        ),
-        [*sets.lost, *sets.away, *sets.vacated.values(), *earlier],
-    )
-    # Before all go copies: an outgoing allocation would wait for ever if another took the place.
-    copy_ids = {one.next_allocation for one in sets.outgoing}
-    gone = yield from ordered(
-        gone,
-        lambda x: (
-            x.id not in copy_ids,
-            is_scaled_away(x),
-            -x.job_version,
-            x.is_terminal,
-            x.index,
-        ),
-    )
-    numbers = dict.fromkeys((yield from mapped(attrgetter("index"), gone)))
-    sets.gaps = set(itertools.islice(numbers, lack))
-
-
-def _index_of_lower_count(view: WorkView, job: Job, group: TaskGroup) -> int:
-    """Return the index of the latest job version with fewer instances of the group, or 0."""
-    for version in view.versions_of(job.key):
-        earlier = version.group(group.name)
-        if earlier is None or earlier.count < group.count:
-            return version.job_modify_index
-    return 0
 
 
 def _delay_replacements(
@@ -1143,7 +1128,7 @@ def _place(
         taken.update((yield from mapped(attrgetter("index"), waiting)))
         requests = yield from _successors(inputs.view, sets, group, taken)
         late = yield from ordered(list(sets.gaps - taken), int)
-        taken.update(late)
+        taken.update(late, sets.covered)
         unused = (number for number in steady.other_numbers() if number not in taken)
         free = itertools.chain(late, unused)
         while count := min(missing - len(requests), STEP_RECORDS):

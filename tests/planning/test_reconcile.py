@@ -319,7 +319,7 @@ PURGED = {"create_index": 300, "job_modify_index": 300}
     ("work", "placed", "stopped", "lost"),
     [
         pytest.param(work_of(5).runs([1, 3]), [0, 2, 4], [], [], id="gaps"),
-        pytest.param(work_of(2).runs([0, 0, 1, 2]), [], [1, 2], [], id="shared name"),
+        pytest.param(work_of(2).runs([0, 0, 1, 2]), [], [0, 2], [], id="shared name"),
         pytest.param(work_of(2).runs([0, 1]).runs([2], **FAILED), [], [2], [], id="surplus failure"),
         example_of("RC34:forced", work_of(1, NEVER).runs([0], desired_transition=FORCE, **failed()), [0], [], []),
         example_of("RC39:first attempt", work_of(1, ONCE).runs([0], **failed(5)), [0], [], []),
@@ -353,7 +353,7 @@ def test_a_failure_that_there_is_no_place_for_is_not_replaced(change, policy):
 
     found = work.reconcile()
 
-    assert (found.stopped, found.placed, found.replaced) == ([0], [], [])
+    assert (found.stopped, found.placed, found.replaced) == ([0, 1], [], [])
     assert found.later == []
 
 
@@ -366,7 +366,7 @@ def test_a_failure_is_too_much_before_what_runs_or_moves(policy):
 
     found = work.reconcile()
 
-    assert (found.stopped, found.placed, found.updated) == ([3], [3], [2])
+    assert (found.stopped, found.placed, found.updated) == ([0, 1, 3], [3], [2])
 
 
 # Nodes that are down
@@ -458,10 +458,11 @@ def test_what_a_removed_group_had_is_stopped_once():
 @pytest.mark.row("D8")
 def test_a_lost_name_that_is_not_wanted_has_no_successor():
     old = counted(6)
-    found = Work(with_count(changed(old), 2)).runs([0, 5], old).set_down(5).reconcile()
+    work = Work(with_count(changed(old), 2)).runs([0, 1, 5], old).set_down(5)
 
-    assert (found.lost, found.placed) == ([5], [1])
-    assert found.found.placements[0].previous is None
+    found = work.reconcile()
+
+    assert (found.lost, found.placed) == ([5], [])
 
 
 @pytest.mark.row("D8")

@@ -1,4 +1,4 @@
-"""A service that is scaled down first stops the instances that are leaving their nodes anyway."""
+"""Which instances a group has after its count has changed."""
 
 import pytest
 
@@ -20,6 +20,9 @@ from tests.planning.doubting import (
     spread_over,
 )
 from tests.planning.flaky import HOUR_NS
+
+NO_ATTEMPTS = {"ReschedulePolicy": {"Attempts": 0, "Unlimited": False}}
+CANARY = {"Update": {"Canary": 1, "MaxParallel": 1}}
 
 
 @pytest.fixture(autouse=True, params=[0, 64], ids=["roster", "from scratch"])
@@ -133,7 +136,7 @@ def test_replace_false_and_batch_work_are_scaled_down_by_number(fields):
     assert numbers(cluster) == [0]
 
 
-def test_a_disconnected_canary_with_a_number_beyond_the_count_is_stopped():
+def test_a_disconnected_canary_with_a_number_beyond_the_count_is_waited_for():
     fields = {"Update": {"Canary": 1, "MaxParallel": 1}, **STICKY, **PATIENT}
     cluster = scale(spread_over(1, 1, **fields).lose(1).rest(), 1).add(roomy(3))
     cluster.register(job(user="new", **fields)).rest()
@@ -142,12 +145,12 @@ def test_a_disconnected_canary_with_a_number_beyond_the_count_is_stopped():
 
     cluster.lose(3).rest()
 
-    assert canary.id not in live_ids(cluster)
+    assert canary.id in live_ids(cluster)
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize(("fields", "number"), [(STICKY, 1), (STATELESS, 0)])
-def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields, number):
+@pytest.mark.parametrize("fields", [STICKY, STATELESS])
+def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields):
     cluster = spread_over(1, 1, **fields)
     (staying,) = cluster.on(2)
     cluster.drain(1).register(job(user="new", **fields)).rest()
@@ -156,8 +159,8 @@ def test_a_higher_number_that_stayed_without_its_update_keeps_its_disk(fields, n
     cluster.drain(2, -1).rest().set_eligibility(2, "eligible").rest()
 
     (successor,) = cluster.live()
-    assert successor.index == number
-    assert (successor.previous_allocation == staying.id) is (fields is STICKY)
+    assert successor.index == 1
+    assert successor.previous_allocation == staying.id
 
 
 @pytest.mark.sweep
@@ -188,3 +191,63 @@ def test_a_scale_up_brings_back_no_disconnected_number_beyond_the_count(count):
     scale(cluster, count).after(20).add(roomy(3)).rest()
 
     assert numbers(scale(cluster, count + 1)) == list(range(count + 1))
+
+
+def test_a_run_after_a_stop_brings_back_no_number_beyond_the_count():
+    cluster = scale(spread_over(2, 1, **STICKY).drain(2, -1).rest(), 2)
+
+    cluster.deregister().rest().add(roomy(3)).register(job(Count=2, **STICKY)).rest()
+
+    assert numbers(cluster) == [0, 1]
+
+
+def test_a_number_that_was_lost_with_the_scale_down_stays_away():
+    cluster = scale(spread_over(2, 1, **STICKY).lose(2), 1).add(roomy(3))
+
+    assert numbers(scale(cluster, 2)) == [0, 1]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("is_lost_first", [False, True])
+@pytest.mark.parametrize("fields", [NO_ATTEMPTS, STATELESS])
+def test_a_failed_instance_that_is_scaled_away_takes_no_place(fields, is_lost_first):
+    cluster = spread_over(1, 1, **fields)
+    cluster.fail(*cluster.on(2)).rest()
+    if is_lost_first:
+        cluster.lose(1).rest()
+
+    scale(cluster, 1).add(roomy(3)).lose(1).rest()
+
+    assert numbers(cluster) == [0]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(("lost", "failing"), [(1, 2), (2, 1)])
+def test_an_instance_that_fails_before_its_update_keeps_its_place(lost, failing):
+    cluster = spread_over(1, 1, **STICKY, **CANARY).lose(lost).rest()
+    (staying,) = cluster.register(job(user="new", **STICKY, **CANARY)).rest().live()
+
+    cluster.fail(staying).rest().set_eligibility(failing, "eligible").after(60)
+
+    assert [one.previous_allocation for one in cluster.instances()] == [staying.id]
+
+
+def test_batch_work_beyond_the_count_gives_way_to_a_failed_number():
+    cluster = spread_over(1, 1, **BATCH).add(roomy(3))
+
+    assert numbers(scale(cluster.fail(*cluster.on(1)).rest(), 1)) == [0]
+
+
+def test_batch_work_stays_only_for_a_number_that_has_finished_the_present_tasks():
+    cluster = spread_over(1, 1, **BATCH).add(roomy(3))
+    cluster.report(*cluster.on(1), client_status="complete").rest()
+    assert numbers(scale(cluster, 1)) == [1]
+
+    assert numbers(cluster.register(job(user="new", **BATCH)).rest()) == [0]
+
+
+def test_the_finished_number_for_which_batch_work_stays_is_not_free():
+    cluster = spread_over(1, 1, 1, **BATCH).add(roomy(4))
+    cluster.report(*cluster.on(1), client_status="complete").fail(*cluster.on(2))
+
+    assert numbers(scale(cluster.rest(), 2)) == [1, 2]
