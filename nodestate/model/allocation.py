@@ -116,8 +116,8 @@ _STILL_WANTED: Final = {
     # client status. A stop that a restore has undone leaves this text too; the work that such a
     # stop has killed has its own rule (`failed_if_cut_short`).
     StopReason.NOT_STOPPED:     _Wanted(instance=True,  link=False, work=False),
-    # The cancelled copy is the newest record of its name, so a deployment takes it for the
-    # instance. But the copy never took over, so it is no predecessor.
+    # The cancelled copy never took over, so it is no predecessor. Garbage collection keeps it
+    # for a deployment, and old logs must be replayed alike.
     StopReason.DRAIN_CANCELLED: _Wanted(instance=True,  link=False, work=False),
     # Only system and sysbatch jobs have this reason. They are placed, and find their
     # predecessors, node by node. Garbage collection has its own rule for a system job's
@@ -137,6 +137,7 @@ _STILL_WANTED: Final = {
 _INSTANCE_WANTED: Final = {
     reason for reason, row in _STILL_WANTED.items() if row.instance
 }
+_GIVEN_WAY: Final = {StopReason.DRAIN_CANCELLED, StopReason.RECONNECTED}
 _LINK_WANTED: Final = {reason for reason, row in _STILL_WANTED.items() if row.link}
 _WORK_WANTED: Final = {reason for reason, row in _STILL_WANTED.items() if row.work}
 
@@ -606,6 +607,14 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     def was_stopped_for(self, reason: StopReason) -> bool:
         return self.desired_description == reason
+
+    @property
+    def has_given_way(self) -> bool:
+        """Say whether it was stopped in favour of another allocation of its name.
+
+        Such a record may be the newest of that name, and yet is not the instance.
+        """
+        return self.desired_description in _GIVEN_WAY
 
     @property
     def is_instance_wanted(self) -> bool:

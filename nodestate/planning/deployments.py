@@ -141,7 +141,7 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[str]:
     newest = {
         (one.name, is_canary(one)): one
         for one in in_order(state.allocations_of(job.key))
-        if one.task_group == group.name
+        if one.task_group == group.name and not one.has_given_way
     }
     ended = [
         one

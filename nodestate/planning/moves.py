@@ -143,7 +143,7 @@ class _Judge:
     def missing(
         self, moved: Allocation, allocations: list[Allocation]
     ) -> Missing | None:
-        newest = max(allocations, key=BY_CREATION)
+        newest = max(allocations, key=lambda x: (not x.has_given_way, BY_CREATION(x)))
         if newest.was_stopped_for(StopReason.NOT_NEEDED):
             return None
         if any(map(self._serves, allocations)):

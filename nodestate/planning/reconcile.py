@@ -311,15 +311,16 @@ def sweep_lost(
     """Mark allocations as lost that were still stopping when their node went down.
 
     One that was scaled away keeps that reason: with the usual text it would count as still
-    wanted, and come back in its old version when the count rises beside canaries.
+    wanted, and come back in its old version when the count rises beside canaries. One that has
+    given way keeps its reason too, or it would be taken for the instance.
     """
     is_job_wanted = inputs.job is not None and not inputs.job.stop
 
     def lost(one: Allocation) -> Stop:
         is_surplus = is_job_wanted and one.was_stopped_for(StopReason.NOT_NEEDED)
-        return lost_stop(
-            one, StopReason.NOT_NEEDED if is_surplus else StopReason.NODE_DOWN
-        )
+        if is_surplus or one.has_given_way:
+            return lost_stop(one, StopReason(one.desired_description))
+        return lost_stop(one)
 
     swept = yield from filtered(
         lambda one: one.is_stopping and inputs.is_gone(one), allocations
@@ -628,10 +629,7 @@ def _unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocatio
     if not (yield from filtered(attrgetter("is_unreplaced"), stopped)):
         return []
     own = yield from filtered(
-        lambda one: (
-            one.job_create_index == job.create_index
-            and not one.was_stopped_for(StopReason.DRAIN_CANCELLED)
-        ),
+        lambda one: one.job_create_index == job.create_index and not one.has_given_way,
         allocations,
     )
     own_names = yield from mapped(attrgetter("name"), own)
@@ -646,9 +644,7 @@ def _classify(
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
-        # A cancelled copy is newer than the allocation that stayed, yet replaces nothing.
-        is_vacated = allocation.name in sets.vacated
-        if is_vacated and not allocation.was_stopped_for(StopReason.DRAIN_CANCELLED):
+        if allocation.name in sets.vacated and not allocation.has_given_way:
             del sets.vacated[allocation.name]
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)
@@ -803,14 +799,16 @@ def _stop_reconnect_losers(
     group: TaskGroup,
     versions: VersionComparer,
 ) -> Steps[None]:
+    def stopped(one: Allocation) -> Stop:
+        make_stop = lost_stop if not one.is_terminal and inputs.is_gone(one) else stop
+        return make_stop(one, StopReason.RECONNECTED)
+
     losers = yield from reconnect_losers(
         group, sets.counted(), versions.needs_replacement
     )
     if losers:
         yield from sets.drop(losers)
-        found.stops += yield from mapped(
-            lambda one: _stop_or_lose(inputs, one, StopReason.RECONNECTED), losers
-        )
+        found.stops += yield from mapped(stopped, losers)
         found.changes_of(group.name).stopped += len(losers)
 
 

@@ -215,10 +215,7 @@ class Rollout:
             ),
             (yield from ordered(self._inputs.allocations, BY_CREATION)),
         )
-        # For one that was disconnected, the group's `disconnect` block decides.
-        promoted = yield from filtered(
-            lambda one: one.id in promoted_ids and not one.alloc_states, instances
-        )
+        promoted = yield from filtered(lambda one: one.id in promoted_ids, instances)
         canaries = {one.name: one for one in promoted}
         instances += yield from filtered(
             lambda one: one.is_outgoing and one.next_allocation,
@@ -229,7 +226,8 @@ class Rollout:
             if count % STEP_RECORDS == 0:
                 yield
             canary = canaries.get(one.name, one)
-            if canary is not one:
+            # For a canary that was disconnected, the group's `disconnect` block decides.
+            if canary is not one and not canary.alloc_states:
                 takes_over = one.is_terminal or is_deployed(self._state, canary)
                 loser = one if takes_over else canary
                 superseded[loser.id] = loser
@@ -312,8 +310,13 @@ class Rollout:
             if (name := group.name) not in groups:
                 continue
             current = yield from filtered(self._versions.is_current, found.kept[name])
-            count = len(current) + self._inputs.steady_in(group).current_count
-            groups[name] = replace(groups[name], desired_total=group.count - count)
+            steady = self._inputs.steady_in(group)
+            total = group.count
+            if self._was_deployed:
+                # An instance that is away may return with this version, and then never joins.
+                total = len(found.kept[name]) + steady.total
+            total -= len(current) + steady.current_count
+            groups[name] = replace(groups[name], desired_total=total)
         return replace(deployment, task_groups=groups)
 
     def _pace_group(
@@ -514,7 +517,8 @@ class Rollout:
             return []
         instances = yield from filtered(
             lambda one: (
-                not is_canary(one) and one.job_create_index == self._job.create_index
+                not (is_canary(one) or one.has_given_way)
+                and one.job_create_index == self._job.create_index
             ),
             (yield from ordered(self._inputs.allocations, BY_CREATION)),
         )

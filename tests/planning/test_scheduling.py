@@ -579,7 +579,7 @@ def test_a_dry_run_of_a_new_job():
 def test_a_dry_run_replaces_what_failed_no_sooner_than_a_registration():
     """It failed just now, and has no evaluation of its own: nobody wanted it any more."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
-    cluster.fail(*cluster.live()).register(job(group(count=0))).rest()
+    cluster.fail(*cluster.live()).deregister().rest()
     wanted = replace(
         job(group(count=1)), create_index=cluster.state.jobs[JOB].create_index
     )

@@ -1,0 +1,56 @@
+"""What a reconnect leaves behind must not mislead later plans."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.command import PromoteDeployment
+from tests.planning.clusters import roomy
+from tests.planning.doubting import PATIENT, STICKY, job, running, spread_over
+from tests.planning.rolling import home
+
+CANARY = {"Update": {"Canary": 1, "MaxParallel": 1}}
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("then", ["nothing", "canary", "loser is lost"])
+def test_the_loser_of_a_reconnect_does_not_hide_the_sticky_disk(then):
+    block = {**PATIENT["Disconnect"], "Reconcile": "keep_original"}
+    fields = {"Disconnect": block, **STICKY, **CANARY}
+    cluster = running(job(**fields), 2)
+    (original,) = cluster.live()
+    cluster.lose(1).rest().after(60).back(1).lead()
+    if then == "loser is lost":
+        cluster.purge(2).rest()
+    else:
+        cluster.rest().set_eligibility(2, "ineligible")
+    if then == "canary":
+        cluster.register(job(user="new", **fields)).rest()
+
+    cluster.drain(1, -1).rest().set_eligibility(1, "eligible").rest()
+
+    assert [one.previous_allocation for one in cluster.instances()] == [original.id]
+
+
+def test_a_promotion_keeps_a_canary_that_has_reconnected():
+    cluster = running(job(**CANARY), 1)
+    cluster.register(job(user="a", **CANARY)).rest().ask(PromoteDeployment, is_all=True)
+    cluster.rest().set_eligibility(1, "ineligible").add(roomy(2))
+    (canary,) = cluster.register(job(user="b", **CANARY)).rest().canaries()
+    cluster.lose(home(canary)).rest().back(home(canary)).rest()
+
+    cluster.ask(PromoteDeployment, is_all=True)
+
+    assert [one.id for one in cluster.rest().live()] == [canary.id]
+
+
+def test_a_second_deployment_waits_only_for_outdated_instances():
+    cluster = spread_over(1, 1, **PATIENT).set_eligibility(2, "eligible")
+    cluster.lose(1).rest().after(60)
+    cluster.register(replace(cluster.job, priority=60)).rest()
+    first = cluster.deployment
+    cluster.lose(2).rest().after(120)
+
+    cluster.back(1).rest().back(2).rest()
+
+    assert cluster.deployment.id != first.id
+    assert cluster.deployment.status == "successful"
