@@ -787,7 +787,9 @@ class Journal:
         displaced = self._durable_file
         loss = await self._loss_of(DURABLE_FILE, displaced.stamp())
         content = encode_durable(self._durable_position)
-        if loss or displaced.read(0, len(content)) != content:
+        found = decode_durable(displaced.read(0, len(content)))
+        # A round that was in flight at the stop has left a later position.
+        if loss or found not in range(self._durable_position, self._position + 1):
             self._disk.replace_file(DURABLE_FILE, content)
             self._durable_file = self._disk.open_file(DURABLE_FILE)
             displaced.close()
