@@ -176,7 +176,13 @@ class InstanceJudge:
         job = self._state.job(one.job_key)
         if job is None or job.stop or job.create_index != one.job_create_index:
             return False
-        return one.index < job.task_groups[0].count
+        count = job.task_groups[0].count
+        if one.was_stopped_for(StopReason.NOT_NEEDED) and count < life.group.count:
+            # A scale-down may keep a higher number in place of this one.
+            others = self._state.allocations_of(one.job_key)
+            if len({x.name for x in others if not x.is_terminal} - {one.name}) >= count:
+                return False
+        return one.index < count
 
     def _check_ends(self, life: _Life) -> None:
         one, host = life.record, life.host
