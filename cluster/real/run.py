@@ -129,7 +129,7 @@ def recording(stage: RealStage) -> Iterator[Path]:
         stage.record, stage.began_ns = record, time.monotonic_ns()
         try:
             yield path
-            stage.remark_losses()
+            stage.remark_logs()
         finally:
             stage.record = lambda _: None
 

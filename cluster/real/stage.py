@@ -49,6 +49,11 @@ NO_SILENT_LOSS: Final = "a damaged disk is refused, or has lost nothing"
 NO_LOGGED_LOSS: Final = "no running server loses entries or its journal"
 LOSSES: Final = ("follower has lost entries that it had acknowledged", JOURNAL_LOST)
 """No fault puts an old disk back, or takes the journal from a running server."""
+NO_EXCEPTION: Final = "no leader service raises an exception"
+RAISED: Final = re.compile('leader service failed|"set_aside"')
+CAUSED_BY_FAULT: Final = re.compile("JournalError|variables not encrypted again")
+"""A failed disk may reach a service before it ends the server, and a root key may be taken away.
+The services handle a lost leader and an unknown outcome themselves."""
 START_S_MAX: Final = 180.0
 """How long a damaged server may take to answer or to end, on a very busy machine."""
 ANSWER_LENGTH_MAX: Final = 200
@@ -162,12 +167,14 @@ class RealStage(Stage):
         waited = (since_ns, now_ns)
         self.note(Remark(at_ns=now_ns, promise=promise, text=text, waited=waited))
 
-    def remark_losses(self) -> None:
-        """Record each loss of data that a server has logged since the last call."""
+    def remark_logs(self) -> None:
+        """Record each loss of data, and each defect, that was logged since the last call."""
         for name, member in self.members.items():
             for line in member.new_log_lines():
                 if any(loss in line for loss in LOSSES):
                     self.remark(NO_LOGGED_LOSS, f"{name} logged {line}")
+                elif RAISED.search(line) and not CAUSED_BY_FAULT.search(line):
+                    self.remark(NO_EXCEPTION, f"{name} logged {line}")
 
     # Inspection
 

@@ -1,12 +1,17 @@
 """What the lab makes of real servers that log a loss, or are slow."""
 
+import subprocess
+import sys
+
 import pytest
 
 from cluster.history import LAB_WORKS, History, read_history
 from cluster.real import stage as real_stage
 from cluster.real.run import recording, stage_for, wait_for_cluster
-from cluster.real.stage import NO_LOGGED_LOSS
+from cluster.real.stage import NO_EXCEPTION, NO_LOGGED_LOSS
 from cluster.scenario import Scenario
+from nodestate.leader.guard import SERVICE_FAILED
+from nodestate.leader.rekeying import NOT_REKEYED
 from nodestate.raft.core import ENTRIES_LOST
 from nodestate.wire.doctor import JOURNAL_LOST
 
@@ -24,6 +29,36 @@ def test_a_logged_loss_is_a_violation_in_one_history(loss, tmp_path):
         with recording(stage) as path:
             pass
         assert [one.promise for one in read_history(path).remarks] == promises
+
+
+def test_the_lab_knows_the_texts_of_the_leader():
+    assert real_stage.RAISED.search(SERVICE_FAILED)
+    assert real_stage.CAUSED_BY_FAULT.search(NOT_REKEYED)
+
+
+SETS_A_JOB_ASIDE = """
+import sys, structlog
+from nodestate.errors import JournalError
+from nodestate.logs import LogFeed, configure_logging
+configure_logging("info", "json", sys.stdout, LogFeed())
+structlog.get_logger().exception("evaluation failed", exc_info={}("x"), set_aside=True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "promises"), [("KeyError", [NO_EXCEPTION]), ("JournalError", [])]
+)
+def test_a_job_is_set_aside_only_for_a_fault(error, promises, tmp_path):
+    stage = stage_for(ALONE, tmp_path)
+    log = stage.members["server1"].files.log_path
+    log.parent.mkdir(parents=True, exist_ok=True)
+    program = SETS_A_JOB_ASIDE.format(error)
+
+    with recording(stage) as path:
+        log.write_bytes(subprocess.check_output([sys.executable, "-c", program]))
+
+    assert [one.promise for one in read_history(path).remarks] == promises
 
 
 @pytest.mark.release
