@@ -37,7 +37,7 @@ from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import TaskRunner
 from nodestate.calls import lookups
 from nodestate.fsm import allocations, shutdowns, waits
-from nodestate.planning import reconcile
+from nodestate.planning import numbers, reconciled, standings
 
 SILENCE_S: Final = 60
 
@@ -194,18 +194,18 @@ def completes_what_a_drain_has_cut_short(patch: Patches) -> None:
 @flaw(DONE, AGENTS, 0)
 def drops_work_that_had_to_wait_for_room(patch: Patches) -> None:
     """Batch work that a drain has stopped runs again only if it finds room at once."""
-    patch.put(reconcile, "_is_last_run", lambda *_: True)
+    patch.put(standings, "_is_last_run", lambda *_: True)
 
 
 @flaw(ONCE, AGENTS, 0)
 def repeats_work_that_finished_as_it_was_moved(patch: Patches) -> None:
     """A waiting replacement starts although its predecessor has done the work."""
-    for module in (waits, reconcile):
+    for module in (waits, numbers, standings):
         patch.put(module, "has_done_its_work", lambda *_: False)
 
 
 @flaw(STICKY, AGENTS, 0)
-@instead_of(reconcile.Reconciled, "link_late_replacements")
+@instead_of(reconciled.Reconciled, "link_late_replacements")
 def forgets_whom_a_late_replacement_follows(*_: Any) -> Any:
     """A replacement that had to wait for room has no predecessor."""
     yield

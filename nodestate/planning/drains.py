@@ -39,7 +39,7 @@ from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.planning.guard import UNGUARDED, Guard, of_job, of_node
 from nodestate.planning.moves import Lack, Missing, awaited_copies, groups_without_room
 from nodestate.planning.observers import StateObserver
-from nodestate.planning.reconcile import BY_CREATION, in_order
+from nodestate.planning.reconciled import BY_CREATION, in_order
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, ordered
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import ComputedPlan, SchedulingAttempt, compute_plan
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.planning.reconcile import Changes
+from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
 from nodestate.planning.steps import Steps
 

@@ -23,7 +23,7 @@ from nodestate.model.job_diff import (
     TaskDiff,
 )
 from nodestate.model.node import Record
-from nodestate.planning.reconcile import Changes
+from nodestate.planning.reconciled import Changes
 from nodestate.planning.steps import Steps
 from nodestate.planning.updates import is_destructive, is_same
 

@@ -33,7 +33,7 @@ from nodestate.model.allocation import (
 from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.job import DEFAULT_UPDATE, Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeKey
-from nodestate.planning.reconcile import BY_CREATION, in_order
+from nodestate.planning.reconciled import BY_CREATION, in_order
 from nodestate.planning.steps import Steps, filtered, mapped
 
 

@@ -37,18 +37,17 @@ from nodestate.planning.fleet import Fleet
 from nodestate.planning.placement import Choice, NodeSelector, Selected, is_kept_waiting
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import SearchRecord, spares_running
-from nodestate.planning.reconcile import (
+from nodestate.planning.reconcile import reconcile_generic
+from nodestate.planning.reconciled import (
     Changes,
     InPlace,
     PlacementRequest,
     Reconciled,
     ReconcilerInput,
-    events_of,
     previous_ids,
-    reconcile_generic,
     stop,
-    tracker_after,
 )
+from nodestate.planning.rescheduling import events_of, tracker_after
 from nodestate.planning.returns import JUST_RETURNED, IsWithheld, ReturnedNodes
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 from nodestate.planning.roster import Roster, basis_of

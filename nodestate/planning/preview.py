@@ -56,7 +56,7 @@ from nodestate.planning.drains import (
 from nodestate.planning.fleet import Fleet, is_ready
 from nodestate.planning.gaps import Gap, GroupWatch, Verdict
 from nodestate.planning.randomness import NodeOrder, shuffled
-from nodestate.planning.reconcile import BY_CREATION
+from nodestate.planning.reconciled import BY_CREATION
 from nodestate.planning.roster import Rosters
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.steps import Steps, mapped, ordered

@@ -54,7 +54,8 @@ from nodestate.model.job import (
     version_key,
 )
 from nodestate.model.versions import DEPLOYMENTS_VERSION
-from nodestate.planning.reconcile import (
+from nodestate.planning.reconcile import reconcile_generic
+from nodestate.planning.reconciled import (
     BY_CREATION,
     InPlace,
     PlacementRequest,
@@ -62,7 +63,6 @@ from nodestate.planning.reconcile import (
     ReconcilerInput,
     Steadiness,
     VersionComparer,
-    reconcile_generic,
     stop,
     stop_all,
 )

@@ -29,13 +29,9 @@ from nodestate.model.allocation import COMPLETE, RUNNING, Allocation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.planning.fleet import is_ready
+from nodestate.planning.numbers import is_leaving
 from nodestate.planning.observers import StateObserver
-from nodestate.planning.reconcile import (
-    Steadiness,
-    Steady,
-    VersionComparer,
-    is_leaving,
-)
+from nodestate.planning.reconciled import Steadiness, Steady, VersionComparer
 from nodestate.planning.rollouts import paced_groups
 from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
 from nodestate.planning.system_reconcile import system_names

@@ -10,20 +10,20 @@ from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.planning.disconnects import Absence
 from nodestate.planning.fleet import is_ready
-from nodestate.planning.reconcile import (
+from nodestate.planning.reconcile import ids_of_completed
+from nodestate.planning.reconciled import (
     BY_CREATION,
     InPlace,
     PlacementRequest,
     Reconciled,
     ReconcilerInput,
     VersionComparer,
-    completed_due_at_ns,
-    ids_of_completed,
     lost_stop,
     stop,
     stop_all,
     sweep_lost,
 )
+from nodestate.planning.rescheduling import completed_due_at_ns
 from nodestate.planning.steps import STEP_RECORDS, Steps, ordered
 
 STEP_NODES: Final = 64

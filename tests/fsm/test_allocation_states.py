@@ -28,7 +28,7 @@ from nodestate.model.allocation import (
     present_health,
 )
 from nodestate.model.node import NodeStatus
-from nodestate.planning.reconcile import lost_stop, stop
+from nodestate.planning.reconciled import lost_stop, stop
 from tests.build import node
 
 # Health, as released

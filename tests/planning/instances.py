@@ -2,7 +2,7 @@
 
 from nodestate.model.allocation import Wait
 from nodestate.model.job import JobType
-from nodestate.planning.reconcile import in_order
+from nodestate.planning.reconciled import in_order
 from tests.planning.clusters import JOB, roomy
 from tests.planning.flaky import Flaky
 from tests.planning.works import SECOND_NS, group, job

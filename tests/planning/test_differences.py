@@ -28,7 +28,7 @@ from nodestate.model.job_diff import (
 from nodestate.model.node import NetworkResource, Port
 from nodestate.planning import job_diff
 from nodestate.planning.job_diff import STEP_FIELDS
-from nodestate.planning.reconcile import Changes
+from nodestate.planning.reconciled import Changes
 from tests.planning.works import changed, group, job, with_count
 from tests.steps import finish
 

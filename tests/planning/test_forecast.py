@@ -9,7 +9,7 @@ from nodestate.model.job import DEFAULT_UPDATE, Constraint, JobType, UpdateStrat
 from nodestate.model.settings import SchedulerSettings
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.forecast import dry_run, forecast
-from nodestate.planning.reconcile import Changes
+from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
 from tests.build import SECOND_NS, new_state
 from tests.planning.clusters import roomy

@@ -14,7 +14,7 @@ from nodestate.planning.deployments import (
 )
 from nodestate.planning.drains import drain_commands, plan_drains
 from nodestate.planning.fleet import Fleet
-from nodestate.planning.reconcile import in_order
+from nodestate.planning.reconciled import in_order
 from nodestate.planning.scheduling import Scheduling
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews

@@ -21,7 +21,7 @@ from nodestate.planning.plan import (
     compute_plan,
     failed_on,
 )
-from nodestate.planning.reconcile import Changes
+from nodestate.planning.reconciled import Changes
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import (
     CHANGES,

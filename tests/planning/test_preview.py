@@ -11,7 +11,7 @@ from nodestate.model.job import Constraint, JobType, MigrateStrategy, Resources
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.placement import SCORE_ALL_NODES_MAX
 from nodestate.planning.preview import Fate, Leaves, Rehearsal, private_copy
-from nodestate.planning.reconcile import in_order
+from nodestate.planning.reconciled import in_order
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.flaky import disconnected
 from tests.planning.works import SECOND_NS, group, job

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from nodestate.model.allocation import Allocation, DesiredTransition
 from nodestate.model.job import JobType, ReschedulePolicy
 from nodestate.model.node import DrainStrategy
-from nodestate.planning.reconcile import VersionComparer, in_order
+from nodestate.planning.reconciled import VersionComparer, in_order
 from tests.conformance.rows import example_of
 from tests.planning.works import (
     ALWAYS,

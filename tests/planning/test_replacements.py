@@ -7,7 +7,7 @@ from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import TIMED_OUT, StopReason, TaskEvent, TaskState
 from nodestate.model.node import NodeStatus
 from nodestate.planning.deployments import view_deployment
-from nodestate.planning.reconcile import COMPLETED_AGAIN_NS
+from nodestate.planning.rescheduling import COMPLETED_AGAIN_NS
 from tests.build import new_state
 from tests.planning.clusters import roomy
 from tests.planning.flaky import HOUR_NS, Flaky, disconnected, running

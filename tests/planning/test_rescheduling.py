@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from nodestate.model.allocation import Allocation, TaskState
 from nodestate.model.job import ReschedulePolicy
 from nodestate.model.text import Timestamp
-from nodestate.planning.reconcile import (
+from nodestate.planning.rescheduling import (
     due_at_ns,
     failed_at_ns,
     may_reschedule,

@@ -26,7 +26,8 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.text import Timestamp
-from nodestate.planning.reconcile import Reconciled, ReconcilerInput, reconcile_generic
+from nodestate.planning.reconcile import reconcile_generic
+from nodestate.planning.reconciled import Reconciled, ReconcilerInput
 from tests.build import SECOND_NS, key as key_of
 from tests.steps import finish
 

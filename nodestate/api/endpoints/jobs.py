@@ -132,7 +132,7 @@ from nodestate.model.versions import (
 from nodestate.planning.forecast import dry_run, forecast
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.launches import NO_TIME_LEFT, next_launch
-from nodestate.planning.reconcile import Changes
+from nodestate.planning.reconciled import Changes
 from nodestate.planning.roster import Roster
 from nodestate.planning.updates import as_stored, with_known_pace
 from nodestate.planning.views import JobViews

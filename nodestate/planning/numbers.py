@@ -1,0 +1,224 @@
+"""Which instances a group of a service or batch job has."""
+
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+
+from nodestate.fsm.ends import has_done_its_work
+from nodestate.fsm.shutdowns import WorkView, stays
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    Allocation,
+)
+from nodestate.model.job import Job, JobType, TaskGroup
+from nodestate.planning.reconciled import (
+    ReconcilerInput,
+    VersionComparer,
+    by_number,
+)
+from nodestate.planning.standings import Classified
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
+
+
+def is_leaving(view: WorkView, one: Allocation) -> bool:
+    """Say whether the allocation is marked to migrate, or its node's drain is going to mark it."""
+    if one.is_migrating:
+        return True
+    node = view.node(one.node_key)
+    return node is not None and node.is_draining and not stays(view, one)
+
+
+class Places:
+    """Decides which instances a group has.
+
+    Every instance claims a place, whether it runs, has failed or is gone. The best `count` claims
+    win, and every loser is stopped. Places that are left go to the lowest free numbers.
+
+    "Exactly 0 to count - 1" would be simpler, but stops healthy services and repeats finished work.
+    """
+
+    def __init__(
+        self, inputs: ReconcilerInput, job: Job, group: TaskGroup, sets: Classified
+    ) -> None:
+        self._inputs = inputs
+        self._job = job
+        self._group = group
+        self._sets = sets
+        self._numbers = range(group.count)
+        self._steady_count = inputs.steady_in(group).total
+        self._open_count = group.count - self._steady_count
+        self._outgoing = {one.next_allocation: one for one in sets.outgoing}
+        self._lost_ids = {one.id for one in sets.lost}
+
+    def assign(
+        self, allocations: list[Allocation], unreplaced: list[Allocation]
+    ) -> Steps[list[Allocation]]:
+        """Take the losers out of `sets`, fill in its `gaps`, and return what is to be stopped."""
+        sets = self._sets
+        absent = [*unreplaced, *sets.vacated.values(), *sets.lost, *sets.away]
+        if not absent and self._has_place_for_all():
+            return []
+        taken = yield from sets.taken()
+        gone = yield from filtered(
+            lambda one: (
+                not one.next_allocation and one.index >= 0 and one.index not in taken
+            ),
+            absent,
+        )
+        gone_by_number = dict((yield from mapped(lambda one: (one.index, one), gone)))
+        claims = [*sets.counted(), *gone_by_number.values()]
+        claimed = taken | gone_by_number.keys()
+        losers: list[Allocation] = []
+        won = claimed
+        if (
+            len(claims) > self._open_count
+            or max(claimed, default=0) not in self._numbers
+        ):
+            if self._job.type.runs_to_completion:
+                winners = yield from self._winners_of_batch(claims, taken, allocations)
+            else:
+                winners = yield from self._winners_of_service(claims)
+            won = set((yield from mapped(attrgetter("index"), winners)))
+            ids = {one.id for one in winners}
+            losers = yield from filtered(lambda one: one.id not in ids, claims)
+        sets.gaps = won - taken
+        # An unknown original goes with its number. On its return it would otherwise displace
+        # a healthy instance, although its own machine may just have booted.
+        losers += yield from filtered(
+            lambda one: (
+                one.index not in won
+                and (one.index in claimed or one.index not in self._numbers)
+            ),
+            sets.away,
+        )
+        if not losers:
+            return []
+        yield from sets.drop(losers)
+        distinct = {one.id: one for one in reversed(losers)}
+        return (yield from filtered(self._needs_stop, list(distinct.values())))
+
+    def _has_place_for_all(self) -> bool:
+        """Say whether no claim can lose, without the cost of reading a large job's numbers."""
+        counted = self._sets.counted()
+        return (
+            self._job.type is JobType.SERVICE
+            and len(counted) <= self._open_count
+            and FAILED not in map(attrgetter("client_status"), counted)
+        )
+
+    def _needs_stop(self, loser: Allocation) -> bool:
+        # A failed loser is stopped too, or it would take the next place that becomes free.
+        is_stopped = loser.is_server_terminal or loser.id in self._lost_ids
+        return not is_stopped and loser.client_status != COMPLETE
+
+    def _winners_of_service(self, claims: list[Allocation]) -> Steps[list[Allocation]]:
+        versions = self._inputs.view.versions_of(self._job.key)
+        first, second = yield from _in_turn(claims, self._rank_in_service)
+        winners: list[Allocation] = []
+        for count, one in enumerate(first + second, 1):
+            if count % STEP_RECORDS == 0:
+                yield
+            place = self._steady_count + len(winners)
+            if place >= self._group.count:
+                break
+            # A scale-up, or a run after a stop, brings back no number beyond the count.
+            is_called_off = (
+                self._instance(one).is_terminal
+                and one.index not in self._numbers
+                and not _has_always_had(place, one, versions)
+            )
+            if not is_called_off:
+                winners.append(one)
+        return winners
+
+    def _instance(self, claim: Allocation) -> Allocation:
+        """Return the outgoing allocation in place of its copy that has ended."""
+        return self._outgoing.get(claim.id, claim) if claim.is_terminal else claim
+
+    def _rank_in_service(self, claim: Allocation) -> tuple[int, ...]:
+        """Order: staying, unknown, leaving, ended."""
+        one = self._instance(claim)
+        if one.is_terminal or one.id in self._lost_ids:
+            # An instance that ended before a scale-down must not take the place of one that
+            # has served since, whose disk and fence are what counts. The version alone does not
+            # tell while an update waits. The index of a stop is no help: a node's return raises it.
+            has_failed = one.client_status == FAILED and not one.is_server_terminal
+            has_just_ended = one.id in self._lost_ids or (
+                has_failed and one.modify_index > self._job.job_modify_index
+            )
+            return True, -one.job_version, not has_just_ended, has_failed
+        if not self._group.on_disconnect.replace:
+            # A later scale-up would start a second copy of a stopped unknown instance.
+            return False, one.is_migrating
+        # If a scale-down spared a leaving instance, the drain would still stop that one.
+        return (
+            False,
+            is_leaving(self._inputs.view, one),
+            one.is_unknown,
+            one.is_migrating,
+        )
+
+    def _winners_of_batch(
+        self, claims: list[Allocation], taken: set[int], allocations: list[Allocation]
+    ) -> Steps[list[Allocation]]:
+        """Let a number beyond the count stay only in place of a lower one that has finished.
+
+        Each number may have its own share of the work, which the job would otherwise end without.
+        """
+        versions = VersionComparer(self._job, self._inputs.view)
+        done = yield from filtered(
+            lambda one: self._has_finished(one) and not versions.needs_replacement(one),
+            allocations,
+        )
+        done_ids = {one.id for one in done}
+        first, _ = yield from _in_turn(
+            claims, lambda one: (one.index, one.id not in done_ids, one.is_terminal)
+        )
+        within = yield from filtered(
+            lambda one: (
+                one.index in self._numbers
+                and (one.index in taken or one.id not in done_ids)
+            ),
+            first,
+        )
+        beyond = yield from filtered(
+            lambda one: one.index not in self._numbers and one.index in taken, first
+        )
+        finished = set((yield from mapped(attrgetter("index"), done)))
+        finished -= set((yield from mapped(attrgetter("index"), within)))
+        spare = sorted((x for x in finished if x in self._numbers), reverse=True)
+        self._sets.covered = set(spare[: len(beyond)])
+        return within + beyond[: len(spare)]
+
+    def _has_finished(self, one: Allocation) -> bool:
+        if one.is_server_terminal:  # killed tasks are reported as complete too
+            return has_done_its_work(self._inputs.view, one)
+        return one.client_status == COMPLETE and not self._inputs.has_ended_early(one)
+
+
+def _in_turn(
+    claims: list[Allocation], rank: Callable[[Allocation], tuple[int, ...]]
+) -> Steps[tuple[list[Allocation], list[Allocation]]]:
+    """Sort by rank and number; return the best claim of each name, and the other claims."""
+    best: dict[str, Allocation] = {}
+    others: list[Allocation] = []
+    ranked = yield from ordered(claims, lambda one: (rank(one), by_number(one)))
+    for count, one in enumerate(ranked, 1):
+        if count % STEP_RECORDS == 0:
+            yield
+        if best.setdefault(one.name, one) is not one:
+            others.append(one)
+    return list(best.values()), others
+
+
+def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
+    """Say whether each version after the allocation's own has had this place, counted from 0."""
+    for later in versions:
+        if (
+            later.create_index == ended.job_create_index
+            and later.version > ended.job_version
+        ):
+            group = later.group(ended.task_group)
+            if later.stop or group is None or group.count <= place:
+                return False
+    return True

@@ -1,0 +1,392 @@
+"""What goes into the reconciler, and what comes out: stops, updates and placements."""
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from operator import attrgetter
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from nodestate.fsm.disconnects import (
+    has_ended_early,
+    is_in_doubt,
+    stopped_by_agent_at_ns,
+)
+from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
+from nodestate.model.allocation import (
+    Allocation,
+    StopReason,
+    has_timed_out,
+)
+from nodestate.model.evaluation import Evaluation, Stop
+from nodestate.model.job import Job, JobType, JobVersionKey, TaskGroup
+from nodestate.model.node import NodeKey
+from nodestate.model.start_first import is_exclusive, starts_first
+from nodestate.planning.disconnects import Absence, absence_of
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
+from nodestate.planning.updates import is_destructive
+
+WINDOW_NS: Final = 5_000_000_000
+"""Reschedules that are due within this window share a follow-up evaluation."""
+
+
+class Steadiness(IntEnum):
+    """Why an instance needs no look; `roster` has the conditions."""
+
+    OPEN = 0
+    """It does need one, or there is no instance of that number."""
+    AVAILABLE = 1
+    STARTING = 2
+    FINISHED = 3
+    OUTDATED = 4
+    """It is available, and its turn in a rolling update is not near."""
+
+
+class Steady(NamedTuple):
+    """A group's instances that the reconciler only counts: a `Steadiness` for each number."""
+
+    numbers: bytes = b""
+
+    @property
+    def total(self) -> int:
+        return len(self.numbers) - self.numbers.count(Steadiness.OPEN)
+
+    @property
+    def current_count(self) -> int:
+        return self.total - self.numbers.count(Steadiness.OUTDATED)
+
+    def other_numbers(self) -> Iterator[int]:
+        """Yield the numbers of no steady instance, in ascending order and without end."""
+        number = -1
+        while (number := self.numbers.find(Steadiness.OPEN, number + 1)) >= 0:
+            yield number
+        yield from itertools.count(len(self.numbers))
+
+
+class ReconcilerInput(NamedTuple):
+    """The reconciler's input: an evaluation, its job, and the allocations of all versions.
+
+    `job` is `None` once it is purged. `reschedule_blocked_ids` are failed allocations
+    that their deployment keeps from being rescheduled. `allocations` come in any order,
+    and lack those of the `steady` instances.
+    """
+
+    evaluation: Evaluation
+    job: Job | None
+    allocations: Sequence[Allocation]
+    view: WorkView
+    now_ns: int
+    reschedule_blocked_ids: frozenset[str] = frozenset()
+    steady: Mapping[str, Steady] = MappingProxyType({})
+
+    def steady_in(self, group: TaskGroup) -> Steady:
+        return self.steady.get(group.name) or Steady()
+
+    def is_gone(self, one: Allocation) -> bool:
+        """Say whether its node is down, disconnected or purged, and no doubt covers it."""
+        node = self.view.node(one.node_key)
+        return node is None or (node.is_silent and not is_in_doubt(self.view, one))
+
+    def is_replaced_in_doubt(self, unknown: Allocation) -> bool:
+        """Say whether it is a stateless service, in both versions, whose node stays away."""
+        node = self.view.node(unknown.node_key)
+        if node is None or not node.is_silent:
+            return False
+        return all(
+            job is not None
+            and job.type is JobType.SERVICE
+            and (group := job.group(unknown.task_group)) is not None
+            and not is_exclusive(job, group)
+            for job in (self.job, self.view.job_of(unknown))
+        )
+
+    def absence(self, unknown: Allocation) -> Absence:
+        """Return what to do about an unknown allocation."""
+        node, job = self.view.node(unknown.node_key), self.view.job_of(unknown)
+        return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
+
+    def stopped_at_ns(self, lost: Allocation) -> int:
+        """Return by when its agent has stopped a lost allocation, 0 if it never does."""
+        return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
+
+    def runs_beside_copy(self, marked: Allocation) -> bool:
+        """Say whether it is outgoing, its node is up, and a copy is still asked for."""
+        node = self.view.node(marked.node_key) if marked.is_outgoing else None
+        # A node that was purged comes back without its drain.
+        drain = None if node is None or self.is_gone(marked) else node.drain_strategy
+        if self.job is None or drain is None:
+            return False
+        running = self.view.job_of(marked) or self.job
+        is_asked = drain.start_first is True
+        return starts_first(self.job, running, marked.task_group, is_asked=is_asked)
+
+    def needs_room_to_move(self, one: Allocation) -> bool:
+        """Say whether only its node's shutdown asks for the move."""
+        return is_awaited(self.view.node(one.node_key)) and not stays(self.view, one)
+
+    def has_ended_early(self, allocation: Allocation) -> bool:
+        """Say whether it is complete though its work is not done."""
+        if has_timed_out(allocation):
+            return False  # its tasks were killed, but not for a disconnect
+        return has_ended_early(allocation, self.view.job_of(allocation))
+
+
+class PlacementRequest(NamedTuple):
+    """An allocation to place, on `node_key` if that is given.
+
+    It replaces `previous`, which with a `stop_reason` is stopped only if the placement
+    succeeds. With `is_update` it may take that one's room. `is_rescheduling` marks the
+    replacement of a failed or unknown allocation. With `old_job` it runs that earlier version,
+    to which `group` then belongs.
+    """
+
+    name: str
+    group: TaskGroup
+    previous: Allocation | None = None
+    stop_reason: StopReason | None = None
+    is_update: bool = False
+    is_rescheduling: bool = False
+    node_key: NodeKey | None = None
+    is_canary: bool = False
+    old_job: Job | None = None
+    beside: str = ""
+    lost_canary: Allocation | None = None
+    """The canary whose place a new canary takes, without naming it as `previous`."""
+
+
+class InPlace(NamedTuple):
+    """An in-place update, and the replacement to make `instead` if it does not fit."""
+
+    allocation: Allocation
+    group: TaskGroup
+    instead: PlacementRequest
+
+
+class DelayedReschedule(NamedTuple):
+    """A failed allocation whose reschedule delay has not passed yet."""
+
+    due_at_ns: int
+    allocation: Allocation
+
+
+class FollowUp(NamedTuple):
+    """Failed allocations that are replaced later, by one evaluation at `due_at_ns`."""
+
+    due_at_ns: int
+    allocations: tuple[Allocation, ...]
+
+
+@dataclass(kw_only=True, slots=True)
+class Changes:
+    """The number of a group's allocations by kind of change, as a dry run shows them."""
+
+    ignored: int = 0
+    placed: int = 0
+    migrated: int = 0
+    stopped: int = 0
+    updated_in_place: int = 0
+    updated: int = 0
+    canaries: int = 0
+    deferred: int = 0
+    """Destructive updates that are left for later passes; they count as `ignored`, too."""
+
+    def defer(self, count: int) -> None:
+        self.updated -= count
+        self.deferred += count
+        self.ignored += count
+
+
+@dataclass(kw_only=True, slots=True)
+class Reconciled:
+    """The reconciler's result; `stops` happen even if placements fail.
+
+    `kept` has by group the allocations that count as instances, outdated ones included;
+    steady ones are neither there nor in `changes`.
+    `waiting` has those that have ended and must not be replaced yet. At `retry_at_ns` the
+    first of such waits is over, and the job needs another evaluation.
+    """
+
+    stops: list[Stop] = field(default_factory=list)
+    updates: list[InPlace] = field(default_factory=list)
+    replacements: list[PlacementRequest] = field(default_factory=list)
+    placements: list[PlacementRequest] = field(default_factory=list)
+    later: list[DelayedReschedule] = field(default_factory=list)
+    kept: dict[str, list[Allocation]] = field(default_factory=dict)
+    waiting: dict[str, list[Allocation]] = field(default_factory=dict)
+    retry_at_ns: int | None = None
+    changes: dict[str, Changes] = field(default_factory=dict)
+    outgoing_ids: dict[str, str] = field(default_factory=dict)
+    """Those that run on, by the id of the allocation whose replacement they would wait for."""
+    unreplaced: dict[str, Allocation] = field(default_factory=dict)
+    """By name, the newest allocation if it was moved or lost, and had no room to go to."""
+
+    def tie_to_outgoing(self) -> Steps[None]:
+        """Name in each request the outgoing allocation that is to wait for it."""
+
+        def tied(one: PlacementRequest) -> PlacementRequest:
+            previous_id = one.previous.id if one.previous else ""
+            return one._replace(beside=self.outgoing_ids.get(previous_id, ""))
+
+        if self.outgoing_ids:
+            self.replacements = yield from mapped(tied, self.replacements)
+            self.placements = yield from mapped(tied, self.placements)
+
+    def link_late_replacements(self) -> Steps[None]:
+        """Call after pacing, which takes a request without a predecessor for a new instance."""
+
+        def linked(one: PlacementRequest) -> PlacementRequest:
+            if one.previous or one.is_canary:
+                return one
+            return one._replace(previous=self.unreplaced.get(one.name))
+
+        if self.unreplaced:
+            self.placements = yield from mapped(linked, self.placements)
+
+    def follow_ups(self) -> Steps[list[FollowUp]]:
+        """Return the failed allocations to reschedule later, unless updated now."""
+        if not self.later:
+            return []
+        replaced = yield from previous_ids(self.replacements)
+        later = yield from filtered(
+            lambda one: one.allocation.id not in replaced, self.later
+        )
+        return (yield from _follow_ups(later))
+
+    def retry_by(self, at_ns: int | None) -> None:
+        """Ask for another evaluation, no later than `at_ns`."""
+        if at_ns is not None:
+            self.retry_at_ns = min(self.retry_at_ns or at_ns, at_ns)
+
+    def changes_of(self, group_name: str) -> Changes:
+        return self.changes.setdefault(group_name, Changes())
+
+    def queued(self) -> Steps[Counter[str]]:
+        """Return how many allocations of each group are wanted now."""
+        requests = self.replacements + self.placements
+        return Counter((yield from mapped(attrgetter("group.name"), requests)))
+
+
+def previous_ids(requests: Sequence[PlacementRequest]) -> Steps[set[str]]:
+    """Return the ids of the allocations that the requests replace."""
+    replacing = yield from filtered(attrgetter("previous"), requests)
+    return set((yield from mapped(attrgetter("previous.id"), replacing)))
+
+
+def lost_stop(
+    allocation: Allocation, reason: StopReason = StopReason.NODE_DOWN
+) -> Stop:
+    """Return the stop of an allocation whose node will never report it."""
+    return Stop(
+        id=allocation.id,
+        node_key=allocation.node_key,
+        description=str(reason),
+        is_lost=True,
+    )
+
+
+def stop(allocation: Allocation, reason: StopReason = StopReason.NOT_NEEDED) -> Stop:
+    return Stop(id=allocation.id, node_key=allocation.node_key, description=str(reason))
+
+
+# A restore may have given several the same index.
+BY_CREATION: Final = attrgetter("create_index", "create_time", "id")
+
+
+def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
+    """Return a few allocations in the order in which they were made."""
+    return sorted(allocations, key=BY_CREATION)
+
+
+def sweep_lost(
+    inputs: ReconcilerInput, allocations: Sequence[Allocation]
+) -> Steps[list[Stop]]:
+    """Mark allocations as lost that were still stopping when their node went down.
+
+    One that was scaled away keeps that reason: with the usual text it would count as still
+    wanted, and come back in its old version when the count rises beside canaries. One that has
+    given way keeps its reason too, or it would be taken for the instance.
+    """
+    is_job_wanted = inputs.job is not None and not inputs.job.stop
+
+    def lost(one: Allocation) -> Stop:
+        is_surplus = is_job_wanted and one.was_stopped_for(StopReason.NOT_NEEDED)
+        if is_surplus or one.has_given_way:
+            return lost_stop(one, StopReason(one.desired_description))
+        return lost_stop(one)
+
+    swept = yield from filtered(
+        lambda one: one.is_stopping and inputs.is_gone(one), allocations
+    )
+    return (yield from mapped(lost, swept))
+
+
+def stop_all(
+    inputs: ReconcilerInput, allocations: Iterable[Allocation], found: Reconciled
+) -> Steps[None]:
+    """Stop what still runs of a job, or of a group, that is not wanted any more."""
+    for count, allocation in enumerate(allocations, 1):
+        if count % STEP_RECORDS == 0:
+            yield
+        if not allocation.is_terminal:
+            found.stops.append(stop_or_lose(inputs, allocation))
+            found.changes_of(allocation.task_group).stopped += 1
+
+
+class VersionComparer:
+    """Compares allocations' job versions with the current one, cached by version."""
+
+    def __init__(self, job: Job, view: WorkView) -> None:
+        self._job = job
+        self._view = view
+        self._is_destructive: dict[tuple[JobVersionKey, str], bool] = {}
+
+    def is_current(self, allocation: Allocation) -> bool:
+        """Say whether the allocation runs the current job version."""
+        job = self._job
+        # Not by index alone: after a restore, a new version may get an old one's index.
+        return (
+            allocation.job_version == job.version
+            and allocation.job_modify_index == job.job_modify_index
+            and allocation.job_create_index == job.create_index
+        )
+
+    def needs_replacement(self, allocation: Allocation) -> bool:
+        """Say whether its update is destructive, as it always is if its job was purged."""
+        if allocation.job_create_index != self._job.create_index:
+            return True
+        key = (allocation.version_key, allocation.task_group)
+        known = self._is_destructive.get(key)
+        if known is None:
+            old = self._view.job_of(allocation)
+            known = old is None or is_destructive(old, self._job, allocation.task_group)
+            self._is_destructive[key] = known
+        return known
+
+
+def stop_or_lose(
+    inputs: ReconcilerInput,
+    allocation: Allocation,
+    reason: StopReason = StopReason.NOT_NEEDED,
+) -> Stop:
+    """Return a stop without replacement; as lost if the node is gone."""
+    is_lost = not allocation.is_terminal and inputs.is_gone(allocation)
+    return lost_stop(allocation) if is_lost else stop(allocation, reason)
+
+
+def by_number(allocation: Allocation) -> tuple[int, int, str]:
+    return allocation.index, allocation.create_index, allocation.id
+
+
+def _follow_ups(later: list[DelayedReschedule]) -> Steps[list[FollowUp]]:
+    """Group delayed reschedules into windows of `WINDOW_NS`."""
+    windows: list[tuple[int, list[Allocation]]] = []
+    by_time = yield from ordered(later, attrgetter("due_at_ns", "allocation.id"))
+    for count, (due, allocation) in enumerate(by_time, 1):
+        if count % STEP_RECORDS == 0:
+            yield
+        if not windows or due - windows[-1][0] >= WINDOW_NS:
+            windows.append((due, []))
+        windows[-1][1].append(allocation)
+    return [FollowUp(due, tuple(allocations)) for due, allocations in windows]

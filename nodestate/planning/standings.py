@@ -1,0 +1,264 @@
+"""What has become of each allocation of a service or batch job's group."""
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
+
+from nodestate.fsm.disconnects import (
+    is_in_doubt,
+)
+from nodestate.fsm.ends import has_done_its_work
+from nodestate.fsm.shutdowns import WorkView, stays
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    LOST,
+    Allocation,
+    StopReason,
+)
+from nodestate.model.job import Job, TaskGroup
+from nodestate.planning.disconnects import Absence
+from nodestate.planning.reconciled import (
+    DelayedReschedule,
+    ReconcilerInput,
+)
+from nodestate.planning.rescheduling import (
+    due_at_ns,
+    may_reschedule,
+)
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
+
+SOON_NS: Final = 1_000_000_000
+"""A reschedule that is due this soon happens now."""
+
+
+class Classified:
+    """A group's allocations, classified.
+
+    `kept` count as instances, including failed ones that are not rescheduled `now`. `ended`
+    are stopped batch allocations that do not run again. `away` are unknown ones, which are
+    replaced without being stopped. `vacated` has, by name, the newest allocation if it
+    ended early or was left for its agent to stop. `retries_ns` are when the reschedule
+    delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
+    which is the instance. `gaps` are the numbers of the instances that need a successor.
+    `covered` are finished numbers of batch work, whose places higher numbers have.
+    """
+
+    __slots__ = (
+        "away",
+        "covered",
+        "ended",
+        "gaps",
+        "kept",
+        "later",
+        "lost",
+        "migrating",
+        "now",
+        "outgoing",
+        "retries_ns",
+        "vacated",
+    )
+
+    def __init__(self) -> None:
+        self.kept: list[Allocation] = []
+        self.ended: list[Allocation] = []
+        self.migrating: list[Allocation] = []
+        self.outgoing: list[Allocation] = []
+        self.lost: list[Allocation] = []
+        self.away: list[Allocation] = []
+        self.now: list[Allocation] = []
+        self.later: list[DelayedReschedule] = []
+        self.vacated: dict[str, Allocation] = {}
+        self.retries_ns: list[int] = []
+        self.gaps: set[int] = set()
+        self.covered: set[int] = set()
+
+    def counted(self) -> list[Allocation]:
+        return [*self.kept, *self.migrating, *self.now]
+
+    def without_copy(self, view: WorkView) -> Steps[list[Allocation]]:
+        """Take out the `outgoing` whose copy neither runs nor has a successor to come."""
+        if not self.outgoing:
+            return []
+        copies = yield from filtered(
+            lambda one: not one.is_unknown or is_in_doubt(view, one),
+            self.counted() + self.away,
+        )
+        copies += (
+            one for one in self.vacated.values() if one.client_status == COMPLETE
+        )
+        ids = {one.id for one in copies}
+        alone = [one for one in self.outgoing if one.next_allocation not in ids]
+        self.outgoing = [one for one in self.outgoing if one.next_allocation in ids]
+        return alone
+
+    def keep_ended(self) -> Steps[None]:
+        """Keep the `ended` allocations whose name has not been placed again."""
+        names = set((yield from mapped(attrgetter("name"), self.counted())))
+        for count, allocation in enumerate(self.ended, 1):
+            if count % STEP_RECORDS == 0:
+                yield
+            if allocation.name not in names:
+                names.add(allocation.name)
+                self.kept.append(allocation)
+
+    def drop(self, allocations: Sequence[Allocation]) -> Steps[None]:
+        ids = set((yield from mapped(attrgetter("id"), allocations)))
+        for members in (self.kept, self.migrating, self.now, self.away):
+            members[:] = yield from filtered(lambda one: one.id not in ids, members)
+        self.vacated = {x.name: x for x in self.vacated.values() if x.id not in ids}
+        self.later = yield from filtered(
+            lambda one: one.allocation.id not in ids, self.later
+        )
+
+    def taken(self) -> Steps[set[int]]:
+        """Return the numbers of names that are in use, but for the steady ones."""
+        return set((yield from mapped(attrgetter("index"), self.counted())))
+
+
+def find_unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocation]]:
+    """Return the newest allocation of each name, if it was moved or lost and had no room."""
+    stopped = yield from filtered(attrgetter("desired_description"), allocations)
+    if not (yield from filtered(attrgetter("is_unreplaced"), stopped)):
+        return []
+    own = yield from filtered(
+        lambda one: one.job_create_index == job.create_index and not one.has_given_way,
+        allocations,
+    )
+    own_names = yield from mapped(attrgetter("name"), own)
+    newest = dict(zip(own_names, own, strict=True))
+    return (yield from filtered(attrgetter("is_unreplaced"), list(newest.values())))
+
+
+def classify(
+    inputs: ReconcilerInput, job: Job, group: TaskGroup, allocations: list[Allocation]
+) -> Steps[Classified]:
+    sets = Classified()
+    for count, allocation in enumerate(allocations):
+        if count % STEP_RECORDS == 0:
+            yield
+        if allocation.name in sets.vacated and not allocation.has_given_way:
+            del sets.vacated[allocation.name]
+        if allocation.is_terminal:
+            _classify_terminal(inputs, job, group, allocation, sets)
+        elif allocation.is_unknown and not (
+            allocation.is_migrating and is_in_doubt(inputs.view, allocation)
+        ):
+            _classify_unknown(inputs, group, allocation, sets)
+        elif allocation.next_allocation and allocation.is_migrating:
+            sets.outgoing.append(allocation)
+        elif not inputs.is_gone(allocation):
+            (sets.migrating if allocation.is_migrating else sets.kept).append(
+                allocation
+            )
+        elif stays(inputs.view, allocation) and not allocation.is_migrating:
+            sets.kept.append(allocation)
+        elif (
+            allocation.is_migrating or inputs.needs_room_to_move(allocation)
+        ) and not inputs.stopped_at_ns(allocation):
+            sets.migrating.append(allocation)
+        else:
+            sets.lost.append(allocation)
+    if sets.ended:
+        yield from sets.keep_ended()
+    return sets
+
+
+def _classify_unknown(
+    inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: Classified
+) -> None:
+    absence, policy = inputs.absence(allocation), group.reschedule_policy
+    is_awaited_in_place = stays(inputs.view, allocation) and not (
+        allocation.next_allocation or allocation.is_migrating
+    )
+    if absence is Absence.WAIT and is_in_doubt(inputs.view, allocation):
+        is_away = allocation.next_allocation or inputs.is_replaced_in_doubt(allocation)
+        (sets.away if is_away else sets.kept).append(allocation)
+    elif absence is Absence.WAIT or is_awaited_in_place:
+        sets.kept.append(allocation)
+    elif absence is Absence.LOST:
+        sets.lost.append(allocation)
+    elif allocation.next_allocation:
+        sets.away.append(allocation)
+    elif policy is None or not may_reschedule(allocation, policy):
+        sets.kept.append(allocation)
+    elif (due := due_at_ns(allocation, policy)) > inputs.now_ns + SOON_NS:
+        sets.kept.append(allocation)
+        sets.retries_ns.append(due)
+    else:
+        sets.away.append(allocation)
+
+
+def _classify_terminal(
+    inputs: ReconcilerInput,
+    job: Job,
+    group: TaskGroup,
+    allocation: Allocation,
+    sets: Classified,
+) -> None:
+    """Keep terminal allocations that still count: finished batch work, and failures."""
+    is_batch = job.type.runs_to_completion
+    if allocation.job_create_index != job.create_index:
+        return
+    if allocation.next_allocation:
+        is_current = allocation.job_version == job.version
+        if is_current and has_done_its_work(inputs.view, allocation):
+            sets.ended.append(allocation)  # it has finished before its stop
+    elif _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
+        sets.vacated[allocation.name] = allocation
+    elif is_batch and allocation.job_version < job.version:
+        return
+    elif inputs.has_ended_early(allocation):
+        if not allocation.is_server_terminal:
+            sets.vacated[allocation.name] = allocation
+    elif allocation.is_server_terminal:
+        if is_batch and _is_last_run(group, allocation):
+            sets.ended.append(allocation)
+    elif allocation.client_status == COMPLETE:
+        sets.kept.append(allocation)
+    elif allocation.client_status == FAILED:
+        _classify_failed(inputs, group, allocation, sets)
+
+
+def _is_last_run(group: TaskGroup, stopped: Allocation) -> bool:
+    """Say whether stopped batch work is done, or may not wait for room to run again."""
+    if not stopped.was_stopped_for(StopReason.MIGRATING):
+        return stopped.is_successful
+    policy = group.reschedule_policy
+    if policy is not None and not (policy.attempts or policy.unlimited):
+        return True
+    # Killed tasks look successful, until the report of the end makes them fail.
+    return stopped.is_successful and stopped.is_client_terminal
+
+
+def _is_lost(inputs: ReconcilerInput, allocation: Allocation) -> bool:
+    """Say whether it is lost, or is marked so in this pass."""
+    if allocation.is_client_terminal:
+        return allocation.client_status == LOST
+    return inputs.is_gone(allocation)
+
+
+def _classify_failed(
+    inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: Classified
+) -> None:
+    policy = group.reschedule_policy
+    if allocation.desired_transition.force_reschedule:
+        sets.now.append(allocation)
+        return
+    is_blocked = allocation.id in inputs.reschedule_blocked_ids
+    # Work with state waits for its node. Failed batch work does not: the node's return
+    # would not evaluate its job.
+    is_blocked |= not allocation.is_finished and stays(inputs.view, allocation)
+    if is_blocked or policy is None or not may_reschedule(allocation, policy):
+        sets.kept.append(allocation)
+        return
+    due = due_at_ns(allocation, policy)
+    follow_up_id = allocation.followup_eval_id
+    # A dry run's evaluation has no id, and nothing waits for it.
+    is_asked_for = follow_up_id != "" and follow_up_id == inputs.evaluation.id
+    if is_asked_for or due <= inputs.now_ns + SOON_NS:
+        sets.now.append(allocation)
+        return
+    sets.kept.append(allocation)
+    if not allocation.followup_eval_id:
+        sets.later.append(DelayedReschedule(due, allocation))
