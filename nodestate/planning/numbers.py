@@ -1,6 +1,6 @@
 """Which instances a group of a service or batch job has."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from operator import attrgetter
 
 from nodestate.fsm.ends import has_done_its_work
@@ -68,34 +68,37 @@ class Places:
         gone_by_number = dict((yield from mapped(lambda one: (one.index, one), gone)))
         claims = [*sets.counted(), *gone_by_number.values()]
         claimed = taken | gone_by_number.keys()
-        losers: list[Allocation] = []
-        won = claimed
-        if (
-            len(claims) > self._open_count
-            or max(claimed, default=0) not in self._numbers
-        ):
-            if self._job.type.runs_to_completion:
-                winners = yield from self._winners_of_batch(claims, taken, allocations)
-            else:
-                winners = yield from self._winners_of_service(claims)
-            won = set((yield from mapped(attrgetter("index"), winners)))
-            ids = {one.id for one in winners}
-            losers = yield from filtered(lambda one: one.id not in ids, claims)
+        highest = max(claimed | {one.index for one in sets.away}, default=0)
+        if len(claims) <= self._open_count and highest in self._numbers:
+            sets.gaps = claimed - taken
+            return []
+        if self._job.type.runs_to_completion:
+            claims = yield from ordered(claims, _rank_in_batch)
+            winners = yield from self._winners_of_batch(claims, taken, allocations)
+        else:
+            claims = yield from ordered(
+                claims, lambda one: (self._rank_in_service(one), by_number(one))
+            )
+            winners = yield from self._winners_of_service(claims)
+        won = set((yield from mapped(attrgetter("index"), winners)))
         sets.gaps = won - taken
         # An unknown original goes with its number. On its return it would otherwise displace
         # a healthy instance, although its own machine may just have booted.
-        losers += yield from filtered(
+        originals = yield from filtered(
             lambda one: (
                 one.index not in won
                 and (one.index in claimed or one.index not in self._numbers)
             ),
             sets.away,
         )
-        if not losers:
-            return []
+        # The worst first, since a large scale-down takes several plans.
+        by_id = {one.id: one for one in (*reversed(claims), *originals)}
+        winner_ids = {one.id for one in winners}
+        losers = yield from filtered(
+            lambda one: one.id not in winner_ids, list(by_id.values())
+        )
         yield from sets.drop(losers)
-        distinct = {one.id: one for one in reversed(losers)}
-        return (yield from filtered(self._needs_stop, list(distinct.values())))
+        return (yield from filtered(self._needs_stop, losers))
 
     def _has_place_for_all(self) -> bool:
         """Say whether no claim can lose, without the cost of reading a large job's numbers."""
@@ -113,7 +116,7 @@ class Places:
 
     def _winners_of_service(self, claims: list[Allocation]) -> Steps[list[Allocation]]:
         versions = self._inputs.view.versions_of(self._job.key)
-        first, second = yield from _in_turn(claims, self._rank_in_service)
+        first, second = yield from _first_of_each_name(claims)
         winners: list[Allocation] = []
         for count, one in enumerate(first + second, 1):
             if count % STEP_RECORDS == 0:
@@ -171,9 +174,7 @@ class Places:
             allocations,
         )
         done_ids = {one.id for one in done}
-        first, _ = yield from _in_turn(
-            claims, lambda one: (one.index, one.id not in done_ids, one.is_terminal)
-        )
+        first, _ = yield from _first_of_each_name(claims)
         within = yield from filtered(
             lambda one: (
                 one.index in self._numbers
@@ -196,13 +197,17 @@ class Places:
         return one.client_status == COMPLETE and not self._inputs.has_ended_early(one)
 
 
-def _in_turn(
-    claims: list[Allocation], rank: Callable[[Allocation], tuple[int, ...]]
+def _rank_in_batch(one: Allocation) -> tuple[int, ...]:
+    """Order by number; of one number, the finished allocation is first, and a failed one last."""
+    return one.index, one.client_status != COMPLETE, one.is_terminal, one.create_index
+
+
+def _first_of_each_name(
+    ranked: list[Allocation],
 ) -> Steps[tuple[list[Allocation], list[Allocation]]]:
-    """Sort by rank and number; return the best claim of each name, and the other claims."""
+    """Return the best claim of each name, and the other claims."""
     best: dict[str, Allocation] = {}
     others: list[Allocation] = []
-    ranked = yield from ordered(claims, lambda one: (rank(one), by_number(one)))
     for count, one in enumerate(ranked, 1):
         if count % STEP_RECORDS == 0:
             yield

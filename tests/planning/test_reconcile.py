@@ -68,6 +68,13 @@ def test_all_of_a_name_stop_where_none_is_wanted():
     assert len(found.stopped_ids) == len(set(found.stopped_ids)) == 20
 
 
+def test_scaling_down_stops_the_highest_numbers_first():
+    work = Work(counted(1)).runs([2, 0, 3, 1])
+    number_of = {one.id: one.index for one in work.allocations}
+
+    assert [number_of[one.id] for one in work.reconcile().found.stops] == [3, 2, 1]
+
+
 def test_scaling_down_stops_one_of_each_name_before_any_second():
     assert Work(counted(2)).runs([0, 0, 1, 1]).reconcile().stopped == [0, 1]
 
