@@ -17,17 +17,16 @@ KNOWN = [Violation(**one) for one in LISTED.get("failure", ())]
 
 @pytest.mark.parametrize("name", SCENES)
 @pytest.mark.parametrize(
-    "is_release",
+    "extra_depth",
     [
-        pytest.param(False, id="short", marks=pytest.mark.slow),
-        pytest.param(True, id="longer", marks=pytest.mark.release),
+        pytest.param(0, id="short", marks=pytest.mark.slow),
+        pytest.param(1, id="longer", marks=pytest.mark.release),
     ],
 )
-def test_every_story_keeps_the_promises(name, is_release):
+def test_every_story_keeps_the_promises(name, extra_depth):
     scene = SCENES[name]
-    depth = scene.release_depth if is_release else scene.depth
 
-    found = list(distinct(search(scene, depth), KNOWN))
+    found = list(distinct(search(scene, scene.depth + extra_depth), KNOWN))
 
     if found:
         pytest.fail("\n".join(map(str, found)), pytrace=False)

@@ -81,7 +81,8 @@ class Referee:
                     Promise.DISK,
                     f"{label(new)} does not name the allocation with its data",
                 )
-            if home(old) != home(new) and _has_room(world, home(old)):
+            must_stay = _has_room(world, home(old)) or _awaits_boot(world, old)
+            if home(old) != home(new) and must_stay:
                 raise BrokenPromiseError(
                     Promise.DISK,
                     f"{label(new)} is placed, but {label(old)} has the data",
@@ -236,10 +237,7 @@ def _excused_numbers(world):
     excused = []
     for one in world.allocations():
         is_instance = one.id in world.referee.instances.get(one.index, ())
-        node = world.node(home(one))
-        awaits_boot = (
-            scene.is_sticky and node and node.holds and not one.is_server_terminal
-        )
+        awaits_boot = _awaits_boot(world, one) and not one.is_server_terminal
         needs_attempt = one.is_unknown or (
             one.client_status == "failed" and is_instance
         )
@@ -253,6 +251,13 @@ def _excused_numbers(world):
         if awaits_boot or ((needs_attempt or is_moved_work) and not has_attempt):
             excused.append(one)
     return _numbers(excused)
+
+
+def _awaits_boot(world, one):
+    """Work with state waits for a node that has shut down, until the hold or a drain ends that."""
+    node = world.node(home(one))
+    is_awaited = node is not None and any(hold.wait for hold in node.holds or ())
+    return world.scene.is_sticky and is_awaited and not one.is_migrating
 
 
 def _check_deployment(world):
