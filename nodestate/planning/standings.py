@@ -200,7 +200,7 @@ def _classify_terminal(
     is_batch = job.type.runs_to_completion
     if allocation.job_create_index != job.create_index:
         return
-    if allocation.next_allocation:
+    if allocation.next_allocation or allocation.has_given_way:
         is_current = allocation.job_version == job.version
         if is_current and has_done_its_work(inputs.view, allocation):
             sets.ended.append(allocation)  # it has finished before its stop
