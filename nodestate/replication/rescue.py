@@ -33,7 +33,7 @@ CHECK_S: Final = 10.0
 SAVE_S_MAX: Final = 300.0
 SAVED: Final = f"{JOURNAL_LOST}, but the state is saved"
 NOT_SAVED: Final = f"{JOURNAL_LOST}, and the state is not saved"
-WIPED: Final = "the data directory was removed"
+WIPED: Final = "this server's data directory was removed"
 THROWN_AWAY: Final = "the data directory and the settings were both removed"
 
 
@@ -134,6 +134,8 @@ class JournalGuard:
 
     async def _take_directory(self) -> None:
         self._disk.reclaim()
+        if self.loss == FOREIGN_PATH and not self._disk.names():
+            raise JournalError(WIPED)
         mark_if_wiped(self._disk)
         await self._journal.mend_durable_file()
 

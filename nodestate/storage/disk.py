@@ -139,7 +139,7 @@ class SystemDisk:
         except BlockingIOError as error:
             os.close(lock)
             raise JournalError(
-                f"data directory {self._path} is in use by another server"
+                f"data directory {self._path} is in use by another server: stop it first"
             ) from error
         self._unlock()
         self._lock = lock

@@ -246,6 +246,7 @@ def test_a_foreign_folder_stays_the_same_however_it_came(data, own, other, way):
     assert contents(data) == contents(other.folder)
     verdict = "the state is saved" if way == "relinked" else "the state is not saved"
     assert verdict in server.log()
+    assert ("directory was removed" in server.log()) == (way == "removed")
 
 
 @pytest.mark.parametrize("what", ["identity", SNAPSHOT, "journal-*"])
