@@ -56,8 +56,9 @@ def test_a_script_can_be_run_as_it_stands(name):
     assert len(text.splitlines()) < SCRIPT_LINES_MAX
 
 
-def test_the_environment_script_is_short():
-    lines = (ROOT / "scripts/environment").read_text(encoding="utf-8").splitlines()
+@pytest.mark.parametrize("name", ["environment", "make-environment"])
+def test_a_sourced_script_is_short(name):
+    lines = (ROOT / "scripts" / name).read_text(encoding="utf-8").splitlines()
 
     assert len(lines) < SCRIPT_LINES_MAX
 

@@ -1,8 +1,11 @@
-"""Which installer `scripts/environment` uses, with stand-ins for Python and uv."""
+"""`scripts/environment`, with stand-ins for Python and uv."""
 
+import fcntl
 import os
 import shutil
+import signal
 import subprocess
+import sys
 
 import pytest
 
@@ -10,50 +13,135 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
-PYTHON = """#!/bin/sh
+# Each stand-in notes its step. At the step $INTERRUPTED it acts as pip does at Ctrl-C.
+STEP = """#!/bin/bash
+step() {
+  echo "$1" >> used
+  [ "$1" != "$INTERRUPTED" ] || { trap '' INT; kill -INT 0; exit 1; }
+}
+install() {
+  local package=.venv/lib/python/site-packages/${EXTRA:-base}
+  [ ! -d $package.dist-info ] || return 0
+  mkdir -p $package.dist-info
+  echo package.py,, > $package.dist-info/RECORD
+  step "$1"
+  [ -z "$OFFLINE" ] && [ "$1:$UV" != uv:failing ] || { rm -r $package.dist-info; exit 1; }
+  touch $package.py .venv/bin/nodestate
+  echo package.dist-info/INSTALLER,, >> $package.dist-info/RECORD
+}
+"""
+PYTHON = f"""{STEP}
 case "$*" in
-  *"config list") echo "$SETTING" ;;
-  *--target*) [ "$UV" != missing ] && mkdir -p .venv/uv/bin && cp uv .venv/uv/bin ;;
-  *install*) echo pip >> used ;;
+  *flock*) exec "{sys.executable}" "$@" ;;
+  "-m venv"*)
+    mkdir -p .venv/bin && cp "$0" .venv/bin/python
+    step venv
+    echo "#!$(pwd -P)/.venv/bin/python" > .venv/bin/pip ;;
+  *"config list") [ "${{PIP_QUIET:-1}}" != 0 ] || echo "$SETTING" ;;
+  *--target*)
+    step fetch
+    [ "$UV" != missing ] && mkdir -p .venv/uv/bin && cp uv .venv/uv/bin ;;
+  *install*) install pip ;;
 esac
 """
-UV = """#!/bin/sh
-echo uv >> used
-[ "$UV" = working ]
-"""
+UV = f"{STEP}\necho noise of uv >&2\ninstall uv\n"
+
+
+@pytest.fixture
+def checkout(pytestconfig, tmp_path):
+    folder = tmp_path / "my checkout"
+    shutil.copytree(pytestconfig.rootpath / "scripts", folder / "scripts")
+    for name in ("pyproject.toml", "constraints.txt", "used"):
+        (folder / name).touch()
+    for path, text in {tmp_path / "python": PYTHON, folder / "uv": UV}.items():
+        path.write_text(text)
+        path.chmod(0o755)
+    return folder
+
+
+def begin(checkout, program="true", **variables):
+    script = f'extra=${{EXTRA:-}} source "$0"; {program}'
+    return subprocess.Popen(
+        ["bash", "-c", script, checkout / "scripts/environment"],
+        env={**os.environ, "PYTHON": str(checkout.with_name("python")), **variables},
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+        # A test run in the background ignores SIGINT, and its children would too.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509  no lock is taken
+    )
+
+
+def ended(process):
+    _, said = process.communicate(timeout=DEADLINE_S)
+    assert "noise" not in said
+    assert "python3-venv" not in said
+    return process.returncode
+
+
+def steps(checkout):
+    return (checkout / "used").read_text().split()
 
 
 @pytest.mark.parametrize(
     ("setting", "uv", "used"),
     [
-        ("global.timeout='60'", "working", ["uv"]),
-        ("", "failing", ["uv", "pip"]),
-        ("", "missing", ["pip"]),
+        ("global.timeout='60'", "working", ["fetch", "uv"]),
+        ("", "failing", ["fetch", "uv", "pip"]),
+        ("", "missing", ["fetch", "pip"]),
         ("global.index-url='https://mirror.example/'", "working", ["pip"]),
         (":env:.no-index='1'", "working", ["pip"]),
         ("global.proxy='http://proxy.example'", "working", ["pip"]),
     ],
 )
-def test_pip_installs_if_uv_cannot_or_would_miss_a_setting(
-    pytestconfig, tmp_path, setting, uv, used
-):
-    shutil.copytree(pytestconfig.rootpath / "scripts", tmp_path / "scripts")
-    (tmp_path / ".venv/bin").mkdir(parents=True)
-    for name, text in {
-        ".venv/bin/python": PYTHON,
-        ".venv/bin/pip": f"#!{tmp_path}/.venv/bin/python",
-        "uv": UV,
-        "pyproject.toml": "",
-        "constraints.txt": "",
-    }.items():
-        (tmp_path / name).write_text(text)
-        (tmp_path / name).chmod(0o755)
+def test_pip_installs_if_uv_cannot_or_would_miss_a_setting(checkout, setting, uv, used):
+    assert ended(begin(checkout, SETTING=setting, UV=uv)) == 0
+    assert steps(checkout) == ["venv", *used]
 
-    subprocess.run(
-        ["bash", tmp_path / "scripts/environment"],
-        env={**os.environ, "SETTING": setting, "UV": uv},
-        check=True,
-        timeout=DEADLINE_S,
-    )
 
-    assert (tmp_path / "used").read_text().split() == used
+@pytest.mark.parametrize("step", ["venv", "fetch", "uv"])
+def test_ctrl_c_ends_a_start_and_the_next_start_is_whole(checkout, step):
+    assert ended(begin(checkout, INTERRUPTED=step)) == 130
+    assert steps(checkout)[-1] == step
+
+    assert ended(begin(checkout)) == 0
+    assert any(checkout.glob(".venv/**/base.py"))
+
+
+@pytest.mark.parametrize("mishap", [{"OFFLINE": "1"}, {"INTERRUPTED": "uv"}])
+def test_failed_extras_leave_an_environment_that_starts_offline(checkout, mishap):
+    assert ended(begin(checkout)) == 0
+    assert ended(begin(checkout, EXTRA="dev", **mishap)) != 0
+    assert ended(begin(checkout, EXTRA="dev", OFFLINE="1")) != 0
+
+    assert ended(begin(checkout, OFFLINE="1")) == 0
+    assert ended(begin(checkout, EXTRA="dev")) == 0
+    assert any(checkout.glob(".venv/**/dev.py"))
+    assert steps(checkout).count("venv") == 1
+
+
+def test_of_two_starts_one_installs(checkout):
+    lock = os.open(checkout, os.O_RDONLY)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    starts = [begin(checkout), begin(checkout)]
+    said = [one.stderr.readline() for one in starts]
+    os.close(lock)
+
+    assert [ended(one) for one in starts] == [0, 0]
+    assert all("waiting" in line for line in said)
+    assert steps(checkout) == ["venv", "fetch", "uv"]
+
+
+def test_the_program_does_not_hold_the_lock(checkout):
+    program = "EXTRA=dev extra=dev bash scripts/environment"
+    assert ended(begin(checkout, program)) == 0
+
+
+def test_a_link_to_the_checkout_uses_the_same_environment(checkout):
+    link = checkout.with_name("link")
+    link.symlink_to(checkout)
+
+    for folder in (link, checkout, link):
+        assert ended(begin(folder)) == 0
+
+    assert steps(checkout) == ["venv", "fetch", "uv"]
