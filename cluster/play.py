@@ -43,7 +43,7 @@ TOO_FEW: Final = "there are too few servers for it"
 NOT_WHOLE: Final = "the cluster is not whole"
 NOT_REACHED: Final = "the run ended before"
 NO_TIME: Final = "the scenario ended as the fault began: raise duration_ms"
-NO_HARM: Final = "the fault could do nothing at that moment"
+NO_EFFECT: Final = "the fault showed no effect"
 NO_JOB: Final = "the scenario runs no such job"
 NO_JOBS: Final = "agents and operators need has_jobs = true"
 
@@ -266,10 +266,10 @@ class Player:
             )
         if act.evidence():
             self._shown.add(step.fault)
-        elif kind.is_lonely and kind.is_brief:
-            self._note_unplayed(step, NO_HARM)
-        elif step.at_ms >= self._end_ms and not kind.is_brief:
-            self._note_unplayed(step, NO_TIME)
+        elif kind.number and not self._is_drawn:
+            # `start` and `heal` have no number. A drawn storm's file keeps each injected fault.
+            is_late = step.at_ms >= self._end_ms and not kind.is_brief
+            self._note_unplayed(step, NO_TIME if is_late else NO_EFFECT)
 
     def _skip(self, step: Step, reason: str) -> None:
         self._note_unplayed(step, reason)

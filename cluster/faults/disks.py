@@ -38,7 +38,7 @@ def _order(act: Act, action: Action, effect: Effect, **how: Any) -> None:
 
 @fault(23)
 async def fill_disk(act: Act) -> AsyncIterator[None]:
-    """Leave no room on a disk."""
+    """Leave no room on a disk; only a write that makes a file grow fails."""
     _order(act, Action.WRITE, Effect.FAIL, errno=errno.ENOSPC, only_growth=True)
     yield
 

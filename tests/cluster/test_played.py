@@ -63,6 +63,10 @@ def replay(text: str, *flags: str) -> int:
             CLIENTS + 'steps = [{ at_ms = 3000, fault = "slow_disk" }]',
             "raise duration_ms",
         ),
+        (
+            CLIENTS + 'steps = [{ at_ms = 2000, fault = "fill_disk", for_ms = 9 }]',
+            "fill_disk at 2000 ms: the fault showed no effect",
+        ),
         (CLIENTS + 'parts = ["restore"]', "the part restore"),
         (
             listed('do = "read", op = 1, server = "s9", node = "n1"'),
@@ -106,6 +110,12 @@ def test_only_strict_changes_the_exit_code_and_the_history_keeps_the_skip(capsys
 
 def test_agents_are_clients_and_a_small_replay_passes():
     assert replay(ALONE + JOBS + listed(MACHINE), "--strict", "--report", "run") == 0
+
+
+@pytest.mark.parametrize("fault", ["start", "heal"])
+def test_a_step_that_only_ends_faults_needs_no_effect(fault):
+    steps = f'steps = [{{ at_ms = 9, fault = "{fault}", target = "all" }}]'
+    assert replay(ALONE + CLIENTS + steps, "--strict") == 0
 
 
 def test_a_failure_of_the_lab_is_no_violation_under_strict(monkeypatch):
@@ -170,12 +180,14 @@ steps = [
 """
 
 
-async def play_delayed(*, is_drawn: bool, stop_s: float = 99) -> tuple[Player, History]:
+async def play_delayed(
+    *, is_drawn: bool, stop_s: float = 99, text: str = DELAYED
+) -> tuple[Player, History]:
     """Play in virtual time, but by the rules for real servers."""
     stage = SimulatedStage(SimulatedCluster(1, 3, storm.SETTINGS))
     stage.engine = Engine.REAL
     await stage.start_all()
-    player = Player(stage, scenarios.decode_scenario(DELAYED), {}, is_drawn=is_drawn)
+    player = Player(stage, scenarios.decode_scenario(text), {}, is_drawn=is_drawn)
     asyncio.get_running_loop().call_later(stop_s, player.stop)
     await player.play(())
     return player, stage.history
@@ -200,3 +212,12 @@ def test_a_run_that_is_stopped_names_the_steps_that_are_left():
     player, _ = loop.run(play_delayed(is_drawn=False, stop_s=1.1))
 
     assert player.coverage().skipped == ("kill at 2500 ms: the run ended before",)
+
+
+def test_a_drawn_storm_keeps_a_fault_that_showed_no_effect():
+    text = DELAYED.replace('"wipe"', '"fill_disk"')
+    player, history = loop.run(play_delayed(is_drawn=True, text=text))
+
+    assert not history.faults[0].observed
+    assert [one.fault for one in player.as_played().steps] == ["fill_disk", "kill"]
+    assert player.coverage().skipped == ()
