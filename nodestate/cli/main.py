@@ -103,11 +103,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         cause = _system_error(error)
         if cause is None:
             raise
-        # Otherwise the interpreter fails again when it flushes stdout at exit.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(cause, BrokenPipeError):  # whose reader has seen enough
             session.console.error(f"Error: {cause}")
         return EXIT_FAILED
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            try:
+                stream.flush()
+            except OSError:
+                # Otherwise the interpreter's last flush fails too, and it exits with 120.
+                os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
 def _system_error(error: Exception) -> OSError | None:
@@ -163,6 +168,7 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         raise
     finally:
         console.progress("")
+    console.end_changes()
     return EXIT_OK if outcome is None else outcome
 
 

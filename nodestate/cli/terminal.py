@@ -113,7 +113,12 @@ def wants_colour(environment: Mapping[str, str], arguments: Sequence[str]) -> bo
 
 
 class Console:
-    """A command's standard streams."""
+    """A command's standard streams.
+
+    A line for a closed pipe raises `BrokenPipeError`, which ends the command with code 1.
+    From `begin_changes` to `end_changes` that error is put off, so that no change is left
+    half done. The error is never dropped: a lost line may have held a secret.
+    """
 
     def __init__(
         self, out: TextIO, err: TextIO, source: TextIO, *, has_colour: bool = False
@@ -123,6 +128,8 @@ class Console:
         self._source = source
         self._has_colour = has_colour
         self._progress = ""
+        self._is_changing = False
+        self._has_lost_line = False
 
     @property
     def is_terminal(self) -> bool:
@@ -159,7 +166,7 @@ class Console:
         if self._out.isatty():
             self.output(text)
         else:
-            print(text, file=self._out, end=end, flush=True)
+            self._print(self._out, text, end)
 
     @contextlib.contextmanager
     def copying(
@@ -195,13 +202,30 @@ class Console:
     def error(self, text: str) -> None:
         self._above(self._err, printable(text))
 
-    def check_reader(self) -> None:
-        """Raise `BrokenPipeError` if the output pipe was closed."""
+    def begin_changes(self) -> None:
+        """Call just before a write, if the command prints before its last write is done."""
+        self._is_changing = True
+
+    def end_changes(self) -> None:
+        """Raise the error that was put off; due before a monitor, and at a command's end."""
+        self._is_changing = False
+        if self._has_lost_line:
+            raise BrokenPipeError
+
+    @property
+    def has_lost_reader(self) -> bool:
+        """Say whether a line has met a closed pipe, or the next line of output would."""
         with contextlib.suppress(io.UnsupportedOperation):
             poll = select.poll()
             poll.register(self._out.fileno(), 0)
             if any(events & select.POLLERR for _, events in poll.poll(0)):
-                raise BrokenPipeError
+                return True
+        return self._has_lost_line
+
+    def check_reader(self) -> None:
+        """Raise `BrokenPipeError` if the output pipe was closed."""
+        if self.has_lost_reader:
+            raise BrokenPipeError
 
     def heading(self, text: str) -> None:
         """Write the title of a part, below an empty line."""
@@ -250,9 +274,17 @@ class Console:
         shown = self._progress
         if shown:
             self._draw_progress("")
-        print(text, file=file, flush=True)
+        self._print(file, text, "\n")
         if shown:
             self._draw_progress(shown)
+
+    def _print(self, file: TextIO, text: str, end: str) -> None:
+        try:
+            print(text, file=file, end=end, flush=True)
+        except ConnectionError:  # some shells make their pipes of sockets
+            if not self._is_changing:
+                raise
+            self._has_lost_line = True
 
     def recorder(self) -> "Recorder":
         """Return a buffering console, with colours if they will be shown live."""

@@ -78,8 +78,10 @@ def typed_in(text):
     return io.TextIOWrapper(io.BytesIO(content), encoding="utf-8")
 
 
-def run_command(words, *, typed="", has_colour=False, environment=None, **ports):
-    out, err = io.StringIO(), io.StringIO()
+def run_command(
+    words, *, typed="", has_colour=False, environment=None, out=None, **ports
+):
+    out, err = out or io.StringIO(), io.StringIO()
     console = Console(out, err, typed_in(typed), has_colour=has_colour)
     ports = {"clock": StoppedClock(), "ids": CountingIds(), **ports}
     environment = {"NOMAD_ADDR": NO_SERVER, **(environment or {})}

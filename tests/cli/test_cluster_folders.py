@@ -23,6 +23,7 @@ from nodestate.sealing import seal, unseal
 from nodestate.tls.certificates import expires_at_s, subject_of
 from nodestate.tls.contexts import Holder, holder_of
 from tests.cli.conftest import run_command
+from tests.cli.pipes import Grep
 from tests.systems import replace_syncs
 from tests.waiting import read_until
 
@@ -485,3 +486,14 @@ def test_a_cluster_starts_grows_and_keeps_its_first_token_deleted():
         start("a")
         until("acl token self", "management", second)
         assert "ACL token not found" in run("acl token self", environment=admin).err
+
+
+def test_a_closed_pipe_does_not_undo_a_renewal_that_was_reported():
+    good("cluster init -out prod -server a=10.0.0.1 -days 1")
+    good("cluster nomad-agent -dir prod -name n -days 1")
+    before = tree()
+
+    with pytest.raises(BrokenPipeError):
+        run_command(["cluster", "renew", "-dir", "prod"], out=Grep(1))
+
+    assert sum(now != before[name] for name, now in tree().items()) == 2

@@ -13,6 +13,7 @@ from nodestate.cli.install import node, resolved, server, service
 from nodestate.secret import Secret
 from nodestate.wire.join_tokens import JoinText
 from tests.cli.conftest import run_command
+from tests.cli.pipes import Grep
 
 pytestmark = pytest.mark.slow
 
@@ -222,3 +223,17 @@ def test_uninstalling_the_server_leaves_the_drop_ins_of_others(monkeypatch):
     assert run_command(["server", "uninstall"]).code == 0
 
     assert [one for one in (*own, *others) if one.exists()] == others
+
+
+@pytest.mark.parametrize(("role", "module"), [("server", server), ("node", node)])
+def test_a_closed_pipe_does_not_cut_an_uninstallation_short(monkeypatch, role, module):
+    calls = []
+    monkeypatch.setattr(service, "require_systemd", lambda: None)
+    for caller in (service, node, resolved):
+        monkeypatch.setattr(caller, "call", lambda *words: calls.append(words))
+    module.CONFIG.write_text(f'data_dir = "{Path("data").absolute()}"')
+
+    with pytest.raises(BrokenPipeError):
+        run_command([role, "uninstall", "-delete-data"], out=Grep(0))
+
+    assert "rm" in [words[0] for words in calls]

@@ -10,6 +10,7 @@ from nodestate.model.allocation import TIMED_OUT
 from nodestate.model.text import format_rfc3339
 from tests.api.leading import running_site, service
 from tests.cli.conftest import StoppedClock, run_command
+from tests.cli.pipes import Grep
 from tests.fsm.acls import uuid
 from tests.scripted_server import Answer
 from tests.scripted_work import allocation, job, job_stub
@@ -676,3 +677,22 @@ async def test_an_allocation_that_serves_until_its_copy_is_healthy_is_skipped(
 
     assert (await agents.restart()).code == 0
     assert agents.restarted_s.keys() == restarted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause", ["0s", "1h"])
+async def test_a_closed_pipe_lets_the_batch_finish_and_no_other_begin(agents, pause):
+    flags = f"-batch-size 2 -batch-wait {pause}"
+
+    ran = await agents.restart(flags, out=Grep(1, "restarts"))
+
+    assert (ran.code, [*agents.restarted_s], agents.now_s) == (1, [0, 1], 8)
+    assert "The output was closed: 2 of 3 allocations restarted" in ran.err
+    assert ran.hint.endswith("'nodestate alloc restart' for each of 00000002")
+
+
+async def test_a_pipe_that_closes_before_the_first_restart_changes_nothing(agents):
+    with pytest.raises(BrokenPipeError):
+        await agents.restart("-batch-size 3", out=Grep(1))
+
+    assert not any(map(agents.bodies, range(3)))

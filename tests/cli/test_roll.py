@@ -23,6 +23,7 @@ from tests.api.leading import leading_api
 from tests.api.working import DRIVERS, ROOM, submit
 from tests.build import group_body
 from tests.cli.conftest import cells
+from tests.cli.pipes import Grep
 from tests.cli.rolled import ALL, NO_PROGRAM, Fleet
 from tests.fsm.acls import uuid
 
@@ -1087,3 +1088,36 @@ async def test_a_line_break_in_a_name_begins_no_line_of_a_refusal(empty, count):
     ran = await empty.roll(*ALL, program=["echo", "{}"])
 
     assert r'{} is "a\nDone"' in ran.err
+
+
+# A closed pipe
+
+
+@pytest.mark.parametrize("word", ["running", "draining"])
+async def test_a_closed_pipe_lets_begun_nodes_finish_and_no_other_begin(empty, word):
+    await empty.add(*THREE)
+    empty.script_does("echo begun")
+
+    ran = await empty.roll(*ALL, "-parallel", "2", out=Grep(2, word))
+
+    assert (ran.code, sorted(empty.rebooted)) == (1, ["web1", "web2"])
+    assert empty.steps() == {"web3": "next"}
+    assert "its output was closed\n2 of 3 nodes rolled" in ran.err
+    assert "To go on, run the same again" in ran.err
+
+    again = await empty.roll(*ALL)
+
+    assert (again.code, sorted(empty.rebooted), empty.closed()) == (0, THREE, [])
+
+
+async def test_a_pipe_that_closes_after_the_headline_begins_no_node(fleet):
+    reading, writing = os.pipe()
+    os.close(reading)
+    with os.fdopen(writing, "wb") as pipe:
+        out = io.StringIO()
+        out.fileno = pipe.fileno
+
+        ran = await fleet.roll(*ALL, "-yes", out=out)
+
+    assert (ran.code, fleet.rebooted, fleet.closed()) == (1, [], [])
+    assert ran.hint == "to go on, run the same again"

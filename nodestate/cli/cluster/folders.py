@@ -414,6 +414,7 @@ def _renew(session: Session) -> None:
                 raise CommandError(f"{path} {error}; nothing was renewed") from error
     if not renewed:
         raise CommandError(f"{folder} has no folder with a certificate")
+    session.console.begin_changes()
     with members.replacing(renewed):
         for path in renewed:
             session.console.output(f"Renewed {path} until {validity[1]:%Y-%m-%d}")

@@ -254,6 +254,7 @@ def _make_task_user(name: str) -> None:
 def _uninstall(session: Session) -> None:
     """Stop the agent and its tasks, and remove the service."""
     service.require_systemd()
+    session.console.begin_changes()
     if service.read_earlier(session, UNIT).startswith(service.MARK):
         with suppress(CommandError):  # the agent may not run
             call("systemctl", "kill", "--kill-who=main", "-sUSR2", UNIT.name)

@@ -248,6 +248,7 @@ def _put_in_place(folders: Mapping[Path, Path], version: str) -> None:
 def replacing(session: Session, unit: Path, files: Files) -> Iterator[None]:
     """Write the files, and stop the service. Undo both if the body fails to start it."""
     was_running = state_of(unit)["ActiveState"] in {"active", "activating"}
+    session.console.begin_changes()
     # A lost ssh connection must not leave the service stopped, or a join token in its file.
     with interrupted_at_end(), _staged(files) as folders:
         try:
@@ -314,6 +315,7 @@ def tell_warnings(session: Session, unit: Path) -> None:
 
 def remove_unit(session: Session, unit: Path) -> None:
     require_systemd()
+    session.console.begin_changes()
     if unit.exists():
         if not read_earlier(session, unit).startswith(MARK):
             raise CommandError(f"{unit} was made by hand: 'install' takes it over")

@@ -350,6 +350,7 @@ class _Prober:
                 node.id for node, one in findings if one.status is NodeStatus.READY
             ]
             down = [node.id for node, one in findings if one.status is NodeStatus.DOWN]
+            session.console.begin_changes()
             heard = await client.nodes.heartbeat_external(ready, down)
         changed = set(heard.changed)
         purged = set(heard.unknown)

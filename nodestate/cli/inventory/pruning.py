@@ -54,6 +54,7 @@ async def purge_unlisted(
     reason = session.args.history_reason or _REASON
     for done, node in enumerate(nodes):
         console.progress(f"Purging {bar(done, len(nodes))}")
+        console.begin_changes()
         with failing(
             f"Error purging node {quoted(node[NAME])} ({done} of {len(nodes)} done)"
         ):

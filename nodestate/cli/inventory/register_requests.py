@@ -123,6 +123,7 @@ class Registrations:
         client = self._client
         cas = self._session.args.cas
         key = self._session.ids.new_id() if self._needs_key else ""
+        self._session.console.begin_changes()
         if not self._is_single:
             return (
                 await client.agents.register_batch(nodes, idempotency_key=key)

@@ -244,6 +244,8 @@ class _Restart:
                 f"==> {self._session.now()}: Restarting batch {number} of {len(batches)}: "
                 f"{counted(len(allocations), 'allocation')}"
             )
+            if console.has_lost_reader:
+                break
             batch = [_Watched(one.id) for one in allocations]
             await self._for_each(self._begin, batch)
             await self._wait_for_health(batch, len(chosen))
@@ -266,11 +268,27 @@ class _Restart:
                 hint=advice(failed[0].error, "alloc restart")
                 or f"'nodestate alloc status {failed[0].id}' says more",
             )
+        if console.has_lost_reader:
+            raise CommandError(
+                f"The output was closed: {summary}",
+                hint=self._way_on(chosen[len(self._done) :]),
+            )
         if len(self._done) < len(chosen):
             console.output(f"Job restart canceled: {summary}")
         else:
             console.output(f"Job restarted successfully: {summary}")
         return EXIT_OK
+
+    def _way_on(self, left: Sequence[Allocation]) -> str:
+        if not left:
+            return ""
+        args = self._session.args
+        verb = "stop" if args.reschedule else "restart"
+        ids = " ".join(short_id(one.id, verbose=args.verbose) for one in left)
+        return (
+            "to go on, run the same again, which starts over; "
+            f"or run 'nodestate alloc {verb}' for each of {ids}"
+        )
 
     def _summary(self, total: int) -> str:
         done = self._done
@@ -350,6 +368,7 @@ class _Restart:
                     id_,
                     no_shutdown_delay=args.no_shutdown_delay,
                 )
+                self._session.console.begin_changes()
                 written = await self._patiently(stop, _was_not_delivered)
                 watched.stop_eval_id = written.eval_id
             else:
@@ -373,6 +392,7 @@ class _Restart:
             self._say(watched, f"({before.name}) has no task that runs yet")
             return
         self._say(watched, f"({before.name}) restarts {', '.join(names)}")
+        self._session.console.begin_changes()
         for name in names if args.task else [""]:
             ask = partial(restart, watched.id, name, all_tasks=args.all_tasks)
             await self._patiently(ask, _was_not_delivered)
@@ -508,6 +528,8 @@ class _Restart:
             session.console.output(
                 f"==> {session.now()}: Waiting {pause} before the next batch"
             )
+            if session.console.has_lost_reader:
+                return False
             await session.clock.sleep(self._pause_ns / NANOSECONDS)
         return True
 

@@ -87,6 +87,7 @@ class NodeChoice(msgspec.Struct, frozen=True):
         """
         console, is_json = self.session.console, self.session.args.json
         answers: list[NodeWritten] = []
+        console.begin_changes()
         for node in self.nodes:
             place = f'node "{node.id}", {len(answers)} of {len(self.reads)} done'
             with failing(doing if self.is_single else f"{doing} ({place})"):
@@ -96,6 +97,7 @@ class NodeChoice(msgspec.Struct, frozen=True):
         if is_json:
             shown = answers[0] if self.is_single else answers
             console.output(as_json(encode_json(shown)))
+        console.end_changes()
         return answers
 
 

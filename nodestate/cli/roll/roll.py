@@ -170,9 +170,15 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
     except asyncio.CancelledError:
         console.error(f"Interrupted\n{_way_on(roll, options)}")
         raise
-    if roll.failures:
-        reasons = [f"Roll stopped: {text}" for text in dict.fromkeys(roll.failures)]
-        raise CommandError("\n".join([*reasons, _way_on(roll, options)]))
+    reasons = [f"Roll stopped: {text}" for text in dict.fromkeys(roll.failures)]
+    if console.has_lost_reader:
+        reasons.append("Roll stopped: its output was closed")
+    if reasons:
+        is_unbegun = not (roll.failures or roll.held or roll.done_count)
+        raise CommandError(
+            "\n".join([*reasons, _way_on(roll, options)]),
+            hint="to go on, run the same again" if is_unbegun else "",
+        )
     console.output(f"Rolled {counted(roll.done_count, 'node')}")
     return EXIT_OK
 

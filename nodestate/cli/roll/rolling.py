@@ -250,7 +250,10 @@ class Roll:
     # The fleet
 
     async def run(self) -> None:
-        """Roll until all nodes are done, or `failures` says why not."""
+        """Roll until all nodes are done, `failures` says why not, or the output is closed."""
+        if self._is_ending:
+            return
+        self._session.console.begin_changes()
         try:
             async with asyncio.TaskGroup() as group:
                 try:
@@ -261,6 +264,11 @@ class Roll:
                     self._fail(str(error))
         finally:
             await self._note_stop()
+
+    @property
+    def _is_ending(self) -> bool:
+        """Say whether no further node may begin. Only a failure cuts begun nodes short."""
+        return bool(self.failures) or self._session.console.has_lost_reader
 
     async def _note_stop(self) -> None:
         """Mark the holds that are left, with one attempt each: only the page reads the mark."""
@@ -301,7 +309,7 @@ class Roll:
 
     async def _dispatch(self, group: asyncio.TaskGroup) -> None:
         tasks: set[asyncio.Task[None]] = set()
-        while self._waiting and not self.failures:
+        while self._waiting and not self._is_ending:
             target = next(iter(self._waiting.values()))
             tasks = {one for one in tasks if not one.done()}
             try:
@@ -338,17 +346,19 @@ class Roll:
                 began_s, SUSPICION_S_MAX
             ):
                 self._say(target, f"waits for an unreachable node. {obstacle}")
+                if self._is_ending:
+                    return False
                 await self._clock.sleep(LOOK_S)
                 obstacle = await self._lack_of_room(target, await self._check_fleet())
         if not obstacle:
-            return not self.failures and await self._note(target, Step.DRAIN)
+            return not self._is_ending and await self._note(target, Step.DRAIN)
         if not is_alone:
             self._say(target, f"waits for a node under way. {obstacle}")
             return False
         if others:
             whom = some_of(sorted({one.owner for one in others}))
             self._say(target, f"waits for {whom}. {obstacle}")
-            if await self._await_others(others):
+            if await self._await_others(others) or self._is_ending:
                 return False
         raise StopError(f"{target.label} cannot be drained. {obstacle}")
 
@@ -394,7 +404,7 @@ class Roll:
         has_begun = any(one.has_begun for one in others)
         limit_s = self._options.drain_s_max if has_begun else TELL_S
         began_s, index = self._clock.monotonic_s(), 0
-        while not self._is_over(began_s, limit_s):
+        while not (self._is_ending or self._is_over(began_s, limit_s)):
             read = partial(self._scope.read, _after(index), _UNUSUAL)
             fleet, index = await self._ask(read)
             if others - self._others_holds(fleet):
@@ -505,6 +515,8 @@ class Roll:
             if not text:
                 return
             self._say(target, f"waits: {text}", doing="waiting for its work")
+            if self._is_ending and target.id not in self.targets:
+                return  # an earlier run's work is awaited only to begin the next node
 
     def _check_work(self, view: DrainShown, since_s: float, *, is_held: bool) -> str:
         """Say which moved work is not healthy; stop if that is final, or lasts too long."""

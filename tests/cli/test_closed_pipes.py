@@ -1,0 +1,107 @@
+"""A closed pipe leaves no change half done. Rolls and restarts have their own tests."""
+
+import asyncio
+import errno
+import os
+import sys
+from functools import partial
+
+import pytest
+
+from nodestate.cli.inventory import dialing, probing
+from nodestate.clock import SystemClock, SystemIdSource
+from tests.cli.conftest import run_at
+from tests.cli.pipes import Grep
+from tests.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.slow
+
+ALL = "-filter External==true"
+
+
+@pytest.fixture
+async def run(api):
+    for name in "abc":
+        node = {"External": True, "Name": name, "Address": "127.0.0.1"}
+        assert (await api.put("/v1/nodes", {"Node": node})).status == 200
+    return partial(run_at, f"127.0.0.1:{api.port}")
+
+
+async def unread(run, line, count=0, **options):
+    with pytest.raises(BrokenPipeError):
+        await run(line, out=Grep(count), **options)
+
+
+def of_nodes(api, field):
+    return sorted(getattr(one, field) for one in api.replica.state().nodes.values())
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "node eligibility -disable",
+        "node hold add -owner me",
+        "node drain -enable",  # and its monitor still ends
+    ],
+)
+async def test_all_chosen_nodes_are_closed(api, run, line):
+    await unread(run, f"{line} -yes {ALL}", 1)
+
+    assert of_nodes(api, "scheduling_eligibility") == ["ineligible"] * 3
+
+
+async def test_a_question_that_nobody_sees_changes_nothing(api, run):
+    await unread(run, f"node purge {ALL}", 1, typed="y\n")
+
+    assert of_nodes(api, "name") == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("name", "count", "left"),
+    [("new", 0, ["new"]), ("a", 1, ["a"]), ("a", 0, ["a", "b", "c"])],
+)
+async def test_an_import_is_made_whole_or_not_at_all(api, run, name, count, left):
+    line = "node register -external -file - -yes -prune External==true"
+
+    await unread(run, line, count, typed=f"name,address\n{name},127.0.0.1\n")
+
+    assert of_nodes(api, "name") == left
+
+
+async def test_a_lost_secret_is_an_error(api, run):
+    await unread(run, "node register -name new", 1, ids=SystemIdSource())
+
+    assert "new" in of_nodes(api, "name")
+
+
+async def test_a_probe_reports_every_machine(api, run, monkeypatch):
+    async def refused(*_):
+        return errno.ECONNREFUSED
+
+    monkeypatch.setattr(dialing, "connect_error", refused)
+    monkeypatch.setattr(probing, "REPORT_NODES_MAX", 1)
+
+    await unread(run, "node probe -port 22", 1, clock=SystemClock())
+
+    assert of_nodes(api, "status") == ["down"] * 3
+
+
+@pytest.mark.usefixtures("run")
+@pytest.mark.parametrize(
+    ("line", "left"), [(f"node purge -yes {ALL}", 0), ("node purge -yes nobody", 3)]
+)
+async def test_a_process_with_both_outputs_closed_exits_with_1(api, line, left):
+    reading, writing = os.pipe()
+    os.close(reading)
+    variables = {"NODESTATE_ADDR": f"127.0.0.1:{api.port}", "PYTHONUNBUFFERED": ""}
+    with os.fdopen(writing, "wb") as pipe:
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "nodestate", *line.split()),
+            env=os.environ | variables,
+            stdout=pipe,
+            stderr=pipe,
+        )
+
+    code = await asyncio.wait_for(process.wait(), DEADLINE_S)
+
+    assert (code, len(of_nodes(api, "name"))) == (1, left)
