@@ -67,10 +67,11 @@ class Places:
         )
         gone_by_number = dict((yield from mapped(lambda one: (one.index, one), gone)))
         claims = [*sets.counted(), *gone_by_number.values()]
-        claimed = taken | gone_by_number.keys()
-        highest = max(claimed | {one.index for one in sets.away}, default=0)
+        claimed = taken.union(gone_by_number)
+        away = yield from mapped(attrgetter("index"), sets.away)
+        highest = max((0, *claimed, *away))
         if len(claims) <= self._open_count and highest in self._numbers:
-            sets.gaps = claimed - taken
+            sets.gaps = set(gone_by_number)
             return []
         if self._job.type.runs_to_completion:
             claims = yield from ordered(claims, _rank_in_batch)
@@ -92,8 +93,9 @@ class Places:
             sets.away,
         )
         # The worst first, since a large scale-down takes several plans.
-        by_id = {one.id: one for one in (*reversed(claims), *originals)}
-        winner_ids = {one.id for one in winners}
+        worst_first = claims[::-1] + originals
+        by_id = dict((yield from mapped(lambda one: (one.id, one), worst_first)))
+        winner_ids = set((yield from mapped(attrgetter("id"), winners)))
         losers = yield from filtered(
             lambda one: one.id not in winner_ids, list(by_id.values())
         )
@@ -173,7 +175,7 @@ class Places:
             lambda one: self._has_finished(one) and not versions.needs_replacement(one),
             allocations,
         )
-        done_ids = {one.id for one in done}
+        done_ids = set((yield from mapped(attrgetter("id"), done)))
         first, _ = yield from _first_of_each_name(claims)
         within = yield from filtered(
             lambda one: (

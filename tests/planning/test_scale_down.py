@@ -9,6 +9,7 @@ from nodestate.planning import roster
 from tests.planning.clusters import roomy
 from tests.planning.doubting import (
     BATCH,
+    FENCED,
     IN_PLACE,
     NEVER_TWO,
     PATIENT,
@@ -251,3 +252,54 @@ def test_the_finished_number_for_which_batch_work_stays_is_not_free():
     cluster.report(*cluster.on(1), client_status="complete").fail(*cluster.on(2))
 
     assert numbers(scale(cluster.rest(), 2)) == [1, 2]
+
+
+def test_the_finished_number_runs_again_if_the_batch_work_in_its_place_is_lost():
+    cluster = spread_over(1, 1, **BATCH).add(roomy(3))
+    scale(cluster.report(*cluster.on(1), client_status="complete").rest(), 1)
+
+    assert numbers(cluster.lose(2).rest()) == [0]
+
+
+def test_an_unknown_original_is_stopped_if_its_replacement_loses():
+    cluster = spread_over(1, 1, **PATIENT).add(roomy(3)).lose(1).rest().after(60)
+    assert numbers(cluster) == [0, 0, 1]
+
+    cluster.drain(3).register(job(Count=1, **PATIENT))
+    cluster.evaluate(cluster.pending()[0])
+
+    assert numbers(cluster) == [1]
+
+
+def test_an_unknown_original_that_was_replaced_has_no_claim_of_its_own():
+    cluster = spread_over(1, 1, **PATIENT).add(roomy(3)).lose(1).rest().after(60)
+    cluster.drain(3, -1).rest().drain(2)
+
+    assert numbers(cluster.register(job(Count=1, **PATIENT)).settle()) == [1]
+
+
+@pytest.mark.parametrize("kind", ["service", "batch"])
+def test_a_lost_number_that_was_scaled_away_and_back_waits_for_its_fence(kind):
+    cluster = spread_over(1, 2, kind=kind, **FENCED).lose(2).rest()
+
+    scale(scale(cluster, 1).add(roomy(3)), 2)
+
+    assert numbers(cluster) == [0]
+    assert numbers(cluster.after(3600)) == [0, 1]
+
+
+def test_of_two_instances_that_have_just_ended_the_lost_one_wins():
+    cluster = spread_over(1, 1, **NO_ATTEMPTS).add(roomy(3))
+    cluster.register(job(Count=1, **NO_ATTEMPTS))
+
+    assert numbers(cluster.fail(*cluster.on(1)).lose(2).rest()) == [1]
+
+
+def test_the_versions_of_a_purged_job_take_no_place_away():
+    cluster = spread_over(1)
+    cluster.register(job(Name="other")).add(roomy(2)).rest()
+    cluster.deregister(is_purge=True).rest().register(job(Count=2)).rest()
+    cluster.set_eligibility(2, "ineligible")
+    cluster.fail(cluster.instances()[0]).rest().lose(2).rest()
+
+    assert numbers(scale(cluster, 1).add(roomy(3)).rest()) == [1]
