@@ -8,6 +8,7 @@ from nodestate.fsm.shutdowns import WorkView, stays
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
+    LOST,
     Allocation,
 )
 from nodestate.model.job import Job, JobType, TaskGroup
@@ -128,13 +129,19 @@ class Places:
                 break
             # A scale-up, or a run after a stop, brings back no number beyond the count.
             is_called_off = (
-                self._instance(one).is_terminal
+                self._has_ended(self._instance(one))
                 and one.index not in self._numbers
                 and not _has_always_had(place, one, versions)
             )
             if not is_called_off:
                 winners.append(one)
         return winners
+
+    def _has_ended(self, one: Allocation) -> bool:
+        # Lost tasks run until `stop_on_client_after`, and a single writer relies on that wait.
+        if one.client_status == LOST:
+            return self._inputs.stopped_at_ns(one) <= self._inputs.now_ns
+        return one.is_terminal
 
     def _instance(self, claim: Allocation) -> Allocation:
         """Return the outgoing allocation in place of its copy that has ended."""

@@ -303,3 +303,11 @@ def test_the_versions_of_a_purged_job_take_no_place_away():
     cluster.fail(cluster.instances()[0]).rest().lose(2).rest()
 
     assert numbers(scale(cluster, 1).add(roomy(3)).rest()) == [1]
+
+
+def test_a_run_after_a_stop_waits_until_a_lost_higher_number_must_have_stopped():
+    cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
+    cluster.lose(2).rest().deregister().rest().add(roomy(3))
+
+    assert numbers(cluster.register(job(**FENCED)).rest()) == []
+    assert numbers(cluster.after(120)) == [0]
