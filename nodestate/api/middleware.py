@@ -329,7 +329,10 @@ class Middleware:
             problem = problem_of(error)
             if problem is INTERNAL:
                 self._log_defect(call.request, route, error)
-            return self._problem(problem, is_write=route.is_write)
+            reply = self._problem(problem, is_write=route.is_write)
+            if problem.status == HTTPStatus.BAD_REQUEST:
+                reply.headers += warning_lines(call.warnings)
+            return reply
         except ConnectionError:
             # The client has gone: aiohttp ends the connection.
             raise

@@ -449,6 +449,8 @@ class _Writer:
         headers = [OUTCOME] if route.is_write else []
         if status == 404 and not route.is_write:
             headers += OF_MISSING
+        if status == 400:
+            headers.append(WARNING)
         if status == 403:
             headers.append(NEED)
         if status in {429, 503}:

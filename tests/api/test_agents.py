@@ -7,6 +7,7 @@ import json
 import msgspec
 import pytest
 
+from nodestate.api.endpoints.registrations import SHORTEST_BODIES
 from nodestate.calls import agents as agent_calls
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.allocation import TASK_EVENTS_MAX
@@ -179,7 +180,8 @@ async def test_another_secret_does_not_register(api):
 async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
     answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
 
-    assert told(answer) == (400, text)
+    advice = f"; {SHORTEST_BODIES}" if text.startswith("missing") else ""
+    assert told(answer) == (400, text + advice)
     assert answer.outcome == "none"
     assert api.proposer.commands == []
 
@@ -188,7 +190,10 @@ async def test_a_registration_without_what_it_needs_is_refused(api, fields, text
 async def test_a_registration_without_a_node_is_refused(api, body):
     answer = await api.put("/v1/nodes", body)
 
-    assert told(answer) == (400, "missing node for client registration")
+    assert told(answer) == (
+        400,
+        f"missing node for client registration; {SHORTEST_BODIES}",
+    )
 
 
 @rows("N5", "N6")

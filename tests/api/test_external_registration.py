@@ -2,6 +2,8 @@
 
 import asyncio
 import difflib
+import json
+import re
 from unittest.mock import Mock
 
 import pytest
@@ -208,7 +210,17 @@ async def test_an_unknown_key_gets_the_nearest_right_one(api):
     assert "Node.HTTPAddr" in warning(await register(api, HTTPAddr="a:1"))
     assert "Node.Resources" in warning(await register(api, Resources={"CPU": 1}))
     misspelt = await api.put(NODES, {"Node": {"Name": "a", "Extrenal": True}})
-    assert misspelt.text.endswith('did you mean "External"?')
+    assert 'did you mean "External"?' in misspelt.text
+
+
+@pytest.mark.parametrize(
+    "body", [{"Name": "x"}, {"Node": {"Name": "x"}}, {"Node": {"External": True}}]
+)
+async def test_an_incomplete_registration_shows_two_bodies_that_work(api, body):
+    text = (await api.put(NODES, body)).text.replace("<uuid>", SECRET)
+
+    shown = re.findall(r'\{"Node".*?\}\}', text)
+    assert [(await api.put(NODES, json.loads(x))).status for x in shown] == [200, 200]
 
 
 async def test_a_simulated_agent_gets_no_warning(api):

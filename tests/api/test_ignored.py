@@ -407,3 +407,22 @@ async def test_the_client_logs_each_warning_once(api, caplog):
     assert caplog.record_tuples == [
         ("nodestate.client", 30, 'parameter "meta" has no effect here')
     ]
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "name"),
+    [
+        (f"{NODE_PATH}/eligibility", {"SchedulingEligibility": "ineligible"}, "SchedulingEligibility"),
+        (f"{NODE_PATH}/eligibility?eligibility=ineligible", {}, "eligibility"),
+        ("/v1/nodes", {"Name": "x"}, "Name"),
+        ("/v1/nodes", {"Node": {"ID": "x", "Datacentre": "a"}}, "Node.Datacentre"),
+        ("/v1/nodes", {"Node": {"External": True, "Nmae": "a"}}, "Node.Nmae"),
+    ],
+)  # fmt: skip
+async def test_a_400_keeps_its_warnings(api, path, body, name):
+    await api.register()
+
+    status, warnings = await warnings_of(api, "PUT", path, body)
+
+    assert status == 400
+    assert [one.split('"')[1] for one in warnings] == [name]

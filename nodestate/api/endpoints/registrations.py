@@ -12,7 +12,7 @@ from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import ProblemError, too_large
+from nodestate.calls.problems import ProblemError, problem_of, too_large
 from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
@@ -27,6 +27,14 @@ from nodestate.wire.nodes import (
     NodeWritten,
     RegistrationSent,
 )
+
+SHORTEST_BODIES: Final = (
+    'the shortest bodies are {"Node": {"External": true, "Name": "web1"}} for a machine without '
+    'an agent, and {"Node": {"ID": "<uuid>", "SecretID": "<uuid>", "Name": "web2", '
+    '"Attributes": {"kernel.name": "linux"}, "Datacenter": "dc1"}} for an agent'
+)
+_INCOMPLETE: Final = " for client registration"
+"""The end of Nomad's texts for a missing part of a node."""
 
 
 async def register_nodes(call: HttpCall) -> Reply:
@@ -61,24 +69,32 @@ async def register_nodes(call: HttpCall) -> Reply:
         if outline.join_secret:
             raise RequestError("JoinSecret is for one Node, not for Nodes")
         return await _register_batch(call, batch)
-    if sent is not None and sent.external:
-        if outline.join_secret:
-            call.warn(no_effect("field", "JoinSecret"))
-        reply = await _register_external(call, sent)
-        _warn_of_keys(call, "Node", [single])
-        return reply
-    _warn_of_cas(call)
     try:
-        written = await agent_calls.register(
-            call, sent, join_secret=outline.join_secret
-        )
+        reply = await _register_single(call, sent, outline.join_secret)
     except RequestError as error:
-        if sent is None or sent.id:
+        if problem_of(error).status != 400:
             raise
-        # An error has no warnings, but a misspelt `External` may be why an ID is missing.
         hints = _warn_of_keys(call, "Node", [single])
-        raise RequestError("; ".join([str(error), *hints])) from None
+        parts = [problem_of(error).text]
+        if sent is not None and not (sent.external or sent.id):
+            # Few callers see headers, and a misspelt `External` may be why an ID is missing.
+            parts += hints
+        if sent is None or not sent.name or str(error).endswith(_INCOMPLETE):
+            parts.append(SHORTEST_BODIES)
+        raise RequestError("; ".join(parts)) from None
     _warn_of_keys(call, "Node", [single])
+    return reply
+
+
+async def _register_single(
+    call: HttpCall, sent: NodeSent | None, join_secret: str
+) -> Reply:
+    if sent is not None and sent.external:
+        if join_secret:
+            call.warn(no_effect("field", "JoinSecret"))
+        return await _register_external(call, sent)
+    _warn_of_cas(call)
+    written = await agent_calls.register(call, sent, join_secret=join_secret)
     return call.json(written, headers=index_line(written.index))
 
 
