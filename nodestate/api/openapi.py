@@ -37,7 +37,10 @@ from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
 from nodestate.wire.nodes import (
     APPLIED_KEYS,
+    CLUSTER_HEADER,
+    INDEX_CLUSTER_HEADER,
     REASON_CHARACTERS_MAX,
+    REQUIRE_LEADER_HEADER,
     Amounts,
     DrainSpec,
     FullNode,
@@ -233,6 +236,11 @@ NEED: Final = Header(
     TEXT,
     is_certain=False,
 )
+CLUSTER: Final = Header(
+    CLUSTER_HEADER,
+    f"The cluster's id, if the request had `{INDEX_CLUSTER_HEADER}`.",
+    is_certain=False,
+)
 OF_MISSING: Final = tuple(replace(header, is_certain=False) for header in OF_READ)
 """Optional on a 404: a missing record has them, an unknown path does not."""
 RETRY: Final = Header(
@@ -411,6 +419,8 @@ class _Writer:
         self, route: Route, about: Operation, *, is_head: bool
     ) -> dict[str, Any]:
         done = None if about.answer is NEVER else self._done(about, is_head=is_head)
+        if done is not None and _may_watch(route):
+            done["headers"] |= self._headers([CLUSTER])
         success = "204" if about.answer is NO_CONTENT else "200"
         found = {} if done is None else {success: done}
         for status in sorted({*ANY_REQUEST, *about.errors}):
@@ -523,6 +533,13 @@ def _parameters(route: Route, about: Operation) -> Iterable[Schema]:
     if about.takes_key:
         yield _IDEMPOTENCY_KEY
         yield _REASON
+    if _may_watch(route):
+        yield _REQUIRE_LEADER
+        yield _INDEX_CLUSTER
+
+
+def _may_watch(route: Route) -> bool:
+    return route.may_block or route.name == "events"
 
 
 def _query_parameter(parameter: Parameter) -> Schema:
@@ -569,6 +586,20 @@ _REASON: Final = {
     "in": "header",
     "description": "Why the write is made, for the history; it may be percent-encoded.",
     "schema": {**TEXT, "pattern": "^[ -~]*$", "maxLength": REASON_CHARACTERS_MAX},
+}
+_REQUIRE_LEADER: Final = {
+    "name": REQUIRE_LEADER_HEADER,
+    "in": "header",
+    "description": "With `true`, a wait ends with an error once the server has lost its leader.",
+    "schema": {**TEXT, "pattern": "^[ -~]*$"},
+}
+_INDEX_CLUSTER: Final = {
+    "name": INDEX_CLUSTER_HEADER,
+    "in": "header",
+    "description": (
+        f"`*` at first, then the last answer's `{CLUSTER_HEADER}`: another cluster ignores `index`."
+    ),
+    "schema": {**TEXT, "pattern": "^[ -~]*$"},
 }
 _SECURITY_SCHEMES: Final = {
     "token": {

@@ -12,7 +12,11 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
-from nodestate.model.outcome import JOINING_NODE_EXISTS, REGISTER_SECRET_MISMATCH
+from nodestate.model.outcome import (
+    JOINING_NODE_EXISTS,
+    NODE_SECRET_MISMATCH,
+    REGISTER_SECRET_MISMATCH,
+)
 
 NO_SERVER: Final = (
     "'nodestate up' starts servers here, and 'nodestate local heal' brings back a killed one; "
@@ -58,6 +62,10 @@ OTHER_SECRET: Final = (
     "the servers know the id in {} with another secret: put the original file back, "  # noqa: S105  a text
     "or remove the file to join as a new node"
 )
+WRONG_NODE_SECRET: Final = (
+    "the node was registered with another secret: 'node register' and 'node heartbeat' take that "  # noqa: S105  a text
+    "secret by -secret-id or -secret-id-file; if it is lost, 'nodestate node purge' frees the id"
+)
 OLD_SERVER: Final = (
     "the server may be of an older release than this command: upgrade it"
 )
@@ -100,6 +108,8 @@ def explain(session: Session, error: CommandError) -> tuple[str, str]:
     has_other_secret = REGISTER_SECRET_MISMATCH in text or JOINING_NODE_EXISTS in text
     if session.command == "node agent" and has_other_secret:
         hint = OTHER_SECRET.format(Path(session.args.data_dir, "node.json"))
+    elif session.command != "node agent" and NODE_SECRET_MISMATCH in text:
+        hint = WRONG_NODE_SECRET
     return text, hint
 
 

@@ -74,6 +74,14 @@ LINES_BELOW_ERROR_MAX: Final = 20
 """A longer list of commands would scroll the error off the screen."""
 WORDS_MAX: Final = 4
 """Most words that are quoted of an unknown command."""
+_SYNONYMS: Final = {
+    "node import": "node register -external -file",
+    "node delete": "node purge",
+    "node deregister": "node purge",
+    "node remove": "node purge",
+    "node rm": "node purge",
+}
+"""Other words for a command, which no likeness of spelling finds."""
 _SLIP_RATIO_MIN: Final = 0.75
 _DASHES: Final = ("-", "\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}")
 """How a flag begins, also if it was copied from a word processor."""
@@ -209,8 +217,8 @@ def _unknown_command(words: Sequence[str]) -> str:
         one.words for one in all_commands().values() if _may_be_meant(one, words)
     ]
     similar = difflib.get_close_matches(named, offered, n=1)
-    if words[:2] == ["node", "import"]:  # the manual's word for it
-        similar = ["node register -external -file"]
+    if synonym := _SYNONYMS.get(" ".join(words[:2])):
+        similar = [synonym]
     meant = f"; did you mean '{similar[0]}'?" if similar else ""
     return f"No command is called '{named}'{meant}"
 

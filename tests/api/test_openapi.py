@@ -657,3 +657,22 @@ async def test_the_barest_records_have_none_either(api, type_):
     for name, paths in WITH_RESOURCES.items():
         answer = await api.get(f"{ROUTE[name].path}?resources=true")
         assert nulls(answer.json, paths) == set(), name
+
+
+@pytest.mark.parametrize(
+    ("name", "method", "is_watch"),
+    [
+        ("nodes.list", "GET", True),
+        ("events", "GET", True),
+        ("node.drain", "PUT", False),
+    ],
+)
+def test_only_a_watch_has_the_headers_for_watchers(name, method, is_watch):
+    operation = operation_of(name, method)
+    names = {resolved(one)["name"] for one in operation["parameters"]}
+
+    assert ("X-Nodestate-Require-Leader" in names) == is_watch
+    assert ("X-Nodestate-Index-Cluster" in names) == is_watch
+    assert (
+        "X-Nodestate-Cluster" in operation["responses"]["200"]["headers"]
+    ) == is_watch

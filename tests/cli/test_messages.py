@@ -71,7 +71,6 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
                 "alloc pause",
                 "node restart web1",
                 "node stop web1",
-                "node delete web1",
                 "node pool purge gpu",
                 "server restart",
                 "server delete",
@@ -82,6 +81,8 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
                 "restart",
             )
         ),
+        ("node delete web3", "node purge"),
+        ("node remove web3", "node purge"),
         ("job stpo web", "job stop"),
         ("jobs stop web", "job stop"),
         ("node pool delet", "node pool delete"),

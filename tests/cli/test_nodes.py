@@ -282,6 +282,18 @@ async def test_a_file_has_a_node(registering, run, tmp_path, wrapped):
     assert sent(registering) == node
 
 
+async def test_another_secret_of_a_node_is_not_blamed_on_the_token(registering, run):
+    text = "node secret ID does not match"
+    registering.on("/v1/nodes", Answer(f"{text}. Not registering node.", status=403))
+    registering.on(f"/v1/node/{FIRST_ID}/heartbeat", Answer(text, status=403))
+
+    for line in "register -file -", f"heartbeat -secret-id {SECRET} {FIRST_ID}":
+        ran = await run(f"node {line}", typed='{"ID": "a"}')
+
+        assert "-secret-id" in ran.hint
+        assert "node purge" in ran.hint
+
+
 @pytest.mark.parametrize("wrapped", [False, True])
 async def test_a_file_may_have_many_nodes(registering, run, wrapped):
     nodes = [{"ID": "a", "SecretID": SECRET}, {"ID": "b"}]

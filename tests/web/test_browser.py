@@ -804,6 +804,7 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
 
 def test_a_job_in_an_empty_pool_is_told_where_the_nodes_are(server, page):
     server.add_node(NodePool="demo", Datacenter="fra1")
+    server.client.nodes.register_external_batch([{"Name": "db1"}, {"Name": "db2"}])
     server.client.jobs.register(job())
 
     page.goto(f"{server.url}/ui/jobs")

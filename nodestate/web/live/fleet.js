@@ -477,7 +477,9 @@ export function whyUnplaced(metrics, record, group) {
 
 /** A job that names no pool, or a wrong datacenter, finds none of the fleet's nodes. */
 function whereNodesAreReady() {
-  const ready = [...fleet.nodes.values()].filter((node) => node.state === "ready");
+  const ready = [...fleet.nodes.values()].filter(
+    (node) => node.state === "ready" && !node.isExternal,
+  );
   const [largest] = [...Map.groupBy(ready, (node) => node.pool)].sort(
     (a, b) => b[1].length - a[1].length,
   );
