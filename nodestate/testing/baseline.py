@@ -310,11 +310,12 @@ class Baseline:
             if run.checked is not None:
                 run.checked.expect_success("the check")
         except CannotJudgeError as error:
+            if not run.seen.exchanges:
+                raise NoRequestError(f"{error}\nAlso, {_NO_REQUEST}") from None
+            texts = [str(error), *run.seen.objections.sentences()]
             if self._lacks_own_node(run):
-                raise CannotJudgeError(f"{error}\nAlso, {NEEDS_SELF}") from None
-            if run.seen.exchanges:
-                raise
-            raise NoRequestError(f"{error}\nAlso, {_NO_REQUEST}") from None
+                texts.append(NEEDS_SELF)
+            raise CannotJudgeError("\nAlso, ".join(texts)) from None
         if order in self._expected:
             self._expected[order].learn(run.state)
         else:

@@ -130,6 +130,8 @@ class Exchange:
         default=None, repr=False
     )
     """Makes the head that the server gets from the head and the body; needs a `RequestFault`."""
+    on_piece: Callable[[bytes], None] | None = field(default=None, repr=False)
+    """Gets each piece of the answer."""
 
     def __post_init__(self) -> None:
         asked = dict(parse_qsl(self.query[1:], keep_blank_values=True))
@@ -154,6 +156,8 @@ class Exchange:
     def note_answer(self, piece: bytes) -> None:
         if not self.status and (line := _STATUS_LINE.match(piece)):
             self.status = line[1].decode()
+        if self.on_piece is not None:
+            self.on_piece(piece)
 
     def text(self) -> str:
         answer = self.status or "no answer"

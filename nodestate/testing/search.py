@@ -246,6 +246,8 @@ class Search:
                 "the command did nothing that the search can compare, so a pass says little. "
                 "Give it work with -setup or -meanwhile, and name its programs in -stub."
             )
+        for objection in self._baseline.clean["alone"][0].seen.objections.sentences():
+            yield f"without any fault, {objection}"
         if "before" not in self._baseline.clean:
             return
         endings = [one.played.ran for one in self._baseline.clean["before"]]

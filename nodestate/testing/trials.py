@@ -20,6 +20,7 @@ from nodestate.calls.problems import OUTCOME_UNKNOWN
 from nodestate.errors import NodestateError
 from nodestate.model.text import parse_duration_ns
 from nodestate.testing.cluster import Cluster
+from nodestate.testing.objections import Objections
 from nodestate.testing.programs import now_s
 from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import READY_S_MAX, ServerFault
@@ -128,6 +129,7 @@ class Injector:
         self.is_clean = trial is None
         self.trial = trial or Trial("", 0)
         self.exchanges: list[Exchange] = []
+        self.objections = Objections()
         self.write_count = 0
         self.reads: Counter[ReadPlace] = Counter()
         self.drain_writes: set[int] = set()
@@ -225,6 +227,8 @@ class Injector:
         """Record a request of the tool, and let the fault act; runs on the proxies' loop."""
         self.request_count += 1
         self._latest.append(exchange)
+        if self.is_clean:
+            self.objections.follow(exchange, is_write=is_write(exchange))
         if _is_blocking_query(exchange):
             self.blocking_count += 1
         if len(self.exchanges) < REQUESTS_KEPT_MAX:

@@ -85,7 +85,7 @@ _OF_SHELLS: Final = re.compile(r"[|&;<>]+|.*\$\{?(NOMAD|NODESTATE)_ADDR\b.*")
         Flag("meanwhile", "<command>", "somebody else, who writes while the command works"),
         switch("daemon", "the command never ends, and should follow what -meanwhile does"),
         Flag("faults", "<names>", "only these, such as 503,fail_read"),
-        switch("strict", "every warning is a finding; use this in CI"),
+        switch("strict", "every warning of a run with a fault is a finding; use this in CI. What the servers object to without faults changes no exit code"),
         Flag("runs", "<n>", f"try at most so many faults (default {RUNS_DEFAULT})", kind=int),
         duration("timeout", "a longer run hangs, or a daemon is late (default 5 times a clean run, at least 30s)"),
         Flag("replay", "<fault>@<write>", "try only this, and show the requests"),

@@ -1,0 +1,112 @@
+"""What the servers object to in a run without faults: refusals, and warning headers.
+
+Reports end up in the logs of CI, so an objection has nothing that may be a secret: no query, no
+answer in JSON (a variable's conflict has its items), and no value that an error quotes.
+"""
+
+import re
+import zlib
+from typing import Final, NamedTuple
+
+from nodestate.client.messages import WARNING_HEADER
+from nodestate.testing.proxy import Exchange
+
+OBJECTIONS_MAX: Final = 50
+ANSWER_BYTES_MAX: Final = 64 << 10
+ERROR_CHARACTERS_MAX: Final = 200
+
+_INVALID: Final = (400, 405)
+_HEAD: Final = re.compile(rb"(?s)HTTP/1\.[01] (?!100)(\d{3}).*?\r\n\r\n")
+_WARNING: Final = re.compile(rf"(?im)^{WARNING_HEADER}: *(.*)\r")
+_LENGTH: Final = re.compile(r"(?im)^content-length: *(\d+)")
+_PLAIN_TEXT: Final = re.compile(r"(?im)^content-type: *text/plain")
+_GZIPPED: Final = re.compile(r"(?im)^content-encoding: *gzip")
+_QUOTED: Final = re.compile(r"""(?:"|(?<!\w)')(?:.*["'](?!\w)|.*)""")
+"""From the first quote to the last, because not every error escapes the quotes in a value."""
+_UUID: Final = re.compile(r"(?i)[0-9a-f]{8}-[0-9a-f]{4}[0-9a-f-]*")
+"""The form of every secret that the servers make. An error may have cut off its end."""
+_PATH_WITH_PUBLIC_ID: Final = re.compile(
+    r"/v1/(node|allocation|evaluation|deployment)/[0-9a-f-]{36}"
+)
+
+
+class _Answer(NamedTuple):
+    status: int
+    warnings: list[str]
+    error: str
+
+
+class Objections:
+    """Collects the objections of one run; requests that differ only in ids count once."""
+
+    def __init__(self) -> None:
+        self._mistakes: dict[str, str] = {}
+        self._refused_writes: dict[str, str] = {}
+        self._has_written = False
+
+    def follow(self, exchange: Exchange, *, is_write: bool) -> None:
+        """Read the answer to a request while the answer passes the proxy."""
+        start = bytearray()
+
+        def read(piece: bytes) -> None:
+            start.extend(piece)
+            answer = _answer_in(bytes(start), has_body=exchange.method != "HEAD")
+            if answer is not None:
+                self._note(exchange, answer, is_write=is_write)
+            if answer is not None or len(start) > 2 * ANSWER_BYTES_MAX:
+                exchange.on_piece = None
+
+        exchange.on_piece = read
+
+    def sentences(self) -> list[str]:
+        texts = sorted(self._mistakes.values())
+        if (
+            not self._has_written
+        ):  # beside a good write, a 404 or 409 may be the tool's plan
+            texts += self._refused_writes.values()
+        if len(texts) > OBJECTIONS_MAX:
+            texts[OBJECTIONS_MAX:] = ["the servers objected to further requests"]
+        return texts
+
+    def _note(self, exchange: Exchange, answer: _Answer, *, is_write: bool) -> None:
+        for warning in answer.warnings:
+            _keep(self._mistakes, exchange, f"the warning: {warning}")
+        refusal = f"{answer.status}: {answer.error}".removesuffix(": ")
+        if answer.status in _INVALID:
+            _keep(self._mistakes, exchange, refusal)
+        elif is_write and answer.status >= 400:
+            _keep(self._refused_writes, exchange, refusal)
+        elif is_write:
+            self._has_written = True
+
+
+def _keep(kept: dict[str, str], exchange: Exchange, got: str) -> None:
+    if len(kept) > OBJECTIONS_MAX:
+        return
+    public = _PATH_WITH_PUBLIC_ID.match(exchange.path)
+    shown = public[0] if public else ""
+    rest = _UUID.sub("<id>", f"{exchange.path.removeprefix(shown)} got {got}")
+    text = "".join(filter(str.isprintable, f"{exchange.method} {shown}{rest}"))
+    kept.setdefault(_UUID.sub("", text), text)
+
+
+def _answer_in(start: bytes, *, has_body: bool) -> _Answer | None:
+    """Return the answer that begins with these bytes, or `None` if more bytes are needed."""
+    found = _HEAD.search(start)
+    if found is None:
+        return None
+    head = found[0].decode("latin-1")
+    answer = _Answer(int(found[1]), _WARNING.findall(head), "")
+    length = _LENGTH.search(head)
+    if answer.status < 400 or not (has_body and length and _PLAIN_TEXT.search(head)):
+        return answer
+    byte_count = min(int(length[1]), ANSWER_BYTES_MAX)
+    body = start[found.end() :][:byte_count]
+    if len(body) < byte_count:
+        return None
+    if _GZIPPED.search(head):
+        body = zlib.decompressobj(zlib.MAX_WBITS | 16).decompress(
+            body, ANSWER_BYTES_MAX
+        )
+    line = " ".join(body.decode(errors="replace").split())
+    return answer._replace(error=_QUOTED.sub('"…"', line)[:ERROR_CHARACTERS_MAX])

@@ -1,0 +1,123 @@
+"""What `nodestate test` tells of refusals and warnings in the run without faults."""
+
+import asyncio
+import gzip
+import json
+from contextlib import nullcontext
+
+import pytest
+
+from nodestate.testing import testbed
+from nodestate.testing.proxy import Exchange, plain_answer
+from nodestate.testing.trials import REQUESTS_KEPT_MAX
+from tests.cli.conftest import run_command
+from tests.testing.fake_testbed import Bed
+
+ID = "fb2170a8-257d-3c64-b14d-bc06cc94e34c"
+DRAIN = f"POST /v1/node/{ID}/drain"
+UNUSED = 'field "DrainSpec.Duration" has no effect here'
+START = "Warning: without any fault, "
+GOOD = plain_answer(200, "{}", {})
+WARNED = plain_answer(200, "{}", {"X-Nodestate-Warning": UNUSED})
+MISSING = plain_answer(404, "node not found", {})
+
+
+@pytest.fixture
+def search(monkeypatch, tmp_path):
+    """Search a tool whose requests get these answers, each in small pieces."""
+
+    def run(*traffic, code=0):
+        async def send():
+            for request, answer in traffic:
+                exchange = Exchange("s", *request.split(), "?token=hush")
+                await bed.before_request(exchange)
+                for start in range(0, len(answer), 20):
+                    exchange.note_answer(answer[start : start + 20])
+
+        bed = Bed(None)
+        bed.named["tool"] = lambda _: asyncio.run(send()) or code
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+        return run_command(["test", "-strict", "-json", "-runs", "1", "--", "tool"])
+
+    return run
+
+
+def told(ran):
+    assert ran.code == 0
+    return [one.removeprefix(START) for one in json.loads(ran.out).get("Notes", [])]
+
+
+def test_a_refused_write_is_told_only_if_no_write_succeeded(search):
+    traffic = (DRAIN, MISSING), ("GET /v1/a", MISSING), ("PUT /v1/search", GOOD)
+
+    assert told(search(*traffic)) == [f"{DRAIN} got 404: node not found"]
+    assert told(search(*traffic, (DRAIN, GOOD))) == []
+
+
+@pytest.mark.parametrize("status", [400, 405])
+def test_an_invalid_request_is_told_beside_a_good_write(search, status):
+    invalid = "GET /v1/a", plain_answer(status, "no", {})
+
+    assert told(search(invalid, invalid, (DRAIN, GOOD))) == [
+        f"GET /v1/a got {status}: no"
+    ]
+
+
+def test_a_warning_is_told_once_for_all_nodes(search):
+    ran = search((DRAIN, WARNED), (DRAIN.replace("fb", "00"), WARNED))
+
+    assert told(ran) == [f"{DRAIN} got the warning: {UNUSED}"]
+
+
+def test_late_requests_count(search):
+    ran = search(*[(DRAIN, MISSING)] * REQUESTS_KEPT_MAX, (DRAIN, WARNED))
+
+    assert told(ran) == [f"{DRAIN} got the warning: {UNUSED}"]
+
+
+def test_a_gzipped_error_after_a_100_is_read_with_all_warnings(search):
+    body = gzip.compress(b"1 error:\n\t* no\n")
+    answer = (
+        b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n"
+        b"X-Nodestate-Warning: a\r\nX-Nodestate-Warning: b\r\n"
+        b"Content-Encoding: gzip\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    )
+
+    assert told(search((DRAIN, answer))) == [
+        f"{DRAIN} got {one}"
+        for one in ("400: 1 error: * no", "the warning: a", "the warning: b")
+    ]
+
+
+def test_no_secret_is_told(search):
+    ran = search(
+        (
+            "PUT /v1/var/a",
+            plain_answer(409, "[7]", {"Content-Type": "application/json"}),
+        ),
+        ("PUT /v1/b", plain_answer(400, 'the value "a"hush" is bad', {})),
+        ("PUT /v1/c", plain_answer(400, "found 'hush", {})),
+        (f"GET /v1/acl/token/{ID}", plain_answer(400, f"no {ID[:30]}", {})),
+    )
+
+    assert told(ran) == [
+        "GET /v1/acl/token/<id> got 400: no <id>",
+        'PUT /v1/b got 400: the value "…" is bad',
+        'PUT /v1/c got 400: found "…"',
+        "PUT /v1/var/a got 409",
+    ]
+
+
+def test_many_objections_are_cut_short(search):
+    lines = told(search(*((f"PUT /v1/var/{n}", MISSING) for n in range(200))))
+
+    assert len(lines) < 200
+    assert "further" in lines[-1]
+
+
+def test_a_tool_that_fails_without_faults_is_told_too(search):
+    ran = search((DRAIN, MISSING), code=22)
+
+    assert ran.code == 2
+    assert f"{DRAIN} got 404: node not found" in ran.err
