@@ -437,7 +437,11 @@ def parsed() -> argparse.Namespace:
         "--seconds", type=float, default=5, help="of processor time for each mutant (5)"
     )
     add(
-        "--tests", nargs="+", default=["tests"], metavar="PATH", help="only these tests"
+        "--tests",
+        nargs="+",
+        default=[],
+        metavar="PATH",
+        help="only these tests, with the slow ones and whole sweeps",
     )
     options = parser.parse_args()
     if not (options.base or options.paths or options.again):
@@ -474,7 +478,10 @@ def main() -> int:
             f"--basetemp={folder}",
         ]
         quiet += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]
-        if pytest.main([*quiet, *options.tests], plugins=[trial]):
+        tests = ["tests"]
+        if options.tests:
+            tests = ["--all", "-m", "not release", *options.tests]
+        if pytest.main([*quiet, *tests], plugins=[trial]):
             return 2
     sources = {one.path: Path(one.path).read_text() for one in trial.survivors}
     SURVIVORS.parent.mkdir(exist_ok=True)
