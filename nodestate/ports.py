@@ -1,4 +1,4 @@
-"""The protocols that rooms meet at; `server.py` hands each room what implements them."""
+"""The protocols between packages; `server.py` hands each package their implementations."""
 
 from collections.abc import (
     AsyncGenerator,
@@ -412,9 +412,9 @@ class Timing(Protocol):
 
 
 class Metrics(Protocol):
-    """Where a room declares what it measures; `metrics.MetricsRegistry` is the real one.
+    """Where a package declares what it measures; `metrics.MetricsRegistry` is the real one.
 
-    Names are `nodestate_<room>_<noun>_<unit>`; counters end in `_total`.
+    Names are `nodestate_<package>_<noun>_<unit>`; counters end in `_total`.
     """
 
     def counter(self, name: str, description: str, label: str = "") -> Counter:

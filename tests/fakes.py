@@ -1,4 +1,4 @@
-"""Test doubles for what `server.py` hands to a room: time, ids, and a log of one.
+"""Test doubles for what `server.py` hands to a package: time, ids, and a log of one.
 
 They keep the promises of `clock.py` and `ports.py` without a network, a disk or real
 time. `FakeReplica` holds a state and applies through the real state machine;
