@@ -17,6 +17,7 @@ from nodestate.client import ONCE, Client
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import dev_config, load_config
 from nodestate.errors import ConfigError, JournalError, NodestateError
+from nodestate.fsm import machine
 from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.local.processes import lay_out
 from nodestate.logs import LogFeed
@@ -124,6 +125,27 @@ async def test_a_server_that_was_wiped_while_it_ran_starts_empty(tmp_path):
 
     assert (data / "rescued" / snapshot.name).exists()
     assert (data / "server.toml").exists()
+
+
+@pytest.mark.slow
+async def test_a_state_that_a_failed_entry_left_is_not_rescued(tmp_path, monkeypatch):
+    data = tmp_path / "data"
+
+    def lose_the_journal_and_fail(*_):
+        for segment in data.glob("*.log"):
+            segment.unlink()
+        raise RuntimeError("half applied")
+
+    running = RunningServer(quick_config(tmp_path))
+    async with Client(await running.url(), retries=ONCE) as client:
+        await client.agents.register(node_body())
+        monkeypatch.setattr(machine, "apply", lose_the_journal_and_fail)
+        with pytest.raises(NodestateError):
+            await client.nodes.set_eligibility(NODE_ID, "ineligible")
+    await asyncio.wait({running.task}, timeout=STARTED_S_MAX)
+
+    assert isinstance(running.task.exception(), ExceptionGroup)
+    assert not list(data.glob("*.snap"))
 
 
 @pytest.mark.slow

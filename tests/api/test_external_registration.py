@@ -6,6 +6,7 @@ import json
 import re
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from nodestate.agents.identities import FleetSpec, identities
@@ -14,6 +15,7 @@ from nodestate.api.ignored import WARNINGS_MAX
 from nodestate.fsm.machine import check
 from nodestate.model.outcome import NOT_YET
 from nodestate.tls.contexts import Holder
+from nodestate.wire.nodes import NodeSent
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import (
     DENIED,
@@ -54,6 +56,19 @@ async def test_a_name_is_enough_and_two_tools_make_one_node(api):
         "dc1",
     )
     assert not api.replica.state().node_secrets
+
+
+async def test_each_free_text_is_stored_or_gets_a_warning(api):
+    fields = msgspec.structs.fields(NodeSent)
+    texts = {one.encode_name for one in fields if one.type is str}
+    free_texts = texts - {"ID", "SecretID", "Status", "SchedulingEligibility"}
+
+    for key in sorted(free_texts):
+        for text in ("first", "second"):
+            answer = await register(api, name=key, **{key: text})
+
+            node = await api.read(answer.json["ID"])
+            assert node.get(key) == text or key in warning(answer), (key, text)
 
 
 async def test_an_update_keeps_what_the_servers_own(api):

@@ -431,7 +431,6 @@ async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
     ]
 
 
-@pytest.mark.slow
 @with_cluster(3, snapshot_entries=10, snapshot_tail_entries=1)
 async def test_an_observer_follows_a_state_that_came_with_a_snapshot(cluster, follower):
     name = follower.server_id
