@@ -125,26 +125,12 @@ class Middleware:
 
     async def handle(self, request: web.BaseRequest) -> Sent:
         """Answer one request; errors become answers, too."""
-        services = self._services
-        arrived_at_s = services.clock.monotonic_s()
+        arrived_at_s = self._services.clock.monotonic_s()
         target = self._targets.get(request.raw_path) or self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
-        query = target.query
-        cluster_id = request.headers.get(X_CLUSTER)
-        kind = kind_of(route, query)
-        gate = self._gates.get(kind) or self._new_gate(kind)
-        call = HttpCall(
-            services,
-            request,
-            target.place.id_text,
-            target.query_text,
-            arrived_at_s,
-            query or NO_QUERY,
-        )
-        call.gate = gate
-        problem = None if gate.is_open(arrived_at_s) else await self._wait(kind, call)
-        problem = problem or self._problem_with(request, query, cluster_id)
+        call, problem = await self._admit(request, target, route, arrived_at_s)
+        begun = None
         if problem is not None:
             is_write = route is not None and route.is_write
             reply = self._problem(problem, is_write=is_write)
@@ -152,33 +138,74 @@ class Middleware:
             for_page = await self._page.answer(request, target.path, target.query_text)
             reply = for_page or self._without_route(target.place, target.path)
         else:
-            assert query is not None
-            index_of = request.headers.get(INDEX_CLUSTER_HEADER)
-            if query and index_of and index_of not in {"*", services.admin.cluster_id}:
-                query = call.query = {**query, "index": "0"}
-            if target.query_text and route is not target.quiet_route:
-                check = self._parameter_checks[route.name]
-                call.warnings = tuple(check.warnings(query, target.query_text))
-            try:
-                reply = await self._answer(call, route)
-            finally:
-                if call.has_waited and call.is_gone() and not target.may_wait:
-                    call.gate.note_abandoned(call)
-            if call.is_replayed:
-                reply.headers += REPLAYED
-            if cluster_id := cluster_id or (index_of and services.admin.cluster_id):
-                reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
+            begun = call
+            reply = await self._serve(call, route, target)
         self._finish_headers(request, reply)
         if self._guards.audit is not None:
-            begun = call if problem is None and route is not None else None
             await self._guards.record(request, reply, route=route, call=begun)
+        sent = await self._send(call, reply)
+        self._count(request, reply, route, target, arrived_at_s)
+        return sent
+
+    async def _admit(
+        self,
+        request: web.BaseRequest,
+        target: Target,
+        route: Route | None,
+        arrived_at_s: float,
+    ) -> tuple[HttpCall, Problem | None]:
+        """Wait for the request's turn; return its call, and why it is refused, if it is."""
+        call = HttpCall(
+            self._services,
+            request,
+            target.place.id_text,
+            target.query_text,
+            arrived_at_s,
+            target.query or NO_QUERY,
+        )
+        kind = kind_of(route, target.query)
+        call.gate = self._gates.get(kind) or self._new_gate(kind)
+        if not call.gate.is_open(arrived_at_s) and (
+            problem := await self._wait(kind, call)
+        ):
+            return call, problem
+        if target.query is None:
+            return call, TOO_MANY_PARAMETERS
+        cluster_id = request.headers.get(X_CLUSTER)
+        if cluster_id and cluster_id != self._services.admin.cluster_id:
+            return call, OTHER_CLUSTER
+        return call, self._origins.problem_with(request)
+
+    async def _serve(self, call: HttpCall, route: Route, target: Target) -> Reply:
+        """Check the query, let the route answer, and name the cluster if the caller asks."""
+        admin = self._services.admin
+        headers = call.request.headers
+        index_of = headers.get(INDEX_CLUSTER_HEADER)
+        if call.query and index_of and index_of not in {"*", admin.cluster_id}:
+            # Another cluster's index means nothing here, so the query must not block.
+            call.query = {**call.query, "index": "0"}
+        if target.query_text and route is not target.quiet_route:
+            check = self._parameter_checks[route.name]
+            call.warnings = tuple(check.warnings(call.query, target.query_text))
+        try:
+            reply = await self._answer(call, route)
+        finally:
+            if call.has_waited and call.is_gone() and not target.may_wait:
+                assert isinstance(call.gate, Gate)
+                call.gate.note_abandoned(call)
+        if call.is_replayed:
+            reply.headers += REPLAYED
+        if cluster_id := headers.get(X_CLUSTER) or (index_of and admin.cluster_id):
+            reply.headers += f"{CLUSTER_HEADER}: {cluster_id}\r\n".encode()
+        return reply
+
+    async def _send(self, call: HttpCall, reply: Reply) -> Sent:
         if type(reply) in _ENDLESS:
             call.begin_long_wait()
         else:
             call.connection().is_answering = True
-        sent = await send(request, reply, now_s=services.clock.now_ns() // NANOSECONDS)
-        self._count(request, reply, route, target, arrived_at_s)
-        return sent
+        now_s = self._services.clock.now_ns() // NANOSECONDS
+        return await send(call.request, reply, now_s=now_s)
 
     def _count(
         self,
@@ -245,15 +272,6 @@ class Middleware:
         request_id = request.headers.get(X_REQUEST_ID)
         if request_id is not None:
             reply.headers += _request_id_line(request_id)
-
-    def _problem_with(
-        self, request: web.BaseRequest, query: Query | None, cluster_id: str | None
-    ) -> Problem | None:
-        if query is None:
-            return TOO_MANY_PARAMETERS
-        if cluster_id and cluster_id != self._services.admin.cluster_id:
-            return OTHER_CLUSTER
-        return self._origins.problem_with(request)
 
     def _resolve(self, request: web.BaseRequest) -> Target:
         """Route a request target and parse its query; short ones that recur are cached."""
