@@ -157,3 +157,11 @@ _STRICT: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 def setting_in(environment: Mapping[str, str], name: str) -> str:
     """Return the variable `NODESTATE_name`, or else Nomad's, or else ""."""
     return environment.get(f"NODESTATE_{name}") or environment.get(f"NOMAD_{name}", "")
+
+
+def common_length(text: str, other: str) -> int:
+    """Return how many characters two texts share at their start."""
+    for length, (one, two) in enumerate(zip(text, other, strict=False)):
+        if one != two:
+            return length
+    return min(len(text), len(other))

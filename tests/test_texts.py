@@ -5,7 +5,7 @@ import codecs
 import pytest
 
 from nodestate.errors import TextError
-from nodestate.texts import decode_json, decode_text, read_text
+from nodestate.texts import common_length, decode_json, decode_text, read_text
 
 SAVED = "name = 'é'\r\n"
 
@@ -66,3 +66,8 @@ def test_a_mistake_in_json_is_found(text, where, found):
 def test_what_only_one_parser_refuses_is_refused(text, reason):
     with pytest.raises(TextError, match=rf"web\.json: {reason}"):
         decode_json(text, "web.json")
+
+
+@pytest.mark.parametrize(("other", "length"), [("", 0), ("axc", 1), ("abcd", 3)])
+def test_the_common_length_ends_at_a_difference_or_an_end(other, length):
+    assert common_length("abc", other) == length

@@ -6,7 +6,6 @@ It is for people: indexes, time stamps and bookkeeping are left out, and long va
 from collections.abc import Iterator
 from functools import cache
 from itertools import islice
-from os.path import commonprefix
 from typing import Any, Final
 
 import msgspec
@@ -25,6 +24,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import Condition, Node, NodeEvent
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import NO_TIME
+from nodestate.texts import common_length
 from nodestate.wire.history import FieldChange
 
 FIELDS_MAX: Final = 64
@@ -165,7 +165,7 @@ def _event_text(event: NodeEvent | TaskEvent) -> str:
 
 def _change(path: str, before: Any, after: Any) -> FieldChange:
     if isinstance(before, str) and isinstance(after, str):
-        skipped = len(commonprefix([before, after])) - CONTEXT_LENGTH  # noqa: RUF071  no paths
+        skipped = common_length(before, after) - CONTEXT_LENGTH
         if skipped > 0 and max(len(before), len(after)) > VALUE_LENGTH_MAX:
             before, after = f"…{before[skipped:]}", f"…{after[skipped:]}"
     name = path.removeprefix(".")

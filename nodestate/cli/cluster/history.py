@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
-from os.path import commonprefix
 from typing import Annotated, Any, Final
 
 from msgspec.structs import replace
@@ -39,6 +38,7 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.node_id import typed_digits
 from nodestate.model.text import Timestamp, format_duration
+from nodestate.texts import common_length
 from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, RecordChange
 
 ENTRIES_DEFAULT: Final = 50
@@ -522,7 +522,7 @@ def _field_text(field: FieldChange, *, verbose: bool) -> str:
     name, is_whole = _word(field.name), verbose or field.name.endswith("Events")
     before, after = field.before, field.after
     if type(before) is type(after) is str and not verbose:
-        skipped = len(commonprefix([before, after])) - CONTEXT_LENGTH  # noqa: RUF071  no paths
+        skipped = common_length(before, after) - CONTEXT_LENGTH
         if skipped > 0 and max(len(before), len(after)) > VALUE_LENGTH_MAX:
             before, after = f"…{before[skipped:]}", f"…{after[skipped:]}"
     if field.before in (None, ""):
