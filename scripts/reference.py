@@ -46,12 +46,14 @@ from nodestate.local.processes import take_free_ports
 from nodestate.logs import LogFeed
 from nodestate.model.job import GroupSummary, JobStatus
 from nodestate.secret import new_cluster_key
+from nodestate.wire.nodes import INDEX_CLUSTER_HEADER, REQUIRE_LEADER_HEADER
 from scripts.job_reference import job_page
 from scripts.pages import NOTE, row, table
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 READING: Final = ("index", "wait", "stale", "consistent")
 """What reads of replicated data take."""
+WATCHING: Final = (REQUIRE_LEADER_HEADER, INDEX_CLUSTER_HEADER)
 EVERYWHERE: Final = ("id", "pretty", "region", "X-Request-Id", "Idempotency-Key")
 
 _API: Final = f"""\
@@ -67,6 +69,8 @@ how to repeat a write, and what errors mean.
   settings and `/v1/system/…`.
 - *reading* stands for {", ".join(f"`{name}`" for name in READING)}. All requests take
   `pretty` and `region`.
+- Reads that can block, and the event stream, take the headers
+  {" and ".join(f"`{name}`" for name in WATCHING)}.
 - "Needs" is the permission that is required with ACLs on: see [Access control](access.md).
 """
 _COMMANDS: Final = f"""\
@@ -170,7 +174,9 @@ def api_page() -> str:
 
 def _request_row(request: str, operation: Mapping[str, Any]) -> str:
     names = [_name_of(parameter) for parameter in operation["parameters"]]
-    own = [f"`{name}`" for name in names if name not in {*READING, *EVERYWHERE}]
+    own = [
+        f"`{name}`" for name in names if name not in {*READING, *WATCHING, *EVERYWHERE}
+    ]
     if set(READING) <= set(names):
         cannot_block = any(one.get("deprecated") for one in operation["parameters"])
         own.insert(0, "*reading* (cannot block)" if cannot_block else "*reading*")
