@@ -22,6 +22,12 @@ from nodestate.model.outcome import PERMISSION_DENIED, RefusalCode, Refused
 from nodestate.ports import Recovery
 
 NO_LEADER: Final = "No cluster leader"
+SHORTEST_BODIES: Final = (
+    'the shortest bodies are {"Node": {"External": true, "Name": "web1"}} for a machine without '
+    'an agent, and {"Node": {"ID": "<uuid>", "SecretID": "<uuid>", "Name": "web2", '
+    '"Attributes": {"kernel.name": "linux"}, "Datacenter": "dc1"}} for an agent'
+)
+"""Ends the refusal of an incomplete registration over HTTP."""
 OUTCOME_UNKNOWN: Final = (
     "outcome unknown: not applied before the deadline, and it may still be; "
     "read the node to find out, or ask again with the same Idempotency-Key"

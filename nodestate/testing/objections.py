@@ -8,6 +8,7 @@ import re
 import zlib
 from typing import Final, NamedTuple
 
+from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.client.messages import WARNING_HEADER
 from nodestate.testing.proxy import Exchange
 
@@ -60,9 +61,8 @@ class Objections:
 
     def sentences(self) -> list[str]:
         texts = sorted(self._mistakes.values())
-        if (
-            not self._has_written
-        ):  # beside a good write, a 404 or 409 may be the tool's plan
+        # Beside a good write, a 404 or 409 may be the tool's plan.
+        if not self._has_written:
             texts += self._refused_writes.values()
         if len(texts) > OBJECTIONS_MAX:
             texts[OBJECTIONS_MAX:] = ["the servers objected to further requests"]
@@ -109,4 +109,6 @@ def _answer_in(start: bytes, *, has_body: bool) -> _Answer | None:
             body, ANSWER_BYTES_MAX
         )
     line = " ".join(body.decode(errors="replace").split())
-    return answer._replace(error=_QUOTED.sub('"…"', line)[:ERROR_CHARACTERS_MAX])
+    error, examples, _ = line.partition(f"; {SHORTEST_BODIES}")
+    masked = _QUOTED.sub('"…"', error)[:ERROR_CHARACTERS_MAX]
+    return answer._replace(error=masked + examples)

@@ -7,8 +7,8 @@ import json
 import msgspec
 import pytest
 
-from nodestate.api.endpoints.registrations import SHORTEST_BODIES
 from nodestate.calls import agents as agent_calls
+from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes

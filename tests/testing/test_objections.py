@@ -7,6 +7,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.testing import testbed
 from nodestate.testing.proxy import Exchange, plain_answer
 from nodestate.testing.trials import REQUESTS_KEPT_MAX
@@ -106,6 +107,14 @@ def test_no_secret_is_told(search):
         'PUT /v1/b got 400: the value "…" is bad',
         'PUT /v1/c got 400: found "…"',
         "PUT /v1/var/a got 409",
+    ]
+
+
+def test_the_example_bodies_of_a_registration_are_told_whole(search):
+    answer = plain_answer(400, f'no "hush" here; {SHORTEST_BODIES}', {})
+
+    assert told(search(("PUT /v1/nodes", answer))) == [
+        f'PUT /v1/nodes got 400: no "…" here; {SHORTEST_BODIES}'
     ]
 
 

@@ -12,7 +12,12 @@ from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import ProblemError, problem_of, too_large
+from nodestate.calls.problems import (
+    SHORTEST_BODIES,
+    ProblemError,
+    problem_of,
+    too_large,
+)
 from nodestate.calls.sent_nodes import hint_for, read_node, unused_node_keys
 from nodestate.clock import Pace
 from nodestate.errors import RequestError
@@ -28,11 +33,6 @@ from nodestate.wire.nodes import (
     RegistrationSent,
 )
 
-SHORTEST_BODIES: Final = (
-    'the shortest bodies are {"Node": {"External": true, "Name": "web1"}} for a machine without '
-    'an agent, and {"Node": {"ID": "<uuid>", "SecretID": "<uuid>", "Name": "web2", '
-    '"Attributes": {"kernel.name": "linux"}, "Datacenter": "dc1"}} for an agent'
-)
 _INCOMPLETE: Final = " for client registration"
 """The end of Nomad's texts for a missing part of a node."""
 
