@@ -1121,3 +1121,16 @@ async def test_a_pipe_that_closes_after_the_headline_begins_no_node(fleet):
 
     assert (ran.code, fleet.rebooted, fleet.closed()) == (1, [], [])
     assert ran.hint == "to go on, run the same again"
+
+
+async def test_a_closed_pipe_ends_the_wait_for_a_suspected_node(empty):
+    await empty.add("web1")
+    await empty.run_job("db", 1)
+    await empty.add("web2")
+    empty._do(SuspectNodes, keys=(empty.node("web2").id.replace("-", ""),))
+
+    ran = await empty.roll("web1", "-yes", out=Grep(1, "Outage"))
+
+    assert (ran.code, empty.rebooted) == (1, [])
+    assert ran.err.startswith("Roll stopped: its output was closed")
+    assert empty.node("web1").last_drain is None

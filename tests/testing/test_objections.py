@@ -9,6 +9,7 @@ import pytest
 
 from nodestate.calls.problems import SHORTEST_BODIES
 from nodestate.testing import testbed
+from nodestate.testing.objections import Objections
 from nodestate.testing.proxy import Exchange, plain_answer
 from nodestate.testing.trials import REQUESTS_KEPT_MAX
 from tests.cli.conftest import run_command
@@ -130,3 +131,18 @@ def test_a_tool_that_fails_without_faults_is_told_too(search):
 
     assert ran.code == 2
     assert f"{DRAIN} got 404: node not found" in ran.err
+
+
+def test_the_answer_to_head_is_told_without_a_body(search):
+    head = plain_answer(400, "no", {}).removesuffix(b"no")
+
+    assert told(search(("HEAD /v1/a", head), (DRAIN, GOOD))) == ["HEAD /v1/a got 400"]
+
+
+def test_a_stream_is_not_kept_after_its_head():
+    exchange = Exchange("s", "GET", "/v1/event/stream", "")
+    Objections().follow(exchange, is_write=False)
+
+    exchange.note_answer(b"HTTP/1.1 200 OK\r\n\r\n")
+
+    assert exchange.on_piece is None
