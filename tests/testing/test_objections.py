@@ -146,3 +146,9 @@ def test_a_stream_is_not_kept_after_its_head():
     exchange.note_answer(b"HTTP/1.1 200 OK\r\n\r\n")
 
     assert exchange.on_piece is None
+
+
+def test_an_error_of_unknown_length_is_told_without_its_text(search):
+    answer = b"HTTP/1.1 404 Not Found\r\nContent-Type: text/plain\r\n\r\nno"
+
+    assert told(search((DRAIN, answer))) == [f"{DRAIN} got 404"]
