@@ -209,3 +209,13 @@ def test_strangers_and_namesakes_are_refused():
 
     assert "not configured here" in unformed.judge(PeerClaim("D", "d1", None))
     assert "this is server 'A'" in unformed.judge(PeerClaim("A", "a9", None))
+
+
+def test_a_recorded_cluster_is_never_written_again():
+    disk = MemoryDisk()
+    formed = DirectoryIdentity("A", "i", "c1")
+
+    assert record_cluster(disk, formed, "c1") == formed
+    with pytest.raises(FormationError, match="two clusters"):
+        record_cluster(disk, formed, "c2")
+    assert disk.names() == []

@@ -1,12 +1,13 @@
 """A journal whose files are deleted, replaced or cut under a running server."""
 
 import asyncio
+import errno
 import shutil
 
 import pytest
 from structlog.testing import CapturingLogger
 
-from nodestate.errors import CorruptRecordError
+from nodestate.errors import CorruptRecordError, JournalError
 from nodestate.ports import DirectoryIdentity
 from nodestate.replication.rescue import CHECK_S, NOT_SAVED
 from nodestate.replication.wipes import mark_if_wiped, set_rescue_aside
@@ -128,6 +129,21 @@ async def test_a_stop_writes_a_lost_identity_again_unless_wiped(cluster, leader)
     await guard.check_at_stop()
     assert "identity" not in disk.names()
     assert saved_indexes(disk)
+
+
+@with_cluster(1, **SLOW)
+async def test_a_stop_writes_nothing_but_what_is_lost(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    guard = leader.replica.journal_guard
+    saved = await leader.replica.snapshots.save(deadline_s=9)
+    disk.failing["create"] = errno.ENOSPC
+    await guard.check_at_stop()
+    assert not guard.loss
+
+    disk.failing.clear()
+    disk.remove_file(saved.name)
+    await guard.check_at_stop()
+    assert saved.name in disk.names()
 
 
 @pytest.mark.parametrize("left", ["identity", FIRST])
@@ -295,6 +311,21 @@ async def test_no_foreign_directory_is_reclaimed(on_files, tmp_path, found, is_f
     assert disk.is_path_foreign() == is_foreign
     assert (tmp_path / "moved/new").exists() == is_foreign
     assert (data / "lock").exists() != is_foreign
+
+
+async def test_no_name_changes_beside_a_foreign_identity(on_files, tmp_path):
+    disk, _, _ = on_files
+    disk.set_owner(DirectoryIdentity("a", "i"))
+    staged = disk.stage_file("new")
+    await staged.append(b"x")
+    foreign = encode_identity(DirectoryIdentity("a", "j"))
+    (tmp_path / "data/identity").write_bytes(foreign)
+
+    with pytest.raises(JournalError, match="another server's data"):
+        await staged.finish()
+    staged.abandon()
+    with pytest.raises(JournalError, match="another server's data"):
+        disk.remove_file(FIRST)
 
 
 async def test_a_copy_that_took_the_directorys_place_does_not_start(on_files, tmp_path):
