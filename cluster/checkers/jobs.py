@@ -276,6 +276,8 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
     paced: dict[GroupKey, None] = {}
     for event in changes:
         marked = event.allocation
+        if marked.is_terminal and before.allocations[marked.id].is_migrating:
+            continue  # a handover ends a move, and begins none; a purge may precede it
         strategy = drain_of(before, marked.node_key)
         if strategy is None:
             yield PACING, f"{marked.name} moves, and {marked.node_name} does not drain"
@@ -286,8 +288,6 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
                 strategy, at_ns
             ):
                 yield PACING, f"{marked.name} moves before all others"
-        elif marked.is_terminal and before.allocations[marked.id].is_migrating:
-            continue  # a handover ends a move, and begins none
         elif marked.deployment_status and marked.deployment_status.healthy is False:
             continue  # what was judged unhealthy is not held back: it takes no health away
         elif not (is_forced(strategy, at_ns) or is_canary(marked)):
