@@ -68,9 +68,8 @@ class Places:
         )
         gone_by_number = dict((yield from mapped(lambda one: (one.index, one), gone)))
         claims = [*sets.counted(), *gone_by_number.values()]
-        claimed = taken.union(gone_by_number)
         away = yield from mapped(attrgetter("index"), sets.away)
-        highest = max((0, *claimed, *away))
+        highest = max((0, *taken, *gone_by_number, *away))
         if len(claims) <= self._open_count and highest in self._numbers:
             sets.gaps = set(gone_by_number)
             return []
@@ -86,13 +85,7 @@ class Places:
         sets.gaps = won - taken
         # An unknown original goes with its number. On its return it would otherwise displace
         # a healthy instance, although its own machine may just have booted.
-        originals = yield from filtered(
-            lambda one: (
-                one.index not in won
-                and (one.index in claimed or one.index not in self._numbers)
-            ),
-            sets.away,
-        )
+        originals = yield from filtered(lambda one: one.index not in won, sets.away)
         # The worst first, since a large scale-down takes several plans.
         worst_first = claims[::-1] + originals
         by_id = dict((yield from mapped(lambda one: (one.id, one), worst_first)))

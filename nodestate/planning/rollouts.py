@@ -23,6 +23,7 @@ from nodestate.fsm.availability import (
     is_serving,
 )
 from nodestate.fsm.deployments import is_rolled_out
+from nodestate.fsm.shutdowns import stays
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     FAILED,
@@ -460,7 +461,10 @@ class Rollout:
         is_current = self._versions.is_current
         # A failed one cannot be updated in place, and would never become healthy.
         failed = yield from filtered(
-            lambda one: one.is_terminal and not is_current(one), kept
+            lambda one: (
+                one.is_terminal and not (is_current(one) or stays(self._state, one))
+            ),
+            kept,
         )
         candidates = dict(
             (yield from mapped(lambda one: (one.id, one), outdated + failed))

@@ -311,3 +311,10 @@ def test_a_run_after_a_stop_waits_until_a_lost_higher_number_must_have_stopped()
 
     assert numbers(cluster.register(job(**FENCED)).rest()) == []
     assert numbers(cluster.after(120)) == [0]
+
+
+def test_an_unknown_original_of_a_finished_number_does_not_come_back():
+    cluster = spread_over(1, 1, **BATCH, **PATIENT).add(roomy(3))
+    cluster.lose(1).rest().after(60).report(*cluster.on(3), client_status="complete")
+
+    assert numbers(scale(cluster, 1).back(1).rest()) == [1]

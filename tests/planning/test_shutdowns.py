@@ -349,3 +349,13 @@ def test_before_state_version_8_a_shutdown_moves_everything(version, stays):
 
     assert bool(cluster.kept_ids()) is stays
     assert bool(hold_of(cluster.node, SHUTDOWN).until.ns) is stays
+
+
+def test_an_update_leaves_failed_work_with_state_to_its_rebooting_node():
+    cluster = Rebooting(with_group(service("old", 2), **STICKY), has_spare=True)
+    cluster.fail(cluster.old).rest().shut_down().go_down()
+
+    cluster.register(with_group(service("new", 2, max_parallel=2), **STICKY)).rest()
+    assert not cluster.on(1)
+
+    assert cluster.boot().versions() == [1, 1]

@@ -143,6 +143,8 @@ class Referee:
                 n: ids for n, ids in self.instances.items() if n in wanted
             }
         self.scaled_away -= set(range(count))
+        # A node that returns takes back as many as the service lacks, whatever their numbers.
+        self.scaled_away -= _numbers(one for one in world.live() if one.is_reconnected)
 
     def _check_promotion(self, world):
         for one in map(world.state.allocations.get, self.canary_ids):
