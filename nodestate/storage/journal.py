@@ -92,8 +92,6 @@ class SegmentUse(msgspec.Struct, gc=False):
     highest_index: int
     written_bytes: int = 0
     checksum: int = 0
-    compared_stamp: FileStamp | None = None
-    """A later stamp with which the file had that checksum, so that it is read only once."""
 
     def note_written(self, data: bytes | memoryview) -> None:
         self.written_bytes += len(data)
@@ -744,30 +742,14 @@ class Journal:
     async def find_loss(self) -> str:
         """Describe the first needed segment that is not in its place, or return ""."""
         for segment in tuple(self._segments):
-            loss = await self._loss_of(segment_name(segment.number), segment.stamp)
-            is_closed = segment.number != self._number
-            if loss and is_closed and await self._is_same_anyway(segment):
-                continue
+            # On sshfs and overlayfs, only an open file keeps its inode number.
+            is_open = segment.number == self._number
+            name = segment_name(segment.number)
+            loss = await self._loss_of(name, segment.stamp, is_open=is_open)
             # Judged after the wait, during which a compaction may have begun.
             if loss and segment.number > self._discarded_number:
                 return loss
         return ""
-
-    async def _is_same_anyway(self, segment: SegmentUse) -> bool:
-        """Say whether a closed segment with another inode number has the right content.
-
-        On sshfs and overlayfs, only an open file keeps its inode number.
-        """
-        try:
-            found = await self._disk.stamp_of(segment_name(segment.number))
-            if found is None or found.byte_count != segment.stamp.byte_count:
-                return False
-            is_new = found != segment.compared_stamp
-            if is_new and await self._has_what_was_written(segment):
-                segment.compared_stamp = found
-        except JournalError:
-            return False
-        return found == segment.compared_stamp
 
     async def find_change(self) -> str:
         """Describe the first segment whose content this journal did not write, or return "".
@@ -812,14 +794,16 @@ class Journal:
             self._durable_file = self._disk.open_file(DURABLE_FILE)
             displaced.close()
 
-    async def _loss_of(self, name: str, expected: FileStamp) -> str:
+    async def _loss_of(
+        self, name: str, expected: FileStamp, *, is_open: bool = True
+    ) -> str:
         try:
             found = await self._disk.stamp_of(name)
         except JournalError as error:
             return str(error)
         if found is None:
             return f"{name} is gone"
-        if found.inode != expected.inode:
+        if is_open and found.inode != expected.inode:
             return f"{name} was replaced by another file"
         if found.byte_count != expected.byte_count:
             return f"{name} no longer has {expected.byte_count} bytes"

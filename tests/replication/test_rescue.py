@@ -248,37 +248,6 @@ async def test_only_the_open_segment_must_keep_its_inode(
     assert await journal.find_change() == ""
 
 
-async def test_a_closed_segment_with_another_inode_is_judged_by_its_content(
-    on_files, tmp_path
-):
-    _, journal, _ = on_files
-    path = tmp_path / "data" / segment_name(1)
-    original = path.rename(tmp_path / "original")
-
-    path.write_bytes(bytes(original.stat().st_size))
-
-    for _ in range(2):
-        assert await journal.find_loss() == f"{path.name} was replaced by another file"
-    shutil.copy(original, path)
-    assert await journal.find_loss() == ""
-
-
-async def test_closed_segments_are_whole_once_their_directory_is_back(
-    on_files, tmp_path
-):
-    disk, journal, _ = on_files
-    path = tmp_path / "data"
-    original = path.rename(tmp_path / "original")
-    shutil.copytree(original, path)
-    assert "was replaced" in await journal.find_loss()
-    disk.reclaim()
-
-    shutil.rmtree(path)
-    original.rename(path)
-
-    assert await journal.find_loss() == ""
-
-
 @pytest.mark.parametrize(
     ("number", "content", "is_told"),
     [
