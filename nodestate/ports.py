@@ -525,7 +525,7 @@ class StagedFile(Protocol):
 class Disk(Protocol):
     """A server's data directory. Whatever goes wrong is a `JournalError`.
 
-    Names are those in the directory that was locked, wherever it has been moved. Only
+    Names are those in the directory that was locked, wherever it has been moved. Only `is_in_place`,
     `is_path_foreign`, `reclaim` and `stamp_of` look at the path, as the next start will.
     """
 
@@ -534,6 +534,9 @@ class Disk(Protocol):
 
     def set_owner(self, owner: DirectoryIdentity) -> None:
         """From now on, add or remove no file beside a foreign identity."""
+
+    async def is_in_place(self) -> bool:
+        """Say whether the path leads to this directory, with its lock and no foreign identity."""
 
     def is_path_foreign(self) -> bool:
         """Say whether the directory at the path has another's identity; on any thread."""

@@ -112,7 +112,10 @@ class JournalGuard:
 
     async def _check(self) -> None:
         was_lost = bool(self.loss)
+        is_in_place = await self._disk.is_in_place()
         loss = await self._journal.find_loss()
+        if is_in_place and not (loss or was_lost):
+            return  # the calls below would hold up the event loop on a stalled disk
         self._note(FOREIGN_PATH if self._disk.is_path_foreign() else loss)
         if self.loss:
             return

@@ -84,6 +84,12 @@ class SystemDisk:
     def set_owner(self, owner: DirectoryIdentity) -> None:
         self._directory.owner = owner
 
+    async def is_in_place(self) -> bool:
+        def look() -> bool:
+            return self._holds_path() and not self._directory.is_foreign()
+
+        return await asyncio.wrap_future(self._maker.submit(look))
+
     def is_path_foreign(self) -> bool:
         owner = self._directory.owner
         with (
@@ -96,13 +102,15 @@ class SystemDisk:
     def reclaim(self) -> None:
         """Take the directory at the path, if ours or its lock was removed or replaced."""
         self._path = self._current_path()
-        with suppress(OSError):
-            lock = (self._path / LOCK_NAME).stat()
-            if self._directory.is_at(self._path) and self._holds(lock):
-                return
-        if not self.is_path_foreign():
+        if not (self._holds_path() or self.is_path_foreign()):
             with _as_journal_error("lock", self._path):
                 self._take_path(self._directory.owner)
+
+    def _holds_path(self) -> bool:
+        with suppress(OSError):
+            lock = (self._path / LOCK_NAME).stat()
+            return self._directory.is_at(self._path) and self._holds(lock)
+        return False
 
     def _current_path(self) -> Path:
         try:

@@ -46,6 +46,20 @@ async def test_a_server_saves_its_state_at_once_and_at_the_stop(cluster, leader)
 
 
 @with_cluster(1, **SLOW)
+async def test_only_a_displaced_directory_is_used_on_the_event_loop(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    calls = []
+    disk.is_path_foreign = lambda: calls.append("is_path_foreign")
+    disk.reclaim = lambda: calls.append("reclaim")
+    await asyncio.sleep(CHECK_S + 1)
+    assert calls == []
+
+    disk.is_in_place = lambda: asyncio.sleep(0, result=False)
+    await asyncio.sleep(CHECK_S)
+    assert calls == ["is_path_foreign", "reclaim"]
+
+
+@with_cluster(1, **SLOW)
 async def test_the_state_is_saved_once_a_full_disk_has_room(cluster, leader):
     disk = cluster.disks[leader.server_id]
     disk.remove_file(FIRST)
@@ -286,11 +300,23 @@ async def test_files_that_were_moved_to_a_new_directory_are_followed(
     disk, _, _ = on_files
     old = (tmp_path / "data").rename(tmp_path / "old")
     shutil.copytree(old, tmp_path / "data", copy_function=shutil.move)
+    assert not await disk.is_in_place()
 
     disk.reclaim()
     disk.replace_file("new", b"")
 
     assert (tmp_path / "data/new").exists()
+    assert await disk.is_in_place()
+
+
+async def test_a_directory_without_its_lock_is_not_in_place(on_files, tmp_path):
+    disk, _, _ = on_files
+    lock = tmp_path / "data/lock"
+
+    lock.unlink()
+    assert not await disk.is_in_place()
+    lock.touch()
+    assert not await disk.is_in_place()
 
 
 @pytest.mark.parametrize(
@@ -321,6 +347,7 @@ async def test_no_name_changes_beside_a_foreign_identity(on_files, tmp_path):
     foreign = encode_identity(DirectoryIdentity("a", "j"))
     (tmp_path / "data/identity").write_bytes(foreign)
 
+    assert not await disk.is_in_place()
     with pytest.raises(JournalError, match="another server's data"):
         await staged.finish()
     staged.abandon()

@@ -67,6 +67,9 @@ class MemoryDisk:
     def set_owner(self, owner: DirectoryIdentity) -> None:
         """Do nothing: no other directory can take this one's place."""
 
+    async def is_in_place(self) -> bool:
+        return True
+
     def is_path_foreign(self) -> bool:
         return False
 
