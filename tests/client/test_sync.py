@@ -315,6 +315,13 @@ def test_who_waits_in_another_thread_is_told_when_it_is_stopped(loop):
     assert hanging.has_ended
 
 
+# Python warns of a fork beside threads, and such a fork is what these two tests are about.
+forks_beside_threads = pytest.mark.filterwarnings(
+    "ignore:This process .* is multi-threaded:DeprecationWarning"
+)
+
+
+@forks_beside_threads
 def test_who_uses_it_after_a_fork_is_told_what_to_do(loop):
     reading, writing = os.pipe()
 
@@ -336,6 +343,7 @@ def test_who_uses_it_after_a_fork_is_told_what_to_do(loop):
     assert told == "the client was used before a fork: make another one after it"
 
 
+@forks_beside_threads
 def test_what_was_not_used_before_a_fork_can_be_after_it():
     loop = LoopThread()
 
