@@ -52,6 +52,7 @@ def pytest_runtestloop(session):
 def _hand_out(session, files, workers):
     """Give each worker that asks a file's number, and pass its reports to pytest."""
     hook = session.config.hook
+    terminal = session.config.pluginmanager.get_plugin("terminalreporter")
     numbers = iter(range(len(files)))
     alive = set(workers)
     running = {}
@@ -74,6 +75,9 @@ def _hand_out(session, files, workers):
                     config=session.config, data=content
                 )
                 hook.pytest_runtest_logreport(report=report)
+                if report.failed:
+                    # The summary may be an hour away, and is lost if the run is killed.
+                    terminal.write(f"\nfailed: {report.nodeid}\n", flush=True)
             else:
                 hook.pytest_warning_recorded.call_historic(kwargs=content)
 
