@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
+from cluster.checkers.instances import DONE
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -153,6 +154,18 @@ def test_a_scenario_without_faults_is_kept_too():
 def test_what_once_failed_does_not_fail_again(path):
     """The shortest scenarios of faults that were found; each file's name says which."""
     assert storm.play(read_scenario(path)).violations == ()
+
+
+KNOWN_FAULTS = {"killed-copies-of-returned-batch-work-are-complete": DONE}
+"""The promise that each scenario still breaks. After a mend, move the file up one folder."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", KNOWN_FAULTS)
+def test_a_known_fault_breaks_only_its_promise(name):
+    played = storm.play(read_scenario(SCENARIO_FILES / "known" / f"{name}.toml"))
+
+    assert {one.promise for one in played.violations} == {KNOWN_FAULTS[name]}
 
 
 # A simulated run is a history like any other
