@@ -144,7 +144,8 @@ class Referee:
             }
         self.scaled_away -= set(range(count))
         # A node that returns takes back as many as the service lacks, whatever their numbers.
-        self.scaled_away -= _numbers(one for one in world.live() if one.is_reconnected)
+        if not world.scene.is_batch:
+            self.scaled_away -= _numbers(x for x in world.live() if x.is_reconnected)
 
     def _check_promotion(self, world):
         for one in map(world.state.allocations.get, self.canary_ids):
