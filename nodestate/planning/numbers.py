@@ -132,9 +132,22 @@ class Places:
 
     def _has_ended(self, one: Allocation) -> bool:
         # Lost tasks run until `stop_on_client_after`, and a single writer relies on that wait.
-        if one.client_status == LOST:
+        if one.client_status == LOST and self._may_have_stayed(one):
             return self._inputs.stopped_at_ns(one) <= self._inputs.now_ns
         return one.is_terminal
+
+    def _may_have_stayed(self, one: Allocation) -> bool:
+        """Say whether a number beyond the count may have outlasted the scale-down.
+
+        Its own version shows that only after its update, so a sticky group takes no chance.
+        """
+        job = self._inputs.view.job_of(one)
+        group = job.group(one.task_group) if job else None
+        return (
+            group is None
+            or one.index >= group.count
+            or self._group.ephemeral_disk.sticky
+        )
 
     def _instance(self, claim: Allocation) -> Allocation:
         """Return the outgoing allocation in place of its copy that has ended."""

@@ -318,3 +318,23 @@ def test_an_unknown_original_of_a_finished_number_does_not_come_back():
     cluster.lose(1).rest().after(60).report(*cluster.on(3), client_status="complete")
 
     assert numbers(scale(cluster, 1).back(1).rest()) == [1]
+
+
+def test_a_run_after_a_stop_waits_for_no_lost_number_that_was_scaled_away():
+    cluster = scale(spread_over(1, 1, **FENCED).lose(2).rest(), 1).add(roomy(3))
+
+    assert numbers(cluster.deregister().rest().register(job(**FENCED)).rest()) == [0]
+
+
+def test_a_scale_up_waits_for_no_lost_number_beyond_the_count():
+    cluster = scale(spread_over(2, 1, **FENCED).lose(2).rest(), 1).add(roomy(3))
+
+    assert numbers(scale(cluster, 2)) == [0, 1]
+
+
+def test_a_run_after_a_stop_waits_for_a_sticky_number_that_stayed_without_its_update():
+    changed = job(user="new", **FENCED, **STICKY)
+    cluster = spread_over(1, 1, **FENCED, **STICKY).drain(1).register(changed).rest()
+    cluster.lose(2).rest().deregister().rest().add(roomy(3))
+
+    assert numbers(cluster.register(changed).rest()) == []
