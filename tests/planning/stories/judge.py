@@ -76,6 +76,10 @@ class Referee:
             previous = world.state.allocations.get(previous.previous_allocation)
         # Of two copies after a disconnect, either may be the one that goes on.
         for old in [previous] if previous in disks else disks:
+            # A new version of a batch job runs work that had ended again, with an empty disk.
+            is_rerun = world.scene.is_batch and old.job_version < new.job_version
+            if is_rerun and world.tasks[old.id] is Task.FAILED:
+                continue
             if home(old) == home(new) and old is not previous:
                 raise BrokenPromiseError(
                     Promise.DISK,
