@@ -83,9 +83,15 @@ def overlooks_an_outage_of_all_servers(real: Any, node: Any, *more: Any) -> Any:
 
 
 @flaw(ONE_STAYS, SILENCE, 0)
-def keeps_both_copies_after_a_doubt(patch: Patches) -> None:
+@instead_of(reconcile, "_stop_reconnect_losers")
+def keeps_both_copies_after_a_doubt(
+    real: Any, inputs: Any, sets: Any, found: Any, *more: Any
+) -> Any:
     """A service that returns from a doubt runs on beside its replacement."""
-    patch.put(reconcile, "_stop_reconnect_losers", lambda *_: ())
+    # The losers must still leave `sets`, or they would be stopped as beyond the count.
+    stop_count = len(found.stops)
+    yield from real(inputs, sets, found, *more)
+    del found.stops[stop_count:]
 
 
 @flaw(FOLLOWED, SILENCE, 0)
