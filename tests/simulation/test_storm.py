@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.instances import DONE
+from cluster.checkers.instances import ALONE, DONE
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -156,7 +156,10 @@ def test_what_once_failed_does_not_fail_again(path):
     assert storm.play(read_scenario(path)).violations == ()
 
 
-KNOWN_FAULTS = {"killed-copies-of-returned-batch-work-are-complete": DONE}
+KNOWN_FAULTS = {
+    "a-canary-starts-beside-its-own-version-after-a-purge": ALONE,
+    "killed-copies-of-returned-batch-work-are-complete": DONE,
+}
 """The promise that each scenario still breaks. After a mend, move the file up one folder."""
 
 
