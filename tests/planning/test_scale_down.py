@@ -338,3 +338,10 @@ def test_a_run_after_a_stop_waits_for_a_sticky_number_that_stayed_without_its_up
     cluster.lose(2).rest().deregister().rest().add(roomy(3))
 
     assert numbers(cluster.register(changed).rest()) == []
+
+
+def test_a_run_after_a_stop_waits_for_no_fenced_number_that_was_moved():
+    cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
+    cluster.drain(2, -1).rest().deregister().rest().add(roomy(3))
+
+    assert numbers(cluster.register(job(**FENCED)).rest()) == [0]

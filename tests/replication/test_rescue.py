@@ -364,3 +364,24 @@ async def test_a_copy_that_took_the_directorys_place_does_not_start(on_files, tm
 
     with pytest.raises(CorruptRecordError, match="but was durable"):
         open_journal(disk)
+
+
+@with_cluster(1, **SLOW)
+async def test_a_loss_ends_when_the_journal_is_back(cluster, leader):
+    disk = cluster.disks[leader.server_id]
+    stamp_of = disk.stamp_of
+    disk.stamp_of = lambda _: asyncio.sleep(0)
+    await asyncio.sleep(CHECK_S + 1)
+    assert leader.replica.journal_guard.loss
+
+    disk.stamp_of = stamp_of
+    await asyncio.sleep(CHECK_S)
+    assert not leader.replica.journal_guard.loss
+
+
+async def test_reclaiming_a_directory_in_its_place_opens_nothing(on_files):
+    disk, _, _ = on_files
+
+    disk.reclaim()
+
+    assert len(disk._directories) == 1
