@@ -111,7 +111,6 @@ class Places:
         return not is_stopped and loser.client_status != COMPLETE
 
     def _winners_of_service(self, claims: list[Allocation]) -> Steps[list[Allocation]]:
-        versions = self._inputs.view.versions_of(self._job.key)
         first, second = yield from _first_of_each_name(claims)
         winners: list[Allocation] = []
         for count, one in enumerate(first + second, 1):
@@ -120,21 +119,25 @@ class Places:
             place = self._steady_count + len(winners)
             if place >= self._group.count:
                 break
-            # A scale-up, or a run after a stop, brings back no number beyond the count.
-            is_called_off = (
-                self._has_ended(self._instance(one))
-                and one.index not in self._numbers
-                and not _has_always_had(place, one, versions)
-            )
-            if not is_called_off:
+            if not self._is_called_off(one, place):
                 winners.append(one)
         return winners
 
-    def _has_ended(self, one: Allocation) -> bool:
-        # Lost tasks run until `stop_on_client_after`, and a single writer relies on that wait.
-        if one.client_status == LOST and self._may_have_stayed(one):
-            return self._inputs.stopped_at_ns(one) <= self._inputs.now_ns
-        return one.is_terminal
+    def _is_called_off(self, claim: Allocation, place: int) -> bool:
+        """Say whether a scale-up, or a run after a stop, would revive a number beyond the count."""
+        one = self._instance(claim)
+        if not one.is_terminal or claim.index in self._numbers:
+            return False
+        counts = _later_counts(claim, self._inputs.view.versions_of(self._job.key))
+        # Lost tasks run until `stop_on_client_after`. A single writer relies on that wait, also
+        # if its job is stopped and run meanwhile.
+        if (
+            one.client_status == LOST
+            and self._inputs.now_ns < self._inputs.stopped_at_ns(one)
+            and self._may_have_stayed(one)
+        ):
+            counts.discard(0)
+        return any(count <= place for count in counts)
 
     def _may_have_stayed(self, one: Allocation) -> bool:
         """Say whether a number beyond the count may have outlasted the scale-down.
@@ -231,14 +234,14 @@ def _first_of_each_name(
     return list(best.values()), others
 
 
-def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
-    """Say whether each version after the allocation's own has had this place, counted from 0."""
+def _later_counts(ended: Allocation, versions: Iterable[Job]) -> set[int]:
+    """Return the group's counts in the versions after the allocation's own; a stop has 0."""
+    counts: set[int] = set()
     for later in versions:
         if (
             later.create_index == ended.job_create_index
             and later.version > ended.job_version
         ):
             group = later.group(ended.task_group)
-            if later.stop or group is None or group.count <= place:
-                return False
-    return True
+            counts.add(0 if later.stop or group is None else group.count)
+    return counts

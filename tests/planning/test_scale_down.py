@@ -326,10 +326,19 @@ def test_a_run_after_a_stop_waits_for_no_lost_number_that_was_scaled_away():
     assert numbers(cluster.deregister().rest().register(job(**FENCED)).rest()) == [0]
 
 
-def test_a_scale_up_waits_for_no_lost_number_beyond_the_count():
-    cluster = scale(spread_over(2, 1, **FENCED).lose(2).rest(), 1).add(roomy(3))
+@pytest.mark.parametrize("disk", [{}, STICKY])
+def test_a_scale_up_waits_for_no_lost_number_beyond_the_count(disk):
+    cluster = scale(spread_over(2, 1, **FENCED, **disk).lose(2).rest(), 1)
 
-    assert numbers(scale(cluster, 2)) == [0, 1]
+    assert numbers(scale(cluster.add(roomy(3)), 2)) == [0, 1]
+
+
+def test_a_scale_up_from_nothing_waits_until_a_lost_higher_number_must_have_stopped():
+    cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
+    scale(cluster.lose(2).rest(), 0).add(roomy(3))
+
+    assert numbers(scale(cluster, 1)) == []
+    assert numbers(cluster.after(120)) == [0]
 
 
 def test_a_run_after_a_stop_waits_for_a_sticky_number_that_stayed_without_its_update():
