@@ -128,29 +128,19 @@ class Places:
         one = self._instance(claim)
         if not one.is_terminal or claim.index in self._numbers:
             return False
-        counts = _later_counts(claim, self._inputs.view.versions_of(self._job.key))
-        # Lost tasks run until `stop_on_client_after`. A single writer relies on that wait, also
-        # if its job is stopped and run meanwhile.
+        view = self._inputs.view
+        versions = view.versions_of(self._job.key)
+        # Lost tasks run until `stop_on_client_after`, and a single writer relies on that wait.
         if (
             one.client_status == LOST
             and self._inputs.now_ns < self._inputs.stopped_at_ns(one)
-            and self._may_have_stayed(one)
         ):
-            counts.discard(0)
-        return any(count <= place for count in counts)
-
-    def _may_have_stayed(self, one: Allocation) -> bool:
-        """Say whether a number beyond the count may have outlasted the scale-down.
-
-        Its own version shows that only after its update, so a sticky group takes no chance.
-        """
-        job = self._inputs.view.job_of(one)
-        group = job.group(one.task_group) if job else None
-        return (
-            group is None
-            or one.index >= group.count
-            or self._group.ephemeral_disk.sticky
-        )
+            if one.index >= _count_in(view.job_of(one), one):
+                return False  # this number had outlasted the scale-down
+            if self._group.ephemeral_disk.sticky:
+                # Its own version shows that only after its update, so a stop ends no wait.
+                versions = [later for later in versions if not later.stop]
+        return not _has_always_had(place, claim, versions)
 
     def _instance(self, claim: Allocation) -> Allocation:
         """Return the outgoing allocation in place of its copy that has ended."""
@@ -234,14 +224,17 @@ def _first_of_each_name(
     return list(best.values()), others
 
 
-def _later_counts(ended: Allocation, versions: Iterable[Job]) -> set[int]:
-    """Return the group's counts in the versions after the allocation's own; a stop has 0."""
-    counts: set[int] = set()
-    for later in versions:
-        if (
-            later.create_index == ended.job_create_index
-            and later.version > ended.job_version
-        ):
-            group = later.group(ended.task_group)
-            counts.add(0 if later.stop or group is None else group.count)
-    return counts
+def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
+    """Say whether each version after the allocation's own has had this place, counted from 0."""
+    return all(
+        not later.stop and place < _count_in(later, ended)
+        for later in versions
+        if later.create_index == ended.job_create_index
+        and later.version > ended.job_version
+    )
+
+
+def _count_in(version: Job | None, one: Allocation) -> int:
+    """Return the count of the allocation's group in a version, 0 if there is no such group."""
+    group = version.group(one.task_group) if version else None
+    return group.count if group else 0

@@ -327,10 +327,26 @@ def test_a_run_after_a_stop_waits_for_no_lost_number_that_was_scaled_away():
 
 
 @pytest.mark.parametrize("disk", [{}, STICKY])
-def test_a_scale_up_waits_for_no_lost_number_beyond_the_count(disk):
-    cluster = scale(spread_over(2, 1, **FENCED, **disk).lose(2).rest(), 1)
+@pytest.mark.parametrize("count", [0, 1])
+def test_a_scale_up_waits_for_no_lost_number_beyond_the_count(disk, count):
+    cluster = scale(spread_over(2, 1, **FENCED, **disk).lose(2).rest(), count)
 
     assert numbers(scale(cluster.add(roomy(3)), 2)) == [0, 1]
+
+
+def test_scaling_down_and_up_ends_no_wait_for_a_lost_number_that_had_stayed():
+    cluster = scale(spread_over(1, 2, **FENCED).drain(1, -1).rest(), 2)
+    scale(cluster.lose(2).rest(), 1).add(roomy(3))
+
+    assert numbers(scale(cluster, 2)) == []
+    assert numbers(cluster.after(120)) == [0, 1]
+
+
+def test_a_higher_number_that_runs_outlasts_a_stop_that_was_never_planned():
+    cluster = scale(spread_over(1, 1).drain(1, -1).rest(), 1).add(roomy(3))
+    wanted = cluster.job
+
+    assert numbers(cluster.deregister().register(wanted).rest()) == [1]
 
 
 def test_a_scale_up_from_nothing_waits_until_a_lost_higher_number_must_have_stopped():
