@@ -13,6 +13,7 @@ import shlex
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -106,6 +107,13 @@ def test_the_guides_work_and_only_a_reboot_stops_tasks():
                 shell.kill()
 
     assert not any(reader.unplayed.values())
+
+
+def test_the_story_names_each_heading_that_has_blocks():
+    """The story itself finds a forgotten block only at its end, in the tests of a release."""
+    story = Path(__file__).read_text(encoding="utf-8")
+
+    assert [one for one in blocks_by_heading() if f'"{one}"' not in story] == []
 
 
 def blocks_by_heading():
@@ -421,6 +429,14 @@ def keep_an_audit_log(reader):
     until(lambda: '"who":"unknown"' in file.read_text())
 
 
+def give_a_server_its_addresses_again(reader):
+    """No copy has taken the server's place here, so the command must only do no harm."""
+    reader.play("Try out a copy of a server")
+
+    reader.wait_for_voters(1, 2, 3)
+    reader.wait_for_health()
+
+
 def replace_a_server(reader):
     old, tasks = reader.each("server")[0], reader.tasks(4)
     reader.boot_servers(4)
@@ -524,7 +540,8 @@ def uninstall(reader):
 CHAPTERS = (
     *(start_servers, add_nodes, add_and_uninstall_a_node, run_jobs, use_self),
     *(restart_and_upgrade, reboot_without_a_spare_node, reboot_beside_a_spare_node),
-    *(change_settings, replace_certificates, keep_an_audit_log, replace_a_server),
+    *(change_settings, replace_certificates, keep_an_audit_log),
+    *(give_a_server_its_addresses_again, replace_a_server),
     *(back_up_and_restore, recover, read_warnings, make_the_servers_nodes, uninstall),
     use_one_machine,
 )
