@@ -326,8 +326,7 @@ def test_a_run_after_a_stop_waits_for_no_lost_number_that_was_scaled_away():
     assert numbers(cluster.deregister().rest().register(job(**FENCED)).rest()) == [0]
 
 
-@pytest.mark.parametrize("disk", [{}, STICKY])
-@pytest.mark.parametrize("count", [0, 1])
+@pytest.mark.parametrize(("disk", "count"), [({}, 0), ({}, 1), (STICKY, 1)])
 def test_a_scale_up_waits_for_no_lost_number_beyond_the_count(disk, count):
     cluster = scale(spread_over(2, 1, **FENCED, **disk).lose(2).rest(), count)
 
@@ -365,8 +364,51 @@ def test_a_run_after_a_stop_waits_for_a_sticky_number_that_stayed_without_its_up
     assert numbers(cluster.register(changed).rest()) == []
 
 
+def test_a_scale_to_0_ends_no_wait_for_a_sticky_number_that_stayed_without_its_update():
+    changed = job(user="new", **FENCED, **STICKY)
+    cluster = spread_over(1, 1, **FENCED, **STICKY).drain(1).register(changed).rest()
+    scale(cluster.lose(2).rest(), 0).add(roomy(3))
+
+    assert numbers(scale(cluster, 1)) == []
+    assert numbers(cluster.after(120)) == [0]
+
+
 def test_a_run_after_a_stop_waits_for_no_fenced_number_that_was_moved():
     cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
     cluster.drain(2, -1).rest().deregister().rest().add(roomy(3))
 
     assert numbers(cluster.register(job(**FENCED)).rest()) == [0]
+
+
+def test_a_group_that_was_removed_comes_back_without_its_higher_number():
+    cluster = scale(spread_over(1, 1).drain(1, -1).rest(), 1).lose(2).rest()
+    cluster.register(job(Name="other")).rest().register(job())
+
+    assert numbers(cluster.add(roomy(3)).rest()) == [0]
+
+
+def test_a_stop_before_an_instance_began_takes_no_place_away():
+    cluster = spread_over(1).deregister().rest().add(roomy(2)).register(job()).rest()
+    cluster.set_eligibility(2, "ineligible")
+    scale(cluster.add(roomy(3)), 2).set_eligibility(3, "ineligible")
+    scale(cluster.drain(2, -1).rest(), 1).lose(3).rest()
+
+    assert numbers(cluster.add(roomy(4)).rest()) == [1]
+
+
+def test_the_wait_for_a_lost_higher_number_ends_at_its_very_time():
+    cluster = scale(spread_over(1, 1, **FENCED).drain(1, -1).rest(), 1)
+    scale(scale(cluster.lose(2).rest(), 0).add(roomy(3)), 1)
+    waits = [one.wait_until.ns for one in cluster.state.evaluations.values()]
+    cluster.now_ns = max(waits)
+
+    assert numbers(cluster.rest()) == [0]
+
+
+def test_an_outgoing_higher_number_whose_copy_failed_outlasts_an_unplanned_stop():
+    cluster = scale(spread_over(1, 1).drain(1, -1).rest(), 1).add(roomy(3))
+    cluster.drain(2, start_first=True).move()
+    cluster.settle().fail(*cluster.on(3))
+    cluster.deregister().register(job()).add(roomy(4))
+
+    assert numbers(cluster.rest()) == [1]
