@@ -138,8 +138,8 @@ class Places:
             if one.index >= _count_in(view.job_of(one), one):
                 return False  # this number had outlasted the scale-down
             if self._group.ephemeral_disk.sticky:
-                # Its own version shows that only after its update, so neither a stop nor a
-                # count of 0 ends the wait.
+                # A number that stayed without its update looks like one that was scaled away.
+                # To be safe, neither a stop nor a count of 0 ends the wait.
                 versions = [x for x in versions if not x.stop and _count_in(x, one)]
         return not _has_always_had(place, claim, versions)
 
