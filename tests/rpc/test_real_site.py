@@ -19,6 +19,7 @@ from tests.rpc.box import (
     open_agents_ports,
     play_in_box,
 )
+from tests.rpc.traefik import write_default_certificate
 from tests.waiting import until
 
 TRAEFIK = ROOT / ".data/traefik/bin/traefik"
@@ -125,6 +126,8 @@ def start_traefik(directory, server_url):
     flags = (
         "global.checknewversion=false",
         f"entrypoints.web.address=127.0.0.1:{port}",
+        f"providers.file.filename={write_default_certificate(directory, 'traefik')}",
+        "providers.file.watch=false",
         "providers.providersthrottleduration=100ms",
         f"providers.nomad.endpoint.address={server_url}",
         "providers.nomad.exposedbydefault=false",
@@ -221,7 +224,7 @@ def a_site(directory):
             until(lambda: not client.nodes.read(first).drain)
             until(lambda: serving_nodes() == [second, second])
             until(lambda: answers[-10:] == ["client2"] * 10)
-        assert set(answers) == {"client1", "client2"}
+        assert set(answers) == {"client1", "client2"}, set(answers)
         nomad(url, "var", "put", "-force", "nomad/jobs/reader", "word=second")
         until(lambda: is_rendered("second"))
         assert nomad(url, "service", "info", "web").count(second[:8]) == 2

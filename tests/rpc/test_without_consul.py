@@ -18,6 +18,7 @@ from tests.rpc.box import nomad, play_in_box
 from tests.rpc.docker import IMAGE, Docker
 from tests.rpc.test_real_site import TRAEFIK, visit, visiting
 from tests.rpc.test_real_stories import SECOND, ask, job, running_site, task
+from tests.rpc.traefik import write_default_certificate
 from tests.waiting import read_until, until
 
 PROMETHEUS = ROOT / ".data/prometheus/bin/prometheus"
@@ -123,6 +124,8 @@ def start_traefik(directory, name, consul):
         "entryPoints": {"web": {"address": web}, "traefik": {"address": api}},
         "api": {"insecure": True},
     }
+    tls_file = write_default_certificate(directory, name)
+    settings["providers"]["file"] = {"filename": tls_file, "watch": False}
     path = directory / f"{name}.yml"
     path.write_text(yaml.safe_dump(settings))
     until(lambda: read(f"http://{consul}", "/v1/agent/self"))
