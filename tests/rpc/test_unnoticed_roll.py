@@ -3,8 +3,8 @@
 The test plays the roll that starts first. `python -m tests.rpc.test_unnoticed_roll` also
 plays the two controls, and prints the figures of docs/internals/performance.md.
 
-Traefik has the manual's settings, and the nodes are asked in turn for the SRV record. No agent is
-restarted, and heartbeat TTLs are a day.
+Traefik has the manual's settings and a default certificate, and the nodes are asked in turn for
+the SRV record. No agent is restarted, and heartbeat TTLs are a day.
 """
 
 import asyncio

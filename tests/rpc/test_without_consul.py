@@ -115,7 +115,10 @@ def start_agent(site, name, *flags, **more):
 
 
 def start_traefik(directory, name, consul):
-    """Start Traefik with the manual's settings; return the URLs of its routes and its API."""
+    """Start Traefik with the manual's settings and a default certificate.
+
+    Return the URLs of its routes and its API.
+    """
     manual = (ROOT / "docs/jobs/services.md").read_text()
     (text,) = re.findall(r"( +providers:\n.*?) +END\n", manual, re.DOTALL)
     web, api = free_address(), free_address()
