@@ -28,7 +28,7 @@ from nodestate.history import copying
 from nodestate.history.recorder import HISTORY_KEY, History
 from nodestate.model.command import AskOfMember, CollectGarbage, FinishRestore
 from nodestate.model.event import Event
-from nodestate.model.outcome import Origin, Request
+from nodestate.model.outcome import Origin
 from nodestate.observers import Observer, Observers
 from nodestate.ports import (
     Disk,
@@ -552,7 +552,7 @@ class Replica:
     ) -> None:
         state = self._state
         command = envelope.command
-        request = Request(envelope.origin, envelope.floor, envelope.idempotency)
+        request = envelope.request()
         is_timed = index % ENTRIES_PER_TIMING == 0
         if not is_timed:
             applied = machine.apply(state, index, command, request, decided)

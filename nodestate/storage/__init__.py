@@ -8,4 +8,7 @@ format; `snapshots` is the store of snapshot files, `snapshot_format` their form
 before a restart. Everything has a checksum: damage to the journal or a snapshot is found when
 the file is read, and is never skipped: a server does not start on such a file, and a running
 server writes a damaged snapshot again from memory.
+
+Commands read a running server's directory through `read_only`, without its lock:
+`journal_reader` yields the records, and `stored_log` says what they make of each entry.
 """

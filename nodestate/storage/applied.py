@@ -43,17 +43,16 @@ class AppliedFile:
     def __init__(self, disk: Disk, incarnation: str) -> None:
         self._disk = disk
         self._boot_id = disk.boot_id()
-        # A file that is left over from another data directory fails its checksum.
-        self._seed = zlib.crc32(incarnation.encode())
+        self._seed = _seed_of(incarnation)
         content = disk.read_file(APPLIED_FILE) or b""
-        self.found = found = self._decode(content)
+        self.found = found = decode_mark(content, incarnation, self._boot_id)
         self._exact: tuple[int, int] | None = None
         blank = bytes(_MARK.size + _CHECKSUM.size)
         wanted = blank if found is None else content
         if found is not None and found.is_exact:
             # From here on a power cut must not leave a mark that says it was synced.
             self._exact = found.at_index, found.term
-            wanted = self._encode(self._boot_id, *self._exact)
+            wanted = _encode(self._seed, self._boot_id, *self._exact)
         if wanted != content:
             disk.replace_file(APPLIED_FILE, wanted)
         self._mapped: MappedFile | None = None
@@ -68,7 +67,7 @@ class AppliedFile:
         """Mark an entry; no state after a later one may ever have been shown."""
         self._exact = index, term
         if self._mapped is not None:
-            self._mapped.write(self._encode(self._boot_id, index, term))
+            self._mapped.write(_encode(self._seed, self._boot_id, index, term))
 
     def close(self) -> None:
         """Make the mark durable; no later state may be shown from here on."""
@@ -78,19 +77,31 @@ class AppliedFile:
         if self._exact is None:
             return
         try:
-            self._disk.replace_file(APPLIED_FILE, self._encode(_SYNCED, *self._exact))
+            self._disk.replace_file(
+                APPLIED_FILE, _encode(self._seed, _SYNCED, *self._exact)
+            )
         except JournalError as error:
             # The mark stays as the death of the process would have left it.
             log.warning("applied index not synced", error=str(error))
 
-    def _encode(self, boot_id: bytes, index: int, term: int) -> bytes:
-        mark = _MARK.pack(boot_id, index, term)
-        return mark + _CHECKSUM.pack(zlib.crc32(mark, self._seed))
 
-    def _decode(self, content: bytes) -> AppliedMark | None:
-        if len(content) != _MARK.size + _CHECKSUM.size:
-            return None
-        boot_id, index, term = _MARK.unpack_from(content)
-        if content != self._encode(boot_id, index, term):
-            return None
-        return AppliedMark(index, term, is_exact=boot_id in (self._boot_id, _SYNCED))
+def decode_mark(
+    content: bytes, incarnation: str, this_boot_id: bytes = b""
+) -> AppliedMark | None:
+    """Return the mark in the file's content, `None` if there is no valid one."""
+    if len(content) != _MARK.size + _CHECKSUM.size:
+        return None
+    boot_id, index, term = _MARK.unpack_from(content)
+    if content != _encode(_seed_of(incarnation), boot_id, index, term):
+        return None
+    return AppliedMark(index, term, is_exact=boot_id in (this_boot_id, _SYNCED))
+
+
+def _seed_of(incarnation: str) -> int:
+    # A file that is left over from another data directory fails its checksum.
+    return zlib.crc32(incarnation.encode())
+
+
+def _encode(seed: int, boot_id: bytes, index: int, term: int) -> bytes:
+    mark = _MARK.pack(boot_id, index, term)
+    return mark + _CHECKSUM.pack(zlib.crc32(mark, seed))

@@ -36,6 +36,7 @@ _INDEX: Final = struct.Struct("<Q")
 _SEGMENT: Final = struct.Struct("<IQQ")
 _LOG_BASE: Final = struct.Struct("<QQ")
 _HARD_STATE: Final = struct.Struct("<QB")
+_ZEROS: Final = bytes(4096)
 
 RECORD_BYTES_MIN: Final = _HEADER.size
 ENTRY_OVERHEAD_BYTES: Final = _HEADER.size + _ENTRY.size
@@ -168,8 +169,21 @@ def decode_durable(data: bytes) -> int | RecordFault:
     return record if isinstance(record, RecordFault) else record.position
 
 
-def decode_record(data: bytes, offset: int, number: int) -> JournalRecord | RecordFault:
-    """Read the record at `offset` of segment `number`, or say what is wrong with it."""
+def record_bytes(data: bytes, offset: int) -> int:
+    """Return how many bytes from `offset` on `decode_record` needs, as far as `data` tells."""
+    if offset + _HEADER.size > len(data):
+        return _HEADER.size
+    length: int = _HEADER.unpack_from(data, offset)[2]
+    return _HEADER.size + min(length, PAYLOAD_BYTES_MAX)
+
+
+def decode_record(
+    data: bytes, offset: int, number: int, *, data_offset: int = 0
+) -> JournalRecord | RecordFault:
+    """Read the record at `offset` of `data`, or say what is wrong with it.
+
+    `data` is segment `number`, from `data_offset` on.
+    """
     start = offset + _HEADER.size
     if start > len(data):
         return RecordFault(f"the file ends at {len(data)}, inside a record's header")
@@ -184,7 +198,7 @@ def decode_record(data: bytes, offset: int, number: int) -> JournalRecord | Reco
     if end > len(data):
         return RecordFault(f"length {length}, but the file ends at {len(data)}")
     view = memoryview(data)[offset + _CHECKED_FROM : end]
-    found = zlib.crc32(view, zlib.crc32(_PLACE.pack(number, offset)))
+    found = zlib.crc32(view, zlib.crc32(_PLACE.pack(number, data_offset + offset)))
     if found != checksum:
         return RecordFault(f"checksum {found:08x}, expected {checksum:08x}")
     if kind not in _KINDS:
@@ -198,7 +212,7 @@ def scan_segment(data: bytes, number: int, position: int) -> SegmentScan:
     The checksum covers the place of a record, so a copy of one inside an entry's body
     is never taken for evidence, and neither is one that the disk put elsewhere.
     """
-    used = len(data.rstrip(b"\0"))
+    used = _used_bytes(data)
     records: list[JournalRecord] = []
     offset, synced, fault = 0, 0, ""
     while offset < used and not fault:
@@ -287,6 +301,15 @@ def decode_segment(payload: bytes) -> Segment | RecordFault:
         start += _LOG_BASE.size
     hard_state = decode_hard_state(payload[start:])
     return Segment(number, segment_bytes, hard_state, log_end)
+
+
+def _used_bytes(data: bytes) -> int:
+    """Return the length without trailing zeros; `rstrip` alone takes 0.1 s for a new segment."""
+    end = len(data)
+    while data.endswith(_ZEROS, 0, end):
+        end -= len(_ZEROS)
+    start = max(end - len(_ZEROS), 0)
+    return start + len(data[start:end].rstrip(b"\0"))
 
 
 def _order_fault(record: JournalRecord, position: int, *, is_first: bool) -> str:

@@ -132,13 +132,7 @@ class SnapshotStore:
             content = self._disk.read_file(info.name)
             if content is None:
                 raise SnapshotError("it is gone")
-            scanner = SnapshotScanner()
-            loader = StateLoader()
-            for payload in scanner.feed(content):
-                for piece in decode_frame(payload, bytes_max=OWN_FRAME_BYTES_MAX):
-                    loader.feed(piece)
-            _check_identity(scanner.finish(), info)
-            return self._loaded(loader)
+            return self._loaded(load_content(content, info))
 
     def receive(self, index: int, term: int, byte_count: int) -> "Receiving":
         """Begin to receive a snapshot; `SnapshotError` if it is too large."""
@@ -293,6 +287,17 @@ class SnapshotStore:
                 f"it is the one of entry {meta.index}, term {meta.term}"
             )
         return info
+
+
+def load_content(content: bytes, wanted: SnapshotMeta) -> StateLoader:
+    """Check and load a whole file, which must be the `wanted` snapshot; raises `SnapshotError`."""
+    scanner = SnapshotScanner()
+    loader = StateLoader()
+    for payload in scanner.feed(content):
+        for piece in decode_frame(payload, bytes_max=OWN_FRAME_BYTES_MAX):
+            loader.feed(piece)
+    _check_identity(scanner.finish(), wanted)
+    return loader
 
 
 async def release(state: State, clock: Clock) -> None:

@@ -1,0 +1,204 @@
+"""One server's log, as a reader of its data directory sees it: which entries stand, and how far."""
+
+from bisect import bisect_right
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+
+from nodestate.errors import FormationError
+from nodestate.ports import DirectoryIdentity
+from nodestate.storage.applied import APPLIED_FILE, decode_mark
+from nodestate.storage.identity import IDENTITY_FILE, decode_identity
+from nodestate.storage.journal_reader import FaultFound, JournalReader
+from nodestate.storage.read_only import ReadableDirectory
+from nodestate.storage.records import (
+    JournalRecord,
+    LogBase,
+    RecordFault,
+    RecordKind,
+    decode_entry,
+    decode_segment,
+    decode_snapshot_mark,
+    decode_truncation,
+)
+
+MARK_READS_MAX: Final = 3
+"""The server writes its mark without a lock, so a read can get half of a new one."""
+
+EntryKey = tuple[int, int]
+"""Index and term, which name one entry in the whole cluster."""
+
+
+class Fate(Enum):
+    """What the journal's later records did to an entry."""
+
+    IN_LOG = auto()
+    REPLACED = auto()
+    DISCARDED = auto()
+    """An installed snapshot took the log's place. It may have another entry at this index."""
+
+
+class StoredEntry(msgspec.Struct, gc=False):
+    """An entry; `position` is the number of its record in the journal."""
+
+    index: int
+    term: int
+    position: int
+    body: bytes
+    fate: Fate = Fate.IN_LOG
+
+    @property
+    def key(self) -> EntryKey:
+        return self.index, self.term
+
+
+class StoredLog:
+    """Call `read_mark` and then `read_journal`, and both again to follow a running server.
+
+    `entries` is the log, without a gap up to `last_index`. `dropped` has the entries that have
+    left the log. `fault` is what ended the last reading.
+    """
+
+    def __init__(self, directory: ReadableDirectory) -> None:
+        self.directory = directory
+        self._reader = JournalReader(directory)
+        self.identity: DirectoryIdentity | None = None
+        self.mark: LogBase | None = None
+        self.fault: FaultFound | None = None
+        self.entries: list[StoredEntry] = []
+        self.dropped: list[StoredEntry] = []
+        self.last_index = 0
+        self.applied_index = 0
+        self._position = 0
+
+    def close(self) -> None:
+        self._reader.close()
+
+    @property
+    def first_index(self) -> int:
+        return self.last_index + 1 - len(self.entries)
+
+    @property
+    def applied_indexes(self) -> range:
+        return range(self.first_index, self.applied_index + 1)
+
+    @property
+    def damage(self) -> str:
+        fault = self.fault
+        return fault.as_damage() if fault is not None and fault.was_durable else ""
+
+    def entry_at(self, index: int) -> StoredEntry | None:
+        offset = index - self.first_index
+        return self.entries[offset] if 0 <= offset < len(self.entries) else None
+
+    def is_applied(self, entry: StoredEntry) -> bool:
+        return entry.fate is Fate.IN_LOG and entry.index <= self.applied_index
+
+    def read_mark(self) -> None:
+        """Read which entry the server has applied last; `mark` stays if there is no valid one."""
+        try:
+            identity = decode_identity(self.directory.read_file(IDENTITY_FILE) or b"")
+        except FormationError:
+            return
+        if self.identity and self.identity.incarnation != identity.incarnation:
+            # The directory was emptied, and the server has begun another journal.
+            self._reader.close()
+            self._begin_anew()
+            self.mark = None
+            self.fault = None
+        self.identity = identity
+        for _ in range(MARK_READS_MAX):
+            content = self.directory.read_file(APPLIED_FILE) or b""
+            if mark := decode_mark(content, identity.incarnation):
+                self.mark = LogBase(mark.at_index, mark.term)
+                return
+
+    def read_journal(self) -> list[StoredEntry]:
+        """Read the new records, and return the entries that were added, dropped or applied.
+
+        Nothing behind damage is ever read. Raises `JournalError` as `JournalReader.read` does.
+        """
+        if self.damage:
+            return []
+        self.fault = None
+        changed: list[StoredEntry] = []
+        for found in self._reader.read():
+            if isinstance(found, FaultFound):
+                self.fault = found
+            else:
+                changed += self._take(found)
+        if self.mark is not None:
+            changed += self.apply_up_to(self._last_index_towards(self.mark))
+        return changed
+
+    def apply_up_to(self, index: int) -> list[StoredEntry]:
+        """Count the log's entries up to `index` as applied, and return those that were not."""
+        start = max(self.applied_index + 1 - self.first_index, 0)
+        stop = max(index + 1 - self.first_index, 0)
+        self.applied_index = max(self.applied_index, index)
+        return self.entries[start:stop]
+
+    def forget_up_to(self, index: int) -> None:
+        """Free the applied entries up to `index`, so that following needs no more memory."""
+        del self.entries[
+            : max(min(index, self.applied_index) + 1 - self.first_index, 0)
+        ]
+
+    def _last_index_towards(self, mark: LogBase) -> int:
+        """Return the last index from which this log certainly leads to `mark`, 0 if none does.
+
+        A server may apply an entry before its journal has that entry. The journal then ends
+        earlier, or still has a deposed leader's entries, so the index alone proves nothing.
+        An entry of the mark's term does lead to the mark: one leader wrote both, in one row.
+        """
+        count = bisect_right(self.entries, mark.term, key=lambda entry: entry.term)
+        count = min(count, mark.index + 1 - self.first_index)
+        if count <= 0 or self.entries[count - 1].term != mark.term:
+            return 0
+        return self.entries[count - 1].index
+
+    def _take(self, record: JournalRecord) -> list[StoredEntry]:
+        """Do to the log what the record says, and return the entries that it adds or drops."""
+        changed = []
+        if record.kind == RecordKind.ENTRY:
+            entry = decode_entry(record.payload)
+            changed = [
+                StoredEntry(entry.index, entry.term, record.position, entry.body)
+            ]
+            self.entries += changed
+            self.last_index = entry.index
+        elif record.kind == RecordKind.TRUNCATE:
+            index = decode_truncation(record.payload)
+            changed = self._drop_from(index, Fate.REPLACED)
+            self.last_index = index - 1
+        elif record.kind == RecordKind.SNAPSHOT:
+            index = decode_snapshot_mark(record.payload).index
+            changed = self._drop_from(index + 1, Fate.REPLACED)
+            changed += self._drop_from(0, Fate.DISCARDED)
+            self.last_index = index
+        elif record.kind == RecordKind.SEGMENT and record.position != self._position:
+            # The segments before this one were compacted before they were read.
+            self._begin_anew()
+            header = decode_segment(record.payload)
+            if not isinstance(header, RecordFault) and header.log_end is not None:
+                self.last_index = header.log_end.index
+        self._position = record.position
+        return changed
+
+    def _begin_anew(self) -> None:
+        """Forget what was read: no record will tell what became of those entries."""
+        self._drop_from(0, Fate.DISCARDED)
+        self.dropped = []
+        self.last_index = 0
+        self.applied_index = 0
+        self._position = 0
+
+    def _drop_from(self, index: int, fate: Fate) -> list[StoredEntry]:
+        dropped = []
+        while self.entries and self.entries[-1].index >= index:
+            entry = self.entries.pop()
+            entry.fate = fate
+            dropped.append(entry)
+        self.dropped += dropped
+        return dropped
