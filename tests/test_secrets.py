@@ -130,6 +130,9 @@ def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path):
     outputs = {
         "log": server.log(),
         "journal": command("operator", "journal", str(tmp_path / "server" / "data")),
+        "events": command(
+            "operator", "journal", "-events", str(tmp_path / "server" / "data")
+        ),
         "snapshot": command("operator", "snapshot", "inspect", str(snapshot)),
         "state": command("operator", "snapshot", "state", str(snapshot)),
     }
@@ -137,6 +140,7 @@ def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path):
     assert len(world.heard) > 300
     assert '"request answered"' in outputs["log"]
     assert "acl.token.upsert" in outputs["journal"]
+    assert "acl.token_upserted" in outputs["events"]
     assert BROUGHT_ACCESSOR in outputs["state"]
     assert [*leaks(world)] == []
     assert [

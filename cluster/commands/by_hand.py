@@ -17,12 +17,12 @@ from typing_extensions import override
 
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.real.servers import CHECKOUT
+from nodestate.cli.cluster.local import show_status
 from nodestate.cli.cluster.up import (
     DEMO_HELP,
     NODE_HELP,
     NODES_HELP,
     chosen_guests,
-    show_status,
 )
 from nodestate.cli.flags import UsageError
 from nodestate.local.cluster import CONFIGS, LocalCluster, Wording, put_json

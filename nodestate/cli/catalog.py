@@ -16,17 +16,18 @@ from nodestate.cli.session import DECLARED, Command
 
 _DECLARATION: Final = re.compile(rb'\n@command\(\s*(?:"([^"]+)")?')
 _LISTED_FIRST: Final = (
-    "cluster/up", "cluster/agent", "node/nodes", "inventory/registration",
-    "inventory/probing", "inventory/node_watch", "inventory/outages",
+    "cluster/up", "cluster/local", "cluster/agent", "node/nodes",
+    "inventory/registration", "inventory/probing", "inventory/node_watch", "inventory/outages",
     "node/node_agent", "node/metadata",
     "node/drains", "node/join_tokens", "node/conditions", "roll/roll", "node/node_pools",
     "node/holds", "node/node_rules", "job/jobs", "job/batch", "job/erasures", "job/restarts",
     "job/starts", "job/scaling", "job/deployments", "job/work", "job/tasks", "job/shell",
     "job/evaluations", "cluster/any_status", "cluster/history", "job/services",
     "access/namespaces", "access/variables", "access/locks", "access/acl",
-    "cluster/operator", "cluster/doctor", "cluster/root_keys", "cluster/importing",
-    "cluster/requests", "cluster/figures", "cluster/folders", "cluster/tls",
-    "node/simulate_agents", "cluster/fault_search", "cluster/page", "completion",
+    "cluster/operator", "cluster/journal", "cluster/doctor", "cluster/root_keys",
+    "cluster/importing", "cluster/requests", "cluster/figures", "cluster/folders",
+    "cluster/tls", "node/simulate_agents", "cluster/fault_search", "cluster/page",
+    "completion",
 )  # fmt: skip
 """The order of the reference. A file needs no entry: other files follow, by their names."""
 

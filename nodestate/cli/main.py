@@ -34,8 +34,8 @@ nodestate keeps a live record of your machines: which are up, which may take
 work, and who changed what. It is HashiCorp Nomad's Nodes API in Python, with
 event-sourced state in a replicated log built on PySyncObj."""
 
-# Faster imports. These tricks change process-wide state, so only `main` and `agent` use
-# them, never library code.
+# Faster imports. These tricks change process-wide state, so only commands use them, never
+# library code.
 
 
 @contextlib.contextmanager

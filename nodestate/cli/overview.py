@@ -18,7 +18,7 @@ USES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "Local cluster": {
         "up": "Start a cluster on this machine: begin here",
-        "local": "Break the local cluster, heal it, or stop it",
+        "local": "Break the local cluster, heal it, show its log, or stop it",
     },
     "Finding bugs": {
         "test": "Find your tool's bugs by running it under faults",
@@ -67,7 +67,7 @@ GROUPS: Final[Mapping[str, Mapping[str, str]]] = {
         "For scripts and services": "heartbeat evaluate route-dns",
     },
     "local": {
-        "The cluster of 'nodestate up'": "status down",
+        "The cluster of 'nodestate up'": "status log down",
         "Break the cluster": "kill isolate pause silence",
         "Repair the cluster": "heal restart resume revive",
     },

@@ -365,15 +365,26 @@ def columns(
     return "\n".join(
         glue.join(
             [
-                *(
-                    cell + " " * (widths[n] - _width(cell))
-                    for n, cell in enumerate(row[:-1])
-                ),
+                *map(padded, row[:-1], widths),
                 row[-1] if row else "",
             ]
         )
         for row in cleaned
     )
+
+
+def padded(text: str, width: int) -> str:
+    return text + " " * (width - _width(text))
+
+
+def fitted(text: str, width: int) -> str:
+    """Return a text that takes at most `width` columns of a terminal; "…" marks a cut."""
+    if _width(text) <= width:
+        return text
+    text = text[: width - 1]
+    while _width(text) >= width:
+        text = text[:-1]
+    return f"{text}…"
 
 
 def _width(text: str) -> int:

@@ -59,6 +59,7 @@ Guest = Callable[[LocalCluster], AbstractAsyncContextManager[Welcome]]
 """Runs beside the servers: entered once they serve, and left before they stop."""
 
 _WITHOUT_GUESTS: Final = ("node register -external -name first", "node status")
+_WITH_ANY_CLUSTER: Final = ("local kill leader", "local log", "local heal")
 
 
 class Keeper:
@@ -334,6 +335,6 @@ def _greeting(
     lines.append(f"  export NODESTATE_ADDR={cluster.addresses}")
     lines += [f"  {line}" for welcome in welcomes for line in welcome.setup]
     commands = [one for welcome in welcomes for one in welcome.commands]
-    commands = [*(commands or _WITHOUT_GUESTS), "local kill leader", "local heal"]
+    commands = [*(commands or _WITHOUT_GUESTS), *_WITH_ANY_CLUSTER]
     lines += [f"  nodestate {command}" for command in commands]
     return "\n".join([*lines, "Ctrl-C stops all."])

@@ -5,6 +5,9 @@ entries are applied to. `proposer` appends commands; `leader_calls` carries the 
 servers that never enter the log. `cluster_time` keeps the time that commands are stamped with.
 `backups` saves snapshots on a schedule, and `rescue` when the journal's files are lost.
 
+Four modules are no part of a server. They show the log to a user: `inspection` one journal,
+`log_rows` and `subjects` several side by side, and `replay` the entries' events.
+
 What holds here:
 
 - Nothing is acknowledged or counted before it is durable. A message that reveals a term or a

@@ -1,37 +1,22 @@
-"""Read a stopped server's journal, for `operator journal`.
+"""Log entries as JSON with field names, and with secrets redacted: for `operator journal`."""
 
-Unlike a server's start, this module repairs nothing: it yields the entries up to the first
-damage, and then reports the damage.
-"""
-
-from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, Protocol
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from typing import Any, Final
 
 import msgspec
 
 from nodestate.errors import JournalError
-from nodestate.model.encoding import encode_json
+from nodestate.model.event import Event
 from nodestate.model.secrets import redacted
 from nodestate.model.text import nomad_name
 from nodestate.raft import entries
 from nodestate.raft.members import Configuration
 from nodestate.raft.messages import Formation
-from nodestate.storage.journal import DURABLE_FILE, present_segments, segment_name
-from nodestate.storage.records import (
-    RECORD_BYTES_MIN,
-    Entry,
-    JournalRecord,
-    RecordFault,
-    RecordKind,
-    SegmentScan,
-    decode_durable,
-    decode_entry,
-    decode_record,
-    decode_segment,
-    decode_snapshot_mark,
-    decode_truncation,
-    scan_segment,
-)
+from nodestate.replication.replay import Replay, Replayed
+from nodestate.storage.journal_reader import FaultFound
+from nodestate.storage.read_only import ReadableDirectory
+from nodestate.storage.stored_log import Fate, StoredEntry, StoredLog
 
 _NAMES: Final = {
     entries.COMMAND: "command",
@@ -40,16 +25,11 @@ _NAMES: Final = {
     entries.FORMATION: "formation",
     entries.CONFIGURATION: "configuration",
 }
-
-
-class JournalFiles(Protocol):
-    """A data directory to read from."""
-
-    def names(self) -> list[str]:
-        """Return the names of the files."""
-
-    def read_file(self, name: str) -> bytes | None:
-        """Return the whole of a file, or `None` if there is none."""
+_NAMES_OF_BODIES: Final[dict[type, str]] = {
+    entries.Noop: _NAMES[entries.NOOP],
+    Formation: _NAMES[entries.FORMATION],
+    Configuration: _NAMES[entries.CONFIGURATION],
+}
 
 
 class EntryFound(
@@ -58,7 +38,8 @@ class EntryFound(
     """One journal entry, decoded for display.
 
     `position` is the number of the entry's record in the journal. `is_replaced` means that the
-    entry was truncated later. `error` says why the body cannot be decoded.
+    entry was truncated later. `error` says why the body cannot be decoded. Only an entry that
+    was replayed has `events`.
     """
 
     index: int
@@ -69,169 +50,80 @@ class EntryFound(
     is_replaced: bool = False
     body: Any = None
     error: str = ""
+    events: Sequence[Event] | None = None
+    note: str = ""
 
 
-class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
-    """Where and why reading stopped early.
+def read_entries(
+    directory: ReadableDirectory,
+    *,
+    first_index: int | None = None,
+    has_events: bool = False,
+    warn: Callable[[str], None] = lambda _: None,
+    on_damage: Callable[[str], None] = lambda _: None,
+) -> Iterator[EntryFound | FaultFound]:
+    """Yield the entries in the journal's order, and then the fault that ended it, if any.
 
-    With `was_durable`, data that had been synced is damaged, and the server will not start.
-    Otherwise the fault is a torn write at the journal's end, which the next start cuts off.
+    Raises `JournalError` if there is no journal, a file cannot be read, or an entry cannot be
+    replayed. `on_damage` is told of each snapshot that cannot be used.
     """
-
-    file: str
-    offset: int
-    reason: str
-    was_durable: bool
-
-
-def read_entries(files: JournalFiles) -> Iterator[EntryFound | FaultFound]:
-    """Yield every entry in the journal's order, and then the fault that ended it, if any.
-
-    Raises `JournalError` if there is no journal, or a file cannot be read. Reads the journal
-    twice, because only later records tell which entries were replaced.
-    """
-    kept_positions = set(_positions_kept(files))
-    for found in _read_records(files):
-        if isinstance(found, FaultFound):
-            yield found
-        elif found.kind == RecordKind.ENTRY:
-            yield _describe(
-                decode_entry(found.payload),
-                found.position,
-                is_replaced=found.position not in kept_positions,
-            )
-
-
-class _KeptEntry(NamedTuple):
-    entry_index: int
-    position: int
+    with closing(StoredLog(directory)) as log:
+        if has_events:
+            log.read_mark()
+        log.read_journal()
+    found = sorted([*log.dropped, *log.entries], key=lambda entry: entry.position)
+    replay = Replay([log], on_damage)
+    wanted_index = max(first_index or 0, 1)
+    oldest_index = min((one.index for one in found), default=log.first_index)
+    reason = "were compacted" if first_index is not None else ""
+    if has_events:
+        _settle_applied(log, warn)
+        applied = range(max(wanted_index, log.first_index), log.applied_index + 1)
+        if applied and not replay.move_to(applied.start - 1):
+            replayable = (index for index in applied if replay.move_to(index - 1))
+            oldest_index = next(replayable, applied.stop)
+            reason = "are too old to replay"
+    if reason and wanted_index < oldest_index:
+        warn(f"beginning at index {oldest_index}: the entries before it {reason}")
+    for entry in found:
+        if entry.index >= max(wanted_index, oldest_index):
+            is_replayed = has_events and log.is_applied(entry)
+            yield _describe(entry, replay.of(entry) if is_replayed else None)
+    if log.fault is not None:
+        yield log.fault
 
 
-def _positions_kept(files: JournalFiles) -> list[int]:
-    """Return the positions of the entries that no later truncation or snapshot discarded.
-
-    An entry that a snapshot covers counts as kept. Records after a fault are not read.
-    """
-    kept: list[_KeptEntry] = []
-    for found in _read_records(files):
-        if isinstance(found, FaultFound):
-            break
-        if found.kind == RecordKind.ENTRY:
-            kept.append(_KeptEntry(decode_entry(found.payload).index, found.position))
-        elif found.kind == RecordKind.TRUNCATE:
-            first = decode_truncation(found.payload)
-            while kept and kept[-1].entry_index >= first:
-                kept.pop()
-        elif found.kind == RecordKind.SNAPSHOT:
-            # Entries up to the snapshot live on in it; later ones were discarded.
-            covered_index = decode_snapshot_mark(found.payload).index
-            while kept and kept[-1].entry_index > covered_index:
-                kept.pop()
-    return [entry.position for entry in kept]
+def _settle_applied(log: StoredLog, warn: Callable[[str], None]) -> None:
+    """Say so if the file `applied` does not tell which entries are applied."""
+    mark = log.mark
+    if mark is None:
+        log.apply_up_to(log.last_index)
+        warn(
+            "there is no valid file 'applied', so every kept entry is replayed: "
+            "the last ones may not be committed"
+        )
+    elif max(log.applied_index + 1, log.first_index) <= min(mark.index, log.last_index):
+        warn(
+            f"the journal does not lead to the last applied entry (index {mark.index}, "
+            f"term {mark.term}), so its last entries get no events"
+        )
 
 
-def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
-    """Yield the records of all segments, and then the fault that ended the reading, if any."""
-    numbers = present_segments(files.names())
-    if not numbers:
-        raise JournalError("there is no journal")
-    position: int | None = None
-    end_file = segment_name(numbers[0])
-    end_offset = 0
-    fault: FaultFound | None = None
-    for expected, number in enumerate(numbers, numbers[0]):
-        name = segment_name(number)
-        if number != expected:
-            reason = f"missing, but {name} is there"
-            yield _damage(segment_name(expected), 0, reason)
-            return
-        data = files.read_file(name) or b""
-        scan = scan_segment(data, number, _position_before(data, number, position))
-        if scan.is_blank:
-            # Only the last segment may be blank: it was preallocated.
-            if number != numbers[-1]:
-                fault = _damage(name, 0, "blank, but not the last segment")
-            break
-        if fault is not None:
-            # A segment is begun only when the previous one is durable. So the previous segment's
-            # fault is damage, and not a torn write.
-            yield msgspec.structs.replace(fault, was_durable=True)
-            return
-        yield from scan.records
-        position = scan.position
-        end_file = name
-        end_offset = scan.end
-        fault = _fault_of(name, data, scan)
-        if fault is not None and fault.was_durable:
-            break
-        if _is_closing_mark_torn(scan) and number != numbers[-1]:
-            fault = None
-    if fault is None or not fault.was_durable:
-        fault = _lost_end(files, position or 0, end_file, end_offset) or fault
-    if fault is not None:
-        yield fault
+def command_type(body: entries.Body) -> str:
+    """Return a command's tag, such as `node.drain`, or the kind of an entry without a command."""
+    if isinstance(body, entries.Envelope):
+        return str(body.command.__struct_config__.tag)
+    return _NAMES_OF_BODIES[type(body)]
 
 
-def _lost_end(
-    files: JournalFiles, position: int, name: str, offset: int
-) -> FaultFound | None:
-    """Return a fault if the journal ends before its recorded durable position.
-
-    `position` is the last one that was read, and `name` and `offset` say where the reading ended.
-    Returns `None` if the file with the durable position is missing or damaged.
-    """
-    durable = decode_durable(files.read_file(DURABLE_FILE) or b"")
-    if isinstance(durable, RecordFault) or durable <= position:
-        return None
-    reason = (
-        f"the end is lost: position {position} is the last, but {durable} was durable"
-    )
-    return _damage(name, offset, reason)
+def readable_command(body: entries.Body) -> Any:
+    """Return the command, redacted; an entry without a command gets the same form."""
+    if isinstance(body, entries.Envelope):
+        return redacted(body.command)
+    return {"type": command_type(body), **(_readable(body) or {})}
 
 
-def _position_before(data: bytes, number: int, position: int | None) -> int:
-    """Return the position that segment `number` follows.
-
-    That is `position`, where the previous segment ended. For the first segment it is `None`, and
-    the result is read from the segment's header.
-    """
-    if position is not None:
-        return position
-    record = decode_record(data, 0, number)
-    return 0 if isinstance(record, RecordFault) else record.position
-
-
-def _fault_of(name: str, data: bytes, scan: SegmentScan) -> FaultFound | None:
-    """Return the damage or torn write in a segment, `None` if the segment is sound."""
-    if scan.records:
-        header = decode_segment(scan.records[0].payload)
-        if isinstance(header, RecordFault):
-            return _damage(name, 0, header.reason)
-        if header.segment_bytes != len(data):
-            reason = f"{len(data)} bytes long, expected {header.segment_bytes}"
-            return _damage(name, min(len(data), header.segment_bytes), reason)
-    # A record says that more was durable than can be read: that is damage, not a torn write.
-    if scan.synced > scan.position:
-        return _damage(name, scan.end, scan.fault or "no record")
-    if not scan.fault:
-        return None
-    return FaultFound(file=name, offset=scan.end, reason=scan.fault, was_durable=False)
-
-
-def _is_closing_mark_torn(scan: SegmentScan) -> bool:
-    """Say whether the bytes after a segment's last valid record fit into its closing mark.
-
-    The closing mark is never synced, so it may be torn. That is no fault once the next segment is
-    begun, because nothing needs the mark any more.
-    """
-    return scan.used - scan.end <= RECORD_BYTES_MIN
-
-
-def _damage(name: str, offset: int, reason: str) -> FaultFound:
-    return FaultFound(file=name, offset=offset, reason=reason, was_durable=True)
-
-
-def _describe(entry: Entry, position: int, *, is_replaced: bool) -> EntryFound:
+def _describe(entry: StoredEntry, replayed: Replayed | None) -> EntryFound:
     kind = entry.body[0] if entry.body else None
     body = None
     error = ""
@@ -243,22 +135,24 @@ def _describe(entry: Entry, position: int, *, is_replaced: bool) -> EntryFound:
     return EntryFound(
         index=entry.index,
         term=entry.term,
-        position=position,
+        position=entry.position,
         kind="empty" if kind is None else _NAMES.get(kind, f"unknown ({kind})"),
         body_bytes=len(entry.body),
-        is_replaced=is_replaced,
+        is_replaced=entry.fate is Fate.REPLACED,
         body=body,
         error=error,
+        events=None if replayed is None else redacted(replayed.events),
+        note="" if replayed is None else replayed.note,
     )
 
 
 def _readable(body: entries.Body) -> Any:
-    """Return a body as JSON with field names, and secrets redacted."""
+    """Return a body with field names, and secrets redacted."""
     if isinstance(body, entries.Envelope):
         shown = {
             "Origin": _origin(body),
             "Floor": body.floor,
-            "Command": msgspec.json.decode(encode_json(redacted(body.command))),
+            "Command": redacted(body.command),
         }
         if body.idempotency is not None:
             shown["IdempotencyKey"] = body.idempotency.key

@@ -364,16 +364,12 @@ async def test_a_torn_tail_is_the_last_line_and_no_error(directory):
     }
 
 
-async def test_a_running_server_is_left_alone(directory):
+async def test_a_running_servers_journal_is_read(directory):
+    stopped = run_journal(str(directory))
+
     with closing(SystemDisk(directory)) as disk:
         disk.lock()
-        ran = run_journal(str(directory))
-
-    assert (ran.code, ran.out) == (1, "")
-    assert ran.err == (
-        f"Error reading {directory}: data directory {directory} is in use by a server: "
-        "stop it first\n"
-    )
+        assert run_journal(str(directory)) == stopped
 
 
 async def test_a_directory_without_a_journal_is_an_error(tmp_path):

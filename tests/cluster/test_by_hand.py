@@ -15,7 +15,7 @@ from cluster.__main__ import main
 from cluster.commands.by_hand import open_cluster
 from cluster.real.servers import CHECKOUT
 from cluster.workload.fleet import make_node
-from nodestate.cli.cluster.up import to_table
+from nodestate.cli.cluster.local import to_table
 from nodestate.client import SyncClient
 from nodestate.config.settings import split_address
 from nodestate.local.probe import Standing

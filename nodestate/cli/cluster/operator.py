@@ -6,7 +6,7 @@ import shlex
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -297,29 +297,6 @@ def report_update(session: Session, *, is_done: bool) -> int:
         raise CommandError(CHANGED_MEANWHILE)
     session.console.output("Configuration updated!")
     return EXIT_OK
-
-
-# `operator journal`: the entries of a stopped server, as lines of JSON.
-
-
-@command("operator journal", "/var/lib/nodestate/data", does="read", asks="nobody")
-def _journal(session: Session, directory: Annotated[str, "<data directory>"]) -> None:
-    """Print a stopped server's log entries as JSON Lines."""
-    from nodestate.replication.inspection import FaultFound, read_entries  # noqa: PLC0415  other commands need no storage code
-    from nodestate.storage.disk import SystemDisk  # noqa: PLC0415  other commands need no storage code
-
-    path = Path(directory)
-    disk = SystemDisk(path)
-    with contextlib.closing(disk), failing(f"Error reading {path}"):
-        disk.lock_to_read()
-        for count, found in enumerate(read_entries(disk), start=1):
-            session.console.output(encode_json(found).decode())
-            session.console.count(count, "entries")
-            if isinstance(found, FaultFound) and found.was_durable:
-                raise CommandError(
-                    f"{found.file}, byte {found.offset}: {found.reason}; "
-                    "what is here and further on was durable and is damaged or missing"
-                )
 
 
 # `operator hand-back`: the way back from `operator import`.

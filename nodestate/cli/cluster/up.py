@@ -1,50 +1,36 @@
-"""`up` and `local …`: a cluster on this machine, and what a second terminal does to it."""
+"""`up`: a cluster on this machine."""
 
-import asyncio
-import sys
 import tempfile
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-import psutil
-
 from nodestate.agents.identities import NODES_MAX
 from nodestate.cli.catalog import all_commands
+from nodestate.cli.cluster.local import cluster_errors
 from nodestate.cli.flags import Flag, switch
 from nodestate.cli.session import (
-    EXIT_FAILED,
-    EXIT_OK,
     CommandError,
     Session,
     command,
     failing,
 )
-from nodestate.cli.terminal import bar, columns, counted, shell_quoted
-from nodestate.client import DEFAULT_ADDRESS
-from nodestate.client.client import split_addresses
+from nodestate.cli.terminal import bar, counted, shell_quoted
 from nodestate.local.cluster import (
     CONFIGS,
-    FOLLOWER,
-    LEADER,
     PORT_STEP,
     SECRET_NAME,
     LocalCluster,
-    find_running,
-    hosts_in,
     write_configs,
 )
 from nodestate.local.demo import demo_fleet
 from nodestate.local.ending import ClusterError, outliving_reader
 from nodestate.local.keeper import HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
-from nodestate.local.probe import Standing
-from nodestate.local.processes import ServerFiles
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
-from nodestate.local.simulated import set_silence, simulated_nodes
+from nodestate.local.simulated import simulated_nodes
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal
@@ -52,8 +38,6 @@ if TYPE_CHECKING:
 SERVERS_DEFAULT: Final = 3
 PORT_DEFAULT: Final = 4646
 PORT_MAX: Final = 65_535
-LIVE_S: Final = 1.0
-HEADINGS: Final = "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST MEMORY ADDRESS"
 NODE_HELP: Final = "make this machine a node: jobs can then run any command here"
 NODES_HELP: Final = "add this many simulated nodes, which only pretend to run tasks"
 DEMO_HELP: Final = "add 300 simulated nodes with jobs, GPUs, drains and a dead rack"
@@ -78,7 +62,6 @@ _UNSAFE_VARIABLES: Final = {
     "NODESTATE_JOIN": _ONLY_HTTP,
 }
 """The same for the environment, which the servers inherit, and which overrides their files."""
-_CLEAR: Final = "\x1b[H\x1b[J"
 
 
 @command(
@@ -127,7 +110,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
     if args.docker and not args.node:
         raise session.refuse("-docker needs -node")
     _check_bind(session)
-    with _cluster_errors(), ExitStack() as stack:
+    with cluster_errors(), ExitStack() as stack:
         flags = ("-docker", *flags) if args.docker else flags
         guests = chosen_guests(flags, node=args.node, nodes=args.nodes, demo=args.demo)
         name = args.data_dir or stack.enter_context(
@@ -312,169 +295,3 @@ def _check_same_cluster(session: Session, cluster: LocalCluster) -> None:
             f"{args.data_dir} has a cluster with -servers {count} -port {port}",
             hint="leave these flags out, or name another -data-dir",
         )
-
-
-@contextmanager
-def _cluster_errors() -> Iterator[None]:
-    try:
-        yield
-    except ClusterError as error:
-        raise CommandError(f"Error: {error}") from error
-
-
-# `local …`, from a second terminal
-
-_Server = Annotated[str, f"<server|{LEADER}|{FOLLOWER}>"]
-_AnyServer = Annotated[str, f"[<server|{LEADER}|{FOLLOWER}>]"]
-_FILTER_EXAMPLE: Final = """-filter 'Datacenter == "dc2"'"""
-_ADDRESS_FLAG: Final = Flag(
-    "address",
-    "<url>",
-    f"a local server; else NODESTATE_ADDR, NOMAD_ADDR, {DEFAULT_ADDRESS}",
-)
-_FILTER_FLAGS: Final = [
-    Flag("filter", "<expression>", "which nodes, as for 'node status'"),
-    _ADDRESS_FLAG,
-]
-
-
-@contextmanager
-def _running(session: Session) -> Iterator[LocalCluster]:
-    address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
-    if "@" in address:  # the error below must not quote a password
-        with failing("Error"):
-            address = ",".join(split_addresses(address))
-    hosts = hosts_in(address)
-    cluster = find_running(hosts, session.console.output)
-    if cluster is None:
-        raise CommandError(
-            f"No cluster of 'nodestate up' runs at {', '.join(hosts)}",
-            hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another. "
-            "Other servers, such as those of honcho or systemd, are left alone: they "
-            "may be production. So is a cluster in another network namespace",
-        )
-    with _cluster_errors():
-        yield cluster
-
-
-def show_status(cluster: LocalCluster, *, live: bool = False) -> int:
-    """Print a line for each server; the exit code says whether all of them serve."""
-    with suppress(KeyboardInterrupt):
-        while True:
-            standings, problems = asyncio.run(cluster.ask_all())
-            table = to_table(cluster.servers, standings, cluster.pids())
-            if live and sys.stdout.isatty():
-                print(_CLEAR, end="")
-            cluster.show("\n".join([table, *problems]))
-            if not live:
-                return EXIT_FAILED if problems else EXIT_OK
-            time.sleep(LIVE_S)  # until the table is drawn again
-    return EXIT_OK
-
-
-def to_table(
-    servers: Sequence[ServerFiles],
-    standings: Sequence[Standing],
-    pids: Mapping[str, int],
-) -> str:
-    commit_index = max(one.commit_index for one in standings)
-    rows = [HEADINGS.split()]
-    for files, one in zip(servers, standings, strict=True):
-        role = {LEADER: "leads", FOLLOWER: "follows"}.get(one.role, one.role)
-        lag = commit_index - one.applied_index
-        digest = f"{one.digest}@{one.digest_index}" if one.digest else "-"
-        progress = [one.term, one.commit_index, one.applied_index, lag, digest]
-        cells = [str(cell) if one.applied_index else "-" for cell in progress]
-        memory = "-"
-        with suppress(KeyError, psutil.Error):  # it may have just ended
-            memory = f"{psutil.Process(pids[files.name]).memory_info().rss >> 20} MiB"
-        rows.append([files.name, role, *cells, memory, files.url])
-    return columns(rows)
-
-
-@command(
-    "local status",
-    does="read",
-    asks="nobody",
-    flags=[switch("live", "again every second"), _ADDRESS_FLAG],
-)
-def _status(session: Session) -> int:
-    """Show which server leads, and which servers have a fault."""
-    with _running(session) as cluster:
-        return show_status(cluster, live=session.args.live)
-
-
-@command("local isolate", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _isolate(session: Session, server: _Server) -> None:
-    """Partition a server from its peers; clients still reach it."""
-    with _running(session) as cluster:
-        cluster.isolate(server)
-
-
-@command("local kill", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _kill(session: Session, server: _Server) -> None:
-    """Crash a server, with SIGKILL."""
-    with _running(session) as cluster:
-        cluster.send_signal(server, "kill")
-
-
-@command("local pause", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _pause(session: Session, server: _Server) -> None:
-    """Freeze a server, with SIGSTOP."""
-    with _running(session) as cluster:
-        cluster.send_signal(server, "pause")
-
-
-@command("local resume", LEADER, does="write", asks="nobody", flags=[_ADDRESS_FLAG])
-def _resume(session: Session, server: _Server) -> None:
-    """Unfreeze a paused server."""
-    with _running(session) as cluster:
-        cluster.send_signal(server, "resume")
-
-
-@command("local restart", LEADER, does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _restart(session: Session, server: _Server) -> None:
-    """Restart a server, or start a killed one."""
-    with _running(session) as cluster:
-        cluster.restart(server)
-
-
-@command("local heal", does="write", asks="nobody", flags=[_ADDRESS_FLAG])
-def _heal(session: Session, server: _AnyServer = "") -> None:
-    """Start, resume and reconnect one server, or all."""
-    with _running(session) as cluster:
-        cluster.heal(server)
-
-
-@command(
-    "local silence", _FILTER_EXAMPLE, does="destroy", asks="nobody", flags=_FILTER_FLAGS
-)
-def _silence(session: Session, node: str = "") -> None:
-    """Stop the heartbeats of simulated nodes, so that they go down.
-
-    Choose the nodes by name, id or filter.
-    """
-    _set_silence(session, node, is_silencing=True)
-
-
-@command(
-    "local revive", _FILTER_EXAMPLE, does="write", asks="nobody", flags=_FILTER_FLAGS
-)
-def _revive(session: Session, node: str = "") -> None:
-    """Resume the heartbeats of silenced nodes."""
-    _set_silence(session, node, is_silencing=False)
-
-
-def _set_silence(session: Session, node: str, *, is_silencing: bool) -> None:
-    expression = (session.args.filter or "").strip()
-    if not (node or expression):
-        raise session.refuse("A node's name or -filter must say which nodes")
-    with _running(session) as cluster:
-        set_silence(cluster, node, expression, is_silencing=is_silencing)
-
-
-@command("local down", does="destroy", asks="nobody", flags=[_ADDRESS_FLAG])
-def _down(session: Session) -> None:
-    """Stop the cluster, as Ctrl-C does."""
-    with _running(session) as cluster:
-        cluster.down()

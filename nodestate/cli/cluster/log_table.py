@@ -1,0 +1,134 @@
+"""`local log`: the logs of the local cluster's servers, side by side."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing, suppress
+from typing import Final
+
+from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session
+from nodestate.cli.terminal import fitted, on_one_line, padded
+from nodestate.local.cluster import LocalCluster
+from nodestate.model.encoding import encode_json
+from nodestate.model.secrets import redacted
+from nodestate.replication.inspection import command_type, readable_command
+from nodestate.replication.log_rows import Row, SideBySide, Word
+from nodestate.storage.read_only import ReadOnlyDirectory
+
+LINE_WIDTH: Final = 120
+COMMAND_WIDTH: Final = 32
+EVENTS_WIDTH_MIN: Final = 24
+"""A command with long names moves its events to the right, but leaves them so much room."""
+STEP_S: Final = 0.05
+"""The pause between two reads of `-follow`. Busy servers remove small segments within a second."""
+_GAP: Final = "  "
+
+
+def show_log(session: Session, cluster: LocalCluster, newest_count: int) -> int:
+    """Print the rows that the flags ask for; the exit code says whether a file is damaged."""
+    keeper = cluster.keeper_pid()
+    damages: list[str] = []
+
+    def is_running() -> bool:
+        return cluster.keeper_pid() == keeper
+
+    def on_damage(text: str) -> None:
+        if is_running():  # at its end, `up` may remove the data directories
+            damages.append(text)
+            session.console.error(f"Error reading {text}")
+
+    directories = {x.name: ReadOnlyDirectory(x.data_dir) for x in cluster.servers}
+    with closing(SideBySide(directories, on_damage)) as logs:
+        logs.begin(session.args.first_index, newest_count)
+        printer = _Printer(session, list(directories), logs.last_index)
+        printer.print(logs.take_rows())
+        if session.args.follow:
+            with suppress(KeyboardInterrupt):
+                _follow(session, logs, printer, is_running)
+    return EXIT_FAILED if damages else EXIT_OK
+
+
+def _follow(
+    session: Session,
+    logs: SideBySide,
+    printer: "_Printer",
+    is_running: Callable[[], bool],
+) -> None:
+    while is_running():
+        session.console.check_reader()
+        time.sleep(STEP_S)  # files give no notice of a change
+        now_s = session.clock.monotonic_s()
+        logs.read_on(now_s)
+        printer.print(logs.take_rows(now_s))
+    logs.read_on(session.clock.monotonic_s())
+    printer.print(logs.take_rows())
+
+
+class _Printer:
+    """Prints rows as they come, so the table's widths cannot depend on the rows."""
+
+    def __init__(self, session: Session, names: Sequence[str], last_index: int) -> None:
+        self._console = session.console
+        self._is_json = session.args.json
+        first_index = session.args.first_index
+        self._next_index = None if first_index is None else max(first_index, 1)
+        headings = ["Index", "Term", *names]
+        widest = [str(last_index), "", *(Word.COMPACTED for _ in names)]
+        self._widths = [max(map(len, x)) for x in zip(headings, widest, strict=True)]
+        room = LINE_WIDTH - sum(self._widths) - len(_GAP) * len(headings)
+        self._command_width = min(COMMAND_WIDTH, room // 2)
+        if not self._is_json:
+            self._console.output(self._line(headings, "Command", "Events"))
+
+    def print(self, rows: Iterable[Row]) -> None:
+        for row in rows:
+            self._tell_gap(row.index)
+            self._console.output(_as_json(row) if self._is_json else self._as_line(row))
+
+    def _tell_gap(self, index: int) -> None:
+        if self._next_index is not None and index > self._next_index:
+            self._console.error(
+                f"Warning: no server has the entries {self._next_index} to {index - 1} "
+                "any more: they were compacted"
+            )
+        self._next_index = max(self._next_index or 0, index + 1)
+
+    def _as_line(self, row: Row) -> str:
+        cells = [str(row.index), str(row.term), *row.servers.values()]
+        return self._line(cells, _command_cell(row), _events_cell(row))
+
+    def _line(self, cells: Sequence[str], command: str, events: str) -> str:
+        line = _GAP.join(map(str.ljust, cells, self._widths)) + _GAP
+        line += padded(command, self._command_width)
+        if events:
+            line = fitted(line, LINE_WIDTH - EVENTS_WIDTH_MIN - len(_GAP))
+            line += _GAP + events
+        return fitted(line.rstrip(), LINE_WIDTH)
+
+
+def _command_cell(row: Row) -> str:
+    words = ["unknown" if row.body is None else command_type(row.body)]
+    words += [on_one_line(name) for name in row.subjects[:1]]
+    if row.subjects[1:]:
+        words.append(f"+{len(row.subjects) - 1}")
+    return " ".join(words)
+
+
+def _events_cell(row: Row) -> str:
+    """Name each kind of event once. The note comes first, because a long line is cut."""
+    counts = Counter(type(event).__name__ for event in row.events)
+    kinds = [name if n == 1 else f"{n} {name}" for name, n in counts.items()]
+    note = f"({on_one_line(row.note)}) " if row.note else ""
+    return note + ", ".join(kinds)
+
+
+def _as_json(row: Row) -> str:
+    line = {
+        "Index": row.index,
+        "Term": row.term,
+        "Command": None if row.body is None else readable_command(row.body),
+        "Events": redacted(row.events),
+        "Note": row.note,
+        "Servers": row.servers,
+    }
+    return encode_json(line).decode()

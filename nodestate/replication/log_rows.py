@@ -1,0 +1,260 @@
+"""Joins the logs of a cluster's servers into rows, one for each index and term: `local log`."""
+
+import heapq
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from nodestate.errors import JournalError
+from nodestate.model.event import Event
+from nodestate.raft import entries
+from nodestate.replication.replay import TOO_OLD, Replay, Replayed
+from nodestate.replication.subjects import subjects_of
+from nodestate.storage.journal_reader import NoJournalError
+from nodestate.storage.read_only import ReadableDirectory
+from nodestate.storage.stored_log import EntryKey, Fate, StoredEntry, StoredLog
+
+SETTLING_S: Final = 0.4
+"""How long a new row waits for all servers to apply it. Most rows are then shown only once."""
+UNKNOWN_FATE: Final = "too old to tell whether it was kept"
+
+
+class Word(StrEnum):
+    """What one server has of an entry. The first of its servers' words is a row's outcome."""
+
+    APPLIED = "applied"
+    COMPACTED = "compacted"
+    REPLACED = "replaced"
+    STORED = "stored"
+    ABSENT = "-"
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """One entry. `body` is `None` if it cannot be decoded; `subjects` name what it is about."""
+
+    index: int
+    term: int
+    servers: dict[str, Word]
+    body: entries.Body | None
+    subjects: Sequence[str]
+    events: Sequence[Event] = ()
+    note: str = ""
+
+
+class _Committed:
+    """Which entries are known to be committed: for each term, the lowest and highest index."""
+
+    def __init__(self) -> None:
+        self._spans: dict[int, tuple[int, int]] = {}
+
+    def add(self, index: int, term: int) -> None:
+        lowest, highest = self._spans.get(term, (index, index))
+        self._spans[term] = min(lowest, index), max(highest, index)
+
+    def has(self, index: int, term: int) -> bool:
+        """One leader wrote all entries of a term, so each commits the term's earlier ones."""
+        return term in self._spans and index <= self._spans[term][1]
+
+    def excludes(self, index: int, term: int) -> bool:
+        """Say whether an entry is lost for good: terms never fall along the committed log."""
+        return not self.has(index, term) and any(
+            (other > term and lowest <= index) or (other < term and highest >= index)
+            for other, (lowest, highest) in self._spans.items()
+        )
+
+
+class SideBySide:
+    """The rows of some servers' logs. Call `begin`, or later `read_on`, and then `take_rows`.
+
+    `on_damage` is told once of each file that cannot be used; the rows go on without that file.
+    The methods raise `JournalError` if the logs are of two clusters, or cannot be replayed.
+    """
+
+    def __init__(
+        self,
+        directories: Mapping[str, ReadableDirectory],
+        on_damage: Callable[[str], None],
+    ) -> None:
+        self._logs = {name: StoredLog(one) for name, one in directories.items()}
+        self._on_damage = on_damage
+        self._told: set[str] = set()
+        self.replay = Replay(list(self._logs.values()), self._tell)
+        self._cluster_id = ""
+        self._committed = _Committed()
+        self._dropped: dict[tuple[str, EntryKey], Fate] = {}
+        self._first_index = 0
+        self._due: dict[EntryKey, StoredEntry] = {}
+        self._due_at_s: dict[EntryKey, float] = {}
+        # Rows that were taken as stored or replaced: their outcome can still change.
+        self._open: dict[EntryKey, Row] = {}
+        # The committed entries up to here were taken, or are not wanted.
+        self._done_index = 0
+
+    def close(self) -> None:
+        for log in self._logs.values():
+            log.close()
+
+    @property
+    def last_index(self) -> int:
+        return max(log.last_index for log in self._logs.values())
+
+    def begin(self, first_index: int | None, newest_count: int) -> None:
+        """Read the logs, and choose the rows from `first_index` on, or else the newest ones."""
+        found = self._read_logs()
+        if first_index is None:
+            indexes = heapq.nlargest(newest_count, {one.index for one in found})
+            lowest = min(indexes, default=0)
+            newest = {one.key: one for one in found if one.index >= lowest}
+            self._due = dict(sorted(newest.items())[-newest_count:])
+        else:
+            self._first_index = first_index
+            self._due = {one.key: one for one in found if one.index >= first_index}
+
+    def read_on(self, now_s: float) -> None:
+        """Read what the servers have written and applied since the last reading."""
+        self._forget_done()
+        for entry in self._read_logs():
+            if self._is_news(entry):
+                self._due[entry.key] = entry
+                self._due_at_s.setdefault(entry.key, now_s + SETTLING_S)
+
+    def take_rows(self, now_s: float = math.inf) -> Iterator[Row]:
+        """Yield the rows that are new, or have another outcome than when they were last taken."""
+        for key in sorted(self._due):
+            words = {name: self._word(name, *key) for name in self._logs}
+            if self._due_at_s.get(key, now_s) > now_s and not _is_settled(words):
+                return  # the later rows wait too, to stay in the log's order
+            entry = self._due.pop(key)
+            self._due_at_s.pop(key, None)
+            outcome = _outcome(words)
+            shown = self._open.pop(key, None)
+            row = self._row(entry, words, shown)
+            if outcome in {Word.APPLIED, Word.COMPACTED}:
+                self._done_index = max(self._done_index, entry.index)
+            else:
+                self._open[key] = row
+            if shown is None or _outcome(shown.servers) != outcome:
+                yield row
+
+    def _forget_done(self) -> None:
+        """Free the applied entries before the first row that is still due."""
+        due_index, _ = min(self._due, default=(self.last_index + 1, 0))
+        self._done_index = max(
+            self._done_index, min(due_index - 1, self._applied_index())
+        )
+        self._replay_up_to(self._done_index)
+        for log in self._logs.values():
+            log.forget_up_to(self._done_index)
+
+    def _replay_up_to(self, index: int) -> None:
+        index = min(index, self._applied_index())
+        if self.replay.index < index:
+            self.replay.move_to(index)
+
+    def _read_logs(self) -> list[StoredEntry]:
+        """Return the entries that any server has added, dropped or applied."""
+        changed: list[StoredEntry] = []
+        for name, log in self._logs.items():
+            try:
+                log.read_mark()
+                found = log.read_journal()
+            except NoJournalError:
+                continue
+            except JournalError as error:
+                self._tell(f"{name}: {error}")
+                continue
+            self._learn_from(name, log, found)
+            changed += found
+        self.replay.forget_snapshots()
+        return changed
+
+    def _learn_from(
+        self, name: str, log: StoredLog, changed: list[StoredEntry]
+    ) -> None:
+        if log.damage:
+            self._tell(f"{name}: {log.damage}")
+        cluster_id = log.identity.cluster_id if log.identity else ""
+        self._cluster_id = self._cluster_id or cluster_id
+        if cluster_id not in {"", self._cluster_id}:
+            raise JournalError(
+                f"{name} has the log of cluster {cluster_id}, "
+                f"but the logs that were read before are of cluster {self._cluster_id}"
+            )
+        if log.mark is not None:
+            self._committed.add(*log.mark)
+        for entry in changed:
+            if log.is_applied(entry):
+                self._committed.add(entry.index, entry.term)
+            elif entry.fate is not Fate.IN_LOG:
+                self._dropped[name, entry.key] = entry.fate
+
+    def _tell(self, damage: str) -> None:
+        if damage not in self._told:
+            self._told.add(damage)
+            self._on_damage(damage)
+
+    def _is_news(self, entry: StoredEntry) -> bool:
+        """Say whether an entry's change may need a row: not if a follower only catches up."""
+        if entry.index < self._first_index:
+            return False
+        if entry.index > self._done_index or entry.key in self._open:
+            return True
+        return self._committed.excludes(*entry.key)
+
+    def _applied_index(self) -> int:
+        return max(log.applied_index for log in self._logs.values())
+
+    def _word(self, name: str, index: int, term: int) -> Word:
+        log = self._logs[name]
+        entry = log.entry_at(index)
+        if entry is not None and entry.term == term:
+            return Word.APPLIED if log.is_applied(entry) else Word.STORED
+        fate = self._dropped.get((name, (index, term)))
+        if self._committed.excludes(index, term):
+            return Word.ABSENT if fate is None else Word.REPLACED
+        # A truncation is not final: another server may have the entry, and commit it later.
+        if fate is Fate.REPLACED and not self._committed.has(index, term):
+            return Word.REPLACED
+        return Word.COMPACTED if index < log.first_index else Word.ABSENT
+
+    def _row(
+        self, entry: StoredEntry, words: dict[str, Word], shown: Row | None
+    ) -> Row:
+        outcome = _outcome(words)
+        replayed = Replayed()
+        try:
+            body = entries.decode_body(entry.body)
+        except JournalError as error:
+            body = None
+            replayed = Replayed(note=str(error))
+        # The names come from the state before the entry, which may purge its node.
+        self._replay_up_to(entry.index - 1)
+        subjects = shown.subjects if shown else subjects_of(body, self.replay.state)
+        if outcome is Word.APPLIED:
+            replayed = self.replay.of(entry)
+        elif outcome is Word.COMPACTED:
+            is_kept = self._committed.has(*entry.key)
+            replayed = Replayed(note=TOO_OLD if is_kept else UNKNOWN_FATE)
+        return Row(
+            index=entry.index,
+            term=entry.term,
+            servers=words,
+            body=body,
+            subjects=subjects,
+            events=replayed.events,
+            note=replayed.note,
+        )
+
+
+def _outcome(words: Mapping[str, Word]) -> Word:
+    return next(word for word in Word if word in words.values())
+
+
+def _is_settled(words: Mapping[str, Word]) -> bool:
+    """Say whether every server has done all that it will do to the entry."""
+    if Word.STORED in words.values():
+        return False
+    return Word.REPLACED in words.values() or Word.ABSENT not in words.values()

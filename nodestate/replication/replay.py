@@ -1,0 +1,170 @@
+"""Replays stored entries through the state machine, to show which events they had."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from nodestate.errors import JournalError, SnapshotError
+from nodestate.fsm import machine
+from nodestate.fsm.state import State
+from nodestate.model.event import Event
+from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.raft import entries
+from nodestate.storage.snapshot_format import SnapshotMeta, parse_name
+from nodestate.storage.snapshots import collector_off, load_content
+from nodestate.storage.stored_log import StoredEntry, StoredLog
+
+TOO_OLD: Final = "too old to replay"
+REPEAT: Final = "a repeat"
+NO_CHANGE: Final = "changed nothing"
+REFUSED: Final = "refused"
+_REFUSALS_OF_REQUESTS: Final = (RefusalCode.STALE_REQUEST, RefusalCode.KEY_REUSED)
+
+
+class Replayed(NamedTuple):
+    """An entry's events, and a note if they are not all that its command asked for."""
+
+    events: Sequence[Event] = ()
+    note: str = ""
+
+
+class _Snapshot(NamedTuple):
+    at_index: int
+    term: int
+    name: str
+    log: StoredLog
+
+
+class Replay:
+    """One state, moved along the applied entries of some logs of one cluster.
+
+    Each entry is replayed once, from whichever log has it. `state` is the state at `index`.
+    `on_damage` is told of each snapshot that cannot be used. The methods raise `JournalError`
+    at an entry that cannot be decoded: every later state would be wrong without that entry.
+    """
+
+    def __init__(
+        self, logs: Sequence[StoredLog], on_damage: Callable[[str], None]
+    ) -> None:
+        self._logs = logs
+        self._on_damage = on_damage
+        self._snapshots: list[_Snapshot] | None = None
+        self._unusable: set[_Snapshot] = set()
+        self.state = State()
+        self.index = 0
+
+    def forget_snapshots(self) -> None:
+        """List the snapshots again when one is needed; call when the logs have moved on."""
+        self._snapshots = None
+
+    def of(self, entry: StoredEntry) -> Replayed:
+        """Replay an applied entry. Asking in the order of the log is cheapest."""
+        if not self.move_to(entry.index - 1):
+            return Replayed(note=TOO_OLD)
+        applied = self._apply(entry)
+        if applied is None:
+            return Replayed()
+        return Replayed(applied.events, _note_on(applied))
+
+    def move_to(self, index: int) -> bool:
+        """Make `state` the state at `index`; say whether the kept files allow that."""
+        if self.index == index:
+            return True
+        starts = range(self._oldest_start(index), index + 1)
+        if self.index in starts:
+            # Only a newer snapshot would save work.
+            self._load_newest(range(self.index + 1, index + 1))
+        elif not self._load_newest(starts):
+            return False
+        while self.index < index:
+            self._apply(self._applied_entry(self.index + 1))
+        return True
+
+    def _oldest_start(self, index: int) -> int:
+        """Return the oldest index from which applied entries lead to `index` without a gap."""
+        spans = [log.applied_indexes for log in self._logs]
+        for span in sorted(spans, key=lambda span: span.stop, reverse=True):
+            if index in span:
+                index = span.start - 1
+        return index
+
+    def _applied_entry(self, index: int) -> StoredEntry:
+        log = next(log for log in self._logs if index in log.applied_indexes)
+        return log.entries[index - log.first_index]
+
+    def _apply(self, entry: StoredEntry) -> machine.Applied | None:
+        try:
+            body = entries.decode_body(entry.body)
+        except JournalError as error:
+            raise JournalError(f"index {entry.index}: {error}") from error
+        self.index = entry.index
+        if not isinstance(body, entries.Envelope):
+            return None
+        return machine.apply(self.state, entry.index, body.command, body.request())
+
+    def _load_newest(self, indexes: range) -> bool:
+        """Load the newest snapshot at one of these indexes; say whether there was one."""
+        while snapshot := next(self._usable(indexes), None):
+            try:
+                self._load(snapshot)
+            except (JournalError, SnapshotError) as error:
+                self._on_damage(f"{_describe(snapshot)} cannot be used: {error}")
+            except FileNotFoundError:
+                self.forget_snapshots()  # newer ones have taken its place
+            else:
+                return True
+            self._unusable.add(snapshot)
+        return False
+
+    def _usable(self, indexes: range) -> Iterator[_Snapshot]:
+        """Yield the snapshots at these indexes, the newest first."""
+        if self._snapshots is None:
+            found = [one for log in self._logs for one in _snapshots_of(log)]
+            self._snapshots = sorted(found, key=lambda one: one.at_index, reverse=True)
+        for snapshot in self._snapshots:
+            if snapshot.at_index in indexes and snapshot not in self._unusable:
+                yield snapshot
+
+    def _load(self, snapshot: _Snapshot) -> None:
+        content = snapshot.log.directory.read_file(snapshot.name)
+        if content is None:
+            raise FileNotFoundError
+        identity = snapshot.log.identity
+        wanted = SnapshotMeta(
+            index=snapshot.at_index,
+            term=snapshot.term,
+            cluster_id=identity.cluster_id if identity else "",
+        )
+        with collector_off():
+            self.state = load_content(content, wanted).finish()
+        self.index = snapshot.at_index
+
+
+def _snapshots_of(log: StoredLog) -> list[_Snapshot]:
+    try:
+        names = log.directory.names()
+    except JournalError:
+        return []  # reading the journal tells of a directory that is gone
+    return [_Snapshot(*key, name, log) for name in names if (key := parse_name(name))]
+
+
+def _describe(snapshot: _Snapshot) -> str:
+    identity = snapshot.log.identity
+    return f"{snapshot.name} of {identity.server_id}" if identity else snapshot.name
+
+
+def _note_on(applied: machine.Applied) -> str:
+    outcome = applied.outcome
+    if isinstance(outcome, Refused):
+        refusal = f"{REFUSED}: {outcome.reason}"
+        is_repeat = applied.is_repeat and outcome.code not in _REFUSALS_OF_REQUESTS
+        return f"{REPEAT}, {refusal}" if is_repeat else refusal
+    if applied.is_repeat:
+        return f"{REPEAT} of index {outcome.index}" if outcome.index else REPEAT
+    reasons = [one.refused.reason for one in outcome.registrations if one.refused]
+    reasons += [one.refused.reason for one in outcome.refused_reports]
+    if reasons and applied.events:
+        return f"{len(reasons)} of the batch {REFUSED}: {reasons[0]}"
+    if reasons:
+        return f"{REFUSED}: {reasons[0]}"
+    # Not judged by the events: the steps of a restore, for one, change the state without any.
+    return "" if outcome.index else NO_CHANGE
