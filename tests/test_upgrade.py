@@ -29,6 +29,7 @@ from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
 from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
+from tests.cli.conftest import run_command
 from tests.cluster.running import STEADY, kill_all
 from tests.waiting import until
 
@@ -287,6 +288,14 @@ def check_history(upgrade):
         assert complaints in ([], ["history index discarded"] * was_written)
 
 
+def check_replay(process):
+    """Check that the files of a running server of the old release can be replayed."""
+    ran = run_command(["operator", "journal", "-events", str(process.files.data_dir)])
+    assert ran.code == 0, ran.err
+    lines = [json.loads(line) for line in ran.out.splitlines()]
+    assert any(line.get("Events") for line in lines)
+
+
 def check_when_upgraded(upgrade):
     """Check what holds once the state has the latest version: here, what is new works."""
     assert until(upgrade.client.deployments.list)
@@ -304,6 +313,7 @@ def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
             upgrade.release.name
         )
     upgrade.work()
+    check_replay(first)
 
     upgrade.replace(first)
     upgrade.change_members()

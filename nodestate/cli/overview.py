@@ -18,7 +18,7 @@ USES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "Local cluster": {
         "up": "Start a cluster on this machine: begin here",
-        "local": "Break the local cluster, heal it, show its log, or stop it",
+        "local": "Break or heal the local cluster, or show its log",
     },
     "Finding bugs": {
         "test": "Find your tool's bugs by running it under faults",

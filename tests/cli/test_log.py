@@ -1,0 +1,320 @@
+"""`local log`, and the flags of `operator journal`, on data directories that no server uses."""
+
+import io
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from nodestate.cli.terminal import _width
+from nodestate.model.acl import ACLToken
+from nodestate.model.command import TokenWrite, UpsertTokens
+from nodestate.secret import Secret
+from nodestate.storage.applied import APPLIED_FILE
+from nodestate.storage.identity import IDENTITY_FILE
+from nodestate.storage.journal import segment_name
+from tests.cli.conftest import cells, run_command
+from tests.replication.written_logs import (
+    NOOP,
+    START,
+    Server,
+    close_node,
+    logged,
+    purge,
+    register,
+    registrations,
+    three_servers,
+)
+
+LOST = logged(4, 2, close_node(1))
+KEPT = logged(4, 3, NOOP, purge(1))
+LONG = START + registrations(4, 60)
+SECRET = "5ec2e700-0000-4000-8000-000000000000"
+TOKEN = ACLToken(accessor_id="accessor", name="one", type="management")
+NEW_TOKEN = UpsertTokens(at_ns=0, tokens=(TokenWrite(TOKEN, Secret(SECRET)),))
+
+
+@pytest.fixture
+def run_log(tmp_path, monkeypatch):
+    """Run `local log` on some servers. The cluster ends once `is_running` says so."""
+
+    def run(servers, *flags, is_running=lambda: True, **options):
+        files = [
+            SimpleNamespace(name=name, data_dir=one.copy_to(tmp_path / name))
+            for one in servers
+            for name in [one.identity.server_id]
+        ]
+        cluster = SimpleNamespace(servers=files, keeper_pid=is_running)
+        monkeypatch.setattr(
+            "nodestate.cli.cluster.local.find_running", lambda *_: cluster
+        )
+        monkeypatch.setattr("nodestate.cli.cluster.local.loading", io.StringIO)
+        monkeypatch.setattr("nodestate.cli.cluster.log_table.STEP_S", 0)
+        return run_command(["local", "log", *flags], **options)
+
+    return run
+
+
+def lines_of(ran):
+    return [json.loads(line) for line in ran.out.splitlines()]
+
+
+async def healed():
+    servers = await three_servers()
+    await servers[0].store(LOST)
+    for server in servers:
+        await server.apply(KEPT)
+    return servers
+
+
+async def test_the_table_has_a_row_for_each_index_and_term(run_log):
+    ran = run_log(await healed(), "-from=3")
+
+    assert (ran.code, ran.err) == (0, "")
+    assert ran.out.splitlines() == [
+        "Index  Term  server1    server2    server3    Command                           Events",
+        "3      2     applied    applied    applied    node.register machine-1           NodeRegistered",
+        "4      2     replaced   -          -          node.eligibility machine-1",
+        "4      3     applied    applied    applied    noop",
+        "5      3     applied    applied    applied    node.purge machine-1              NodePurged",
+    ]
+
+
+async def test_json_has_whole_commands_and_events(run_log):
+    lost, noop, purged = lines_of(run_log(await healed(), "-from=4", "-json"))
+
+    assert lost["Servers"] == {"server1": "replaced", "server2": "-", "server3": "-"}
+    assert (lost["Command"]["eligibility"], lost["Events"]) == ("ineligible", [])
+    assert noop == {
+        "Index": 4,
+        "Term": 3,
+        "Command": {"type": "noop"},
+        "Events": [],
+        "Note": "",
+        "Servers": {"server1": "applied", "server2": "applied", "server3": "applied"},
+    }
+    (event,) = purged["Events"]
+    assert (event["type"], event["node"]["Name"]) == ("node.purged", "machine-1")
+
+
+async def test_the_newest_fifty_rows_are_shown(run_log):
+    server = Server()
+    await server.apply(LONG)
+
+    ran = run_log([server], "-json")
+
+    assert [line["Index"] for line in lines_of(ran)] == list(range(11, 61))
+    assert ran.err == ""
+
+
+async def test_a_batch_is_one_row_and_a_note_stands_in_brackets(run_log):
+    server = Server()
+    await server.apply(START + logged(4, 2, register(2, 3, 4), close_node(9)))
+
+    assert cells(run_log([server], "-from=4").out)[1:] == [
+        "4|2|applied|node.register machine-2 +2|3 NodeRegistered",
+        "5|2|applied|node.eligibility 00000000|(refused: node not found)",
+    ]
+
+
+@pytest.mark.parametrize("name", ["n" * 200, "機" * 80, "a\x1b[2J\nb\tc\x9b"])
+async def test_any_name_stays_text_in_120_columns_of_five_servers(run_log, name):
+    log = START + logged(4, 2, register(2, name=name))
+    servers = [Server(f"server{number}") for number in range(1, 6)]
+    for server in servers:
+        await server.apply(log)
+
+    _, line = run_log(servers, "-from=4").out.splitlines()
+    (whole,) = run_log(servers, "-from=4", "-json").out.splitlines()
+
+    assert line.isprintable()
+    assert whole.isprintable()
+    assert line.endswith("  NodeRegistered")
+    assert _width(line) <= 120
+    assert json.loads(whole)["Events"][0]["node"]["Name"] == name
+
+
+async def test_secrets_are_redacted_in_commands_and_events(run_log, tmp_path):
+    server = Server()
+    await server.apply(START + logged(4, 2, NEW_TOKEN))
+
+    for ran in (run_log([server], "-json"), run_journal(server, tmp_path, "-events")):
+        assert lines_of(ran)[-1]["Events"][0]["secret"] == "(redacted)"
+        assert SECRET not in ran.out
+
+
+async def test_a_compacted_beginning_is_told(run_log):
+    server = Server()
+    await server.apply(LONG)
+    await server.compact(LONG[:50])
+
+    ran = run_log([server], "-from=0", "-json")
+
+    last = lines_of(ran)[0]["Index"] - 1
+    assert (ran.code, ran.err) == (
+        0,
+        f"Warning: no server has the entries 1 to {last} any more: they were compacted\n",
+    )
+
+
+async def test_damage_is_told_and_fails_the_command(run_log):
+    servers = await three_servers()
+    servers[1].disk.flip_bit(segment_name(1), 800)
+
+    ran = run_log(servers, "-json")
+
+    assert (ran.code, len(lines_of(ran))) == (1, 3)
+    assert ran.err.startswith("Error reading server2: journal-00000001.log, byte ")
+
+
+async def test_following_prints_the_last_rows_and_ends_with_the_cluster(
+    run_log, tmp_path
+):
+    server, later = Server(), Server()
+    await server.apply(START)
+    await later.apply(START)
+    await later.store(LOST)
+    looks = iter(range(5))
+
+    def is_running():
+        if next(looks) < 4:
+            return True
+        later.copy_to(tmp_path / "server1")
+        return False
+
+    ran = run_log([server], "-follow", "-from=3", is_running=is_running)
+
+    assert (ran.code, ran.err) == (0, "")
+    assert cells(ran.out)[2:] == ["4|2|stored|node.eligibility machine-1"]
+
+
+async def test_following_ends_quietly_at_ctrl_c(run_log):
+    answers = [KeyboardInterrupt, True, True]
+
+    def is_running():
+        if answers.pop() is KeyboardInterrupt:
+            raise KeyboardInterrupt
+        return True
+
+    ran = run_log(await three_servers(), "-follow", is_running=is_running)
+
+    assert (ran.code, ran.err, answers) == (0, "", [])
+
+
+def test_without_a_local_cluster_the_error_names_operator_journal():
+    ran = run_command(["local", "log"])
+
+    assert ran.code == 1
+    assert "nodestate operator journal" in ran.err
+
+
+@pytest.mark.parametrize("command", ["local log", "operator journal data"])
+@pytest.mark.parametrize("typed", ["-1", "1.5", "", "last", "²"])
+def test_from_takes_only_an_index(command, typed):
+    ran = run_command([*command.split(), f"-from={typed}"])
+
+    assert ran.code == 2
+    assert ran.err.startswith(f'-from takes an index of the log, not "{typed}"')
+
+
+# `operator journal`
+
+
+def run_journal(server, tmp_path, *flags):
+    return run_command(
+        ["operator", "journal", *flags, str(server.copy_to(tmp_path / "j"))]
+    )
+
+
+def events_of(ran):
+    """Return each line's index, and the types of its events, or `None` without the key."""
+    return [
+        (line["Index"], line.get("Events") and [one["type"] for one in line["Events"]])
+        for line in lines_of(ran)
+    ]
+
+
+async def test_only_applied_entries_have_events(tmp_path):
+    server, *_ = await healed()
+    await server.store(logged(6, 3, register(2)))
+
+    ran = run_journal(server, tmp_path, "-events", "-from=3")
+
+    assert (ran.code, ran.err) == (0, "")
+    assert events_of(ran) == [
+        (3, ["node.registered"]),
+        (4, None),
+        (4, []),
+        (5, ["node.purged"]),
+        (6, None),
+    ]
+
+
+async def test_entries_that_a_snapshot_has_discarded_have_no_events(tmp_path):
+    server = Server()
+    await server.apply(START)
+    await server.store(LOST)
+    await server.install(START + KEPT)
+    await server.apply(logged(6, 3, close_node(1)))
+
+    ran = run_journal(server, tmp_path, "-events", "-from=3")
+
+    assert events_of(ran) == [(3, None), (4, None), (6, [])]
+    assert lines_of(ran)[-1]["Note"] == "refused: node not found"
+
+
+async def test_a_journal_that_does_not_lead_to_the_mark_has_no_events(tmp_path):
+    server = Server()
+    await server.store(START + LOST)
+    server.mark(4, 3)
+
+    ran = run_journal(server, tmp_path, "-events", "-from=4")
+
+    assert (ran.code, events_of(ran)) == (0, [(4, None)])
+    assert "does not lead to the last applied entry (index 4, term 3)" in ran.err
+
+
+@pytest.mark.parametrize("name", [APPLIED_FILE, IDENTITY_FILE])
+async def test_without_a_valid_mark_every_kept_entry_is_replayed(tmp_path, name):
+    server, *_ = await healed()
+    server.mark(3, 2)
+    server.disk.remove_file(name)
+
+    ran = run_journal(server, tmp_path, "-events", "-from=4")
+
+    assert (ran.code, events_of(ran)) == (0, [(4, None), (4, []), (5, ["node.purged"])])
+    assert "the last ones may not be committed" in ran.err
+
+
+async def test_a_compacted_index_gives_way_to_the_oldest_that_can_be_shown(tmp_path):
+    server = Server()
+    await server.apply(LONG)
+    await server.compact(LONG[:59])
+
+    plain = run_journal(server, tmp_path)
+    oldest = lines_of(plain)[0]["Index"]
+    asked = run_journal(server, tmp_path, "-from=2")
+    replayed = run_journal(server, tmp_path, "-events")
+
+    assert (plain.err, asked.out) == ("", plain.out)
+    assert run_journal(server, tmp_path, f"-from={oldest}") == plain
+    assert asked.err == (
+        f"Warning: beginning at index {oldest}: the entries before it were compacted\n"
+    )
+    assert events_of(replayed) == [(60, ["node.registered"])]
+    assert replayed.err == (
+        "Warning: beginning at index 60: the entries before it are too old to replay\n"
+    )
+
+
+async def test_a_snapshot_of_a_newer_release_is_an_error(tmp_path):
+    server = Server()
+    await server.apply(LONG)
+    await server.compact(LONG[:59])
+    (name,) = (one for one in server.disk.names() if one.endswith(".snap"))
+    server.disk.flip_bit(name, 9 * 8)  # the format's number
+
+    ran = run_journal(server, tmp_path, "-events")
+
+    assert (ran.code, ran.out) == (1, "")
+    assert "written by a newer version" in ran.err

@@ -1,0 +1,471 @@
+"""Several servers' logs, joined into rows."""
+
+import pytest
+
+from nodestate.errors import JournalError
+from nodestate.fsm import machine
+from nodestate.model.command import BeginRestore
+from nodestate.model.outcome import IdempotencyKey
+from nodestate.replication.log_rows import SETTLING_S, UNKNOWN_FATE, SideBySide
+from nodestate.replication.replay import TOO_OLD
+from nodestate.storage.applied import APPLIED_FILE
+from nodestate.storage.journal import segment_name
+from tests.replication.written_logs import (
+    NOOP,
+    START,
+    Server,
+    body_of,
+    close_node,
+    logged,
+    purge,
+    register,
+    registrations,
+    three_servers,
+)
+
+APPLIED = "applied applied applied"
+LOST = logged(4, 2, close_node(1))
+KEPT = logged(4, 3, NOOP, purge(1))
+LONG = START + registrations(4, 30)
+
+
+class Watched:
+    """The rows of some servers, each as one text."""
+
+    def __init__(self, servers, first_index=None, newest_count=50):
+        self.damages = []
+        disks = {one.identity.server_id: one.disk for one in servers}
+        self.logs = SideBySide(disks, self.damages.append)
+        self.logs.begin(first_index, newest_count)
+        self.rows = list(self.logs.take_rows())
+        self.first = [text_of(row) for row in self.rows]
+        self._now_s = 0.0
+
+    def step(self, after_s=0.0):
+        self._now_s += after_s
+        self.logs.read_on(self._now_s)
+        return [text_of(row) for row in self.logs.take_rows(self._now_s)]
+
+    def settled(self):
+        return self.step() + self.step(SETTLING_S)
+
+
+def text_of(row):
+    events = [type(one).__name__ for one in row.events]
+    note = [f"({row.note})"] if row.note else []
+    place = f"{row.index}/{row.term}"
+    return " ".join([place, *row.servers.values(), *row.subjects, *events, *note])
+
+
+async def cut_off():
+    """Return three servers, of which the first has stored a write that the others lack."""
+    servers = await three_servers()
+    await servers[0].store(LOST)
+    for server in servers[1:]:
+        await server.apply(KEPT)
+    return servers
+
+
+# The servers' words
+
+
+async def test_a_cut_off_leaders_write_is_stored_and_then_replaced():
+    servers = await cut_off()
+    assert Watched(servers, 3).first == [
+        f"3/2 {APPLIED} machine-1 NodeRegistered",
+        "4/2 stored - - machine-1",
+        "4/3 - applied applied",
+        "5/3 - applied applied machine-1 NodePurged",
+    ]
+
+    await servers[0].apply(KEPT)
+
+    assert Watched(servers, 4).first == [
+        "4/2 replaced - - machine-1",
+        f"4/3 {APPLIED}",
+        f"5/3 {APPLIED} machine-1 NodePurged",
+    ]
+
+
+@pytest.mark.parametrize("mark", [(4, 3), (5, 3)])
+async def test_a_lost_write_is_not_applied_under_a_mark_that_is_ahead_of_the_journal(
+    mark,
+):
+    servers = await cut_off()
+    servers[0].mark(*mark)
+
+    assert Watched(servers, 4).first[0] == "4/2 stored - - machine-1"
+
+
+async def test_entries_of_the_marks_term_are_applied_though_the_journal_ends_before_it():
+    server = Server()
+    await server.store(START)
+    server.mark(9, 2)
+
+    assert Watched([server], 3).first == ["3/2 applied machine-1 NodeRegistered"]
+
+
+async def test_entries_behind_the_mark_are_only_stored():
+    server = Server()
+    await server.store(START + KEPT)
+    server.mark(2, 2)
+
+    assert [row.servers["server1"] for row in Watched([server]).rows] == [
+        *["applied"] * 2,
+        *["stored"] * 3,
+    ]
+
+
+async def test_nothing_is_applied_by_the_mark_of_another_directory():
+    server, other = Server(), Server(incarnation="other")
+    await server.store(START)
+    await other.apply(START)
+    server.disk.replace_file(APPLIED_FILE, other.disk.read_file(APPLIED_FILE))
+
+    assert Watched([server], 3).first == ["3/2 stored machine-1"]
+
+
+async def test_an_installed_snapshot_replaces_lost_entries_and_compacts_kept_ones():
+    servers = await cut_off()
+
+    await servers[0].install(START + KEPT)
+
+    assert Watched(servers, 3).first == [
+        "3/2 compacted applied applied machine-1 NodeRegistered",
+        "4/2 replaced - - machine-1",
+        "4/3 compacted applied applied",
+        "5/3 compacted applied applied machine-1 NodePurged",
+    ]
+
+
+@pytest.mark.parametrize(("term", "note"), [(2, TOO_OLD), (3, UNKNOWN_FATE)])
+async def test_a_discarded_entry_is_known_as_kept_only_by_its_term(term, note):
+    server = Server()
+    await server.store(START + LOST)
+    await server.install(START + LOST + logged(5, term, NOOP))
+
+    assert Watched([server], 4).first == [f"4/2 compacted 00000000 ({note})"]
+
+
+async def test_a_truncated_entry_that_is_committed_later_is_not_replaced():
+    """Figure 8 of the Raft paper."""
+    servers = await three_servers()
+    await servers[0].store(LOST)
+    await servers[0].store(logged(4, 3, NOOP))
+    assert Watched(servers, 4).first[0] == "4/2 replaced - - machine-1"
+
+    await servers[1].apply(LOST + logged(5, 4, NOOP))
+
+    assert Watched(servers, 4).first[:2] == [
+        "4/2 - applied - machine-1 NodeEligibilityUpdated",
+        "4/3 stored - -",
+    ]
+
+
+async def test_a_server_without_a_journal_has_nothing_and_is_no_damage():
+    servers = [Server("server1"), Server("server2")]
+    await servers[1].apply(START)
+
+    watched = Watched(servers, 3)
+
+    assert watched.first == ["3/2 - applied machine-1 NodeRegistered"]
+    assert watched.damages == []
+
+
+async def test_the_logs_of_two_clusters_are_not_joined():
+    servers = [Server("server1"), Server("server2", cluster_id="other")]
+    for server in servers:
+        await server.apply(START)
+
+    with pytest.raises(JournalError, match="server2 has the log of cluster other"):
+        Watched(servers)
+
+
+async def test_without_a_first_index_the_newest_rows_are_shown():
+    servers = await cut_off()
+
+    shown = {count: Watched(servers, None, count).rows for count in (2, 3)}
+
+    assert [(row.index, row.term) for row in shown[2]] == [(4, 3), (5, 3)]
+    assert [(row.index, row.term) for row in shown[3]] == [(4, 2), (4, 3), (5, 3)]
+
+
+# Events and notes
+
+
+@pytest.fixture
+def replayed(monkeypatch):
+    """The index of each entry that goes through the state machine."""
+    indexes = []
+    apply = machine.apply
+
+    def counting(state, index, *rest):
+        indexes.append(index)
+        return apply(state, index, *rest)
+
+    monkeypatch.setattr(machine, "apply", counting)
+    return indexes
+
+
+async def test_each_entry_is_replayed_once_from_the_newest_snapshot_before_it(replayed):
+    servers = await three_servers(LONG)
+    for server, index in zip(servers, (10, 20, 28), strict=True):
+        server.save_snapshot(LONG[:index])
+    replayed.clear()
+
+    watched = Watched(servers, 28)
+
+    assert replayed == list(range(21, 31))
+    assert watched.first[0] == f"28/2 {APPLIED} machine-28 NodeRegistered"
+    assert len(watched.logs.replay.state.nodes) == 28
+
+
+async def test_entries_before_the_oldest_snapshot_are_too_old_to_replay():
+    server = Server()
+    await server.apply(LONG)
+    await server.compact(LONG[:29])
+
+    *old, new = Watched([server], 1).rows
+
+    assert 1 < old[0].index <= old[-1].index == 29
+    assert {(row.note, row.events) for row in old} == {(TOO_OLD, ())}
+    assert text_of(new) == "30/2 applied machine-30 NodeRegistered"
+
+
+async def test_the_replay_goes_on_from_one_servers_log_to_anothers():
+    behind, ahead = Server("server1"), Server("server2")
+    await behind.apply(LONG[:29])
+    await ahead.apply(LONG)
+    await ahead.journal.compact(30)
+
+    assert Watched([behind, ahead], 30).first == [
+        "30/2 - applied machine-30 NodeRegistered"
+    ]
+
+
+async def test_a_damaged_snapshot_is_told_and_an_older_start_is_taken():
+    server = Server()
+    await server.apply(LONG)
+    name = server.save_snapshot(LONG[:29])
+    server.disk.flip_bit(name, 2000)
+
+    watched = Watched([server], 30)
+
+    assert watched.first == ["30/2 applied machine-30 NodeRegistered"]
+    (damage,) = watched.damages
+    assert damage.startswith(f"{name} of server1 cannot be used: ")
+
+
+async def test_a_snapshot_that_is_removed_after_the_listing_is_no_damage(monkeypatch):
+    server = Server()
+    await server.apply(LONG)
+    await server.compact(LONG[:28])
+    read_file = server.disk.read_file
+
+    def replacing(name):
+        if name.endswith("28-2.snap"):
+            server.save_snapshot(LONG[:29])
+            server.disk.remove_file(name)
+        return read_file(name)
+
+    monkeypatch.setattr(server.disk, "read_file", replacing)
+    watched = Watched([server], 30)
+
+    assert watched.first == ["30/2 applied machine-30 NodeRegistered"]
+    assert watched.damages == []
+
+
+async def test_a_note_says_why_an_entry_has_no_events():
+    key = IdempotencyKey("key", b"request")
+    twice = body_of(purge(9))
+    server = Server()
+    commands = (
+        body_of(close_node(1), idempotency=key),
+        body_of(close_node(1), idempotency=key),
+        body_of(close_node(1), idempotency=IdempotencyKey("key", b"another")),
+        close_node(1),
+        twice,
+        twice,
+        BeginRestore(at_ns=0, restore_id="r", byte_count=1, sha256=bytes(32)),
+    )
+    await server.apply(START + logged(4, 2, *commands))
+
+    notes = [row.note for row in Watched([server], 4).rows]
+
+    assert [note.partition(":")[0] for note in notes] == [
+        "",
+        "a repeat of index 4",
+        "refused",
+        "changed nothing",
+        "refused",
+        "a repeat, refused",
+        "",
+    ]
+    assert notes[4] == "refused: node not found"
+
+
+async def test_a_note_counts_the_refused_part_of_a_batch():
+    server = Server()
+    taken_name = register(2, name="machine-1")
+    batch = register(3, 4, name="twin")
+    await server.apply(START + logged(4, 2, taken_name, batch))
+
+    whole, part = Watched([server], 4).rows
+
+    assert (whole.note.partition(":")[0], whole.events) == ("refused", ())
+    assert part.note.startswith("1 of the batch refused: ")
+    assert len(part.events) == 1
+
+
+async def test_an_entry_of_a_newer_release_ends_the_replay_once_it_is_applied():
+    server = Server()
+    await server.apply(START)
+    await server.store(logged(4, 2, b"\x09"))
+    (stored,) = Watched([server], 4).rows
+    assert stored.body is None
+    assert "newer version" in stored.note
+
+    server.mark(4, 2)
+
+    with pytest.raises(JournalError, match=r"index 4: .*newer version"):
+        Watched([server], 4)
+
+
+async def test_a_damaged_journal_is_told_once_and_the_others_are_shown():
+    servers = await three_servers()
+    disk = servers[0].disk
+    offset = disk.read_file(segment_name(1)).index(b"machine-1")
+    disk.flip_bit(segment_name(1), offset * 8)
+
+    watched = Watched(servers, 3)
+    watched.settled()
+
+    assert watched.first == ["3/2 - applied applied machine-1 NodeRegistered"]
+    (damage,) = watched.damages
+    assert damage.startswith("server1: journal-00000001.log, byte ")
+
+
+# Following
+
+
+async def test_a_new_row_is_shown_once_when_all_servers_have_applied_it():
+    servers = await three_servers()
+    watched = Watched(servers)
+    await servers[0].store(LOST)
+    assert watched.step() == []
+    await servers[1].apply(LOST)
+    servers[0].mark(4, 2)
+    assert watched.step() == []
+
+    await servers[2].apply(LOST)
+
+    assert watched.step() == [f"4/2 {APPLIED} machine-1 NodeEligibilityUpdated"]
+    assert watched.settled() == []
+
+
+async def test_a_row_waits_briefly_for_a_dead_server_and_is_not_repeated_for_it():
+    servers = await three_servers()
+    watched = Watched(servers)
+    for server in servers[1:]:
+        await server.apply(KEPT)
+    assert watched.step() == []
+    assert len(watched.step(SETTLING_S)) == 2
+
+    await servers[0].apply(KEPT)
+
+    assert watched.settled() == []
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+async def test_a_stored_row_is_shown_again_when_it_is_replaced(is_installed):
+    servers = await cut_off()
+    watched = Watched(servers)
+    assert watched.settled() == []
+
+    if is_installed:
+        await servers[0].install(START + KEPT)
+    else:
+        await servers[0].apply(KEPT)
+
+    assert watched.step() == ["4/2 replaced - - machine-1"]
+    assert watched.settled() == []
+
+
+async def test_a_stored_row_is_shown_again_when_it_is_applied():
+    servers = await three_servers()
+    watched = Watched(servers)
+    await servers[0].store(LOST)
+    assert watched.settled() == ["4/2 stored - - machine-1"]
+    await servers[1].store(LOST)
+    assert watched.settled() == []
+
+    servers[1].mark(4, 2)
+
+    assert watched.settled() == [
+        "4/2 stored applied - machine-1 NodeEligibilityUpdated"
+    ]
+
+
+async def test_a_write_that_a_deposed_leader_stores_late_gets_its_row():
+    servers = await three_servers()
+    for server in servers[1:]:
+        await server.apply(KEPT)
+    watched = Watched(servers)
+    watched.step()
+
+    await servers[0].store(LOST)
+
+    assert watched.settled() == ["4/2 stored - - 00000000"]
+
+
+async def test_following_from_a_later_index_shows_nothing_before_it():
+    server = Server()
+    await server.apply(START)
+    watched = Watched([server], 30)
+    shown = watched.first
+    for entry in LONG[3:]:
+        await server.apply([entry])
+        shown += watched.step()
+
+    assert shown == ["30/2 applied machine-30 NodeRegistered"]
+
+
+async def test_following_through_compactions_replays_and_keeps_only_what_is_new(
+    replayed,
+):
+    servers = await three_servers()
+    watched = Watched(servers)
+    for entry in LONG[3:]:
+        for server in servers:
+            await server.apply([entry])
+            await server.journal.compact(entry.index + 1)
+        replayed.clear()
+
+        (row,) = watched.step()
+
+        assert row == f"{entry.index}/2 {APPLIED} machine-{entry.index} NodeRegistered"
+        assert replayed == [entry.index]
+        assert {len(log.entries) for log in watched.logs._logs.values()} == {1}
+
+
+async def test_following_goes_on_behind_entries_that_were_compacted_unread():
+    server = Server()
+    await server.apply(START)
+    watched = Watched([server])
+    await server.apply(LONG[3:])
+    await server.compact(LONG[:29])
+
+    assert watched.settled()[-1] == "30/2 applied machine-30 NodeRegistered"
+    assert watched.damages == []
+
+
+async def test_a_server_that_begins_empty_is_followed_in_its_new_journal():
+    servers = await three_servers()
+    watched = Watched(servers)
+    emptied = Server("server1", incarnation="second")
+    await emptied.apply(START + KEPT[:1])
+    for name in emptied.disk.names():
+        servers[0].disk.replace_file(name, emptied.disk.read_file(name))
+
+    assert watched.settled() == ["4/3 applied - -"]
+    assert watched.damages == []
