@@ -49,6 +49,7 @@ nav:
       - integrate/nodes-api.md
       - integrate/inventory.md
       - start/break-a-cluster.md
+      - start/follow-a-write.md
   - Build tools:
       - integrate/tools.md
       - integrate/python.md

@@ -47,7 +47,6 @@ NOT_RUN = {
     "nodestate local": "needs `nodestate up`: tests/cli/test_up.py",
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
     "nodestate agent": "this test's servers stand for it: tests/cli/test_agent.py",
-    "nodestate operator journal": "of a stopped server: tests/cli/test_operator.py",
     "nodestate operator import": "needs a snapshot: tests/rpc/test_real_takeover.py",
     "nodestate operator hand-back": "the same",
     "curl -N": "a stream has no end: tests/api/test_events.py",
@@ -66,6 +65,7 @@ LEFT_RUNNING = {
 PLAYED_ELSEWHERE = (
     "README.md",
     "docs/start/quick-start.md",
+    "docs/start/follow-a-write.md",
     "docs/operate/production.md",
     "docs/jobs/docker.md",
     "docs/jobs/services.md",
@@ -73,7 +73,7 @@ PLAYED_ELSEWHERE = (
     "docs/integrate/nodes-api.md",
     "docs/integrate/inventory.md",
 )
-"""tests/manual/test_readme.py plays the first two, and tests/machines/test_production.py the third.
+"""tests/manual/test_readme.py plays the first three, tests/machines/test_production.py the fourth.
 
 tests/rpc/test_guides.py plays those of `jobs/`, tests/web/test_broken_cluster.py the next, and
 tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py the last two.

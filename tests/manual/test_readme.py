@@ -1,4 +1,4 @@
-"""The README, the quick start and a real drain, played with a wheel in an empty environment."""
+"""The README, the first guides and a real drain, played with a wheel in an empty environment."""
 
 import json
 import os
@@ -9,7 +9,7 @@ import subprocess
 import sys
 import sysconfig
 import venv
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -95,6 +95,23 @@ class Reader:
         )
 
 
+def has_rows(printed, shown, server1="server1"):
+    """Say whether `local log` has printed the shown rows, in their order.
+
+    `server1` is the server that had the part of the page's server1. Numbers are not compared,
+    and other rows may stand between: a busy machine has more elections.
+    """
+
+    def rows_of(table, first):
+        headings, *rows = map(str.split, re.sub(r"\b\d+\b", "N", table).splitlines())
+        assert headings == shown.split()[:7], table
+        column = headings.index(first)
+        return [(row.pop(column), row) for row in rows]
+
+    remaining = iter(rows_of(printed, server1))
+    return all(row in remaining for row in rows_of(shown, "server1"))
+
+
 def test_the_commands_of_the_readme(programs, tmp_path):
     """`nodestate up` stands for `scripts/run`, whose ports are fixed."""
     reader = Reader("README.md", programs, tmp_path)
@@ -125,7 +142,11 @@ def test_the_commands_of_the_readme(programs, tmp_path):
         reader.take("export PATH=")
         reader.take("export NODESTATE_ADDR=")
         reader.environment["NODESTATE_ADDR"] = up.addresses
-        reader.play("nodestate local kill")
+        killed = reader.play("nodestate local kill").split()[1].rstrip(",")
+        reader.play("nodestate node eligibility")
+        log = reader.take("nodestate local log")
+        (table,) = re.findall(r"(?ms)^(Index .*?)^\$ ", text_of("README.md"))
+        until(lambda: has_rows(reader.run(log).stdout, table, server1=killed))
         assert '"new disks"' in reader.play("nodestate node history")
         assert "started" in reader.play("nodestate local heal")
         until(lambda: reader.run("nodestate local status").returncode == 0)
@@ -275,3 +296,108 @@ def test_the_quick_start(programs, tmp_path):
 def _running_on(client, job):
     allocations = client.jobs.allocations(job)
     return [one.node_name for one in allocations if one.client_status == "running"]
+
+
+LOG_GUIDE = "docs/start/follow-a-write.md"
+LOG_GUIDE_WORDS_MAX = 900
+# On a busy machine too, the cut-off leader must still lead when the request arrives.
+SLOW_ELECTIONS = {
+    "NODESTATE_RAFT_HEARTBEAT_S": "0.1",
+    "NODESTATE_ELECTION_TIMEOUT_S_MIN": "4",
+    "NODESTATE_ELECTION_TIMEOUT_S_MAX": "5",
+    "NODESTATE_PROPOSE_TIMEOUT_S": "6",
+}
+
+
+def blocks_of(language):
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```", text_of(LOG_GUIDE))
+
+
+@contextmanager
+def running_projection(reader):
+    """Yield a function that returns the lines that the guide's projection has printed."""
+    (source,) = blocks_of("python")
+    (reader.folder / "projection.py").write_text(source)
+    path = reader.folder / "projected"
+    with (
+        path.open("wb") as output,
+        subprocess.Popen(
+            ["python", "projection.py"],
+            cwd=reader.folder,
+            env=reader.environment,
+            stdout=output,
+            process_group=tied_group(),
+        ) as process,
+    ):
+
+        def lines():
+            assert process.poll() is None
+            return path.read_text().splitlines()
+
+        try:
+            until(lines)
+            yield lines
+        finally:
+            process.terminate()
+
+
+def test_the_guide_to_the_log_is_short():
+    assert len(text_of(LOG_GUIDE).split()) <= LOG_GUIDE_WORDS_MAX
+
+
+def test_the_guide_to_the_log(programs, tmp_path):
+    reader = Reader(LOG_GUIDE, programs, tmp_path)
+    reader.environment |= SLOW_ELECTIONS
+    *tables, projected = blocks_of("text")
+
+    def await_table(server1="server1"):
+        """A reader is slower than an election, and than a follower that applies an entry."""
+        command, shown = reader.take("nodestate local log"), tables.pop(0)
+        until(lambda: has_rows(reader.run(command).stdout, shown, server1))
+
+    with reader.up() as up, SyncClient(up.addresses) as client:
+        reader.environment["NODESTATE_ADDR"] = up.addresses
+        reader.environment["id"] = reader.take("id=").removeprefix("id=")
+        reader.play("nodestate node register")
+        curl = reader.take("curl").replace("127.0.0.1:4646", up.addresses.split(",")[0])
+        index = json.loads(reader.run(f"{curl} -s").stdout)["Index"]
+        await_table()
+        rows = map(json.loads, reader.play("nodestate local log").splitlines())
+        (event,) = next(row["Events"] for row in rows if row["Index"] == index)
+        assert event["node"]["ModifyIndex"] == index
+        assert int(reader.play("nodestate node status")) == index
+
+        found = reader.run(reader.take("leader=") + "; echo $leader")
+        reader.environment["leader"] = found.stdout.strip()
+        function = "exec 2>/dev/null\n" + reader.take("enable_web1()")
+        said = reader.run(
+            f"{function}\n{reader.take('nodestate local isolate')}"
+        ).stdout
+        assert "outcome unknown" in said
+        isolated = said.split()[1]
+        await_table(isolated)
+        reader.play("nodestate local heal")
+        await_table(isolated)
+        twice = [function, reader.take("enable_web1"), reader.take("enable_web1")]
+        first, repeat = reader.run("\n".join(twice)).stdout.splitlines()
+        assert first == repeat
+        await_table()
+
+        with running_projection(reader) as lines:
+            reader.play("nodestate local kill")
+            reader.play("nodestate node eligibility")
+            backup = tmp_path / "backup.snap"
+            with backup.open("wb") as file:
+                client.operator.save_snapshot(file.write)
+            reader.play("nodestate node purge")
+            shown = [line.partition(" ")[2] for line in projected.splitlines()]
+            until(lambda: len(lines()) >= len(shown))
+            assert [line.partition(" ")[2] for line in lines()] == shown
+            assert int(lines()[0].split()[0]) == json.loads(first)["Index"]
+
+            # A restore has no events, so the stream has a gap.
+            client.operator.restore_snapshot(backup)
+            until(lambda: lines()[-1].endswith("['web1']"))
+            index = client.nodes.set_eligibility("web1", "eligible").index
+            until(lambda: lines()[-1] == f"{index} ineligible: []")
+    assert reader.left == tables == []
