@@ -384,7 +384,8 @@ def test_users_meet_state_versions_only_on_the_upgrade_page():
         name for name, text in pages.items() if re.search(r"(?i)state\s+version", text)
     }
 
-    assert naming - {"operate/upgrade.md", "CONTRIBUTING.md"} == set()
+    # The reference of the log shows stored records, which depend on that version.
+    assert naming <= {"operate/upgrade.md", "CONTRIBUTING.md", "reference/server.md"}
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ from itertools import count
 
 from nodestate.fsm import machine
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
 from nodestate.model.command import PurgeNodes, RaiseVersion, SetEligibility
 from nodestate.model.outcome import Origin
 from nodestate.model.versions import LATEST_VERSION
@@ -19,7 +18,7 @@ from nodestate.storage.snapshot_format import (
     snapshot_name,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.build import external_node, key, register_external
+from tests.build import external_node, key, new_state, register_external
 from tests.replication.journals import append_all, open_journal
 
 _SEQUENCES = count(1)
@@ -89,7 +88,7 @@ class Server:
 
     def save_snapshot(self, log):
         """Save the state after the entries `log`, which begin at 1; return the file's name."""
-        state = State()
+        state = new_state(version=0)
         for entry in log:
             body = bodies.decode_body(entry.body)
             if isinstance(body, bodies.Envelope):
