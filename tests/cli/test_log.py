@@ -9,6 +9,7 @@ import pytest
 from nodestate.cli.terminal import _width
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import TokenWrite, UpsertTokens
+from nodestate.raft.entries import encode_election
 from nodestate.secret import Secret
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.identity import IDENTITY_FILE
@@ -95,6 +96,16 @@ async def test_json_has_whole_commands_and_events(run_log):
     }
     (event,) = purged["Events"]
     assert (event["type"], event["node"]["Name"]) == ("node.purged", "machine-1")
+
+
+async def test_json_shows_entries_without_a_command_as_far_as_they_can_be_read(run_log):
+    server = Server()
+    await server.store(logged(1, 2, encode_election("server1", 0), b"\x09"))
+
+    election, unknown = lines_of(run_log([server], "-json"))
+
+    assert election["Command"]["Origin"]["ServerID"] == "server1"
+    assert unknown["Command"] is None
 
 
 async def test_the_newest_fifty_rows_are_shown(run_log):

@@ -162,6 +162,21 @@ async def test_a_truncated_entry_that_is_committed_later_is_not_replaced():
     ]
 
 
+@pytest.mark.parametrize(("applied_index", "word"), [(3, "compacted"), (4, "replaced")])
+async def test_a_later_terms_entry_is_lost_where_an_earlier_term_has_committed(
+    applied_index, word
+):
+    behind, ahead = Server("server1"), Server("server2")
+    await behind.store(START + logged(4, 3, NOOP))
+    await ahead.apply(START + LOST)
+    ahead.mark(applied_index, 2)
+    await behind.install(START + LOST + logged(5, 4, NOOP))
+
+    words = Watched([behind, ahead], 4).rows[-1].servers
+
+    assert words["server1"] == word
+
+
 async def test_a_server_without_a_journal_has_nothing_and_is_no_damage():
     servers = [Server("server1"), Server("server2")]
     await servers[1].apply(START)
@@ -241,6 +256,27 @@ async def test_the_replay_goes_on_from_one_servers_log_to_anothers():
     assert Watched([behind, ahead], 30).first == [
         "30/2 - applied machine-30 NodeRegistered"
     ]
+
+
+async def test_a_gap_of_one_entry_between_two_logs_ends_the_replay():
+    behind, ahead = Server("server1"), Server("server2")
+    await ahead.apply(LONG)
+    await ahead.journal.compact(30)
+    oldest = Watched([ahead], 1).rows[0].index
+    await behind.apply(LONG[: oldest - 2])
+
+    assert Watched([behind, ahead], 30).rows[0].note == TOO_OLD
+
+
+async def test_a_snapshot_of_another_cluster_is_not_replayed():
+    server, other = Server(), Server(cluster_id="other")
+    await server.apply(LONG)
+    name = other.save_snapshot(LONG[:29])
+    server.disk.replace_file(name, other.disk.read_file(name))
+
+    (damage,) = Watched([server], 30).damages
+
+    assert damage.endswith("it is of another cluster, other")
 
 
 async def test_a_damaged_snapshot_is_told_and_an_older_start_is_taken():
@@ -356,8 +392,10 @@ async def test_a_new_row_is_shown_once_when_all_servers_have_applied_it():
     await servers[1].apply(LOST)
     servers[0].mark(4, 2)
     assert watched.step() == []
+    await servers[2].store(LOST)
+    assert watched.step() == []
 
-    await servers[2].apply(LOST)
+    servers[2].mark(4, 2)
 
     assert watched.step() == [f"4/2 {APPLIED} machine-1 NodeEligibilityUpdated"]
     assert watched.settled() == []
@@ -426,6 +464,7 @@ async def test_following_from_a_later_index_shows_nothing_before_it():
     for entry in LONG[3:]:
         await server.apply([entry])
         shown += watched.step()
+        assert len(watched.logs._logs["server1"].entries) == 1
 
     assert shown == ["30/2 applied machine-30 NodeRegistered"]
 

@@ -1,0 +1,111 @@
+"""One server's log, read again and again."""
+
+import os
+from contextlib import closing
+
+import pytest
+
+from nodestate.errors import JournalError
+from nodestate.storage.journal import segment_name
+from nodestate.storage.read_only import ReadOnlyDirectory
+from nodestate.storage.records import FORMAT_VERSION
+from nodestate.storage.stored_log import Fate, StoredLog
+from tests.replication.journals import SEGMENT_BYTES, entries
+from tests.replication.written_logs import Server
+
+LARGE = b"s" * 400
+"""Four entries of this size fill a segment."""
+FIRST = segment_name(1)
+
+
+def read(log):
+    log.read_mark()
+    return [entry.index for entry in log.read_journal()]
+
+
+async def test_entries_before_a_compacted_gap_are_forgotten():
+    server = Server()
+    await server.store(entries(1, 3, body=LARGE))
+    await server.store(entries(3, 1, term=2, body=LARGE))
+    log = StoredLog(server.disk)
+    read(log)
+    first = log.entries[0]
+    await server.store(entries(4, 9, term=2, body=LARGE))
+    await server.journal.compact(12)
+
+    read(log)
+
+    assert [entry.index for entry in log.entries] == [12]
+    assert (log.first_index, log.dropped, first.fate) == (12, [], Fate.DISCARDED)
+
+
+async def test_a_journal_without_entries_says_where_the_log_ends():
+    server = Server()
+    await server.store(entries(1, 4, body=b"s" * 440))
+    server.journal.set_hard_state(2, "v" * 200)
+    await server.sync()
+    await server.journal.compact(5)
+    log = StoredLog(server.disk)
+
+    assert read(log) == []
+    assert (log.first_index, log.last_index) == (5, 4)
+
+
+async def test_a_write_under_way_is_forgotten_but_damage_ends_the_reading():
+    server = Server()
+    await server.store(entries(1, 1))
+    file = server.disk.open_file(FIRST)
+    file.write_and_sync_now(100 + len(file.read(0, 500).rstrip(b"\0")), b"torn")
+    log = StoredLog(server.disk)
+    assert read(log) == [1]
+    assert (log.fault.was_durable, log.damage) == (False, "")
+
+    await server.store(entries(2, 1, body=LARGE))
+    assert (read(log), log.fault) == ([2], None)
+
+    await server.store(entries(3, 1, body=b"third"))
+    bit = file.read(0, SEGMENT_BYTES).index(b"third") * 8
+    server.disk.flip_bit(FIRST, bit)
+    assert read(log) == []
+    server.disk.flip_bit(FIRST, bit)
+    assert read(log) == []
+    assert log.damage.startswith(f"{FIRST}, byte ")
+
+
+async def test_a_journal_of_a_newer_format_is_named(monkeypatch):
+    server = Server()
+    with monkeypatch.context() as newer:
+        newer.setattr("nodestate.storage.records.FORMAT_VERSION", FORMAT_VERSION + 1)
+        await server.store(entries(1, 6, body=LARGE))
+    server.disk.remove_file(FIRST)
+    log = StoredLog(server.disk)
+
+    read(log)
+
+    assert log.damage.startswith(f"{segment_name(2)}, byte 0: journal format 3, this")
+
+
+async def test_a_segment_that_cannot_be_opened_is_an_error(tmp_path):
+    server = Server()
+    await server.store(entries(1, 1))
+    server.copy_to(tmp_path)
+    (tmp_path / segment_name(2)).symlink_to("nowhere")
+
+    with (
+        closing(StoredLog(ReadOnlyDirectory(tmp_path))) as log,
+        pytest.raises(JournalError, match="cannot read"),
+    ):
+        read(log)
+
+
+async def test_no_file_is_left_open(tmp_path):
+    server = Server()
+    await server.store(entries(1, 9, body=LARGE))
+    server.copy_to(tmp_path)
+    (tmp_path / segment_name(4)).write_bytes(bytes(SEGMENT_BYTES))
+    before = os.listdir("/dev/fd")  # noqa: PTH208
+
+    with closing(StoredLog(ReadOnlyDirectory(tmp_path))) as log:
+        assert len(read(log)) == 9
+
+    assert len(os.listdir("/dev/fd")) <= len(before)  # noqa: PTH208
