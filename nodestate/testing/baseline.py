@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from itertools import chain
 from typing import Final
 
 from nodestate.testing.daemons import DaemonRun
@@ -10,6 +11,7 @@ from nodestate.testing.end_states import EndState, Expectation, finder
 from nodestate.testing.harms import (
     Harms,
     Sentences,
+    early_purges,
     early_shutdown,
     harms_of,
     interrupted_drains,
@@ -37,6 +39,7 @@ DAEMON_WRITES_MAX: Final = 10
 """Of a daemon's first run, which is long and may be full of writes by the clock."""
 CHOICE_RUNS_MAX: Final = 12
 """So many runs without faults must choose the same nodes before another choice is a finding."""
+_EARLY_PURGE: Final = "early purge"
 _ELIGIBILITY: Final = "SchedulingEligibility"
 _NO_REQUEST: Final = (
     "the command sent no request to NOMAD_ADDR or NODESTATE_ADDR. It may have spoken to another "
@@ -244,6 +247,20 @@ class Baseline:
         if self._tool.shutdown and not run.seen.purged:
             inferred |= early_shutdown(run, self.clean["alone"], self._own_name)
         return harms._replace(inferred=inferred)
+
+    def early_purges(self, run: Run) -> list[str]:
+        """Return the purges under work that a fault has caused, however the run has ended.
+
+        One more clean run is asked first: a tool that does not wait may have been lucky twice.
+        """
+
+        def found() -> list[str]:
+            return early_purges(run, chain.from_iterable(self.clean.values()))
+
+        if found() and _EARLY_PURGE not in self._confirmed:
+            self._confirmed.add(_EARLY_PURGE)
+            self._learn("alone")
+        return found()
 
     def _compared(self, run: Run) -> Harms:
         """Return the harms that the runs without faults do not have.

@@ -70,6 +70,14 @@ def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:
     return {}
 
 
+def early_purges(run: Run, clean: Iterable[Run]) -> list[str]:
+    """Return a sentence for each purge under work, if no clean run can have had one."""
+    if any(one.busy_purges is None or one.busy_purges for one in clean):
+        return []
+    names = dict.fromkeys(run.busy_purges or ())
+    return [f"node {one} is purged while work runs on it" for one in names]
+
+
 def _too_early(call: Call, node_names: Iterable[str]) -> str:
     typed = f"{call.program} {call.text}".rstrip()
     return f"`{typed}` is called while work runs on {', '.join(node_names)}"

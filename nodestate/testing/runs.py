@@ -86,6 +86,11 @@ class Run(NamedTuple):
     """A script's exit with 0, seen as a call that names no node."""
     killed_work: Sequence[str] = ()
     """With `-shutdown`, the allocations that ran on the own node at the tool's exit."""
+    busy_purges: Sequence[str] | None = ()
+    """The names of the nodes that the tool has purged under work; `None` if that is unknown.
+
+    They are no `calls`: those are counted, and a purge may rightly be repeated.
+    """
 
 
 def observed_run(
@@ -120,6 +125,7 @@ def observed_run(
     calls = [*testbed.stubs.calls]
     state = testbed.states.at_rest() | as_records(calls)
     maintenance = testbed.maintenance()
+    busy_purges = _busy_purges(testbed, seen)
     checked = None
     has_usual_nodes = not (seen.purged or seen.closed)
     if tool.check and has_usual_nodes and played.ran.exit_code is not None:
@@ -135,7 +141,22 @@ def observed_run(
         seconds,
         exit_call,
         killed_work,
+        busy_purges,
     )
+
+
+def _busy_purges(testbed: Testbed, seen: Injector) -> list[str] | None:
+    """Leave out the purges of `-meanwhile`, and that of the fault `purge`."""
+    if not seen.purges:
+        return []
+    nodes = testbed.busy_purges()
+    if nodes is None:
+        return None
+    return [
+        one.name
+        for one in nodes
+        if one.name != seen.purged and seen.may_have_purged(one.id, one.name)
+    ]
 
 
 def run_check(testbed: Testbed, tool: Tool, code: int, address: str = "") -> Ran:

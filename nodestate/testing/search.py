@@ -2,7 +2,8 @@
 
 The search may give a drained node work, and let the stub of `sleep` wait. Release 0.7.0 did neither,
 and a command line that it passed must still pass. So without `-strict` and `-self`, a finding
-counts only if it also shows in the plain scene.
+counts only if it also shows in the plain scene. The exception is a purge under running work, which
+is a finding in every scene.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -39,7 +40,7 @@ class Rigour(IntEnum):
     """Which harms are findings; the others are warnings. Each member adds to the one before."""
 
     BASIC = auto()
-    """A wrong end under a basic fault."""
+    """A wrong end under a basic fault, and a purge under work."""
     ALL_FAULTS = auto()
     """Harms on the way, and all faults but those that must be named."""
     OWN_NODE = auto()
@@ -66,6 +67,11 @@ class Result(NamedTuple):
     harms: frozenset[str] = frozenset()
     """Empty for a mere hang or failed check: two of those may have nothing in common."""
     scene: Scene = PLAIN
+    has_early_purge: bool = False
+    fails_strict: bool = False
+    """Whether this is a warning that `-strict` would make a finding."""
+    is_played_once: bool = False
+    """Whether no second run has confirmed this warning, as `-strict` would ask."""
 
 
 class Search:
@@ -204,15 +210,17 @@ class Search:
     def _with_released_exit_code(self, result: Result) -> Result:
         """Play in the plain scene too, if the result could change the search's exit code."""
         if result.verdict == "unreached" and not self._has_hit and self._plain:
-            return self._play_twice(result.trial, self._plain)
-        if result.verdict != "finding":
+            # `-strict` does not play this run.
+            plain = self._play_twice(result.trial, self._plain)
+            return plain._replace(fails_strict=False)
+        if result.verdict != "finding" or result.has_early_purge:
             return result
         if (
             self._plain
             and self._play_twice(result.trial, self._plain).verdict == "finding"
         ):
             return result
-        return result._replace(verdict="warning", needs_strict=True)
+        return result._replace(verdict="warning", needs_strict=True, fails_strict=True)
 
     def _play_twice(self, trial: Trial, baseline: Baseline) -> Result:
         result = self._judge(trial, baseline)
@@ -221,17 +229,19 @@ class Search:
         if self._is_unasked(trial.fault):
             # Such a fault often makes a tool hang until the time limit, and it can only warn.
             self.ended_faults.add(trial.fault)
-            return result
+            return result._replace(is_played_once=True)
         is_finding = result.verdict == "finding"
         found = result.scene, result.harms
         if is_finding and found in self._confirmed:
             return result
         second = self._judge(trial, baseline)
         if second.verdict != result.verdict:
-            return result._replace(verdict="unrepeated")
+            return result._replace(verdict="unrepeated", fails_strict=False)
         if is_finding and result.harms and (second.scene, second.harms) == found:
             self._confirmed.add(found)
-        return result
+        return (
+            result if second.has_early_purge else result._replace(has_early_purge=False)
+        )
 
     def _is_unasked(self, fault: str) -> bool:
         is_asked = fault in self._named or self._rigour is Rigour.STRICT
@@ -279,6 +289,10 @@ class Search:
             yield f"whether `{shape}` comes too early: work may run there even without faults"
         if any(one.drained and not one.has_moved_work for one in done):
             yield "waiting for a drain: no drained node had work, so add some in -setup"
+        if any(one.busy_purges for one in runs):
+            yield "whether a purge comes too early: work runs on the node even without faults"
+        if any(one.busy_purges is None for one in runs):
+            yield "whether a purge meets work: the servers kept too few events"
         yield from self._gaps_of_script(runs)
         if any(one.closed is None for one in done):
             yield "how many nodes are closed at once: the servers kept too few events"
@@ -349,7 +363,8 @@ class Search:
             )
         harms = Harms({}, {}, {}) if played.is_hung else baseline.harms(run)
         self._early_shapes |= harms.inferred.keys() & interrupted_drains(run)
-        sentences = harms.gravest_first(run.calls)
+        purges = baseline.early_purges(run)
+        sentences = [*purges, *harms.gravest_first(run.calls)]
         text += _told(sentences)
         found = harms.at_the_end
         if found and run.seen.runs_meanwhile and baseline.is_lost_closing(run):
@@ -363,11 +378,12 @@ class Search:
         if played.ran.exit_code and not is_wrong:
             left = baseline.left_behind(run)
             result = result._replace(verdict="failed", left_behind=left)
-        if not (is_wrong or any(harms)):
+        has_harms = bool(purges) or any(harms)
+        if not (is_wrong or has_harms):
             return result
         is_basic = FAULTS[trial.fault].is_basic
         needed = Rigour.OWN_NODE
-        if is_wrong and is_basic:
+        if purges or (is_wrong and is_basic):
             needed = Rigour.BASIC
         elif is_wrong or harms.on_the_way:
             needed = Rigour.ALL_FAULTS
@@ -377,8 +393,10 @@ class Search:
             verdict="finding" if counts else "warning",
             text=text,
             needs_opt_in=is_basic and needed is Rigour.ALL_FAULTS,
-            needs_strict=is_new and not counts,
-            harms=frozenset(sentences if any(harms) else ()),
+            needs_strict=is_new and not (counts or purges),
+            harms=frozenset(sentences if has_harms else ()),
+            has_early_purge=bool(purges),
+            fails_strict=not counts,
         )
 
 

@@ -10,13 +10,15 @@ from typing import Any, Final, NamedTuple
 
 from nodestate.client.environment import TEST_FOLDER_VARIABLE, TEST_NODE_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
+from nodestate.model.node import Node
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
-from nodestate.testing.end_states import StateReader
+from nodestate.testing.end_states import Json, StateReader
 from nodestate.testing.faults import FaultProxy
 from nodestate.testing.fixed_port import FixedPort
 from nodestate.testing.own_node import OwnNode
 from nodestate.testing.programs import CannotJudgeError, Program, Ran, at_the_end
+from nodestate.testing.purges import busy_purges_since
 from nodestate.testing.snapshots import Snapshot
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.stubs import Stubs
@@ -35,6 +37,8 @@ NODE_MARK: Final = {"simulated": "true"}
 ADDED_JOB_ID: Final = "test-work"
 
 _CLOSED: Final = 'SchedulingEligibility != "eligible"'
+_OF_SYSTEM_JOBS: Final = 'JobType matches "^sys"'
+_NOT_ENDED: Final = 'ClientStatus != "complete" and ClientStatus != "failed"'
 _OF_ANOTHER_CLUSTER: Final = frozenset({
     "TOKEN", "REGION", "NAMESPACE", "CACERT", "CAPATH", "CLIENT_CERT", "CLIENT_KEY",
     "TLS_SERVER_NAME", "HTTP_AUTH",
@@ -96,6 +100,8 @@ class Testbed:
         """The node that has the added task in the latest checkpoint."""
         self._first_closed: tuple[int, list[Any]] = 0, []
         """The index after the last reset, and the nodes that were closed then."""
+        self._first_allocations: list[Json] = []
+        """Those that had not ended after the last reset."""
 
     def stubbing(
         self, names: Sequence[str], *, is_on_node: bool = False
@@ -159,6 +165,7 @@ class Testbed:
         self.stubs.reset(sleeps=scene.sleeps)
         closed = self.cluster.client.nodes.list.answer(CONSISTENT, filter=_CLOSED)
         self._first_closed = closed.index, closed.value
+        self._first_allocations = self._allocations(_NOT_ENDED)
         shutil.rmtree(self._folder, ignore_errors=True)
         self._folder.mkdir(exist_ok=True)
         # Servers remember idempotency keys over a restore, and scripts have fixed ones.
@@ -213,6 +220,22 @@ class Testbed:
             lacks_room=lacks_room,
             first_drained_id=next(iter(drained), ""),
         )
+
+    def busy_purges(self) -> list[Node] | None:
+        """Return the nodes that anybody has purged under work; `None` if the events do not tell."""
+        cluster = self.cluster
+        index, _ = self._first_closed
+        first = self._first_allocations
+        # A garbage collection may have removed some of the first ones.
+        system_ids = {x["ID"] for x in first if x["JobType"].startswith("sys")}
+        system_ids.update(one["ID"] for one in self._allocations(_OF_SYSTEM_JOBS))
+        return cluster.client.run(
+            busy_purges_since(index, first, system_ids, cluster.urls, cluster.token)
+        )
+
+    def _allocations(self, condition: str) -> list[Json]:
+        asked = {"namespace": "*", "task_states": "false", "filter": condition}
+        return [*self._read("allocations", asked)[0]]
 
     def _addresses(self, other: str) -> dict[str, str]:
         """Name the leader first, so that its death hits a program that knows one server."""

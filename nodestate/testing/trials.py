@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from itertools import takewhile
 from typing import ClassVar, Final, NamedTuple
+from urllib.parse import unquote
 
 from typing_extensions import override
 
@@ -48,6 +49,9 @@ _IDS: Final = re.compile(r"\b(\d{10}-)?[0-9a-f]{8}(-[0-9a-f]{4,12})*\b")
 _NODE_ID: Final = re.compile(
     r"(?:^/v1/node/(?!pool/|join-token)|[?&]node_id=)([\w.-]+)"
 )
+_PURGE: Final = re.compile(r"/v1/node/[^/]+/purge/?")
+_REFUSED: Final = re.compile(r"4..|500|503")
+"""The statuses of a write that was not applied; as in Nomad, an unknown node may get a 500."""
 _ASKED_WAIT: Final = re.compile(r"[?&]wait=([\w.]+)")
 _ASKED_INDEX: Final = re.compile(r"[?&](?:index|since)=(\d+)")
 _ANSWERED_INDEX: Final = re.compile(r"(?im)^x-nomad-index:[ \t]*(\d+)")
@@ -142,6 +146,8 @@ class Injector:
         self.hold_writes: set[int] = set()
         """Those of `node_writes` that placed a hold."""
         self._holds: defaultdict[str, set[str]] = defaultdict(set)
+        self.purges: list[Exchange] = []
+        """The tool's requests to purge a node; refused ones are dropped as more come."""
         self.blocking_count = 0
         self.purged = ""
         self.closed = ""
@@ -185,6 +191,12 @@ class Injector:
     def has_written(self) -> bool:
         """Say whether any write has succeeded; one to `/v1/node/null/drain` has not."""
         return any(is_write(x) and x.status.startswith("2") for x in self.exchanges)
+
+    def may_have_purged(self, node_id: str, node_name: str) -> bool:
+        """Say whether the tool has asked to purge the node, and was not refused."""
+        sent = (one for one in self.purges if not _REFUSED.fullmatch(one.status))
+        words = {unquote(one.path.split("/")[3]) for one in sent}
+        return node_name in words or any(node_id.startswith(x.lower()) for x in words)
 
     def longest_watch_s(self) -> float:
         """Guess how long the tool takes to give up a silent watch; 0 if it only polls."""
@@ -237,6 +249,10 @@ class Injector:
             self.write_count += 1
             if exchange.path.endswith("/drain"):
                 self.drain_writes.add(self.write_count)
+            if _PURGE.fullmatch(exchange.path):
+                # A daemon may repeat a refused purge for ever.
+                kept = [x for x in self.purges if not _REFUSED.fullmatch(x.status)]
+                self.purges = [*kept[:REQUESTS_KEPT_MAX], exchange]
             if node := _NODE_ID.search(exchange.path + exchange.query):
                 self._note_node_write(node[1], exchange)
             await self._before_write(exchange)

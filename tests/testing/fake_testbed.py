@@ -136,6 +136,7 @@ class Bed:
         self.scene = scene
         self.printed = ""
         self.is_busy_at_exit = False
+        self.purged_busy = []
         self.records = {("variable", name): {"N": 0} for name in "abcde"}
         self.records |= {("node", name): {"Closed": False} for name in NODES}
         self.calls, self.closed_max, self.drained, self.stop_delay_s = [], 0, set(), 0
@@ -158,6 +159,9 @@ class Bed:
             lacks_room=self.lacks_room,
             first_drained_id=min(self.drained, default=""),
         )
+
+    def busy_purges(self):
+        return self.purged_busy if self.has_events else None
 
     def has_moved_work(self):
         return any(self.has_work or x == self.scene.busy_node_id for x in self.drained)
@@ -229,9 +233,13 @@ class Bed:
 
         return self.write(f"/v1/node/{node}/drain", change)
 
-    def purge(self, node):
-        path = f"/v1/node/{node}/purge"
-        return self.write(path, lambda: self.records.pop(("node", node), None))
+    def purge(self, node, *, busy=False):
+        def change():
+            has_work = self.has_work or node == self.scene.busy_node_id
+            if self.records.pop(("node", node), None) and busy and has_work:
+                self.purged_busy.append(SimpleNamespace(id=node, name=node))
+
+        return self.write(f"/v1/node/{node}/purge", change)
 
     def call(self, line, *, busy=False, reopened=False):
         """Call a stand-in, for the node that the line names."""

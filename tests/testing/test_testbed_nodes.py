@@ -12,6 +12,7 @@ from subprocess import PIPE, Popen
 import pytest
 from msgspec.structs import replace
 
+from nodestate.errors import ResponseError
 from nodestate.fsm.state import State
 from nodestate.takeover.rehearsal import read_rehearsal, reserve_addresses
 from nodestate.testing import simulated_cluster
@@ -110,6 +111,26 @@ def test_closed_nodes_are_counted_from_the_end_of_the_reset(testbed, monkeypatch
         nodes.set_eligibility("simulated-00001", eligibility)
 
     assert (testbed.maintenance().closed, lengths) == (2, [2, 2])
+
+
+@pytest.mark.slow
+def test_only_an_applied_purge_of_a_node_with_work_is_busy(testbed):
+    client = testbed.cluster.client
+    nodes = client.nodes
+    client.jobs.register(job_body("logs", Type="system"))
+    testbed.states.at_rest()
+    first, second, _ = sorted({x.node_id for x in client.jobs.allocations("web")})
+    nodes.set_eligibility(first, "ineligible")
+    with pytest.raises(ResponseError):
+        nodes.purge(first, cas=1)
+    assert testbed.busy_purges() == []
+
+    nodes.purge(first)
+    client.jobs.stop("web")
+    testbed.states.at_rest()
+    nodes.purge(second)  # with only the system job
+
+    assert [one.id for one in testbed.busy_purges()] == [first]
 
 
 def test_each_node_of_a_fixture_has_its_own_reserved_address():

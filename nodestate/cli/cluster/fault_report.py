@@ -61,6 +61,8 @@ def write_report(
         if notes:
             report["Notes"] = notes
         session.console.output(as_json(encode_json(report)))
+        if verdicts["warning"]:
+            session.console.error(_with_strict(results))
     else:
         warnings = verdicts["warning"]
         summary = (
@@ -71,10 +73,21 @@ def write_report(
             f"{f'; -runs left {untried} untried' if untried else ''}"
         )
         lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
-        session.console.output("\n".join([*lines, summary]))
+        lines.append(summary)
+        if warnings:
+            lines.append(_with_strict(results))
+        session.console.output("\n".join(lines))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
+
+
+def _with_strict(results: Sequence["Result"]) -> str:
+    failing = [one for one in results if one.fails_strict]
+    text = f"With -strict, {counted(len(failing), 'warning')} would fail the search"
+    if unconfirmed := [one for one in failing if one.is_played_once]:
+        text += f" ({len(unconfirmed)} only if a second run confirms it)"
+    return f"{text}."
 
 
 def _heading(result: "Result") -> str:

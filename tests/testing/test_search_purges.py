@@ -1,0 +1,158 @@
+"""A purge under running work, and what a search says of `-strict`; without real servers."""
+
+import json
+from contextlib import nullcontext
+
+import pytest
+
+from nodestate.testing import testbed
+from nodestate.testing.proxy import Exchange
+from nodestate.testing.runs import Tool
+from nodestate.testing.search import Rigour, Search
+from nodestate.testing.trials import Injector, Trial
+from tests.cli.conftest import run_command
+from tests.testing.fake_testbed import Bed
+
+PURGED = "node n1 is purged while work runs on it"
+
+
+def retires(code_after_error=0):
+    """Return a program that takes a failed read for the end of its drain."""
+
+    def program(bed):
+        if not bed.drain("n1"):
+            return 1
+        has_waited = bed.read("/v1/node/n1")
+        _ = bed.purge("n1", busy=not has_waited) or bed.purge("n1")
+        return 0 if has_waited else code_after_error
+
+    return program
+
+
+@pytest.fixture
+def bed(monkeypatch):
+    bed = Bed(None)
+    monkeypatch.setattr(testbed, "running_testbed", lambda *_: nullcontext(bed))
+    return bed
+
+
+@pytest.fixture
+def search(bed):
+    def run(program, line=""):
+        bed.named["tool"] = program
+        return run_command(["test", *line.split(), "--", "tool"])
+
+    return run
+
+
+@pytest.mark.parametrize("code", [0, 1, None])
+def test_a_purge_under_work_is_a_finding_however_the_tool_ends(search, code):
+    ran = search(retires(code), "-faults fail_read")
+
+    assert (ran.code, f"but {PURGED}" in ran.out) == (1, True), ran
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_work", [True, False])
+def test_it_needs_no_flag_even_if_the_work_is_the_searchs_own(bed, search, has_work):
+    bed.has_work = has_work
+
+    report = json.loads(search(retires(), "-json").out)
+
+    (found,) = (one for one in report["Runs"] if one["Verdict"] == "finding")
+    assert found["Text"].endswith(PURGED)
+    assert found["Replay"] == "nodestate test -replay fail_read@1.1:/v1/node/n1 -- tool"
+
+
+def test_a_tool_that_purges_under_work_without_faults_too_has_no_finding(search):
+    ran = search(lambda bed: int(not bed.purge("n1", busy=True)), "-faults 504")
+
+    assert (ran.code, "whether a purge comes too early" in ran.out) == (0, True), ran
+
+
+def test_one_more_run_without_faults_is_asked_before_a_finding(bed, search):
+    def by_chance(bed):
+        return int(not bed.purge("n1", busy=bed.run_count > 2))
+
+    assert search(by_chance, "-faults 504").code == 0
+
+
+def test_a_purge_is_not_judged_if_events_are_missing(bed, search):
+    bed.has_events = False
+
+    ran = search(retires(), "-faults fail_read")
+
+    assert (ran.code, "whether a purge meets work" in ran.out) == (0, True), ran
+
+
+def test_a_purge_by_somebody_else_is_not_the_tools(bed, search):
+    def beside_another(bed):
+        if not bed.purge("n1"):
+            bed.purged_busy.append(bed.client.nodes.read("n2", None))
+            return 1
+        return 0
+
+    assert search(beside_another, "-faults 504").code == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "status", "may_have"),
+    [
+        ("0ddf91ca-ffef", "200", True),
+        ("0DDF", "504", True),
+        ("web%201", "", True),
+        ("web", "200", False),
+        ("0ddf", "409", False),
+        ("0ddf", "500", False),
+        ("0ddf", "503", False),
+    ],
+)
+def test_only_a_request_that_was_not_refused_may_have_purged(name, status, may_have):
+    seen = Injector(None, None)
+    seen.purges.append(Exchange("s", "PUT", f"/v1/node/{name}/purge", "", status))
+
+    assert seen.may_have_purged("0ddf91ca-ffef", "web 1") is may_have
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "code"), [("", 0), ("-faults purge", 1)])
+def test_a_fault_that_must_be_named_still_must_be(bed, search, line, code):
+    def careful(bed):
+        for write in (lambda: bed.close("n1")), (lambda: bed.add("a")):
+            if not write():
+                return 1
+        return int(not bed.purge("n2", busy=("node", "n1") not in bed.records))
+
+    ran = search(careful, line)
+
+    assert (ran.code, "n2 is purged while work" in ran.out) == (code, True), ran
+    if not code:
+        assert ran.out.splitlines()[-1] == (
+            "With -strict, 1 warning would fail the search "
+            "(1 only if a second run confirms it)."
+        )
+
+
+def test_a_search_without_warnings_does_not_speak_of_strict(search):
+    assert "-strict" not in search(retires(), "-faults fail_read").out
+
+
+def test_a_warning_of_a_run_that_strict_would_not_play_is_not_counted(bed):
+    """Without `-strict`, a fault that misses is tried again without the added task."""
+
+    def reads_only_if_idle(bed):
+        bed.drain("n1")
+        if not bed.scene.busy_node_id and not bed.read("/v1/nodes"):
+            bed.add("a")
+        return 0
+
+    bed.has_work = False
+    tool = Tool([reads_only_if_idle])
+    results = []
+    for rigour in Rigour.BASIC, Rigour.STRICT:
+        searching = Search(bed, tool, rigour=rigour, may_add_work=True)
+        searching.learn()
+        results.append(searching.play(Trial("fail_read", 1, 1, "/v1/nodes")))
+
+    verdicts = [(one.verdict, one.fails_strict) for one in results]
+    assert verdicts == [("warning", False), ("unreached", False)]
