@@ -404,6 +404,8 @@ def pairs(rows: Iterable[tuple[str, str]]) -> str:
 
 def on_one_line(name: str) -> str:
     """Replace control characters, so that a name cannot begin a line or send terminal escapes."""
+    if name.isprintable():
+        return name.strip()
     text = "".join(
         letter if letter.isprintable() else "\N{REPLACEMENT CHARACTER}"
         for letter in name

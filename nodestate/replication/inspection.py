@@ -2,9 +2,11 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
+from itertools import pairwise
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.errors import JournalError
 from nodestate.model.event import Event
@@ -13,11 +15,12 @@ from nodestate.model.text import nomad_name
 from nodestate.raft import entries
 from nodestate.raft.members import Configuration
 from nodestate.raft.messages import Formation
-from nodestate.replication.replay import Replay, Replayed
+from nodestate.replication.replay import Replay
 from nodestate.storage.journal_reader import FaultFound
 from nodestate.storage.read_only import ReadableDirectory
 from nodestate.storage.stored_log import Fate, StoredEntry, StoredLog
 
+DISCARDED: Final = "discarded for an installed snapshot, and perhaps lost"
 _NAMES: Final = {
     entries.COMMAND: "command",
     entries.COMPRESSED_COMMAND: "command",
@@ -73,24 +76,48 @@ def read_entries(
         log.read_journal()
     found = sorted([*log.dropped, *log.entries], key=lambda entry: entry.position)
     replay = Replay([log], on_damage)
-    wanted_index = max(first_index or 0, 1)
-    oldest_index = min((one.index for one in found), default=log.first_index)
-    reason = "were compacted" if first_index is not None else ""
+    start = max(first_index or 0, 1)
     if has_events:
         _settle_applied(log, warn)
-        applied = range(max(wanted_index, log.first_index), log.applied_index + 1)
-        if applied and not replay.move_to(applied.start - 1):
-            replayable = (index for index in applied if replay.move_to(index - 1))
-            oldest_index = next(replayable, applied.stop)
-            reason = "are too old to replay"
-    if reason and wanted_index < oldest_index:
-        warn(f"beginning at index {oldest_index}: the entries before it {reason}")
-    for entry in found:
-        if entry.index >= max(wanted_index, oldest_index):
-            is_replayed = has_events and log.is_applied(entry)
-            yield _describe(entry, replay.of(entry) if is_replayed else None)
+        start = _first_to_replay(log, replay, start, warn)
+    shown = [entry for entry in found if entry.index >= start]
+    if has_events or first_index is not None:
+        _tell_gaps([entry.index for entry in shown] or [log.first_index], start, warn)
+    for entry in shown:
+        line = _describe(entry)
+        if has_events and log.is_applied(entry):
+            events, note = replay.of(entry)
+            line = replace(line, events=redacted(events), note=note)
+        elif has_events and entry.fate is Fate.DISCARDED:
+            line = replace(line, note=DISCARDED)
+        yield line
     if log.fault is not None:
         yield log.fault
+
+
+def _first_to_replay(
+    log: StoredLog, replay: Replay, start: int, warn: Callable[[str], None]
+) -> int:
+    """Return `start`, or a later index if applied entries from `start` on are too old to replay."""
+    applied = range(max(start, log.first_index), log.applied_index + 1)
+    index = applied.start
+    while index in applied and not replay.move_to(index - 1):
+        index += 1
+    if index == applied.start:
+        return start
+    warn(f"beginning at index {index}: the entries before it are too old to replay")
+    return index
+
+
+def _tell_gaps(indexes: list[int], start: int, warn: Callable[[str], None]) -> None:
+    if indexes[0] > start:
+        warn(f"beginning at index {indexes[0]}: the entries before it were compacted")
+    for index, next_index in pairwise(indexes):
+        if next_index > index + 1:
+            warn(
+                f"the entries {index + 1} to {next_index - 1} are missing: "
+                "the server has installed a snapshot in their place"
+            )
 
 
 def _settle_applied(log: StoredLog, warn: Callable[[str], None]) -> None:
@@ -123,7 +150,7 @@ def readable_command(body: entries.Body) -> Any:
     return {"type": command_type(body), **(_readable(body) or {})}
 
 
-def _describe(entry: StoredEntry, replayed: Replayed | None) -> EntryFound:
+def _describe(entry: StoredEntry) -> EntryFound:
     kind = entry.body[0] if entry.body else None
     body = None
     error = ""
@@ -141,8 +168,6 @@ def _describe(entry: StoredEntry, replayed: Replayed | None) -> EntryFound:
         is_replaced=entry.fate is Fate.REPLACED,
         body=body,
         error=error,
-        events=None if replayed is None else redacted(replayed.events),
-        note="" if replayed is None else replayed.note,
     )
 
 

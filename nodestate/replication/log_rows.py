@@ -13,8 +13,7 @@ from nodestate.model.event import Event
 from nodestate.raft import entries
 from nodestate.replication.replay import TOO_OLD, Replay, Replayed
 from nodestate.replication.subjects import subjects_of
-from nodestate.storage.journal_reader import NoJournalError
-from nodestate.storage.read_only import ReadableDirectory
+from nodestate.storage.read_only import NoJournalError, ReadableDirectory
 from nodestate.storage.stored_log import EntryKey, Fate, StoredEntry, StoredLog
 
 SETTLING_S: Final = 0.4
@@ -23,13 +22,17 @@ UNKNOWN_FATE: Final = "too old to tell whether it was kept"
 
 
 class Word(StrEnum):
-    """What one server has of an entry. The first of its servers' words is a row's outcome."""
+    """What one server has of an entry."""
 
     APPLIED = "applied"
     COMPACTED = "compacted"
     REPLACED = "replaced"
     STORED = "stored"
     ABSENT = "-"
+
+
+_BY_WEIGHT: Final = (Word.APPLIED, Word.COMPACTED, Word.REPLACED, Word.STORED)
+"""The first of these that any server has is the outcome of a row."""
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +72,10 @@ class _Committed:
 class SideBySide:
     """The rows of some servers' logs. Call `begin`, or later `read_on`, and then `take_rows`.
 
+    An entry becomes *due* when a server adds, drops or applies it. Due entries are taken in the
+    log's order. A row that is taken as applied or compacted is *done*, and its entries are freed.
+    Any other row stays *open*, and is taken again when its outcome changes.
+
     `on_damage` is told once of each file that cannot be used; the rows go on without that file.
     The methods raise `JournalError` if the logs are of two clusters, or cannot be replayed.
     """
@@ -88,7 +95,6 @@ class SideBySide:
         self._first_index = 0
         self._due: dict[EntryKey, StoredEntry] = {}
         self._due_at_s: dict[EntryKey, float] = {}
-        # Rows that were taken as stored or replaced: their outcome can still change.
         self._open: dict[EntryKey, Row] = {}
         # The committed entries up to here were taken, or are not wanted.
         self._done_index = 0
@@ -131,7 +137,7 @@ class SideBySide:
             self._due_at_s.pop(key, None)
             outcome = _outcome(words)
             shown = self._open.pop(key, None)
-            row = self._row(entry, words, shown)
+            row = self._row(entry, words, outcome, shown)
             if outcome in {Word.APPLIED, Word.COMPACTED}:
                 self._done_index = max(self._done_index, entry.index)
             else:
@@ -150,9 +156,10 @@ class SideBySide:
             log.forget_up_to(self._done_index)
 
     def _replay_up_to(self, index: int) -> None:
-        index = min(index, self._applied_index())
         if self.replay.index < index:
-            self.replay.move_to(index)
+            self.replay.move_to(
+                max(self.replay.index, min(index, self._applied_index()))
+            )
 
     def _read_logs(self) -> list[StoredEntry]:
         """Return the entries that any server has added, dropped or applied."""
@@ -221,9 +228,12 @@ class SideBySide:
         return Word.COMPACTED if index < log.first_index else Word.ABSENT
 
     def _row(
-        self, entry: StoredEntry, words: dict[str, Word], shown: Row | None
+        self,
+        entry: StoredEntry,
+        words: dict[str, Word],
+        outcome: Word,
+        shown: Row | None,
     ) -> Row:
-        outcome = _outcome(words)
         replayed = Replayed()
         try:
             body = entries.decode_body(entry.body)
@@ -234,7 +244,7 @@ class SideBySide:
         self._replay_up_to(entry.index - 1)
         subjects = shown.subjects if shown else subjects_of(body, self.replay.state)
         if outcome is Word.APPLIED:
-            replayed = self.replay.of(entry)
+            replayed = self.replay.of(entry, body)
         elif outcome is Word.COMPACTED:
             is_kept = self._committed.has(*entry.key)
             replayed = Replayed(note=TOO_OLD if is_kept else UNKNOWN_FATE)
@@ -250,7 +260,10 @@ class SideBySide:
 
 
 def _outcome(words: Mapping[str, Word]) -> Word:
-    return next(word for word in Word if word in words.values())
+    for word in _BY_WEIGHT:
+        if word in words.values():
+            return word
+    return Word.ABSENT
 
 
 def _is_settled(words: Mapping[str, Word]) -> bool:

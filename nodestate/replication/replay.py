@@ -56,11 +56,11 @@ class Replay:
         """List the snapshots again when one is needed; call when the logs have moved on."""
         self._snapshots = None
 
-    def of(self, entry: StoredEntry) -> Replayed:
-        """Replay an applied entry. Asking in the order of the log is cheapest."""
+    def of(self, entry: StoredEntry, body: entries.Body | None = None) -> Replayed:
+        """Replay an applied entry; `body` saves decoding it. The log's order is cheapest."""
         if not self.move_to(entry.index - 1):
             return Replayed(note=TOO_OLD)
-        applied = self._apply(entry)
+        applied = self._apply(entry, body)
         if applied is None:
             return Replayed()
         return Replayed(applied.events, _note_on(applied))
@@ -91,9 +91,11 @@ class Replay:
         log = next(log for log in self._logs if index in log.applied_indexes)
         return log.entries[index - log.first_index]
 
-    def _apply(self, entry: StoredEntry) -> machine.Applied | None:
+    def _apply(
+        self, entry: StoredEntry, body: entries.Body | None = None
+    ) -> machine.Applied | None:
         try:
-            body = entries.decode_body(entry.body)
+            body = body or entries.decode_body(entry.body)
         except JournalError as error:
             raise JournalError(f"index {entry.index}: {error}") from error
         self.index = entry.index

@@ -13,7 +13,7 @@ import msgspec
 from nodestate.errors import JournalError
 from nodestate.model.text import nomad_name
 from nodestate.storage.journal import DURABLE_FILE, present_segments, segment_name
-from nodestate.storage.read_only import OpenFile, ReadableDirectory
+from nodestate.storage.read_only import NoJournalError, OpenFile, ReadableDirectory
 from nodestate.storage.records import (
     RECORD_BYTES_MIN,
     JournalRecord,
@@ -29,10 +29,6 @@ from nodestate.storage.records import (
 
 PIECE_BYTES: Final = 16 << 10
 """How much is read at once in search of new records. A longer record is read whole."""
-
-
-class NoJournalError(JournalError):
-    """The directory has no segment, as before its server's first write."""
 
 
 class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
@@ -123,7 +119,7 @@ class JournalReader:
             with ExitStack() as unless_kept:
                 file = self._open(number, unless_kept)
                 if file is None:
-                    return _damage(name, 0, "removed while the journal was read")
+                    return _damage(name, 0, "missing")
                 data = file.read(0, file.size())
                 position_before = _position_before(data, number, position)
                 scan = scan_segment(data, number, position_before)
@@ -170,7 +166,7 @@ class JournalReader:
         try:
             file = self._directory.open_file(name)
         except JournalError:
-            if name in self._directory.names():
+            if self._directory.read_file(name) is not None:
                 raise
             return None
         closing.callback(file.close)

@@ -13,6 +13,10 @@ from typing import Protocol
 from nodestate.errors import JournalError, system_reason
 
 
+class NoJournalError(JournalError):
+    """The directory is gone, or has no segment, as before its server's first write."""
+
+
 class OpenFile(Protocol):
     """A file that can still be read after its name was removed."""
 
@@ -43,7 +47,8 @@ class ReadOnlyDirectory:
     def names(self) -> list[str]:
         with _reading(self._path):
             if not self._path.is_dir():
-                raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+                reason = os.strerror(errno.ENOTDIR)
+                raise NoJournalError(f"cannot read {self._path}: {reason}")
             return [one.name for one in self._path.iterdir()]
 
     def read_file(self, name: str) -> bytes | None:

@@ -6,10 +6,9 @@ from typing import Final
 
 import msgspec
 
-from nodestate.errors import FormationError
 from nodestate.ports import DirectoryIdentity
 from nodestate.storage.applied import APPLIED_FILE, decode_mark
-from nodestate.storage.identity import IDENTITY_FILE, decode_identity
+from nodestate.storage.identity import IDENTITY_FILE, LostIdentityError, decode_identity
 from nodestate.storage.journal_reader import FaultFound, JournalReader
 from nodestate.storage.read_only import ReadableDirectory
 from nodestate.storage.records import (
@@ -71,6 +70,7 @@ class StoredLog:
         self.last_index = 0
         self.applied_index = 0
         self._position = 0
+        self._changed: list[StoredEntry] = []
 
     def close(self) -> None:
         self._reader.close()
@@ -89,17 +89,22 @@ class StoredLog:
         return fault.as_damage() if fault is not None and fault.was_durable else ""
 
     def entry_at(self, index: int) -> StoredEntry | None:
-        offset = index - self.first_index
-        return self.entries[offset] if 0 <= offset < len(self.entries) else None
+        later_count = self.last_index - index
+        if 0 <= later_count < len(self.entries):
+            return self.entries[-1 - later_count]
+        return None
 
     def is_applied(self, entry: StoredEntry) -> bool:
         return entry.fate is Fate.IN_LOG and entry.index <= self.applied_index
 
     def read_mark(self) -> None:
-        """Read which entry the server has applied last; `mark` stays if there is no valid one."""
+        """Read which entry the server has applied last; `mark` stays if there is no valid one.
+
+        Raises `FormationError` if a newer release has written the directory's identity.
+        """
         try:
             identity = decode_identity(self.directory.read_file(IDENTITY_FILE) or b"")
-        except FormationError:
+        except LostIdentityError:
             return
         if self.identity and self.identity.incarnation != identity.incarnation:
             # The directory was emptied, and the server has begun another journal.
@@ -122,22 +127,22 @@ class StoredLog:
         if self.damage:
             return []
         self.fault = None
-        changed: list[StoredEntry] = []
         for found in self._reader.read():
             if isinstance(found, FaultFound):
                 self.fault = found
             else:
-                changed += self._take(found)
+                self._take(found)
         if self.mark is not None:
-            changed += self.apply_up_to(self._last_index_towards(self.mark))
+            self.apply_up_to(self._last_index_towards(self.mark))
+        changed, self._changed = self._changed, []
         return changed
 
-    def apply_up_to(self, index: int) -> list[StoredEntry]:
-        """Count the log's entries up to `index` as applied, and return those that were not."""
+    def apply_up_to(self, index: int) -> None:
+        """Count the log's entries up to `index` as applied."""
         start = max(self.applied_index + 1 - self.first_index, 0)
         stop = max(index + 1 - self.first_index, 0)
         self.applied_index = max(self.applied_index, index)
-        return self.entries[start:stop]
+        self._changed += self.entries[start:stop]
 
     def forget_up_to(self, index: int) -> None:
         """Free the applied entries up to `index`, so that following needs no more memory."""
@@ -158,24 +163,22 @@ class StoredLog:
             return 0
         return self.entries[count - 1].index
 
-    def _take(self, record: JournalRecord) -> list[StoredEntry]:
-        """Do to the log what the record says, and return the entries that it adds or drops."""
-        changed = []
+    def _take(self, record: JournalRecord) -> None:
+        """Do to the log what the record says."""
         if record.kind == RecordKind.ENTRY:
             entry = decode_entry(record.payload)
-            changed = [
-                StoredEntry(entry.index, entry.term, record.position, entry.body)
-            ]
-            self.entries += changed
+            stored = StoredEntry(entry.index, entry.term, record.position, entry.body)
+            self.entries.append(stored)
+            self._changed.append(stored)
             self.last_index = entry.index
         elif record.kind == RecordKind.TRUNCATE:
             index = decode_truncation(record.payload)
-            changed = self._drop_from(index, Fate.REPLACED)
+            self._drop_from(index, Fate.REPLACED)
             self.last_index = index - 1
         elif record.kind == RecordKind.SNAPSHOT:
             index = decode_snapshot_mark(record.payload).index
-            changed = self._drop_from(index + 1, Fate.REPLACED)
-            changed += self._drop_from(0, Fate.DISCARDED)
+            self._drop_from(index + 1, Fate.REPLACED)
+            self._drop_from(0, Fate.DISCARDED)
             self.last_index = index
         elif record.kind == RecordKind.SEGMENT and record.position != self._position:
             # The segments before this one were compacted before they were read.
@@ -184,7 +187,6 @@ class StoredLog:
             if not isinstance(header, RecordFault) and header.log_end is not None:
                 self.last_index = header.log_end.index
         self._position = record.position
-        return changed
 
     def _begin_anew(self) -> None:
         """Forget what was read: no record will tell what became of those entries."""
@@ -194,11 +196,9 @@ class StoredLog:
         self.applied_index = 0
         self._position = 0
 
-    def _drop_from(self, index: int, fate: Fate) -> list[StoredEntry]:
-        dropped = []
+    def _drop_from(self, index: int, fate: Fate) -> None:
         while self.entries and self.entries[-1].index >= index:
             entry = self.entries.pop()
             entry.fate = fate
-            dropped.append(entry)
-        self.dropped += dropped
-        return dropped
+            self.dropped.append(entry)
+            self._changed.append(entry)

@@ -10,6 +10,7 @@ from nodestate.cli.terminal import _width
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import TokenWrite, UpsertTokens
 from nodestate.raft.entries import encode_election
+from nodestate.replication.inspection import DISCARDED
 from nodestate.secret import Secret
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.identity import IDENTITY_FILE
@@ -168,6 +169,23 @@ async def test_a_compacted_beginning_is_told(run_log):
     )
 
 
+async def test_a_directory_that_is_gone_is_no_damage(run_log):
+    servers = await three_servers()
+    servers[0].copy_to = lambda path: path
+
+    ran = run_log(servers, "-from=3")
+
+    assert (ran.code, ran.err) == (0, "")
+    assert cells(ran.out)[1].startswith("3|2|-|applied|applied|")
+
+
+async def test_a_long_name_is_cut_but_not_the_count_behind_it(run_log):
+    server = Server()
+    await server.apply(START + logged(4, 2, register(2, 3, name="n" * 200)))
+
+    assert "n… +1  (1 of the batch" in run_log([server], "-from=4").out
+
+
 async def test_damage_is_told_and_fails_the_command(run_log):
     servers = await three_servers()
     servers[1].disk.flip_bit(segment_name(1), 800)
@@ -271,7 +289,12 @@ async def test_entries_that_a_snapshot_has_discarded_have_no_events(tmp_path):
     ran = run_journal(server, tmp_path, "-events", "-from=3")
 
     assert events_of(ran) == [(3, None), (4, None), (6, [])]
-    assert lines_of(ran)[-1]["Note"] == "refused: node not found"
+    assert [line["Note"] for line in lines_of(ran)] == [
+        *[DISCARDED] * 2,
+        "refused: node not found",
+    ]
+    assert "the entries 5 to 5 are missing: the server has installed" in ran.err
+    assert "beginning at index 6" in run_journal(server, tmp_path, "-from=5").err
 
 
 async def test_a_journal_that_does_not_lead_to_the_mark_has_no_events(tmp_path):
@@ -316,6 +339,17 @@ async def test_a_compacted_index_gives_way_to_the_oldest_that_can_be_shown(tmp_p
     assert replayed.err == (
         "Warning: beginning at index 60: the entries before it are too old to replay\n"
     )
+
+
+async def test_an_identity_of_a_newer_release_is_an_error(tmp_path):
+    server, *_ = await healed()
+    newer = server.disk.read_file(IDENTITY_FILE).replace(b'"format":1', b'"format":2')
+    server.disk.replace_file(IDENTITY_FILE, newer)
+
+    ran = run_journal(server, tmp_path, "-events")
+
+    assert (ran.code, ran.out) == (1, "")
+    assert "written by a newer version" in ran.err
 
 
 async def test_a_snapshot_of_a_newer_release_is_an_error(tmp_path):

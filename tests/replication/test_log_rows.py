@@ -498,13 +498,13 @@ async def test_following_goes_on_behind_entries_that_were_compacted_unread():
     assert watched.damages == []
 
 
-async def test_a_server_that_begins_empty_is_followed_in_its_new_journal():
-    servers = await three_servers()
+async def test_a_lost_write_is_replaced_when_its_server_begins_empty():
+    servers = await cut_off()
     watched = Watched(servers)
     emptied = Server("server1", incarnation="second")
     await emptied.apply(START + KEPT[:1])
     for name in emptied.disk.names():
         servers[0].disk.replace_file(name, emptied.disk.read_file(name))
 
-    assert watched.settled() == ["4/3 applied - -"]
+    assert watched.settled() == ["4/2 replaced - - machine-1"]
     assert watched.damages == []

@@ -89,7 +89,7 @@ async def test_a_segment_that_cannot_be_opened_is_an_error(tmp_path):
     server = Server()
     await server.store(entries(1, 1))
     server.copy_to(tmp_path)
-    (tmp_path / segment_name(2)).symlink_to("nowhere")
+    (tmp_path / segment_name(2)).symlink_to(segment_name(2))
 
     with (
         closing(StoredLog(ReadOnlyDirectory(tmp_path))) as log,

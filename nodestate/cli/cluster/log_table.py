@@ -17,10 +17,11 @@ from nodestate.storage.read_only import ReadOnlyDirectory
 
 LINE_WIDTH: Final = 120
 COMMAND_WIDTH: Final = 32
-EVENTS_WIDTH_MIN: Final = 24
+EVENTS_WIDTH_MIN: Final = 18
 """A command with long names moves its events to the right, but leaves them so much room."""
 STEP_S: Final = 0.05
 """The pause between two reads of `-follow`. Busy servers remove small segments within a second."""
+LINES_AT_ONCE: Final = 500
 _GAP: Final = "  "
 
 
@@ -75,49 +76,62 @@ class _Printer:
         headings = ["Index", "Term", *names]
         widest = [str(last_index), "", *(Word.COMPACTED for _ in names)]
         self._widths = [max(map(len, x)) for x in zip(headings, widest, strict=True)]
-        room = LINE_WIDTH - sum(self._widths) - len(_GAP) * len(headings)
-        self._command_width = min(COMMAND_WIDTH, room // 2)
+        self._room = LINE_WIDTH - sum(self._widths) - len(_GAP) * len(headings)
+        self._command_width = min(COMMAND_WIDTH, self._room // 2)
         if not self._is_json:
             self._console.output(self._line(headings, "Command", "Events"))
 
     def print(self, rows: Iterable[Row]) -> None:
-        for row in rows:
-            self._tell_gap(row.index)
-            self._console.output(_as_json(row) if self._is_json else self._as_line(row))
+        """Write many lines at once: a write for each would double the time of a long log."""
+        lines: list[str] = []
+        try:
+            for row in rows:
+                is_behind_gap = row.index > (self._next_index or row.index)
+                if is_behind_gap or len(lines) == LINES_AT_ONCE:
+                    self._write(lines)
+                if is_behind_gap:
+                    self._console.error(
+                        f"Warning: no server has the entries {self._next_index} to "
+                        f"{row.index - 1} any more: they were compacted"
+                    )
+                self._next_index = max(self._next_index or 0, row.index + 1)
+                lines.append(_as_json(row) if self._is_json else self._as_line(row))
+        finally:
+            self._write(lines)
 
-    def _tell_gap(self, index: int) -> None:
-        if self._next_index is not None and index > self._next_index:
-            self._console.error(
-                f"Warning: no server has the entries {self._next_index} to {index - 1} "
-                "any more: they were compacted"
-            )
-        self._next_index = max(self._next_index or 0, index + 1)
+    def _write(self, lines: list[str]) -> None:
+        if text := "\n".join(lines):
+            lines.clear()
+            self._console.output(text)
 
     def _as_line(self, row: Row) -> str:
         cells = [str(row.index), str(row.term), *row.servers.values()]
-        return self._line(cells, _command_cell(row), _events_cell(row))
+        events = _events_cell(row)
+        width = self._room - min(len(events), EVENTS_WIDTH_MIN) - len(_GAP)
+        return self._line(cells, _command_cell(row, width), events)
 
     def _line(self, cells: Sequence[str], command: str, events: str) -> str:
-        line = _GAP.join(map(str.ljust, cells, self._widths)) + _GAP
-        line += padded(command, self._command_width)
-        if events:
-            line = fitted(line, LINE_WIDTH - EVENTS_WIDTH_MIN - len(_GAP))
-            line += _GAP + events
+        start = _GAP.join(map(str.ljust, cells, self._widths))
+        line = _GAP.join([start, padded(command, self._command_width), events])
         return fitted(line.rstrip(), LINE_WIDTH)
 
 
-def _command_cell(row: Row) -> str:
-    words = ["unknown" if row.body is None else command_type(row.body)]
-    words += [on_one_line(name) for name in row.subjects[:1]]
-    if row.subjects[1:]:
-        words.append(f"+{len(row.subjects) - 1}")
-    return " ".join(words)
+def _command_cell(row: Row, width: int) -> str:
+    """Name the first subject, and count the others; a long name is cut, but not the count."""
+    cell = "unknown" if row.body is None else command_type(row.body)
+    if row.subjects:
+        cell += f" {on_one_line(row.subjects[0])}"
+    count = f" +{len(row.subjects) - 1}" if len(row.subjects) > 1 else ""
+    return fitted(cell, width - len(count)) + count
 
 
 def _events_cell(row: Row) -> str:
     """Name each kind of event once. The note comes first, because a long line is cut."""
-    counts = Counter(type(event).__name__ for event in row.events)
-    kinds = [name if n == 1 else f"{n} {name}" for name, n in counts.items()]
+    kinds = [type(event).__name__ for event in row.events]
+    if len(kinds) > 1:
+        kinds = [
+            name if n == 1 else f"{n} {name}" for name, n in Counter(kinds).items()
+        ]
     note = f"({on_one_line(row.note)}) " if row.note else ""
     return note + ", ".join(kinds)
 
