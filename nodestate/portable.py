@@ -21,16 +21,23 @@ from typing import BinaryIO, Final
 
 IS_WINDOWS: Final = sys.platform == "win32"
 
+# Neither clock is `time.monotonic` itself, which freezegun replaces in every module that has it.
 sleepless_s: Callable[[], float]
 """Read a monotonic clock that goes on while the machine sleeps."""
+loop_time_s: Callable[[], float]
+"""Read the clock that `time.monotonic` reads."""
 if IS_WINDOWS:
-    sleepless_s = time.monotonic  # noqa: TID251  the source of `SystemClock`
+    sleepless_s = partial(time.monotonic)  # noqa: TID251  the source of `SystemClock`
+    loop_time_s = sleepless_s
 else:
     import fcntl
 
     # Linux's CLOCK_MONOTONIC stands still during sleep; that of macOS does not.
     sleepless_s = partial(
         time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    )
+    loop_time_s = partial(
+        time.clock_gettime, getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
     )
 
 NEEDS_WSL: Final = "On Windows, only nodestate's Python client works: run commands and fixtures in WSL."

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 from typing_extensions import override
 
-from nodestate.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX
+from nodestate.portable import BLOCK_S_MAX, LOOP_SOCKETS_MAX, loop_time_s
 
 LOOK_UPS_MAX: Final = 64
 """The look-ups that one resolver runs at once, with those whose callers have left."""
@@ -110,6 +110,11 @@ class ResolvingLoop(ResolverMixin, asyncio.SelectorEventLoop):
             if BLOCK_S_MAX is not None:
                 _keep_waking(runner.get_loop(), BLOCK_S_MAX)
             return runner.run(main)
+
+    @override
+    def time(self) -> float:
+        """Go on under a test that freezes `time.monotonic`, or no timer would ever be due."""
+        return loop_time_s()
 
     @override
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import os
 import ssl
+import sys
 import threading
 import weakref
 from collections.abc import (
@@ -77,17 +78,24 @@ class _Call(Generic[T]):
         self._awaitable = awaitable
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[T] | None = None
+        self._failure: Exception | None = None
+        self._on_end: Callable[[_Call[T]], None] = lambda _: None
         self._ending = threading.Lock()
         self._ending.acquire()
 
-    def begin_in(self, loop: asyncio.AbstractEventLoop) -> None:
+    def begin_in(
+        self, loop: asyncio.AbstractEventLoop, on_end: Callable[["_Call[T]"], None]
+    ) -> None:
         self._loop = loop
+        self._on_end = on_end
         loop.call_soon_threadsafe(self._begin)
 
     def wait(self) -> None:
         wait_interruptibly(self._ending.acquire)
 
     def result(self) -> T:
+        if self._failure is not None:
+            raise self._failure
         assert self._task is not None
         return self._task.result()
 
@@ -102,6 +110,11 @@ class _Call(Generic[T]):
                 self._ending.acquire(timeout=END_S)
 
     # These run on the loop's thread.
+
+    def fail(self, error: Exception) -> None:
+        """End the call, because its loop has died."""
+        self._failure = error
+        self._end()
 
     def _begin(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._outcome())
@@ -118,12 +131,83 @@ class _Call(Generic[T]):
 
     def _end(self, _: object = None) -> None:
         self._close_coroutine()
+        self._on_end(self)
         self._ending.release()
 
     def _close_coroutine(self) -> None:
         """Close the coroutine, or Python would warn if it was never awaited."""
         if asyncio.iscoroutine(self._awaitable):
             self._awaitable.close()
+
+
+class _RunningLoop:
+    """One event loop and its thread. If the loop dies, each call raises instead of hanging."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._calls: set[_Call[Any]] = set()
+        self._cause: BaseException | None = None
+        self._thread = threading.Thread(
+            target=self._run, name="nodestate-client", daemon=True
+        )
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            self._give_up(error)
+
+    def begin(self, call: _Call[Any]) -> None:
+        # In this order, a dying loop either finds the call, or has set its cause before.
+        self._calls.add(call)
+        if self._cause is not None:
+            raise _loop_failure(self._cause)
+        call.begin_in(self._loop, self._calls.discard)
+
+    def end(self, closing: Callable[[], Awaitable[Any]]) -> None:
+        """Cancel the loop's tasks, run `closing`, stop the loop, and wait for its thread."""
+        if self._cause is None:
+            asyncio.run_coroutine_threadsafe(self._finish(closing), self._loop)
+            # The finalizer may run on the loop's own thread, which cannot join itself.
+            if threading.current_thread() is not self._thread:
+                self._thread.join(END_S)
+
+    def _run(self) -> None:
+        try:
+            self._loop.run_forever()
+        except BaseException as error:  # noqa: BLE001  each caller gets it as a cause
+            self._give_up(error)
+        else:
+            self._loop.close()
+
+    def _give_up(self, cause: BaseException) -> None:
+        self._cause = cause
+        self._loop.close()
+        for call in self._calls.copy():
+            call.fail(_loop_failure(cause))
+
+    async def _finish(self, closing: Callable[[], Awaitable[Any]]) -> None:
+        try:
+            # Cancel all tasks, or the threads waiting for them would hang.
+            others = asyncio.all_tasks() - {asyncio.current_task()}
+            for task in others:
+                task.cancel()
+            if others:
+                await asyncio.wait(others, timeout=END_S)
+            await closing()
+            await self._loop.shutdown_asyncgens()
+        finally:
+            self._loop.stop()
+
+
+def _loop_failure(cause: BaseException) -> RuntimeError:
+    text = f"the client's event loop cannot run: {cause!r}"
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and monkey.is_anything_patched():
+        text += (
+            ". SyncClient does not support gevent, under which at most one client works"
+        )
+    error = RuntimeError(text)
+    error.__cause__ = cause
+    return error
 
 
 class LoopThread:
@@ -137,11 +221,14 @@ class LoopThread:
         self,
         opening: Callable[[], Awaitable[object]] = _nothing,
         closing: Callable[[], Awaitable[object]] = _nothing,
+        *,
+        new_loop: Callable[[], asyncio.AbstractEventLoop] = ResolvingLoop,
     ) -> None:
+        self._new_loop = new_loop
         self._opening = opening
         self._closing = closing
         self._changing = threading.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop: _RunningLoop | None = None
         self._end: weakref.finalize[..., LoopThread] | None = None
         self._was_stopped = False
         self._process_id = os.getpid()
@@ -153,13 +240,14 @@ class LoopThread:
     def start(self) -> None:
         """Start the daemon thread unless it runs; this also works after `stop`.
 
-        Raises `RuntimeError` in a process that was forked while the thread ran.
+        Raises `RuntimeError` if the thread cannot start, and in a process that was forked while
+        the thread ran.
         """
         self._expect_own_process()
         with self._changing:
             self._running_loop()
 
-    def _running_loop(self) -> asyncio.AbstractEventLoop:
+    def _running_loop(self) -> _RunningLoop:
         if self._loop is None:
             self._process_id = os.getpid()
             self._loop = self._started()
@@ -179,19 +267,20 @@ class LoopThread:
                 "the client was used before a fork: make another one after it"
             )
 
-    def _started(self) -> asyncio.AbstractEventLoop:
+    def _started(self) -> _RunningLoop:
         """Start a new loop in a new thread, run `opening` on it, and return the loop."""
-        loop = ResolvingLoop()
-        thread = threading.Thread(
-            target=_run, args=(loop,), name="nodestate-client", daemon=True
-        )
-        thread.start()
+        loop = _RunningLoop(self._new_loop())
         opening = _Call(self._opening())
-        opening.begin_in(loop)
-        opening.wait()
-        opening.result()
+        try:
+            loop.begin(opening)
+            opening.wait()
+            opening.result()
+        except BaseException:
+            opening.give_up()
+            loop.end(_nothing)
+            raise
         # The finalizer must not refer to `self`, or `self` would never be collected.
-        self._end = weakref.finalize(self, _end, loop, thread, self._closing)
+        self._end = weakref.finalize(self, loop.end, self._closing)
         return loop
 
     def run(self, awaitable: Awaitable[T]) -> T:
@@ -201,7 +290,18 @@ class LoopThread:
         Raises `RuntimeError` after `stop`, if `stop` cancels the awaitable, or in a process that
         was forked while the thread ran.
         """
-        call = _Call(awaitable)
+        try:
+            return self._run(_Call(awaitable))
+        except Exception:
+            if self._is_exiting() and threading.current_thread().daemon:
+                raise SystemExit from None  # which ends a thread without a traceback
+            raise
+
+    def _is_exiting(self) -> bool:
+        """Say whether the exit of the program has stopped the loop."""
+        return self._end is not None and not self._end.alive
+
+    def _run(self, call: _Call[T]) -> T:
         try:
             loop = self._begin(call)
             call.wait()
@@ -215,14 +315,14 @@ class LoopThread:
                 raise RuntimeError("the client was closed meanwhile") from error
             raise concurrent.futures.CancelledError from error
 
-    def _begin(self, call: _Call[T]) -> asyncio.AbstractEventLoop:
+    def _begin(self, call: _Call[T]) -> _RunningLoop:
         self._expect_own_process()
         # Under the lock, a call either starts before `stop` cancels it or is refused.
         with self._changing:
-            if self._was_stopped and self._loop is None:
+            if (self._was_stopped and self._loop is None) or self._is_exiting():
                 raise RuntimeError("the client is closed")
             loop = self._running_loop()
-            call.begin_in(loop)
+            loop.begin(call)
             return loop
 
     def stop(self) -> None:
@@ -239,37 +339,6 @@ class LoopThread:
             self._was_stopped = True
         if end is not None:
             end()
-
-
-def _run(loop: asyncio.AbstractEventLoop) -> None:
-    loop.run_forever()
-    loop.close()
-
-
-def _end(
-    loop: asyncio.AbstractEventLoop,
-    thread: threading.Thread,
-    closing: Callable[[], Awaitable[Any]],
-) -> None:
-    """Cancel the loop's tasks, run `closing`, stop the loop, and wait for its thread."""
-
-    async def finish() -> None:
-        try:
-            # Cancel all tasks, or the threads waiting for them would hang.
-            others = asyncio.all_tasks() - {asyncio.current_task()}
-            for task in others:
-                task.cancel()
-            if others:
-                await asyncio.wait(others, timeout=END_S)
-            await closing()
-            await loop.shutdown_asyncgens()
-        finally:
-            loop.stop()
-
-    asyncio.run_coroutine_threadsafe(finish(), loop)
-    # The finalizer may run on the loop's own thread, which cannot join itself.
-    if threading.current_thread() is not thread:
-        thread.join(END_S)
 
 
 P = ParamSpec("P")

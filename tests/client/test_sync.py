@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import textwrap
 import threading
 
 import pytest
@@ -16,6 +17,7 @@ from nodestate.client import NOW, Client, Reading, SyncClient
 from nodestate.client.sync import LoopThread
 from nodestate.errors import ResponseError
 from tests.scripted_server import NODE_ID, Answer, node, scripted_server
+from tests.waiting import DEADLINE_S
 
 # The client without an event loop: nothing is missing, and what comes is the same.
 
@@ -353,3 +355,125 @@ def test_what_was_not_used_before_a_fork_can_be_after_it():
         os._exit(len(loop.run(thread_name())))
 
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == len("nodestate-client")
+
+
+# A loop that does not start, and a program that ends.
+
+
+def test_a_thread_that_cannot_start_raises_at_once(monkeypatch):
+    def start(_):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+
+    with pytest.raises(
+        RuntimeError, match=r"loop cannot run: .*can't start new thread"
+    ):
+        SyncClient().open()
+
+
+def test_a_loop_that_cannot_run_raises_at_once_and_can_be_tried_again(monkeypatch):
+    def run_forever(_):
+        raise RuntimeError("another loop is running")
+
+    loop = LoopThread()
+    with monkeypatch.context() as broken:
+        broken.setattr("nodestate.resolving.ResolvingLoop.run_forever", run_forever)
+        with pytest.raises(
+            RuntimeError, match=r"cannot run: .*another loop is running"
+        ):
+            loop.start()
+
+    assert loop.run(asyncio.sleep(0, "done")) == "done"
+    loop.stop()
+
+
+def test_a_loop_that_dies_later_fails_its_calls():
+    async def exiting():
+        raise SystemExit
+
+    loop = LoopThread()
+
+    for call in (exiting(), asyncio.sleep(0)):
+        with pytest.raises(RuntimeError, match="cannot run: SystemExit"):
+            loop.run(call)
+    loop.stop()
+
+
+def test_a_failed_opening_leaves_no_thread():
+    threads = []
+
+    async def opening():
+        threads.append(threading.current_thread())
+        raise OSError("port in use")
+
+    with pytest.raises(OSError, match="port in use"):
+        LoopThread(opening).start()
+
+    threads[0].join(DEADLINE_S)
+    assert not threads[0].is_alive()
+
+
+def run_program(code, *arguments):
+    words = [sys.executable, "-c", textwrap.dedent(code), *arguments]
+    return subprocess.run(words, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+@pytest.mark.unforked
+@pytest.mark.skipif(sys.platform != "linux", reason="gevent is pinned only for Linux")
+def test_under_gevent_a_second_client_raises_and_names_gevent():
+    ran = run_program(
+        """
+        import gevent.monkey
+        gevent.monkey.patch_all()
+        import asyncio
+        from nodestate.client import SyncClient
+
+        with SyncClient() as first:
+            try:
+                SyncClient().open()
+            except RuntimeError as error:
+                print(error)
+            print(first.run(asyncio.sleep(0, "the first works")))
+        """
+    )
+
+    assert (ran.returncode, ran.stderr) == (0, "")
+    assert "does not support gevent" in ran.stdout
+    assert ran.stdout.endswith("the first works\n")
+
+
+@pytest.mark.slow
+@pytest.mark.unforked
+def test_a_daemon_thread_that_waits_prints_nothing_when_the_program_ends():
+    ran = run_program(
+        """
+        import asyncio, atexit, threading
+
+        # Runs after the client's own end, and lets the threads notice that end.
+        atexit.register(lambda: [one.join() for one in threads])
+        from nodestate.client import SyncClient
+
+        async def stream():
+            yield
+            await asyncio.Event().wait()
+
+        def follow():
+            for _ in client.iterate(stream()):
+                is_following.set()
+
+        def ask_again_and_again():
+            while True:
+                client.run(asyncio.sleep(0.01))
+
+        client = SyncClient()
+        is_following = threading.Event()
+        threads = [threading.Thread(target=x, daemon=True) for x in (follow, ask_again_and_again)]
+        for one in threads:
+            one.start()
+        is_following.wait()
+        """
+    )
+
+    assert (ran.returncode, ran.stderr) == (0, "")
