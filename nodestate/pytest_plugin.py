@@ -6,12 +6,12 @@
         assert nodestate_server.client.nodes.read(node.id).drain
 
 pytest finds this by itself wherever nodestate is installed. Each run of its loads this
-module, so that what a server needs is only loaded by the first test that wants one.
+module, so that what a server needs is only loaded by the first test that wants one. That
+run may have any release of pytest, so annotations that name pytest 7's classes are quoted.
 """
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
@@ -19,13 +19,13 @@ import pytest
 if TYPE_CHECKING:
     from nodestate.testing.cluster import Cluster
     from nodestate.testing.faults import FaultProxy
+    from nodestate.testing.sharing import SharedClusters
 
-SERVERS: Final = 3
 MARKER: Final = "nodestate_from"
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
 
 
-def pytest_configure(config: pytest.Config) -> None:
+def pytest_configure(config: "pytest.Config") -> None:
     config.addinivalue_line(
         "markers",
         f"{MARKER}(file): nodestate's fixtures begin with the state of this snapshot",
@@ -57,87 +57,45 @@ def _nodestate_environment() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def _nodestate_server() -> "Iterator[Cluster]":
-    yield from _running(1)
+def _nodestate_clusters(request: "pytest.FixtureRequest") -> "Iterator[SharedClusters]":
+    from nodestate.testing.sharing import SharedClusters  # noqa: PLC0415  see above
+
+    clusters = SharedClusters()
+    request.config.pluginmanager.register(clusters)
+    yield clusters
+    request.config.pluginmanager.unregister(clusters)
+    clusters.close()
 
 
-@pytest.fixture(scope="session")
-def _nodestate_cluster() -> "Iterator[Cluster]":
-    yield from _running(SERVERS)
-
-
-def _running(count: int) -> "Iterator[Cluster]":
-    from nodestate.testing import running_cluster  # noqa: PLC0415  see above
-
-    with running_cluster(count) as cluster:
-        cluster.checkpoint()
-        yield cluster
-
-
-class _Rehearsals:
-    """For each number of servers, the cluster of the snapshot that was last asked for."""
-
-    def __init__(self) -> None:
-        self._running: dict[int, tuple[Path, Cluster, ExitStack]] = {}
-
-    def begin(self, count: int, snapshot: Path) -> "Cluster":
-        from nodestate.testing import running_cluster  # noqa: PLC0415  see above
-
-        if count in self._running and self._running[count][0] == snapshot:
-            # Now, and not after the last test: the agents have gone on since.
-            cluster = self._running[count][1]
-            cluster.rewind(to_first=True)
-            return cluster
-        self.end(count)
-        stack = ExitStack()
-        cluster = stack.enter_context(running_cluster(count, snapshot=snapshot))
-        self._running[count] = snapshot, cluster, stack
-        return cluster
-
-    def end(self, count: int) -> None:
-        if count in self._running:
-            self._running.pop(count)[2].close()
-
-
-@pytest.fixture(scope="session")
-def _nodestate_rehearsals() -> Iterator[_Rehearsals]:
-    rehearsals = _Rehearsals()
-    yield rehearsals
-    rehearsals.end(1)
-    rehearsals.end(SERVERS)
-
-
-def _for_one_test(request: pytest.FixtureRequest, count: int) -> "Iterator[Cluster]":
+def _for_one_test(
+    request: "pytest.FixtureRequest", fixture: str
+) -> "Iterator[Cluster]":
+    clusters: SharedClusters = request.getfixturevalue("_nodestate_clusters")
     marker = request.node.get_closest_marker(MARKER)
     if marker is None:
-        cluster = request.getfixturevalue(f"_{request.fixturename}")
-    else:
-        if len(marker.args) != 1 or marker.kwargs:
-            raise TypeError(f'write @pytest.mark.{MARKER}("backup.snap")')
-        snapshot = request.path.parent / marker.args[0]
-        cluster = request.getfixturevalue("_nodestate_rehearsals").begin(
-            count, snapshot
-        )
-    cluster.exchanges.clear()
-    yield cluster
-    if marker is None:
-        cluster.rewind(to_first=True)
+        shared = clusters.empty(fixture)
+        yield shared.take()
+        shared.tidy()
+        return
+    if len(marker.args) != 1 or marker.kwargs:
+        raise TypeError(f'write @pytest.mark.{MARKER}("backup.snap")')
+    yield clusters.with_snapshot(fixture, request.path.parent / marker.args[0]).take()
 
 
 @pytest.fixture
 def nodestate_server(
-    request: pytest.FixtureRequest, _nodestate_environment: None
+    request: "pytest.FixtureRequest", _nodestate_environment: None
 ) -> "Iterator[Cluster]":
     """Give a real server with nothing on it: `url`, `client`, `add_node`, `run_agents`."""
-    yield from _for_one_test(request, 1)
+    yield from _for_one_test(request, "nodestate_server")
 
 
 @pytest.fixture
 def nodestate_cluster(
-    request: pytest.FixtureRequest, _nodestate_environment: None
+    request: "pytest.FixtureRequest", _nodestate_environment: None
 ) -> "Iterator[Cluster]":
     """Give three real servers with nothing on them, and faults to break them with."""
-    yield from _for_one_test(request, SERVERS)
+    yield from _for_one_test(request, "nodestate_cluster")
 
 
 @pytest.fixture
@@ -158,9 +116,12 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
     made = yield
     report = made.get_result()
     if report.failed:
-        fixtures: dict[str, Any] = getattr(item, "funcargs", {})
+        fixtures: dict[str, Any] = getattr(item, "funcargs", None) or {}
         for name in _FIXTURES:
-            if (cluster := fixtures.get(name)) is None:
+            cluster: Any = fixtures.get(name)
+            if not hasattr(
+                cluster, "exchanges"
+            ):  # the name may be a fixture's of the user
                 continue
             text = "\n".join(one.text() for one in tuple(cluster.exchanges))
             if text:

@@ -1,34 +1,14 @@
 """The fixtures, as another project's tests have them."""
 
 import runpy
-from importlib.metadata import entry_points
-from pathlib import Path
 
 import pytest
 
 from tests.local.fleets import OF_NOMAD
+from tests.other_project import PLUGIN, PLUGIN_PATH, ROOT, run
 
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.slow
-
-PLUGIN = "nodestate.pytest_plugin"
-ROOT = Path(__file__).parent.parent
-FORKING = f"""
-import runpy
-forking = runpy.run_path({str(ROOT / "tests/runner/fork_server.py")!r})["forking"]()
-forking.__enter__()
-"""
-
-
-def run(pytester, tests):
-    """Run tests, one module or several by name, in a project without settings."""
-    files = tests if isinstance(tests, dict) else {"test_it": tests}
-    pytester.makepyfile(**files)
-    pytester.makeconftest(FORKING)
-    installed = {point.value for point in entry_points(group="pytest11")}
-    loading = () if PLUGIN in installed else ("-p", PLUGIN)
-    only = ("-p", "no:schemathesis", "-p", "no:asyncio", "-W", "error")
-    return pytester.runpytest_subprocess(*loading, *only)
 
 
 def test_the_installed_package_has_the_plugin():
@@ -41,7 +21,7 @@ def test_every_pytest_can_load_it_with_the_lowest_pluggy(monkeypatch):
 
     monkeypatch.setattr(pytest, "hookimpl", hookimpl)
 
-    assert "nodestate_server" in runpy.run_path(ROOT / "nodestate/pytest_plugin.py")
+    assert "nodestate_server" in runpy.run_path(PLUGIN_PATH)
 
 
 def test_each_test_gets_servers_with_nothing_on_them(pytester):

@@ -35,7 +35,7 @@ SCRIPTS = (
     ".ci/programs",
 )
 SCRIPT_LINES_MAX = 70
-IMPORTERS_OF_TESTS_MAX = 132
+IMPORTERS_OF_TESTS_MAX = 131
 """Files that import from a `test_*.py`. Lower this number when you can; never raise it."""
 # Built from parts, so that this file is not the one that is found.
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")

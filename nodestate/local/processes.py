@@ -14,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -25,9 +26,11 @@ import psutil
 
 from nodestate.clock import Clock, SystemClock
 from nodestate.config.settings import split_address
+from nodestate.portable import sleepless_s
 from nodestate.texts import read_text
 
 STOP_S: Final = 10.0
+EXIT_POLL_S: Final = 0.01
 START_S_MAX: Final = 600.0
 """The end of a wait for a start, even if the processes are still at work."""
 LOG_TAIL_LINES: Final = 12
@@ -268,9 +271,8 @@ class ServerProcess:
     def stop(self, *, within_s: float = STOP_S) -> int:
         """Send SIGTERM, and SIGKILL after `within_s`; return the exit code."""
         self.terminate()
-        assert self._process is not None, f"{self.files.name} was never started"
         try:
-            return self._process.wait(within_s)
+            return self.wait(within_s=within_s)
         except subprocess.TimeoutExpired:
             return self.kill()
 
@@ -291,7 +293,13 @@ class ServerProcess:
     def wait(self, *, within_s: float) -> int:
         """Wait for the process to exit by itself, and return its exit code."""
         assert self._process is not None, f"{self.files.name} was never started"
-        return self._process.wait(within_s)
+        # Not the timeout of `Popen.wait`, whose clock a test may have frozen.
+        end_s = sleepless_s() + within_s
+        while (code := self._process.poll()) is None:
+            if sleepless_s() >= end_s:
+                raise subprocess.TimeoutExpired(self.files.command, within_s)
+            time.sleep(EXIT_POLL_S)
+        return code
 
     def log_text(self) -> str:
         return self.files.log_path.read_text(encoding="utf-8", errors="replace")

@@ -4,7 +4,6 @@ What jobs say in the clear stays as it is: environments, templates, driver setti
 Nodes keep their ids, status and drains, and get a new secret and the attribute `ADOPTED`.
 """
 
-import asyncio
 import re
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +28,7 @@ from nodestate.model.acl import (
 from nodestate.model.node import ADOPTED
 from nodestate.model.secrets import holds_secrets
 from nodestate.model.text import Timestamp
+from nodestate.resolving import ResolvingLoop
 from nodestate.secret import Secret
 from nodestate.takeover.archive import Progress
 from nodestate.takeover.keystore import put_encrypted
@@ -65,7 +65,8 @@ class Rehearsal(NamedTuple):
         """Write the first server's data directory; the caller may have an event loop."""
         config = load_config(config_path, {}, {"data_dir": str(data_dir)})
         with ThreadPoolExecutor(1) as thread:
-            thread.submit(asyncio.run, seed_directory(config, self.imported)).result()
+            seeding = seed_directory(config, self.imported)
+            thread.submit(ResolvingLoop.run, seeding).result()
 
 
 def read_rehearsal(

@@ -9,7 +9,8 @@ any other test runner too:
 
 `cluster` is the interface for tests, and `agents` runs simulated agents. With real
 servers, everything may be called from tests with or without an event loop. `snapshots` lets
-servers begin with the state of a snapshot file.
+servers begin with the state of a snapshot file, and `sharing` makes them as new for each test.
+`real_time` and `forks` keep a test's frozen clock and its forked children from changing a fault.
 
 Request faults are declared in `faults` and injected by a `proxy`; those of connections and watches
 have their classes in `watch_faults`. Server faults are in `servers`, and use signals and
@@ -38,6 +39,7 @@ from nodestate.local.processes import (
     stop_all,
     take_free_ports,
 )
+from nodestate.testing.real_time import RealTimeClock
 from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
 
@@ -117,6 +119,7 @@ def running_cluster(
                 directory,
                 rehearsal=rehearsal,
                 purged_nodes_rejoin=purged_nodes_rejoin,
+                clock=RealTimeClock(),
             )
             with cluster.client:
                 try:

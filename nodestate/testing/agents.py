@@ -7,14 +7,19 @@ from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.client import ONCE, Client, SyncClient
-from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.clock import Clock, SystemClock, SystemIdSource
 
 
 class Agents:
     """Simulated agents: their nodes send heartbeats, and run what they are given."""
 
     def __init__(
-        self, client: SyncClient, spec: FleetSpec, behaviour: Behaviour, token: str = ""
+        self,
+        client: SyncClient,
+        spec: FleetSpec,
+        behaviour: Behaviour,
+        token: str = "",
+        clock: Clock | None = None,
     ) -> None:
         self.secrets = {one.node_id: one.secret_id for one in identities(spec)}
         self.node_ids = tuple(self.secrets)
@@ -24,7 +29,7 @@ class Agents:
             [Client(url, token=token, retries=ONCE) for url in addresses],
             spec,
             behaviour,
-            clock=SystemClock(),
+            clock=clock or SystemClock(),
             ids=SystemIdSource(),
         )
         self._told_to_end = asyncio.Event()
@@ -36,9 +41,11 @@ class Agents:
 
     def stop(self) -> None:
         """Stop the agents, which marks their nodes down; safe to call twice."""
-        if self._work is not None:
-            self._client.run(self._finish(self._work))
-            self._work, self.secrets = None, {}
+        work, self._work = self._work, None
+        # Closing the client has cancelled the agents with all other tasks of its loop.
+        if work is not None and not work.cancelled():
+            self._client.run(self._finish(work))
+        self.secrets = {}
 
     def silence(self, node_ids: Collection[str]) -> list[str]:
         """Cut agents off until their nodes are down; return those that were not yet."""

@@ -1,6 +1,7 @@
 """`Cluster`: a test's handle on its servers, to query, reset and break them."""
 
 import difflib
+import shutil
 from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -19,7 +20,7 @@ from nodestate.agents.fleet import connections_needed
 from nodestate.agents.identities import FIRST_ADDRESS, FleetSpec, identities
 from nodestate.client import SyncClient, sync
 from nodestate.client.times import in_seconds
-from nodestate.clock import SystemClock
+from nodestate.clock import Clock, SystemClock
 from nodestate.errors import ResponseError
 from nodestate.local.probe import until_all_vote
 from nodestate.local.processes import ServerProcess, stop_all
@@ -28,6 +29,7 @@ from nodestate.model.outcome import NOT_LOCKED
 from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, check_seconds, fault_block
+from nodestate.testing.forks import UnsharedLoop
 from nodestate.testing.servers import POLL_S, ServerFault, Servers
 from nodestate.testing.states import CONSISTENT, nodes_now, states_since
 
@@ -70,22 +72,26 @@ class Cluster(HttpFaults):
         poll_s: float = POLL_S,
         rehearsal: "Rehearsal | None" = None,
         purged_nodes_rejoin: bool = True,
+        clock: Clock | None = None,
     ) -> None:
         """Take servers, started or not; `checkpoint` writes into the directory.
 
         With `purged_nodes_rejoin`, a simulated agent registers its node again after a purge.
+        `clock` is that of the simulated agents.
         """
         self.processes = processes
         self.urls = tuple(process.files.url for process in processes)
         self.token = "" if rehearsal is None else rehearsal.token
         """With a snapshot that has ACLs, the management token that `client` uses."""
+        self._rehearsal = rehearsal
+        self._clock = clock or SystemClock()
         self._adoption_secret = None if rehearsal is None else rehearsal.secret
         # The snapshot may have nodes that another test's cluster has added.
         self._salt = "" if rehearsal is None else f" from {rehearsal.imported.index}"
         self.servers = Servers(processes, self._choose, poll_s, self.token)
         self.client: SyncClient = self.servers.client
         # Not the client's event loop, which a test may close and reopen.
-        self._loop = sync.LoopThread(closing=self.servers.close)
+        self._loop = sync.LoopThread(closing=self.servers.close, new_loop=UnsharedLoop)
         super().__init__(self._loop.run, *self.servers.proxies.values())
         self._first_nodes: list[Node] = []
         self._first_index = 1
@@ -104,6 +110,13 @@ class Cluster(HttpFaults):
     def url(self) -> str:
         """Return the first server's URL."""
         return self.urls[0]
+
+    @property
+    def is_whole(self) -> bool:
+        """Say whether all servers run, without a fault, and without simulated agents."""
+        are_running = all(process.is_running for process in self.processes)
+        has_faults = self.servers.faults or self.request_faults or self._stop_delay_s
+        return are_running and not (has_faults or self._agents)
 
     # Servers
 
@@ -227,6 +240,8 @@ class Cluster(HttpFaults):
         if to_first:
             del self._checkpoints[1:]
         snapshot, nodes, secrets, fleets = self._checkpoints[-1]
+        self._loop.start()
+        self.client.open()
         are_running = all(process.is_running for process in self.processes)
         if self.servers.faults or self.request_faults or not are_running:
             self.heal()
@@ -241,6 +256,32 @@ class Cluster(HttpFaults):
         self._secrets = dict(secrets)
         self._fleets = list(fleets)
         self._adopt()
+
+    def start_over(self) -> None:
+        """Start the servers on new data directories, where a restore is not enough.
+
+        No restore brings back a removed server, or a deleted management token.
+        """
+        self.client.close()  # which ends the simulated agents without a request
+        self.client.open()
+        self._stop_agents()
+        self._loop.start()
+        self.request_faults.clear()
+        self._loop.run(self.servers.kill_all())
+        for process in self.processes:
+            shutil.rmtree(process.files.data_dir, ignore_errors=True)
+        if self._rehearsal is not None:
+            first = self.processes[0].files
+            self._rehearsal.seed(first.config_path, first.data_dir)
+        self._checkpoints.clear()
+        self._secrets = {}
+        self._fleets = []
+        self._first_nodes = []
+        self._first_index = 1
+        self.delay_stops(0)
+        self.start()
+        if self._rehearsal is None:
+            self.checkpoint()
 
     def free_locks(self) -> None:
         client, variables = self.client.asynchronous, self.client.variables
@@ -275,7 +316,7 @@ class Cluster(HttpFaults):
         address = self._reserve_addresses(_Fleet(str(fields.get("ID", seed)), 1))
         spec = FleetSpec(node_count=1, seed=seed, first_address=address)
         (identity,) = identities(spec)
-        node = identity.registration("ready", SystemClock().now_ns())
+        node = identity.registration("ready", self._clock.now_ns())
         # The attribute would promise an agent that reports its allocations' health.
         del node["Attributes"]["nodestate.version"]
         del node["Attributes"]["nodestate.features"]
@@ -437,7 +478,7 @@ class Cluster(HttpFaults):
             delays_drain=self._delays_drain,
             rejoins=lambda: self._purged_nodes_rejoin,
         )
-        agents = Agents(self.client, spec, behaviour, self.token)
+        agents = Agents(self.client, spec, behaviour, self.token, self._clock)
         agents.start()
         self._agents.append(agents)
         return agents

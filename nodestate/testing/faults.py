@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from nodestate.client.sync import LoopThread
 from nodestate.client.times import in_seconds
 from nodestate.local.processes import take_free_ports
+from nodestate.testing.forks import UnsharedLoop
 from nodestate.testing.own_node import OwnNode
 from nodestate.testing.proxy import (
     Exchange,
@@ -232,7 +233,9 @@ class FaultProxy(HttpFaults):
         front = f"127.0.0.1:{take_free_ports(1)[0]}"
         self.url = f"http://{front}{parts.path}"
         self._proxy = Proxy(front, back, self._choose)
-        self._loop = LoopThread(self._proxy.listen, self._proxy.close)
+        self._loop = LoopThread(
+            self._proxy.listen, self._proxy.close, new_loop=UnsharedLoop
+        )
         super().__init__(self._loop.run, self._proxy)
 
     def __enter__(self) -> Self:

@@ -100,6 +100,13 @@ class Servers:
         if process in self.proxies:
             await self.proxies[process].refuse_until_back()
 
+    async def kill_all(self) -> None:
+        """Kill every server, and forget its faults."""
+        self.faults.clear()
+        for process in self._processes:
+            await self.kill(process)
+            self._switch(process)
+
     async def begin(self, fault: ServerFault, process: ServerProcess) -> None:
         if fault.kind == "isolate" and len(self._processes) == 1:
             raise ValueError("a single server has no peers to be isolated from")

@@ -14,7 +14,7 @@ import pytest
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from tests.local.fleets import save_fleet
-from tests.test_pytest_plugin import run
+from tests.other_project import run
 
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.slow

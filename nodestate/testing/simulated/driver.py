@@ -163,8 +163,14 @@ class _DrivenLoop:
     """Takes the place of the thread on which a `SyncClient` runs its event loop."""
 
     def __init__(
-        self, driver: Driver, opening: Step | None = None, closing: Step | None = None
+        self,
+        driver: Driver,
+        opening: Step | None = None,
+        closing: Step | None = None,
+        *,
+        new_loop: object = None,
     ) -> None:
+        del new_loop  # the simulation has one loop
         self._driver = driver
         self._opening = opening
         self._closing = closing

@@ -1,0 +1,114 @@
+"""Clusters that the tests of one pytest run share, and that each test finds as new."""
+
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import pytest
+
+from nodestate.errors import NodestateError
+from nodestate.testing import running_cluster
+
+if TYPE_CHECKING:  # `running_cluster` loads it while the servers start
+    from nodestate.testing.cluster import Cluster
+
+SERVER_COUNTS: Final = {"nodestate_server": 1, "nodestate_cluster": 3}
+_BROKEN: Final = (NodestateError, OSError, RuntimeError)
+"""What a rewind raises if a test has ruined the cluster. A `TimeoutError` is an `OSError`."""
+
+
+class SharedCluster:
+    """A running cluster, empty or with a snapshot's state."""
+
+    def __init__(self, count: int, snapshot: Path | None) -> None:
+        self.snapshot = snapshot
+        with ExitStack() as stack:
+            self.cluster = stack.enter_context(
+                running_cluster(count, snapshot=snapshot)
+            )
+            if snapshot is None:
+                self.cluster.checkpoint()
+            self._tidy_index = self._last_index()
+            self.close = stack.pop_all().close
+
+    def take(self) -> "Cluster":
+        """Give the cluster to a test. `tidy` must follow before the next one."""
+        self._tidy_index = None
+        self.cluster.exchanges.clear()
+        return self.cluster
+
+    def tidy(self) -> None:
+        """Go back to the first state, unless nothing has happened since the last call."""
+        cluster = self.cluster
+        cluster.client.open()
+        cluster.client.asynchronous.namespace = ""
+        for process in cluster.processes:
+            if process.is_running and process not in cluster.servers.faults.values():
+                process.thaw()
+        with suppress(*_BROKEN):
+            if not self._is_untouched():
+                cluster.rewind(to_first=True)
+                self._tidy_index = self._last_index()
+            if self._tidy_index is not None:
+                return
+        cluster.start_over()
+        self._tidy_index = self._last_index()
+
+    def _is_untouched(self) -> bool:
+        expected, self._tidy_index = self._tidy_index, None
+        # The agents of a snapshot's nodes go on working between two tests.
+        if expected is None or self.snapshot is not None or not self.cluster.is_whole:
+            return False
+        self._tidy_index = self._last_index()
+        return self._tidy_index == expected
+
+    def _last_index(self) -> int | None:
+        """Return where the log ends, or `None` if a server was removed or added."""
+        servers = self.cluster.client.operator.health().servers
+        names = {process.files.name for process in self.cluster.processes}
+        if {one.id for one in servers} != names:
+            return None
+        return max(one.last_index for one in servers)
+
+
+class SharedClusters:
+    """A plugin of pytest from the first test with a server on; each cluster starts on demand.
+
+    A start that was interrupted, as by a test's time limit, is tried again by the next test.
+    """
+
+    def __init__(self) -> None:
+        self._empty: dict[str, SharedCluster] = {}
+        self._with_snapshot: dict[str, SharedCluster] = {}
+        self._ready: set[str] = set()
+        """The fixtures whose empty cluster was tidied for the present test."""
+
+    def close(self) -> None:
+        with ExitStack() as stack:
+            for shared in (*self._empty.values(), *self._with_snapshot.values()):
+                stack.callback(shared.close)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        """Undo what fixtures did after ours had ended, before any fixture writes for this test."""
+        self._ready = self._empty.keys() & getattr(item, "fixturenames", ())
+        for fixture in self._ready:
+            self._empty[fixture].tidy()
+
+    def empty(self, fixture: str) -> SharedCluster:
+        if fixture not in self._empty:
+            self._empty[fixture] = SharedCluster(SERVER_COUNTS[fixture], None)
+        elif fixture not in self._ready:  # the test has called `getfixturevalue`
+            self._empty[fixture].tidy()
+        return self._empty[fixture]
+
+    def with_snapshot(self, fixture: str, snapshot: Path) -> SharedCluster:
+        """Only the cluster of the snapshot that was last asked for keeps running."""
+        shared = self._with_snapshot.get(fixture)
+        if shared is not None and shared.snapshot == snapshot:
+            shared.tidy()
+            return shared
+        if shared is not None:
+            self._with_snapshot.pop(fixture).close()
+        self._with_snapshot[fixture] = SharedCluster(SERVER_COUNTS[fixture], snapshot)
+        return self._with_snapshot[fixture]
