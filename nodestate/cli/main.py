@@ -25,6 +25,7 @@ from nodestate.cli.session import (
     CommandError,
     Session,
 )
+from nodestate.cli.streams import let_streams_wait
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.resolving import ResolvingLoop
@@ -92,6 +93,7 @@ _UNQUOTED: Final = "…"
 def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:
         restart_in_utf8()
+        let_streams_wait()
     arguments = list(sys.argv[1:] if argv is None else argv)
     open_streams()
     has_colour = sys.stdout.isatty() and wants_colour(os.environ, arguments)
@@ -166,6 +168,8 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         console.error(systemd.failed(text))
         if hint:
             console.error(f"Hint: {hint}")
+        if console.write_fault:
+            console.error(f"Error: {console.write_fault}")
         return command.error_code or error.exit_code
     except UnicodeEncodeError:
         # Not refused up front: the name of a file may be any bytes. Not shown: it may be a secret.

@@ -115,9 +115,9 @@ def wants_colour(environment: Mapping[str, str], arguments: Sequence[str]) -> bo
 class Console:
     """A command's standard streams.
 
-    A line for a closed pipe raises `BrokenPipeError`, which ends the command with code 1.
-    From `begin_changes` to `end_changes` that error is put off, so that no change is left
-    half done. The error is never dropped: a lost line may have held a secret.
+    A line for a closed pipe, a lost terminal or a full disk raises `OSError`, which ends the
+    command with code 1. From `begin_changes` to `end_changes` that error is put off, so that no
+    change is left half done. The error is never dropped: a lost line may have held a secret.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class Console:
         self._has_colour = has_colour
         self._progress = ""
         self._is_changing = False
-        self._has_lost_line = False
+        self._write_error: OSError | None = None
 
     @property
     def is_terminal(self) -> bool:
@@ -209,23 +209,34 @@ class Console:
     def end_changes(self) -> None:
         """Raise the error that was put off; due before a monitor, and at a command's end."""
         self._is_changing = False
-        if self._has_lost_line:
-            raise BrokenPipeError
+        if self._write_error is not None:
+            raise self._write_error
+
+    @property
+    def write_fault(self) -> OSError | None:
+        """Return the error that was put off, unless the reader has only seen enough."""
+        is_closed = isinstance(self._write_error, BrokenPipeError)
+        return None if is_closed else self._write_error
+
+    @property
+    def loss(self) -> str:
+        """Say what has happened to the output, if `has_lost_reader`."""
+        return "cannot be written" if self.write_fault else "was closed"
 
     @property
     def has_lost_reader(self) -> bool:
-        """Say whether a line has met a closed pipe, or the next line of output would."""
+        """Say whether a line could not be written, or the next one would meet a closed pipe."""
         with contextlib.suppress(io.UnsupportedOperation):
             poll = select.poll()
             poll.register(self._out.fileno(), 0)
             if any(events & select.POLLERR for _, events in poll.poll(0)):
                 return True
-        return self._has_lost_line
+        return self._write_error is not None
 
     def check_reader(self) -> None:
-        """Raise `BrokenPipeError` if the output pipe was closed."""
+        """Raise `OSError` if the output is lost."""
         if self.has_lost_reader:
-            raise BrokenPipeError
+            raise self.write_fault or BrokenPipeError
 
     def heading(self, text: str) -> None:
         """Write the title of a part, below an empty line."""
@@ -267,7 +278,7 @@ class Console:
         if text == self._progress:
             return
         width = shutil.get_terminal_size().columns - 1
-        print(f"{_CLEAR_LINE}{text[:width]}", file=self._err, end="", flush=True)
+        self._print(self._err, f"{_CLEAR_LINE}{text[:width]}", "")
         self._progress = text
 
     def _above(self, file: TextIO, text: str) -> None:
@@ -281,10 +292,13 @@ class Console:
     def _print(self, file: TextIO, text: str, end: str) -> None:
         try:
             print(text, file=file, end=end, flush=True)
-        except ConnectionError:  # some shells make their pipes of sockets
+        except OSError as error:
             if not self._is_changing:
                 raise
-            self._has_lost_line = True
+            # Some shells make their pipes of sockets.
+            is_closed = isinstance(error, ConnectionError)
+            lost = BrokenPipeError() if is_closed else error
+            self._write_error = self.write_fault or lost
 
     def recorder(self) -> "Recorder":
         """Return a buffering console, with colours if they will be shown live."""

@@ -1,15 +1,20 @@
-"""A closed pipe leaves no change half done. Rolls and restarts have their own tests."""
+"""A lost output leaves no change half done. Rolls and restarts have their own tests."""
 
 import asyncio
 import errno
+import io
 import os
+import subprocess
 import sys
 from functools import partial
 
 import pytest
 
 from nodestate.cli.inventory import dialing, probing
+from nodestate.cli.terminal import Console
+from nodestate.client.nodes import Nodes
 from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.errors import OutcomeUnknownError
 from tests.cli.conftest import run_at
 from tests.cli.pipes import Grep
 from tests.waiting import DEADLINE_S
@@ -105,3 +110,83 @@ async def test_a_process_with_both_outputs_closed_exits_with_1(api, line, left):
     code = await asyncio.wait_for(process.wait(), DEADLINE_S)
 
     assert (code, len(of_nodes(api, "name"))) == (1, left)
+
+
+class Unwritable(io.StringIO):
+    """A full disk, or a terminal that is gone."""
+
+    def __init__(self, number):
+        super().__init__()
+        self._number = number
+
+    def write(self, text):
+        raise OSError(self._number, os.strerror(self._number))
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EIO])
+async def test_changes_are_finished_on_a_full_disk_or_a_lost_terminal(api, run, number):
+    with pytest.raises(OSError, match=os.strerror(number)):
+        await run(f"node eligibility -disable -yes {ALL}", out=Unwritable(number))
+
+    assert of_nodes(api, "scheduling_eligibility") == ["ineligible"] * 3
+
+
+def test_a_progress_line_on_a_lost_terminal_ends_no_change():
+    terminal = Unwritable(errno.EIO)
+    terminal.isatty = lambda: True
+    console = Console(Grep(0), terminal, io.StringIO())
+
+    console.begin_changes()
+    console.progress("1 of 3")
+    console.output("a closed pipe does not hide the other error")
+
+    assert (console.has_lost_reader, console.loss) == (True, "cannot be written")
+    for tell in (console.check_reader, console.end_changes):
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            tell()
+
+
+async def test_a_full_disk_is_named_beside_another_error(api, run, monkeypatch):
+    set_eligibility = Nodes.set_eligibility
+
+    async def failing_second(*arguments, **options):
+        if "ineligible" in of_nodes(api, "scheduling_eligibility"):
+            raise OutcomeUnknownError("no answer")
+        return await set_eligibility(*arguments, **options)
+
+    monkeypatch.setattr(Nodes, "set_eligibility", failing_second)
+
+    ran = await run(
+        f"node eligibility -disable -yes {ALL}", out=Unwritable(errno.ENOSPC)
+    )
+
+    assert ran.code == 3
+    assert os.strerror(errno.ENOSPC) in ran.err + ran.hint
+
+
+@pytest.mark.unforked
+@pytest.mark.parametrize("is_unbuffered", ["", "1"])
+def test_pipes_that_do_not_block_carry_everything(is_unbuffered):
+    """The program sets its streams up as each command does, and then copies its input."""
+    content = b"x" * 900_000
+    program = "from nodestate.cli import main; import sys; main.main(); sys.stdout.buffer.write(sys.stdin.buffer.read(1 << 20)); sys.stdout.flush()"
+    (input_end, feeding), (draining, output_end) = os.pipe(), os.pipe()
+    os.set_blocking(input_end, False)
+    os.set_blocking(output_end, False)
+    with (
+        subprocess.Popen(
+            [sys.executable, "-c", program, "version"],
+            env=os.environ | {"PYTHONUNBUFFERED": is_unbuffered},
+            stdin=input_end,
+            stdout=output_end,
+        ) as process,
+        os.fdopen(draining, "rb") as output,
+    ):
+        os.close(input_end)
+        os.close(output_end)
+        assert output.readline().startswith(b"nodestate v")
+        with os.fdopen(feeding, "wb") as source:
+            source.write(content)
+
+        assert output.read().endswith(content)
+    assert process.returncode == 0

@@ -270,7 +270,7 @@ class _Restart:
             )
         if console.has_lost_reader:
             raise CommandError(
-                f"The output was closed: {summary}",
+                f"The output {console.loss}: {summary}",
                 hint=self._way_on(chosen[len(self._done) :]),
             )
         if len(self._done) < len(chosen):

@@ -172,7 +172,7 @@ async def _roll(session: Session, client: Client, *nodes: NodeName) -> int:
         raise
     reasons = [f"Roll stopped: {text}" for text in dict.fromkeys(roll.failures)]
     if console.has_lost_reader:
-        reasons.append("Roll stopped: its output was closed")
+        reasons.append(f"Roll stopped: its output {console.loss}")
     if reasons:
         is_unbegun = not (roll.failures or roll.held or roll.done_count)
         raise CommandError(
