@@ -153,7 +153,10 @@ async def _ids(session: Session, kind: str, begun: str) -> list[str]:
     except (CommandError, NodestateError, TimeoutError):
         return []
     ids = found.matches.get(kind) or ()
-    return _lines(((id_, "") for id_ in ids if _PLAIN.fullmatch(id_)), begun)
+    # The servers match a UUID in any letter case, and pass over an odd last digit.
+    return [
+        x for x in ids if _PLAIN.fullmatch(x) and x.lower().startswith(begun.lower())
+    ]
 
 
 def _lines(offered: Iterable[tuple[str, str]], begun: str) -> list[str]:

@@ -191,9 +191,12 @@ def searchable(text: str) -> str:
 
 
 def _with_prefix(listed: Sequence[T], text: str) -> list[T]:
-    """Apply the whole prefix, including the digit that `searchable` dropped."""
+    """Apply the whole prefix, including the digit that `searchable` dropped.
+
+    A node's id keeps the letter case in which it was registered.
+    """
     digits = typed_digits(text) or ""
-    return [one for one in listed if one.id.replace("-", "").startswith(digits)]
+    return [one for one in listed if one.id.replace("-", "").lower().startswith(digits)]
 
 
 def newest_first(stubs: Sequence[NodeStub]) -> list[NodeStub]:

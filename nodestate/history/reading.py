@@ -869,7 +869,7 @@ def _changed_by(entry: Entry, chunk: Chunk, wanted: Wanted) -> Iterator[_Found |
             if (
                 wanted.key not in (None, key)
                 or wanted.name not in {"", name}
-                or not id_.startswith(wanted.prefix)
+                or (wanted.prefix and not _begins(table, id_, wanted.prefix))
                 or (text and text not in f"{id_}\n{name}".casefold())
             ):
                 yield None
@@ -878,3 +878,9 @@ def _changed_by(entry: Entry, chunk: Chunk, wanted: Wanted) -> Iterator[_Found |
             subject = Subject(table, key, id_, name, namespace)
             is_seen = wanted.sees is None or wanted.sees(subject)
             yield _Found(subject, chunk, position, position) if is_seen else None
+
+
+def _begins(table: str, id_: str, prefix: str) -> bool:
+    if table == State.nodes.name:  # its id keeps the letter case of its registration
+        return id_.lower().startswith(prefix.lower())
+    return id_.startswith(prefix)

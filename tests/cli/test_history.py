@@ -295,3 +295,21 @@ async def test_a_server_that_ignores_at_is_not_believed(scripted, run):
 def test_what_makes_no_sense_is_refused_before_a_server_is_asked(line, text):
     ran = run_command(line.split())
     assert (ran.code, text in ran.err) == (1, True), ran.err
+
+
+@pytest.mark.parametrize(
+    "text", ["a7476465-4d", "A7476465-4D6E-40DE-8C7A-00000000BEEF"]
+)
+async def test_a_purged_node_is_found_by_its_id_in_any_letter_case(api, typed, text):
+    node = {
+        "External": True,
+        "Name": "db1",
+        "ID": "A7476465-4d6e-40DE-8C7A-00000000BEEF",
+    }
+    await api.put("/v1/nodes", {"Node": node})
+    await api.put(f"/v1/node/{node['ID']}/purge", {})
+
+    ran = await typed("node history", text)
+
+    assert (ran.code, ran.err) == (0, "")
+    assert "purge" in ran.out

@@ -455,3 +455,16 @@ def test_maintenance_is_told_from_failure_now_and_in_the_past(server, page):
     expect(last.locator(".state")).to_have_text(["down"])
     visit(page, f"/ui/clients?as=list&at={now_ms()}")
     expect(first.locator(".state")).to_have_text(["down"])
+
+
+def test_a_node_is_found_by_its_id_in_any_letter_case(server, page):
+    node_id = "A7476465-4D6E-40DE-8C7A-00000000BEEF"
+    server.add_node(Name="capitals", ID=node_id, External=True)
+    server.add_node(Name="other", External=True)
+
+    page.goto(f"{server.url}/ui/clients?as=list&q={node_id[:10]}")
+    expect(rows(page)).to_have_count(1)
+    expect(rows(page)).to_contain_text("capitals")
+
+    page.goto(f"{server.url}/ui/clients/{node_id.lower()}")
+    expect(page.get_by_role("heading", name="capitals")).to_be_visible()

@@ -61,7 +61,7 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
         (noun, id_)
         for context, noun in _NOUNS.items()
         for id_ in dict.fromkeys(found.matches.get(context) or ())
-        if id_.startswith(text)
+        if id_.lower().startswith(text.lower())
     ]
     matches = [one for one in matches if one[1] == text] or matches
     if all(noun == "node" for noun, _ in matches):

@@ -102,7 +102,7 @@ _ROUTINE: Final = re.compile(
 _KINDS_WITH_UUID: Final = frozenset(
     {"node", "allocation", "evaluation", "deployment", "acl_token", "acl_role"}
 )
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 _WORD: Final = re.compile(r"[\w./:@\[\]-]+")
 _FRACTION: Final = re.compile(r"(?<=^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)\.\d+(?=Z$)")
 _DURATION_NAME: Final = re.compile(

@@ -64,7 +64,7 @@ async def _remove(session: Session, client: Client, key: str) -> None:
     No variable may still need the key. Save the keyring first.
     """
     keys = await client.variables.root_keys(Query(consistent=True))
-    found = [one.key_id for one in keys if one.key_id.startswith(key)]
+    found = [one.key_id for one in keys if one.key_id.startswith(key.lower())]
     if len(found) > 1 or not key:
         raise CommandError(f'"{key}" names no single key: give more of its id')
     removed = await client.variables.remove_root_key(found[0] if found else key)

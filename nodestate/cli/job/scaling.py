@@ -80,7 +80,7 @@ async def _list(session: Session, client: Client) -> None:
 async def _info(session: Session, client: Client, policy: str) -> None:
     """Show a scaling policy, by its id or an id prefix."""
     listed = await client.scaling_policies.list()
-    found = [one for one in listed if policy and one.id.startswith(policy)]
+    found = [one for one in listed if policy and one.id.startswith(policy.lower())]
     if not found:
         raise CommandError(
             f'No scaling policies with prefix or id "{policy}" found',

@@ -55,7 +55,8 @@ class NodeChoice(msgspec.Struct, frozen=True):
     def confirm(self, doing: str, cancelled: str) -> None:
         """Ask unless each node was named by its whole id; raises `DeclinedError`."""
         session, nodes = self.session, self.nodes
-        if session.args.yes or {*map(searchable, self.names)} == {n.id for n in nodes}:
+        typed = {searchable(name).lower() for name in self.names}
+        if session.args.yes or typed == {node.id.lower() for node in nodes}:
             return
         if self.is_single:
             confirm(

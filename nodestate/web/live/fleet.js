@@ -214,13 +214,20 @@ export const addressMatches = ({ address }, text) =>
 export const matchingMetaKey = ({ meta }, text) =>
   Object.keys(meta).find((key) => valueMatches(meta[key], text));
 
+/** A node's id keeps the letter case in which it was registered; an address may have another. */
+export function nodeIdFor(typed) {
+  if (!typed || fleet.nodes.has(typed)) return typed;
+  const lower = typed.toLowerCase();
+  return [...fleet.nodes.keys()].find((id) => id.toLowerCase() === lower) ?? typed;
+}
+
 /** Whether a node is found by a search for this lower-case text. */
 export function nodeMatches(node, text) {
   return (
     !text ||
     node.name.toLowerCase().includes(text) ||
     addressMatches(node, text) ||
-    (text.length >= 4 && node.id.startsWith(text)) ||
+    (text.length >= 4 && node.id.toLowerCase().startsWith(text)) ||
     GROUPINGS.some((key) => node[key].toLowerCase() === text) ||
     node.ailments?.some((name) => name.toLowerCase() === text) ||
     matchingMetaKey(node, text) !== undefined

@@ -46,8 +46,8 @@ const REPLACE = { label: "Stop and replace", Form: ReplaceForm };
 const tasksOf = (record) => Object.keys(record.AllocatedResources?.Tasks ?? {});
 
 export function AllocationView() {
-  const [id = ""] = route.parts;
-  const View = /^[0-9a-f][0-9a-f-]{1,34}$/i.test(id) ? ShortId : Allocation;
+  const id = (route.parts[0] ?? "").toLowerCase();
+  const View = /^[0-9a-f][0-9a-f-]{1,34}$/.test(id) ? ShortId : Allocation;
   return html`<${View} key=${id} id=${id} />`;
 }
 

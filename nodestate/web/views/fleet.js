@@ -14,6 +14,7 @@ import {
   listedJobs,
   META,
   metaKeys,
+  nodeIdFor,
   nodeMatches,
   shareUsed,
   unplacedCount,
@@ -81,7 +82,8 @@ export function FleetView() {
   if (!fleet.nodes.size && !showsPast) return html`<${FirstNode} />`;
   const { rule } = route.params;
   let side = html`<${Overview} at=${at} />`;
-  if (route.id) side = html`<${NodePanel} key=${route.id} id=${route.id} at=${at} />`;
+  const id = nodeIdFor(route.id);
+  if (id) side = html`<${NodePanel} key=${id} id=${id} at=${at} />`;
   else if (rule && !at) side = html`<${RulePanel} key=${rule} name=${rule} />`;
   return html`<${Stage} pinnedAt=${at} />${side}`;
 }
@@ -181,7 +183,7 @@ function Stage({ pinnedAt }) {
       </div>
       ${then?.error && html`<p class="notice" role="alert">${capitalize(then.error.message)}.</p>`}
       <${Tools} counts=${{ ...countStates(found, stateOf), unhealthy: sum([...found], isUnhealthy) }} unused=${unused} />
-      <${Nodes} ...${{ groups, by, lookOf, headOf, pinnedAt, showsPurged, filterKey }} selectedId=${route.id} isPast=${Boolean(then)} />
+      <${Nodes} ...${{ groups, by, lookOf, headOf, pinnedAt, showsPurged, filterKey }} selectedId=${nodeIdFor(route.id)} isPast=${Boolean(then)} />
       ${hasTimeline && html`<${Timeline} at=${at} pinnedAt=${pinnedAt} onPoint=${setPointedAt} />`}
     </div>
   `;
