@@ -41,7 +41,7 @@ case "$*" in
   *--target*)
     step fetch
     [ "$UV" != missing ] && mkdir -p .venv/uv/bin && cp uv .venv/uv/bin ;;
-  *install*) install pip ;;
+  *install*) [ "${{PIP_USER:-0}}" = 0 ] && install pip ;;
 esac
 """
 UV = f"{STEP}\necho noise of uv >&2\ninstall uv\n"
@@ -144,4 +144,36 @@ def test_a_link_to_the_checkout_uses_the_same_environment(checkout):
     for folder in (link, checkout, link):
         assert ended(begin(folder)) == 0
 
+    assert steps(checkout) == ["venv", "fetch", "uv"]
+
+
+def test_a_cdpath_leads_to_no_other_projects_scripts(checkout, tmp_path):
+    (tmp_path / "other" / "scripts").mkdir(parents=True)
+    variables = {"PYTHON": str(tmp_path / "python"), "CDPATH": str(tmp_path / "other")}
+
+    subprocess.run(
+        ["bash", "-c", "source scripts/environment"],
+        cwd=checkout,
+        env=os.environ | variables,
+        check=True,
+    )
+
+    assert steps(checkout) == ["venv", "fetch", "uv"]
+
+
+def test_pip_installs_into_the_environment_even_with_pip_user(checkout):
+    assert ended(begin(checkout, PIP_USER="yes", UV="missing")) == 0
+
+
+def test_an_environment_on_a_volume_is_made(checkout, tmp_path):
+    """`rm` empties a volume, and then fails to remove the folder itself."""
+    (checkout / ".venv").mkdir()
+    rm = tmp_path / "bin" / "rm"
+    rm.parent.mkdir()
+    rm.write_text(
+        f'#!/bin/sh\n[ "$*" != "-rf .venv" ] && exec {shutil.which("rm")} "$@"'
+    )
+    rm.chmod(0o755)
+
+    assert ended(begin(checkout, PATH=f"{rm.parent}:{os.environ['PATH']}")) == 0
     assert steps(checkout) == ["venv", "fetch", "uv"]
