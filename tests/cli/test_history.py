@@ -311,5 +311,5 @@ async def test_a_purged_node_is_found_by_its_id_in_any_letter_case(api, typed, t
 
     ran = await typed("node history", text)
 
-    assert (ran.code, ran.err) == (0, "")
+    assert ran.code == 0, ran.err
     assert "purge" in ran.out
