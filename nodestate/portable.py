@@ -132,6 +132,22 @@ def sync_directory(path: Path) -> None:
         os.close(descriptor)
 
 
+def list_directory(descriptor: int) -> list[str]:
+    """Return the present names in an open directory; none if it was removed.
+
+    A second listing of one descriptor lacks the newer names on btrfs, and is empty on sshfs.
+    """
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+    try:
+        fresh = os.open(".", flags, dir_fd=descriptor)
+    except FileNotFoundError:
+        return []
+    try:
+        return os.listdir(fresh)  # noqa: PTH208  no path
+    finally:
+        os.close(fresh)
+
+
 def _flush_disk(descriptor: int) -> bool:
     """Use F_FULLFSYNC if possible: macOS's `fsync` leaves the disk cache unflushed."""
     flush: int | None = None if IS_WINDOWS else getattr(fcntl, "F_FULLFSYNC", None)

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from nodestate.portable import sync_all
+from nodestate.portable import list_directory, sync_all
 from nodestate.ports import DirectoryIdentity
 from nodestate.storage.identity import IDENTITY_FILE, is_foreign
 
@@ -42,7 +42,7 @@ class Directory:
             return False
 
     def names(self) -> list[str]:
-        return os.listdir(self._descriptor)  # noqa: PTH208  no path
+        return list_directory(self._descriptor)
 
     def read(self, name: str) -> bytes | None:
         """Return the whole file, or `None` if there is none."""

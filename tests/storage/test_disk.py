@@ -15,7 +15,7 @@ from nodestate.errors import JournalError
 from nodestate.storage.disk import ZEROS_BYTES, SystemDisk
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import append_all, contents, entries, open_journal
-from tests.systems import replace_syncs
+from tests.systems import list_each_descriptor_once, replace_syncs
 
 
 @pytest.fixture
@@ -68,6 +68,27 @@ def test_a_copy_of_a_directory_needs_no_lock_to_be_looked_at(tmp_path):
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(JournalError, match=f"{tmp_path}/none: .*Not a directory"):
         SystemDisk(tmp_path / "none").lock_to_read()
+
+
+def test_each_listing_is_fresh(system_disk, monkeypatch):
+    list_each_descriptor_once(monkeypatch)
+    assert system_disk.names() == []
+
+    system_disk.replace_file("identity", b"me")
+
+    assert system_disk.names() == system_disk.names() == ["identity"]
+
+
+def test_a_listing_follows_a_moved_directory_and_is_empty_once_that_is_removed(
+    system_disk, tmp_path
+):
+    system_disk.replace_file("identity", b"me")
+
+    moved = (tmp_path / "data").rename(tmp_path / "moved")
+    assert system_disk.names() == ["identity"]
+
+    shutil.rmtree(moved)
+    assert system_disk.names() == []
 
 
 def test_a_file_is_replaced_whole(disk):

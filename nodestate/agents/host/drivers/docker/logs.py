@@ -15,6 +15,7 @@ from nodestate.agents.host.directory import replace_file
 from nodestate.agents.host.supervisor import Launch, room_in_log
 from nodestate.agents.host.tree import LOGS, Tree, UnsafeEntryError
 from nodestate.model.text import NANOSECONDS, parse_rfc3339
+from nodestate.portable import list_directory
 
 OVERLAP_S: Final = 2
 """The two streams are stamped apart, so their lines are not quite in the order of time."""
@@ -121,7 +122,7 @@ def _opened_log(tree: Tree, logs: int, name: str) -> Iterator[int]:
 
 
 def _numbers(logs: int, stem: str) -> list[int]:
-    parts = (name.rpartition(".") for name in os.listdir(logs))
+    parts = (name.rpartition(".") for name in list_directory(logs))
     return [
         int(digits)
         for before, _, digits in parts
