@@ -531,6 +531,7 @@ class PeerTransport:
 
         The outgoing link proves nothing, because one server may answer at both addresses. After
         a power cut, TCP's keep-alive ends the old link, and the moved server's next try succeeds.
+        A TCP relay answers the keep-alive itself, so behind one only `add-peer` leads out.
         """
         link = self._incoming.get(hello.server_id)
         running = None if link is None else link.hello
@@ -541,7 +542,9 @@ class PeerTransport:
         return HelloRefusal(
             f"{hello.server_id!r} is still connected from another address: stop the copy at "
             f"{hello.address}. To move the server instead, stop the old server at "
-            f"{running.address}"
+            f"{running.address}. If the old server is dead already, ask another server to "
+            f"move it: nodestate operator raft add-peer -peer-id {hello.server_id} "
+            f"-peer-address {hello.address} -peer-http {hello.http_address or 'HOST:PORT'}"
         )
 
     def _declare(self, metrics: Metrics) -> None:

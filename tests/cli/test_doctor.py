@@ -125,6 +125,7 @@ def test_a_server_that_is_away_leaves_no_spare(fault, role):
         address = [] if fault == "isolate" else ["address"]
         assert said.verdict == (WARNING, ["server-away", "no-spare", *address])
         assert said["server-away"]["Server"] == name_at(cluster, url)
+        assert "operator raft add-peer" in said["server-away"]["Advice"]
         time.sleep(15)
         assert doctor(cluster.urls).verdict == (OK, [])
 

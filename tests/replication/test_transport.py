@@ -345,6 +345,10 @@ async def test_a_move_is_refused_until_the_link_from_the_old_address_ends(
     (refusal,) = answer_reader().feed(bytes(copy.received))
     assert "stop the copy at 127.0.0.1:9" in refusal.reason
     assert "stop the old server at 127.0.0.1:2" in refusal.reason
+    assert refusal.reason.endswith(
+        "nodestate operator raft add-peer -peer-id server2 -peer-address 127.0.0.1:9"
+        " -peer-http HOST:PORT"
+    )
     assert lone.inbox.messages == [("server2", vote(1))]
 
     for link in list(network.connections):

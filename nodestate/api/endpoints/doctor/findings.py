@@ -289,7 +289,9 @@ def _members(facts: Facts) -> Iterator[Finding]:
                 server=name,
                 title=_absence(server, facts),
                 advice=f"It is stopped or frozen, or {facts.asked} cannot reach its peer"
-                " port. Read its log, and start it again. On its machine:",
+                " port. If it has moved and the old server is dead, give its new addresses to"
+                " 'nodestate operator raft add-peer'. Otherwise read its log, and start it"
+                " again. On its machine:",
                 command=f"{READ_LOG}; {RESTART}",
             )
         elif facts.is_behind(server):
