@@ -251,10 +251,12 @@ class InstanceJudge:
         if not one.job_type.runs_to_completion:
             return
         self._judge.count("successes judged")
-        # As in Nomad: its job was stopped, updated or scaled down, or its time was up.
+        # As in Nomad: its job was stopped, updated or scaled down, or its time was up, or it
+        # lost to another copy of the instance when a node returned.
         is_called_off = one.desired_description in (
             StopReason.NOT_NEEDED,
             StopReason.UPDATING,
+            StopReason.RECONNECTED,
         )
         job = self._state.job(one.job_key)
         if is_called_off or not job or job.stop or one.client_description == TIMED_OUT:

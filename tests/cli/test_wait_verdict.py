@@ -11,7 +11,12 @@ from nodestate.cli.job.wait_verdict import (
     judge,
     needs_checks,
 )
-from nodestate.model.allocation import TIMED_OUT, DeploymentStatus, TaskState
+from nodestate.model.allocation import (
+    TIMED_OUT,
+    DeploymentStatus,
+    StopReason,
+    TaskState,
+)
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import JobType
@@ -130,3 +135,51 @@ def test_the_verdict_follows_from_what_was_read(case):
 )
 def test_an_agent_is_asked_only_if_its_checks_can_decide(observed, is_asked):
     assert needs_checks(observed, observed.allocations[0]) is is_asked
+
+
+def numbered(number, status, reason=StopReason.NOT_STOPPED):
+    return replace(
+        RUNS,
+        name=f"web.g[{number}]",
+        client_status=status,
+        desired_status="stop" if reason else "run",
+        desired_description=str(reason),
+    )
+
+
+FIRST_DONE = numbered(0, "complete")
+LOST = Failed('The allocation "a" is lost')
+NOT_RUN = Failed("Not all work of version 1 has run", is_unplaced=True)
+PLACES = {
+    "killed copy": (2, [FIRST_DONE, numbered(0, "complete", StopReason.RECONNECTED)], NOT_RUN),
+    "only a killed copy": (1, [numbered(0, "complete", StopReason.RECONNECTED)], NOT_RUN),
+    "only a cancelled copy": (1, [numbered(0, "complete", StopReason.DRAIN_CANCELLED)], NOT_RUN),
+    "failed copy": (1, [FIRST_DONE, numbered(0, "failed", StopReason.RECONNECTED)], Done()),
+    "copy that still stops": (1, [FIRST_DONE, numbered(0, "running", StopReason.RECONNECTED)], Done()),
+    "lost copy": (1, [FIRST_DONE, numbered(0, "lost", StopReason.NODE_DOWN)], Done()),
+    "one number done twice": (2, [FIRST_DONE, FIRST_DONE], NOT_RUN),
+    "lost within the count": (2, [FIRST_DONE, numbered(1, "lost", StopReason.NODE_DOWN)], LOST),
+    "lost beyond the count": (1, [FIRST_DONE, numbered(1, "lost", StopReason.NODE_DOWN)], Done()),
+    "moved beyond the count": (1, [FIRST_DONE, numbered(1, "failed", StopReason.MIGRATING)], Done()),
+    "killed beyond the count": (1, [numbered(1, "complete", StopReason.NOT_NEEDED)], NOT_RUN),
+    "done beyond the count": (1, [numbered(1, "complete")], Done()),
+    "done beyond the count before a move": (1, [numbered(1, "complete", StopReason.MIGRATING)], Done()),
+    "runs beyond the count": (1, [numbered(1, "running")], Waiting('allocation "a" to end')),
+    "failed beyond the count": (1, [numbered(1, "failed")], Failed('The allocation "a" is failed')),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", PLACES)
+def test_only_batch_work_that_holds_a_place_is_judged(case):
+    count, allocations, verdict = PLACES[case]
+    observed = seen(job("web", group(count=count), version=1, type=JobType.BATCH))
+    observed.allocations = allocations
+
+    assert judge(observed) == verdict
+
+
+def test_sysbatch_work_of_one_name_is_judged_on_each_node():
+    observed = seen(replace(SERVICE, type=JobType.SYSBATCH))
+    observed.allocations = [FIRST_DONE, numbered(0, "lost", StopReason.NODE_DOWN)]
+
+    assert judge(observed) == LOST

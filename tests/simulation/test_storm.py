@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.instances import ALONE, DONE
+from cluster.checkers.instances import ALONE
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -158,7 +158,6 @@ def test_what_once_failed_does_not_fail_again(path):
 
 KNOWN_FAULTS = {
     "a-canary-starts-beside-its-own-version-after-a-purge": ALONE,
-    "killed-copies-of-returned-batch-work-are-complete": DONE,
 }
 """The promise that each scenario still breaks. After a mend, move the file up one folder."""
 

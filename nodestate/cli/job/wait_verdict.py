@@ -11,15 +11,17 @@ from functools import cached_property
 from nodestate.cli.job.restart_health import awaited_check, awaited_task, ending
 from nodestate.model.allocation import (
     COMPLETE,
+    LOST,
     RUN,
     RUNNING,
     Health,
+    StopReason,
     has_timed_out,
     present_health,
 )
 from nodestate.model.deployment import DEPLOYMENT_FAILED, ROLLING_BACK, Deployment
 from nodestate.model.evaluation import Evaluation, Trigger
-from nodestate.model.job import Job, version_key
+from nodestate.model.job import Job, JobType, version_key
 from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation
 
@@ -99,18 +101,23 @@ class Observed:
 
     @cached_property
     def current(self) -> list[Allocation]:
-        """Return the allocations of the job's current version that have no replacement.
+        """Return the allocations of the job's current version that hold a place.
 
-        Those that are told to stop count only in a batch job, where they may have done the work.
+        None has a replacement. Those that are told to stop count only in work that runs to
+        completion, where they may have done the work, or have left it undone for good.
         """
         is_batch = self.job.type.runs_to_completion
-        return [
+        unreplaced = [
             one
             for one in self.allocations
             if one.version == self.job.version
             and not one.next_allocation
             and (is_batch or one.desired_status == RUN)
         ]
+        if self.job.type is not JobType.BATCH:
+            return unreplaced
+        wanted_names = {one.name for one in unreplaced if _is_wanted(one)}
+        return [one for one in unreplaced if _holds_place(one, self.job, wanted_names)]
 
     @cached_property
     def unfinished(self) -> list[Allocation]:
@@ -135,6 +142,27 @@ class Observed:
         if self.deployment:
             return set()
         return set({one.task_group: one.id for one in self.current}.values())
+
+
+def _is_wanted(one: Allocation) -> bool:
+    return one.desired_status == RUN and one.client_status != LOST
+
+
+def _holds_place(one: Allocation, job: Job, wanted_names: set[str]) -> bool:
+    """Say whether batch work without a replacement is still one of the job's instances."""
+    if _is_wanted(one):
+        return True
+    reason = one.desired_description
+    has_given_way = reason in (StopReason.RECONNECTED, StopReason.DRAIN_CANCELLED)
+    if has_given_way or one.name in wanted_names:
+        return False  # another copy has the place, and a killed copy is `complete` too
+    group = job.group(one.task_group)
+    number = one.name.rpartition("[")[2].removesuffix("]")
+    if group is None or not number.isdecimal() or int(number) < group.count:
+        return True
+    # A number beyond the count gets no replacement: a lower number runs again, unless the work
+    # was finished before a move or a loss.
+    return one.client_status == COMPLETE and reason != StopReason.NOT_NEEDED
 
 
 def judge(observed: Observed) -> Verdict:
@@ -248,7 +276,11 @@ def _judge_placement(observed: Observed) -> Failed | Waiting | None:
     active = observed.active_deployment
     if active and not any(one.is_blocked for one in observed.evaluations):
         return Waiting(f"the deployment: {active.status_description}")
-    counts = Counter(one.task_group for one in observed.current)
+    instances = observed.current
+    if job.type is JobType.BATCH:
+        # Two copies that have both finished one number do not make up for another number.
+        instances = list({one.name: one for one in instances}.values())
+    counts = Counter(one.task_group for one in instances)
     is_short = any(counts[group.name] < group.count for group in job.task_groups)
     # Only the scheduler knows on how many nodes a job for every node is to run.
     may_be_short = job.type.runs_on_every_node and not observed.is_settled
