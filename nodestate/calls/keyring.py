@@ -13,6 +13,8 @@ their peer connections.
 - A key's id is its digest, so a damaged key is never taken for the right one.
 - The file is read again at each exchange and every `CHECK_S`: an operator may add keys to it,
   and keys that have vanished from it are written again.
+- A key counts as stored only if this process has written the file with the key, and all syncs
+  have succeeded. That a key can be read from the file proves nothing about a power cut.
 - A key leaves the file only if the cluster's current state says that it was removed. A replica
   that lags, or replays its log, may show a removal that a restore has lifted since.
 
@@ -176,7 +178,7 @@ class Keyring:
         self._logger = logger
         self._ciphers: dict[str, Cipher] = {}
         self._stored: set[str] = set()
-        """The ids of the keys that were in the file when it was last read or written."""
+        """The ids of the keys that this process has made durable, and still finds in the file."""
         self._disk_error = ""
         self._confirmed: dict[str, int] = {}
         """For each key id, the `Members.entry_index` at which a majority last confirmed it."""
@@ -541,6 +543,10 @@ class Keyring:
 
         A disk error is recorded in `_disk_error` and not raised. The keys are then still in
         memory, and decrypt variables.
+
+        The file is also written for a key that it has already, unless the key is in `_stored`.
+        The sync after the last rename may have failed, also in an earlier process, or an operator
+        may have added the key without a sync.
         """
         self._ciphers |= ciphers_in(lines, self.ciphers())
         stored_before = self._stored
@@ -549,7 +555,7 @@ class Keyring:
             content = self._disk.read_file(KEYRING_FILE) or b""
             stored = ciphers_in(content, self.ciphers())
             self._ciphers |= stored
-            self._stored = set(stored)
+            self._stored = stored_before & stored.keys()
             vanished = sorted(stored_before - self._stored)
             if vanished:
                 self._logger.warning(
@@ -558,7 +564,7 @@ class Keyring:
                     key_ids=vanished,
                 )
             added = [one for id_, one in self._ciphers.items() if id_ not in stored]
-            if added:
+            if not self._ciphers.keys() <= self._stored:
                 # Keep the lines that are not valid keys: one may be a key with a typing error.
                 kept = b"".join(line + b"\n" for line in content.splitlines())
                 self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))

@@ -1,6 +1,7 @@
 """How root keys reach a majority, and servers that lack them."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
@@ -8,9 +9,11 @@ from msgspec.structs import replace
 from nodestate.calls.keyring import KEYRING_FILE, Cipher, Keyring, Members
 from nodestate.calls.problems import ProblemError
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
+from nodestate.storage.disk import SystemDisk
 from tests.api.conftest import MemoryDisk, logger_into
 from tests.fakes import FakeClock, FakeReplica, settle
 from tests.fsm.pooling import put_variable
+from tests.systems import failing_directory_syncs
 
 ITEMS = {"password": "secret"}
 
@@ -213,6 +216,70 @@ def test_a_failing_disk_is_logged_once(servers, monkeypatch):
         servers.keyrings["a"].mend_file()
 
     assert [line["event"] for line in servers.logs] == ["keyring is unusable"]
+
+
+OLD_KEY, NEW_KEY = Cipher(b"o" * 32).line, Cipher(b"n" * 32).line
+
+
+@pytest.fixture
+def real_disk(servers, tmp_path):
+    """Give server "a" a real directory."""
+    with closing(SystemDisk(tmp_path)) as disk:
+        disk.lock()
+        servers.disks["a"] = disk
+        servers.restart("a")
+        yield disk
+
+
+@pytest.mark.usefixtures("real_disk")
+async def test_no_variable_is_written_until_the_name_of_the_keyring_is_durable(servers):
+    servers.keyrings = {"a": servers.keyrings["a"]}
+
+    with failing_directory_syncs():
+        for _ in range(3):
+            with pytest.raises(ProblemError, match="cannot be stored"):
+                await servers.write("a")
+    await servers.write("a")
+
+    assert len(servers.files()[0].split()) == 1
+
+
+@pytest.mark.usefixtures("real_disk")
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_key_whose_sync_has_failed_is_confirmed_to_no_peer(servers, restarts):
+    with failing_directory_syncs():
+        for _ in range(3):
+            with pytest.raises(NoLeaderError, match="cannot be stored"):
+                await servers.keyrings["a"].answer(NEW_KEY)
+            if restarts:
+                servers.restart("a")
+
+    assert await servers.keyrings["a"].answer(NEW_KEY) == NEW_KEY
+
+
+@pytest.mark.usefixtures("real_disk")
+async def test_a_key_that_an_operator_has_added_is_confirmed_only_after_a_sync(
+    servers, tmp_path
+):
+    keyring = servers.keyrings["a"]
+    await keyring.answer(OLD_KEY)
+    (tmp_path / KEYRING_FILE).write_bytes(OLD_KEY + NEW_KEY)
+
+    with failing_directory_syncs():
+        with pytest.raises(NoLeaderError, match="cannot be stored"):
+            await keyring.answer(NEW_KEY)
+        await keyring.answer(OLD_KEY)  # is in the file under either name
+    await keyring.answer(NEW_KEY)
+
+    assert servers.files()[0] == OLD_KEY + NEW_KEY
+
+
+async def test_a_sound_keyring_is_not_written_again(servers, real_disk, monkeypatch):
+    await servers.write("a")
+    monkeypatch.setattr(real_disk, "replace_file", None)
+
+    servers.keyrings["a"].mend_file()
+    await servers.write("a")
 
 
 async def test_what_is_no_key_stays_in_the_file(servers):
