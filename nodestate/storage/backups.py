@@ -63,6 +63,10 @@ class BackupDirectory:
         """Our other backups. They stay for the operator, and displace no sound one."""
         self.tables: dict[BackupFile, set[str] | None] = {}
         """The tables that have records, by backup as last scanned; `None` if it is damaged."""
+        self._unsynced: Path | None = None
+        """The backup whose name may not be durable. It does not count, or it would postpone the
+        next attempt. It stays until that attempt, in case the directory can never be synced."""
+        self._is_parent_unsynced = False
 
     def scan(self) -> None:
         """Find our backups, and check every byte of those that are new or have changed."""
@@ -85,12 +89,13 @@ class BackupDirectory:
         # Not the parents: they may be missing because a volume is not mounted.
         with suppress(FileExistsError):
             self._path.mkdir(DIRECTORY_MODE)
-            sync_directory(self._path.parent)
+            self._is_parent_unsynced = True
+            self._sync_parent()
         found = []
         for path in self._path.iterdir():
             if self._unfinished.fullmatch(path.name):
                 path.unlink()
-            elif file := self._ours(path):
+            elif path != self._unsynced and (file := self._ours(path)):
                 found.append(file)
         return found
 
@@ -123,7 +128,13 @@ class BackupDirectory:
             unfinished.rename(path)
         finally:
             unfinished.unlink(missing_ok=True)
+        superseded, self._unsynced = self._unsynced, path
+        if superseded is not None and superseded != path:
+            superseded.unlink(missing_ok=True)
         sync_directory(self._path)
+        if self._is_parent_unsynced:
+            self._sync_parent()
+        self._unsynced = None
         self.files = [*self.files, BackupFile(saved.index, at_s, byte_count, path)]
 
     def prune(self, spare_count: int) -> None:
@@ -131,6 +142,10 @@ class BackupDirectory:
         while len(self.files) > self._config.backup_files_max + spare_count:
             self.files[0].path.unlink(missing_ok=True)
             self.files = self.files[1:]
+
+    def _sync_parent(self) -> None:
+        sync_directory(self._path.parent)
+        self._is_parent_unsynced = False
 
     def _write(self, target: BinaryIO, slices: Iterator[bytes]) -> None:
         synced_bytes = 0

@@ -38,6 +38,7 @@ from tests.build import job_body, node_body
 from tests.cli.conftest import run_command
 from tests.cli.test_snapshots import META
 from tests.cluster.running import STEADY
+from tests.systems import failing_directory_syncs
 from tests.test_server import QUICK, STARTED_S_MAX, RunningServer, quick_config
 from tests.waiting import soon
 
@@ -478,6 +479,41 @@ async def test_a_snapshot_that_has_rotted_becomes_no_backup(rig):
         backups.add(saved, rig.now_s, b"")
 
     assert rig.files() == []
+
+
+async def test_a_backup_does_not_count_unless_its_name_is_durable(rig):
+    saved = await rig.replica.snapshots.save(deadline_s=STARTED_S_MAX)
+    backups = directory.BackupDirectory(rig.config, rig.replica.cluster_id)
+    backups.scan()
+
+    for later_s in range(3):
+        with failing_directory_syncs(), pytest.raises(OSError, match="Input/output"):
+            backups.add(saved, rig.now_s + later_s, b"")
+        backups.scan()
+        assert (backups.files, backups.damaged) == ([], set())
+        assert len(rig.files()) == 1
+    backups.add(saved, rig.now_s + 3, b"")
+    backups.scan()
+
+    assert [one.at_s for one in backups.files] == [rig.now_s + 3]
+
+
+async def test_a_backup_fails_until_the_name_of_its_new_directory_is_durable(
+    rig, tmp_path
+):
+    saved = await rig.replica.snapshots.save(deadline_s=STARTED_S_MAX)
+    config = replace(rig.config, backup_dir=str(tmp_path / "new"))
+    backups = directory.BackupDirectory(config, rig.replica.cluster_id)
+
+    with failing_directory_syncs(only=tmp_path):
+        with contextlib.suppress(OSError):
+            backups.scan()
+        backups.scan()
+        with pytest.raises(OSError, match="Input/output"):
+            backups.add(saved, rig.now_s, b"")
+    backups.add(saved, rig.now_s + 1, b"")
+
+    assert len(backups.files) == 1
 
 
 # Sealed keys
