@@ -14,7 +14,7 @@ import psutil
 from nodestate.clock import IdSource
 from nodestate.errors import ConfigError, system_reason
 from nodestate.model.node import Record
-from nodestate.portable import writing_whole
+from nodestate.portable import sync_directory, writing_whole
 
 
 class _Stored(Record, frozen=True, kw_only=True):
@@ -109,7 +109,10 @@ def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None
 
 
 def _identity(path: Path, ids: IdSource) -> _Stored:
-    if not path.exists():
+    if path.exists():
+        # An earlier start may have failed at this sync. A power cut would then make a new node.
+        sync_directory(path.parent)
+    else:
         new = _Stored(id=UUID(ids.new_id()), secret_id=UUID(ids.new_id()))
         replace_file(path, msgspec.json.encode(new), is_synced=True)
     return read_identity(path)

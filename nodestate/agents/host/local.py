@@ -102,6 +102,10 @@ class LocalStore:
 
     def __init__(self, path: Path) -> None:
         self._path = path
+        self._synced_folders = {path}
+        """The folders whose names, and whose files from earlier agents, are durable."""
+        self._unsynced_names: set[str] = set()
+        """The files that `replace` has renamed, and whose folder it then failed to sync."""
 
     def names(self, folder: str) -> list[str]:
         path = self._path / folder
@@ -116,15 +120,27 @@ class LocalStore:
 
         def write() -> None:
             if not path.parent.is_dir():
+                self._synced_folders.discard(path.parent)
                 path.parent.mkdir(0o700, exist_ok=True)
-                sync_directory(self._path)
-            replace_file(path, content, is_synced=True)
+            self._sync_once(path.parent)
+            try:
+                replace_file(path, content, is_synced=True)
+            except OSError:
+                # On a full disk the old file stays, and `overwrite` must still work.
+                if self._may_have(name, content):
+                    self._unsynced_names.add(name)
+                raise
+            self._unsynced_names.discard(name)
 
         await _SAVERS.finish(write)
 
     async def overwrite(self, name: str, offset: int, content: bytes) -> None:
         def write() -> None:
-            with (self._path / name).open("r+b") as file:
+            if name in self._unsynced_names:
+                raise OSError(f"the name of {name} is not durable")
+            path = self._path / name
+            self._sync_once(path.parent)
+            with path.open("r+b") as file:
                 file.seek(offset)
                 file.write(content)
                 file.flush()
@@ -134,3 +150,16 @@ class LocalStore:
 
     def remove(self, name: str) -> None:
         (self._path / name).unlink(missing_ok=True)
+        self._unsynced_names.discard(name)
+
+    def _sync_once(self, folder: Path) -> None:
+        if folder not in self._synced_folders:
+            sync_directory(folder)
+            sync_directory(self._path)
+            self._synced_folders.add(folder)
+
+    def _may_have(self, name: str, content: bytes) -> bool:
+        try:
+            return self.read(name) == content
+        except OSError:
+            return True

@@ -1,0 +1,66 @@
+"""The agent trusts no file whose name may not be durable."""
+
+import errno
+
+import pytest
+
+from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host.local import LocalStore
+from nodestate.clock import SystemIdSource
+from nodestate.errors import ConfigError
+from tests.systems import failing_directory_syncs, replace_syncs
+
+NAME = "records/one"
+
+
+def test_no_start_uses_an_identity_whose_name_is_not_durable(tmp_path):
+    for _ in range(2):
+        with failing_directory_syncs(), pytest.raises(ConfigError, match="output"):
+            open_directory(tmp_path, SystemIdSource()).__enter__()
+
+    with open_directory(tmp_path, SystemIdSource()) as directory:
+        assert directory.node_id
+
+
+async def test_no_file_is_saved_until_the_name_of_its_folder_is_durable(tmp_path):
+    store = LocalStore(tmp_path)
+
+    for _ in range(2):
+        with failing_directory_syncs(tmp_path), pytest.raises(OSError, match="output"):
+            await store.replace(NAME, b"old")
+
+    await store.replace(NAME, b"old")
+
+
+async def test_a_file_is_not_overwritten_after_the_sync_of_its_name_has_failed(
+    tmp_path,
+):
+    store = LocalStore(tmp_path)
+    await store.replace(NAME, b"old")
+
+    with failing_directory_syncs():
+        with pytest.raises(OSError, match="output"):
+            await store.replace(NAME, b"longer")
+        with pytest.raises(OSError, match="output"):
+            await LocalStore(tmp_path).overwrite(NAME, 0, b"the next agent's")
+    with pytest.raises(OSError, match="not durable"):
+        await store.overwrite(NAME, 0, b"new")
+
+    await store.replace(NAME, b"longer")
+    await store.overwrite(NAME, 0, b"new")
+
+
+async def test_a_file_can_be_overwritten_after_a_full_disk_has_refused_a_new_one(
+    tmp_path, monkeypatch
+):
+    def refuse(_):
+        raise OSError(errno.ENOSPC, "full")
+
+    store = LocalStore(tmp_path)
+    await store.replace(NAME, b"old")
+    with monkeypatch.context() as patch:
+        replace_syncs(patch, refuse)
+        with pytest.raises(OSError, match="full"):
+            await store.replace(NAME, b"longer")
+
+    await store.overwrite(NAME, 0, b"new")
