@@ -556,6 +556,9 @@ class Disk(Protocol):
     def replace_file(self, name: str, content: bytes) -> None:
         """Put `content` in place of the file, durably: all of it, or as it was."""
 
+    def sync_file(self, name: str) -> None:
+        """Make a file durable as it is, with its name; this needs no room and no right to write."""
+
     def remove_file(self, name: str) -> None:
         """Remove the file, durably; harmless if there is none."""
 

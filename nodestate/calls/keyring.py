@@ -13,8 +13,8 @@ their peer connections.
 - A key's id is its digest, so a damaged key is never taken for the right one.
 - The file is read again at each exchange and every `CHECK_S`: an operator may add keys to it,
   and keys that have vanished from it are written again.
-- A key counts as stored only if this process has written the file with the key, and all syncs
-  have succeeded. That a key can be read from the file proves nothing about a power cut.
+- A key counts as stored only once this process has synced the file with the key, and the file's
+  name. That a key can be read from the file proves nothing about a power cut.
 - A key leaves the file only if the cluster's current state says that it was removed. A replica
   that lags, or replays its log, may show a removal that a restore has lifted since.
 
@@ -544,9 +544,9 @@ class Keyring:
         A disk error is recorded in `_disk_error` and not raised. The keys are then still in
         memory, and decrypt variables.
 
-        The file is also written for a key that it has already, unless the key is in `_stored`.
-        The sync after the last rename may have failed, also in an earlier process, or an operator
-        may have added the key without a sync.
+        A key that is found in the file may not be durable: the sync after a rename may have failed,
+        or an operator may have added the key. So the file is synced then. After an error it is
+        written anew instead, because a second sync may succeed without having saved anything.
         """
         self._ciphers |= ciphers_in(lines, self.ciphers())
         stored_before = self._stored
@@ -564,11 +564,15 @@ class Keyring:
                     key_ids=vanished,
                 )
             added = [one for id_, one in self._ciphers.items() if id_ not in stored]
-            if not self._ciphers.keys() <= self._stored:
+            is_unsynced = not self._ciphers.keys() <= self._stored
+            if added or (is_unsynced and self._disk_error):
                 # Keep the lines that are not valid keys: one may be a key with a typing error.
                 kept = b"".join(line + b"\n" for line in content.splitlines())
                 self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
-                self._stored = set(self._ciphers)
+            elif is_unsynced:
+                # Not written anew: the disk may be full, or the file a link or a mount.
+                self._disk.sync_file(KEYRING_FILE)
+            self._stored = set(self._ciphers)
         except JournalError as error:
             if not self._disk_error:
                 self._logger.warning("keyring is unusable", error=str(error))

@@ -214,6 +214,15 @@ class SystemDisk:
         with _as_journal_error("write", self._path_of(name)):
             _with_room(self._make_room, _replace, self._directory, name, content)
 
+    def sync_file(self, name: str) -> None:
+        with _as_journal_error("sync", self._path_of(name)):
+            descriptor = self._directory.open(name, os.O_RDONLY)
+            try:
+                sync_all(descriptor)
+            finally:
+                os.close(descriptor)
+            self._directory.sync()
+
     def remove_file(self, name: str) -> None:
         """Remove a file durably."""
         directory = self._directory

@@ -280,6 +280,8 @@ async def test_a_sound_keyring_is_not_written_again(servers, real_disk, monkeypa
 
     servers.keyrings["a"].mend_file()
     await servers.write("a")
+    servers.restart("a")
+    await servers.write("a")
 
 
 async def test_what_is_no_key_stays_in_the_file(servers):

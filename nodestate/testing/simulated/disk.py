@@ -94,6 +94,10 @@ class MemoryDisk:
         self.check("create", name)
         self._contents[name] = _Content(bytearray(content))
 
+    def sync_file(self, name: str) -> None:
+        self.open_file(name).write_and_sync_now(0, b"")
+        self.sync_name(name)
+
     def remove_file(self, name: str) -> None:
         """Remove a file durably, without a delay."""
         content = self._contents.pop(name, None)
