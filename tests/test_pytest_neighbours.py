@@ -4,9 +4,11 @@
 """
 
 import runpy
+from contextlib import closing
 
 import pytest
 
+from nodestate.testing.sharing import SharedCluster
 from tests.local.fleets import OF_NOMAD
 from tests.other_project import PLUGIN_PATH, run
 
@@ -84,10 +86,13 @@ TOOLS = """
     import sys
     import threading
     import urllib.request
+    from concurrent.futures import ThreadPoolExecutor
     from contextlib import contextmanager
     from urllib.parse import urlsplit
 
     import pytest
+
+    from nodestate.testing.forks import without_fork
 
     pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 
@@ -144,6 +149,22 @@ TOOLS = """
                     connected(url)
                 ask(url)
         ask(proxy.url)
+
+
+    def test_a_fork_waits_for_the_start_of_a_server(nodestate_server, monkeypatch):
+        (process,) = nodestate_server.processes
+        start = process.start
+        held = []
+
+        def noting():
+            with ThreadPoolExecutor() as other:
+                held.append(not other.submit(without_fork.acquire, False).result())
+            start()
+
+        monkeypatch.setattr(process, "start", noting)
+        with nodestate_server.kill():
+            pass
+        assert held == [True]
 """
 
 MESSES = """
@@ -300,7 +321,7 @@ def test_the_fixtures_work_beside_frozen_clocks_tools_and_untidy_tests(pytester)
         plugins=["asyncio"],
     )
 
-    ran.assert_outcomes(passed=20, xfailed=1)
+    ran.assert_outcomes(passed=21, xfailed=1)
 
 
 @pytest.mark.release
@@ -345,3 +366,20 @@ def test_a_failure_beside_another_fixture_of_the_same_name_is_reported(pytester)
     """
 
     run(pytester, tests).assert_outcomes(failed=1)
+
+
+@pytest.mark.slow
+def test_a_rewind_that_was_interrupted_is_made_again(monkeypatch):
+    def interrupt(**_):
+        raise KeyboardInterrupt
+
+    with closing(SharedCluster(1, None)) as shared:
+        shared.cluster.add_node()
+        with monkeypatch.context() as interrupted:
+            interrupted.setattr(shared.cluster, "rewind", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                shared.tidy()
+
+        shared.tidy()
+
+        assert shared.cluster.client.nodes.list() == []

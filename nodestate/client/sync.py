@@ -194,6 +194,10 @@ class _RunningLoop:
                 await asyncio.wait(others, timeout=END_S)
             await closing()
             await self._loop.shutdown_asyncgens()
+            # A generator that another thread has dropped meanwhile is closed by a task of its own.
+            await asyncio.sleep(0)
+            if late := asyncio.all_tasks() - {asyncio.current_task()}:
+                await asyncio.wait(late, timeout=END_S)
         finally:
             self._loop.stop()
 

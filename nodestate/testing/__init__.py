@@ -39,6 +39,7 @@ from nodestate.local.processes import (
     stop_all,
     take_free_ports,
 )
+from nodestate.testing.forks import without_fork
 from nodestate.testing.real_time import RealTimeClock
 from nodestate.testing.snapshots import Snapshot, lay_out_from
 from nodestate.testing.switches import SwitchedProcess
@@ -108,8 +109,9 @@ def running_cluster(
         )
         processes = _processes_of(servers, settings or {})
         try:
-            for process in processes:
-                process.start()
+            with without_fork:
+                for process in processes:
+                    process.start()
             # This import takes about as long as a server's start, so let the two
             # overlap.
             from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above

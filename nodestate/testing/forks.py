@@ -18,14 +18,18 @@ from typing_extensions import override
 from nodestate.resolving import ResolvingLoop
 
 _unshared: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
-_opening: Final = threading.RLock()
-"""Held during a fork, so that no socket is open without being in `_unshared`."""
+without_fork: Final = threading.RLock()
+"""While this is held, no other thread forks: a new socket is noted before a child can inherit it.
+
+Hold it around the start of a process too. `Popen` waits until a pipe of its own is closed, and a
+child that is forked just then would keep that pipe open for life.
+"""
 
 
 class _Listener(socket.socket):
     @override
     def accept(self) -> tuple[socket.socket, Any]:
-        with _opening:
+        with without_fork:
             accepted, address = super().accept()
             _unshared.add(accepted)
         return accepted, address
@@ -38,7 +42,7 @@ class UnsharedLoop(ResolvingLoop):
     async def create_server(  # type: ignore[override]  # at one IPv4 address alone
         self, factory: Callable[[], Any], host: str, port: int, **options: Any
     ) -> asyncio.Server:
-        with _opening:
+        with without_fork:
             # asyncio turns Nagle's delay off only for sockets that name their protocol.
             listener = _Listener(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
             _unshared.add(listener)
@@ -52,21 +56,21 @@ class UnsharedLoop(ResolvingLoop):
 
     @override
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        with _opening:
+        with without_fork:
             _unshared.add(sock)
         await super().sock_connect(sock, address)
 
 
 def _close_copies() -> None:
     """Close only the descriptors: a transport would also change the parent's selector."""
-    _opening.release()
+    without_fork.release()
     for one in _unshared:
         if one.fileno() != -1:
             os.close(one.detach())
 
 
 os.register_at_fork(
-    before=_opening.acquire,
-    after_in_parent=_opening.release,
+    before=without_fork.acquire,
+    after_in_parent=without_fork.release,
     after_in_child=_close_copies,
 )

@@ -17,6 +17,7 @@ from nodestate.client import ONCE, Client, SyncClient
 from nodestate.client.messages import Repeat, Request
 from nodestate.errors import NodestateError
 from nodestate.local.processes import ServerProcess, StartDeadline
+from nodestate.testing.forks import without_fork
 from nodestate.testing.proxy import ChooseFault, Proxy
 from nodestate.testing.states import CONSISTENT
 from nodestate.testing.switches import SwitchedProcess
@@ -67,7 +68,8 @@ class Servers:
         """Start stopped servers that have no `kill` fault; wait until they serve."""
         for process in self._processes:
             if not process.is_running and "kill" not in self._kinds(process):
-                process.start()
+                with without_fork:
+                    process.start()
         await self._until_serving(
             [one for one in self._processes if self._is_spared(one)]
         )
@@ -126,7 +128,8 @@ class Servers:
             return
         is_last_kill = fault.kind == "kill" and "kill" not in self._kinds(process)
         if is_last_kill and not process.is_running:
-            process.start()
+            with without_fork:
+                process.start()
         self._switch(process)
 
     async def settle(self) -> None:

@@ -45,22 +45,22 @@ class SharedCluster:
         for process in cluster.processes:
             if process.is_running and process not in cluster.servers.faults.values():
                 process.thaw()
+        # Forgotten first: a test's time limit may end this call at any point.
+        tidy_index, self._tidy_index = self._tidy_index, None
         with suppress(*_BROKEN):
-            if not self._is_untouched():
-                cluster.rewind(to_first=True)
-                self._tidy_index = self._last_index()
-            if self._tidy_index is not None:
-                return
-        cluster.start_over()
-        self._tidy_index = self._last_index()
+            self._tidy_index = self._rewind_unless_at(tidy_index)
+        if self._tidy_index is None:
+            cluster.start_over()
+            self._tidy_index = self._last_index()
 
-    def _is_untouched(self) -> bool:
-        expected, self._tidy_index = self._tidy_index, None
+    def _rewind_unless_at(self, index: int | None) -> int | None:
+        """Return `_last_index` of the tidy cluster."""
         # The agents of a snapshot's nodes go on working between two tests.
-        if expected is None or self.snapshot is not None or not self.cluster.is_whole:
-            return False
-        self._tidy_index = self._last_index()
-        return self._tidy_index == expected
+        may_be_tidy = self.snapshot is None and self.cluster.is_whole
+        if index is not None and may_be_tidy and self._last_index() == index:
+            return index
+        self.cluster.rewind(to_first=True)
+        return self._last_index()
 
     def _last_index(self) -> int | None:
         """Return where the log ends, or `None` if a server was removed or added."""

@@ -400,6 +400,32 @@ def test_a_loop_that_dies_later_fails_its_calls():
     loop.stop()
 
 
+def test_a_generator_that_is_dropped_as_the_loop_ends_is_closed():
+    closed = []
+
+    async def stream():
+        try:
+            yield
+        finally:
+            for _ in range(10):
+                await asyncio.sleep(0)
+            closed.append(True)
+
+    async def begin():
+        await anext(streams[0])
+
+    async def drop():
+        streams.clear()
+
+    streams = [stream()]
+    loop = LoopThread(closing=drop)
+    loop.run(begin())
+
+    loop.stop()
+
+    assert closed == [True]
+
+
 def test_a_failed_opening_leaves_no_thread():
     threads = []
 
