@@ -54,6 +54,7 @@ nav:
       - integrate/tools.md
       - integrate/python.md
       - integrate/controller.md
+      - integrate/containers.md
       - integrate/simulated-nodes.md
   - Test tools:
       - integrate/find-bugs.md

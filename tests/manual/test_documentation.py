@@ -69,13 +69,15 @@ PLAYED_ELSEWHERE = (
     "docs/operate/production.md",
     "docs/jobs/docker.md",
     "docs/jobs/services.md",
+    "docs/integrate/containers.md",
     "docs/start/break-a-cluster.md",
     "docs/integrate/nodes-api.md",
     "docs/integrate/inventory.md",
 )
 """tests/manual/test_readme.py plays the first three, tests/machines/test_production.py the fourth.
 
-tests/rpc/test_guides.py plays those of `jobs/`, tests/web/test_broken_cluster.py the next, and
+tests/rpc/test_guides.py plays those of `jobs/`, tests/rpc/test_containers.py the next, and
+tests/web/test_broken_cluster.py the one after that.
 tests/manual/test_docs_for_nodes.py and tests/manual/test_docs_for_inventory.py the last two.
 """
 

@@ -123,7 +123,7 @@ def box_with_cgroups():
 class Docker:
     """A daemon that has `IMAGE`, and ends with the box."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, *, path=PATH, storage_driver="vfs"):
         assert IN_BOX in os.environ, "only for a story of `play_with_docker`"
         assert [name for _, name in socket.if_nameindex()] == ["lo"]
         self.directory = directory
@@ -132,13 +132,13 @@ class Docker:
             "drivers": "docker",
             "more": PLUGIN.format(endpoint=self.endpoint),
         }
-        self._environment = {"PATH": PATH, "HOME": str(directory)}
+        self._environment = {"PATH": path, "HOME": str(directory)}
         settings = {
             "hosts": [self.endpoint],
             "containerd": f"{directory}/c.sock",
             "data-root": f"{directory}/docker",
             "deprecated-key-path": f"{directory}/key.json",
-            "storage-driver": "vfs",
+            "storage-driver": storage_driver,
             "iptables": False,
         }
         self._start("containerd", "--config", CONTAINERD.format(directory=directory))
