@@ -286,7 +286,7 @@ class HttpCall(Caller):
 
     def parsed(self, body: bytes, kind: type[T], check: CountCheck | None = None) -> T:
         """Decode a body that was read already, and warn of keys that the struct lacks."""
-        value = api_request.parse_body(body)
+        value = api_request.parse_body(body, self.warn)
         if check is not None and isinstance(value, dict):
             check(value)
         sent = fit(value, kind)

@@ -357,12 +357,11 @@ class Middleware:
         except Exception as error:  # noqa: BLE001  one request must not end the server
             self._log_defect(call.request, route, error)
             return self._problem(INTERNAL, is_write=route.is_write)
-        if (
-            route.methods is not READS
-            and not call.content
-            and (call.request.content_length or 0) > EMPTY_BODY_BYTES_MAX
-        ):
-            call.warn(UNREAD_BODY)
+        if route.methods is not READS and not call.content:
+            # A body in chunks announces no length.
+            length = call.request.content_length or call.request.content.total_bytes
+            if length > EMPTY_BODY_BYTES_MAX:
+                call.warn(UNREAD_BODY)
         if route.name in SCHEDULED_ROUTES:
             warn_of_pause(call)
         if call.warnings:

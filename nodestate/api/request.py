@@ -190,7 +190,7 @@ def parse_index(text: str) -> int:
 # Request bodies: read within limits, and parsed as leniently as Go does.
 #
 # The last value of a repeated key counts, and anything after the first JSON value is
-# ignored. `model.decoding` turns the parsed value into a struct.
+# ignored, with a warning. `model.decoding` turns the parsed value into a struct.
 
 BODY_S_MAX: Final = 10.0
 """How long a body may take to arrive; for a streamed upload, each piece."""
@@ -202,10 +202,19 @@ PARTS_MAX: Final = 250_000
 """About how many JSON values a body may have, since parsing blocks the event loop. The
 largest batch has room for 500 for each node."""
 
+NOT_UTF8: Final = "the body has bytes that are not UTF-8: they were read as U+FFFD"
+LONE_SURROGATE: Final = "the body has the escape of a lone surrogate, which UTF-8 lacks: it was read as U+FFFD"
+UNREAD_REST: Final = "the body goes on after its JSON value: the rest was ignored"
+SECOND_OBJECT: Final = (
+    "the body has a second object after its JSON value: only the first was read"
+)
+
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _READ_AHEAD: Final = web.RequestKey("read_ahead", bytes)
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 _WHITE_SPACE: Final = " \t\n\r"
+_NEXT_OBJECT: Final = re.compile(f"[{_WHITE_SPACE},{BYTE_ORDER_MARK}]*[{{]")
+"""Objects that were joined by hand have commas between them, and joined files their marks."""
 _SURROGATES: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -331,33 +340,48 @@ async def _read_piece(request: web.BaseRequest) -> bytes:
 # Parsing
 
 
-def parse_body(body: bytes) -> Any:
-    """Parse a JSON body; `RequestError` if it is malformed."""
+def parse_body(body: bytes, warn: Callable[[str], None] = lambda _: None) -> Any:
+    """Parse a JSON body; `RequestError` if it is malformed.
+
+    `warn` is told of each part that is replaced or ignored, in a text that quotes nothing.
+    """
     if len(body) > PARTS_MAX and sum(map(body.count, b",{[")) > PARTS_MAX:
         raise too_large("the number of values in the body", "PARTS_MAX", PARTS_MAX)
     try:
         return _STRICT.decode(body)
     except (msgspec.DecodeError, RecursionError, ValueError):
         # The lenient parser accepts what Go's does, or says where the body is wrong.
-        return _parse_leniently(body)
+        return _parse_leniently(body, warn)
 
 
-def _parse_leniently(body: bytes) -> Any:
+def _parse_leniently(body: bytes, warn: Callable[[str], None]) -> Any:
     if is_utf16(body):
         raise _misfit("", "UTF-16", "JSON in UTF-8")
-    text = body.decode("utf-8", "replace").removeprefix(BYTE_ORDER_MARK)
+    try:
+        text = body.decode()
+    except UnicodeDecodeError:
+        warn(NOT_UTF8)
+        text = body.decode(errors="replace")
+    text = text.removeprefix(BYTE_ORDER_MARK)
     start = len(text) - len(text.lstrip(_WHITE_SPACE))
     if start == len(text):
         raise RequestError(EMPTY_BODY)
     try:
-        value, _ = _SCANNER.raw_decode(text, start)
-        return _without_surrogates(value)
+        scanned, end = _SCANNER.raw_decode(text, start)
+        value = _without_surrogates(scanned)
+        if value != scanned:
+            warn(LONE_SURROGATE)
     except json.JSONDecodeError as error:
         raise _misfit(*json_misfit(error)) from None
     except RecursionError:
         raise _misfit("", "lists and objects nested too deeply", "fewer") from None
     except ValueError:
         raise _misfit("", "a word such as NaN", "a number") from None
+    if _NEXT_OBJECT.match(text, end):
+        warn(SECOND_OBJECT)
+    elif text[end:].strip(_WHITE_SPACE):
+        warn(UNREAD_REST)
+    return value
 
 
 def _refuse_constant(_: str) -> NoReturn:

@@ -170,7 +170,7 @@ async def test_a_client_that_waits_to_be_asked_is_asked(api):
     ("path", "status"),
     [
         (f"{NODE_PATH}/evaluate", 200),
-        (f"{NODE_PATH}/drain?enable=true", 200),
+        (f"{NODE_PATH}/drain?enable=maybe", 400),
         ("/v1/none", 404),
     ],
 )

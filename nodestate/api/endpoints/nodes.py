@@ -86,6 +86,8 @@ START_FIRST_KEPT: Final = (
     "StartFirst stays on, as in the drain under way:"
     " to stop the old allocations now, send false (-start-first=false)"
 )
+ENABLE_DISAGREES: Final = 'parameter "enable" wins: DrainSpec asks for the opposite'
+ENABLE_BESIDE_BAD_BODY: Final = 'parameter "enable" wins: the body cannot be read. Without the parameter, the error says why'
 ALL_FIELDS: Final = "*"
 
 # Reading one node
@@ -227,13 +229,11 @@ async def purge_node(call: HttpCall) -> Reply:
 
 async def drain_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/drain`."""
-    sent = _drain_by_parameter(call.query.get("enable", ""))
-    if sent is None:
+    if enable := call.query.get("enable", ""):
+        sent = await _drain_with_parameter(call, enable)
+    else:
         sent = await call.decoded(DrainSent)
-    meta_byte_count = len(encode(sent.meta))
-    if meta_byte_count > META_BYTES_MAX:
-        expected = f"at most {META_BYTES_MAX} (META_BYTES_MAX)"
-        raise RequestError(misfit_text("Meta", f"{meta_byte_count} bytes", expected))
+        _check_meta_size(sent)
     await call.prepare_write()
     key = call.node_key()
     if sent.node_id:
@@ -273,20 +273,55 @@ def _accessor_text(call: HttpCall) -> str:
     return accessor_id if is_agent else f"token:{accessor_id}"
 
 
-def _drain_by_parameter(text: str) -> DrainSent | None:
-    """Return the drain that `?enable=` asks for in place of a body; `None` without it.
+def _check_meta_size(sent: DrainSent) -> None:
+    byte_count = len(encode(sent.meta))
+    if byte_count > META_BYTES_MAX:
+        expected = f"at most {META_BYTES_MAX} (META_BYTES_MAX)"
+        raise RequestError(misfit_text("Meta", f"{byte_count} bytes", expected))
 
-    True forces a drain at once. False stops the drain and marks the node eligible. A text that is
-    no boolean raises `RequestError`.
+
+async def _drain_with_parameter(call: HttpCall, text: str) -> DrainSent:
+    """Return the drain that a request with `?enable=` asks for.
+
+    A body with the key `DrainSpec` wins if both start a drain, or both end one. Otherwise true
+    forces a drain at once, and false stops the drain and marks the node eligible. A text that is
+    no boolean raises `RequestError`; a bad body does not, because releases never read it.
     """
-    if not text:
-        return None
     is_enabled = parse_bool(text)
     if is_enabled is None:
         raise RequestError(INVALID_ENABLE)
+    try:
+        sent = await _body_with_drain_spec(call)
+    except (RequestError, ProblemError):
+        call.warn(ENABLE_BESIDE_BAD_BODY)
+        call.restart_clock()  # the wait for a body that never came has used up the deadline
+        sent = None
+    if sent is not None:
+        if (sent.drain_spec is not None) == is_enabled:
+            return sent
+        call.warn(ENABLE_DISAGREES)
+    call.stand_for(b"")  # an ignored body has no part in the idempotency fingerprint
     if is_enabled:
         return DrainSent(drain_spec=DrainSpec(deadline=FORCED_DEADLINE_NS))
     return DrainSent(mark_eligible=True)
+
+
+async def _body_with_drain_spec(call: HttpCall) -> DrainSent | None:
+    """Return the body if it has the key `DrainSpec`; raise what it would be refused with."""
+    body = await call.body()
+    if not body.strip():
+        return None
+    value = request.parse_body(body, call.warn)
+    if isinstance(value, dict | None) and "drainspec" not in map(
+        str.lower, value or ()
+    ):
+        return None
+    sent = call.parsed(body, DrainSent)
+    _check_meta_size(sent)
+    reason_for(call, sent.reason)
+    if sent.node_id:
+        _check_same_node(sent.node_id, call.node_key())
+    return sent
 
 
 async def set_eligibility(call: HttpCall) -> Reply:
@@ -451,7 +486,8 @@ ROUTES: Final = (
                 "Start, change or stop a drain",
                 NodeUpdated,
                 flag(
-                    "enable", "Legacy form: start or stop a drain, and ignore the body."
+                    "enable",
+                    "Legacy form: force or stop a drain. A body whose `DrainSpec` agrees wins.",
                 ),
                 body=DrainSent,
                 is_body_required=False,

@@ -1,13 +1,14 @@
 """`PUT /v1/nodes`: registers one node, or a batch with a result for each node."""
 
 from collections import Counter
+from http import HTTPStatus
 from typing import Any, Final
 
 from nodestate.api.call import HttpCall, index_line, no_effect
 from nodestate.api.endpoints.nodes import changed_node_reply, unless_changed
 from nodestate.api.ignored import WARNINGS_MAX
 from nodestate.api.replies import Reply
-from nodestate.api.request import parse_body, read_cas
+from nodestate.api.request import SECOND_OBJECT, parse_body, read_cas
 from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
@@ -33,15 +34,30 @@ from nodestate.wire.nodes import (
     RegistrationSent,
 )
 
+ONLY_FIRST_REGISTERED: Final = (
+    "the body has a second object after its JSON value: only the first was registered."
+    ' Send a batch as {"Nodes": [...]}'
+)
 _INCOMPLETE: Final = " for client registration"
 """The end of Nomad's texts for a missing part of a node."""
 
 
 async def register_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes`."""
+    reply = await _register(call)
+    # Only now: a refusal keeps its warnings, and must not say that a node was registered.
+    if SECOND_OBJECT in call.warnings and reply.status == HTTPStatus.OK:
+        call.warnings = tuple(
+            ONLY_FIRST_REGISTERED if one == SECOND_OBJECT else one
+            for one in call.warnings
+        )
+    return reply
+
+
+async def _register(call: HttpCall) -> Reply:
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    value = parse_body(body)
+    value = parse_body(body, call.warn)
     batch = list_at(value, "Nodes")
     if len(batch) > config.batch_nodes_max:
         raise too_large(

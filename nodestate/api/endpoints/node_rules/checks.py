@@ -127,7 +127,7 @@ async def _strictly(call: HttpCall, kind: type[T]) -> T:
         )
 
     body = await call.body()
-    value = parse_body(body)
+    value = parse_body(body, call.warn)
     if not isinstance(value, dict):
         raise RequestError("the request body must be a JSON object")
     respelled(value, keys_of(kind), "body", refuse)

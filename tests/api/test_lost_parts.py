@@ -1,0 +1,197 @@
+"""A part of a body that is replaced or ignored gets a warning; `?enable` yields to a body."""
+
+import json
+
+import pytest
+
+from nodestate.api.request import BODY_S_MAX
+from tests.api.conftest import NODE_PATH, UNKNOWN_ID, read_answer, request_bytes
+from tests.build import job_body
+
+HOUR_NS = 3_600_000_000_000
+FORCED_NS = -1_000_000_000
+GENTLE = {"DrainSpec": {"Deadline": HOUR_NS, "IgnoreSystemJobs": True}}
+UNREAD = "the request body has no effect here"
+ONE = b'{"Node": {"External": true, "Name": "one"}}'
+
+
+async def send(api, request):
+    """Return the status and all warnings of the answer."""
+    async with api.connected() as (reader, writer):
+        writer.write(request)
+        lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")
+    headers = [line.partition(": ") for line in lines]
+    warnings = [text for name, _, text in headers if name == "X-Nodestate-Warning"]
+    return int(lines[0].split()[1]), warnings
+
+
+async def put(api, path, body, headers=None):
+    return await send(api, request_bytes("PUT", path, body, headers))
+
+
+@pytest.mark.parametrize("between", [b"\n", b"", b",\r\n", b"\n\xef\xbb\xbf"])
+async def test_a_second_registration_in_a_body_is_told_the_form_of_a_batch(
+    api, between
+):
+    body = ONE + between + ONE.replace(b"one", b"s3cr3t")
+
+    assert await put(api, "/v1/nodes", body) == (200, [
+        "the body has a second object after its JSON value: only the first was registered."
+        ' Send a batch as {"Nodes": [...]}'
+    ])  # fmt: skip
+    assert (await api.get("/v1/nodes")).each("Name") == ["one"]
+
+
+async def test_a_refused_registration_is_not_told_that_it_was_registered(api):
+    status, (warning,) = await put(api, "/v1/nodes", b'{"Node": {}}' + ONE)
+
+    assert status == 400
+    assert warning.endswith("only the first was read")
+
+
+@pytest.mark.parametrize(
+    ("body", "causes"),
+    [
+        (ONE.replace(b"one", b"k\xf61"), ["not UTF-8"]),
+        (ONE.replace(b"one", rb"k\udcf61"), ["lone surrogate"]),
+        (ONE + b" s3cr3t", ["the rest was ignored"]),
+        (ONE + b"\0", ["the rest was ignored"]),
+        (ONE + "\u00a0".encode(), ["the rest was ignored"]),
+        (ONE + b"\xff", ["not UTF-8", "the rest was ignored"]),
+        (ONE + b" \t\r\n", []),
+        (b"\xef\xbb\xbf" + ONE + b"\r\n", []),
+        (b"\xef\xbb\xbf" + ONE.replace(b"one", "\ufffd".encode()), []),
+        (b"\xef\xbb\xbf" + ONE.replace(b"one", rb"\ufffd\ud83d\ude00"), []),
+    ],
+)
+async def test_only_what_is_lost_of_a_body_is_warned_of(api, body, causes):
+    status, warnings = await put(api, "/v1/nodes", body)
+
+    assert status == 200
+    for cause, warning in zip(causes, warnings, strict=True):
+        assert cause in warning
+        assert "s3cr3t" not in warning
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        (f"{NODE_PATH}/drain", GENTLE),
+        (f"{NODE_PATH}/drain?enable=true", GENTLE),
+        (f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"}),
+        (f"{NODE_PATH}/purge", {"Reason": "old"}),
+        (f"{NODE_PATH}/hold/me", {}),
+        ("/v1/nodes/give-up", {"NodeIDs": []}),
+        ("/v1/node/pools", {"Name": "gpu"}),
+        ("/v1/jobs", {"Job": job_body()}),
+    ],
+)
+async def test_other_routes_warn_once_of_a_second_object(api, path, body):
+    await api.register()
+
+    assert await put(api, path, json.dumps(body) * 2) == (200, [
+        "the body has a second object after its JSON value: only the first was read"
+    ])  # fmt: skip
+
+
+async def test_an_ignored_body_in_chunks_is_warned_of(api):
+    await api.register()
+    chunked = {"Transfer-Encoding": "chunked"}
+    head = request_bytes("PUT", f"{NODE_PATH}/purge", headers=chunked)
+
+    assert await send(api, head + b'8\r\n{"a": 1}\r\n0\r\n\r\n') == (200, [UNREAD])
+
+
+@pytest.mark.parametrize("key", ["DrainSpec", "drainspec"])
+async def test_a_body_that_also_starts_a_drain_wins_over_enable(api, key):
+    await api.register()
+    body = {key: GENTLE["DrainSpec"], "Meta": {"a": "b"}}
+
+    assert await put(api, f"{NODE_PATH}/drain?enable=true", body) == (200, [])
+
+    node = await api.read()
+    assert node["DrainStrategy"].items() >= GENTLE["DrainSpec"].items()
+    assert node["LastDrain"]["Meta"] == {"a": "b"}
+
+
+@pytest.mark.parametrize(
+    ("body", "eligibility", "warning_count"),
+    [
+        ({"DrainSpec": None}, "ineligible", 0),
+        ({"DrainSpec": None, "MarkEligible": True}, "eligible", 0),
+        ({}, "eligible", 0),
+        ("null", "eligible", 0),
+        (None, "eligible", 0),
+        ({"MarkEligible": False}, "eligible", 1),
+        (GENTLE, "eligible", 2),
+    ],
+)
+async def test_only_a_body_that_also_ends_a_drain_wins_over_enable(
+    api, body, eligibility, warning_count
+):
+    await api.register()
+    await api.put(f"{NODE_PATH}/drain", GENTLE)
+
+    status, warnings = await put(api, f"{NODE_PATH}/drain?enable=false", body)
+
+    node = await api.read()
+    assert (status, len(warnings)) == (200, warning_count)
+    assert (node["Drain"], node["SchedulingEligibility"]) == (False, eligibility)
+
+
+@pytest.mark.parametrize(
+    ("body", "headers", "cause"),
+    [
+        ({"DrainSpec": None}, None, "the opposite"),
+        ("{", None, "cannot be read"),
+        ("[]", None, "cannot be read"),
+        ({"DrainSpec": {"Deadline": "1h"}}, None, "cannot be read"),
+        (GENTLE | {"NodeID": UNKNOWN_ID}, None, "cannot be read"),
+        (GENTLE | {"Reason": "x" * 513}, None, "cannot be read"),
+        (GENTLE | {"Meta": {"a": "x" * 5000}}, None, "cannot be read"),
+        (GENTLE, {"Content-Encoding": "gzip"}, "cannot be read"),
+    ],
+)
+async def test_enable_wins_over_a_body_that_disagrees_or_would_be_refused(
+    make_api, body, headers, cause
+):
+    api = await make_api(body_bytes_max=4096)
+    await api.register()
+
+    status, warnings = await put(api, f"{NODE_PATH}/drain?enable=true", body, headers)
+
+    assert status == 200
+    assert cause in warnings[0]
+    assert (await api.read())["DrainStrategy"]["Deadline"] == FORCED_NS
+
+
+async def test_enable_wins_over_a_body_that_never_arrives(api, skip):
+    await api.register()
+    headers = {"Content-Length": "2", "Expect": "100-continue"}
+
+    async with api.connected() as (reader, writer):
+        writer.write(request_bytes("PUT", f"{NODE_PATH}/drain?enable=1", None, headers))
+        assert (await read_answer(reader)).status == 100
+        await api.clock.step(BODY_S_MAX)
+        await skip(BODY_S_MAX)
+        answer = await read_answer(reader)
+
+    assert (answer.status, answer.headers["connection"]) == (200, "close")
+    assert "cannot be read" in answer.headers["x-nodestate-warning"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_replayed"),
+    [(GENTLE, GENTLE, True), (GENTLE, {"DrainSpec": {}}, False), ("{", None, True)],
+)
+async def test_only_a_body_that_wins_over_enable_belongs_to_the_idempotency_key(
+    api, first, second, is_replayed
+):
+    await api.register()
+    path, key = f"{NODE_PATH}/drain?enable=true", {"Idempotency-Key": "k"}
+    await api.ask("PUT", path, first, key)
+
+    answer = await api.ask("PUT", path, second, key)
+
+    assert ("idempotency-replayed" in answer.headers) == is_replayed
