@@ -49,12 +49,15 @@ _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
         key: _taken_from(encode_node, key)
         for key in ("NodeResources", "Reserved", "ReservedResources", "Resources")
     },
+    "Attributes": lambda node: node.attributes or {},
     "Capacity": lambda node: _amounts(totals_of(node)),
     "Conditions": lambda node: node.conditions or None,
     "DoubtedUntil": lambda node: node.doubted_until or None,
+    "Drivers": lambda node: node.drivers or {},
     "External": lambda node: bool(node.external),
     "ForeignIndex": lambda node: node.foreign_index or 0,
     "Holds": lambda node: node.holds or None,
+    "Meta": lambda node: node.meta or {},
     "NodeMaxAllocs": lambda node: node.node_max_allocs or 0,
     "ShowsLife": lambda node: bool(node.shows_life),
     "TTL": lambda node: node.ttl or 0,
@@ -102,7 +105,7 @@ class NodeFields:
         """Return the node's entry in the list."""
         entry = {name: get(node) for name, get in self._getters.items()}
         for name, keys in self._map_keys.items():
-            texts = _NODE_GETTERS[name](node) or {}
+            texts = _NODE_GETTERS[name](node)
             entry[name] = {key: texts[key] for key in keys if key in texts}
         if self.has_allocated:
             entry[ALLOCATED] = _amounts(usage)

@@ -105,12 +105,21 @@ class _TaskMemory(MemoryResources, frozen=True, kw_only=True):
     memory_max_mb: int = msgspec.field(default_factory=int)
 
 
+# Tools loop over a node's `Attributes`, `Meta` and `Drivers`, and over an evaluation's
+# `QueuedAllocations`, so HTTP sends `{}` for none. The state and RPC keep their `None`.
+
+
 def encode_node(node: Node) -> bytes:
-    return encode(full_node(node))
+    return encode(full_node(node, fills_maps=True))
 
 
-def encode_stub(node: Node, **shown: bool) -> bytes:
-    return encode(node_stub(node, **shown))
+def encode_stub(
+    node: Node, *, shows_resources: bool = False, shows_os: bool = False
+) -> bytes:
+    stub = node_stub(
+        node, shows_resources=shows_resources, shows_os=shows_os, fills_maps=True
+    )
+    return encode(stub)
 
 
 def describe_update(accepted: Accepted) -> NodeUpdated:
@@ -409,10 +418,17 @@ def encode_allocation_stub(
     )
 
 
+def shown_evaluation(evaluation: Evaluation) -> Evaluation:
+    return replace(
+        evaluation,
+        failed_tg_allocs=shown_failures(evaluation.failed_tg_allocs),
+        queued_allocations=evaluation.queued_allocations or {},
+    )
+
+
 def encode_evaluation(evaluation: Evaluation) -> bytes:
     """Return the JSON of an evaluation, in a list as well as alone."""
-    failures = shown_failures(evaluation.failed_tg_allocs)
-    return encode(replace(evaluation, failed_tg_allocs=failures))
+    return encode(shown_evaluation(evaluation))
 
 
 # Jobs: in full, as entries of lists, and as they are submitted.

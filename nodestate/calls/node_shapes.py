@@ -1,7 +1,7 @@
 """The forms in which readers get nodes, over HTTP and through Nomad's agent."""
 
 from types import NoneType
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -32,12 +32,12 @@ class _ReservedCpu(CpuResources, frozen=True, kw_only=True):
     reserved_cpu_cores: list[int] | None = msgspec.field(default_factory=NoneType)
 
 
-def full_node(node: Node) -> FullNode:
+def full_node(node: Node, *, fills_maps: bool = False) -> FullNode:
     """Return the full record of a node, with zeros for resources that were not registered.
 
     Nomad would send nulls there, on which the `nomad` command crashes. If the agent sent only
     `NodeResources` and `ReservedResources`, the legacy `Resources` and `Reserved` are filled
-    from them.
+    from them. `fills_maps` puts `{}` for unset `Attributes`, `Drivers` and `Meta`.
     """
     owned = _shown_resources(node)
     reserved = _shown_reserved(node)
@@ -45,13 +45,16 @@ def full_node(node: Node) -> FullNode:
     if not legacy:
         networks = owned.networks if is_own_agent(node) else None
         legacy = replace(_in_old_form(owned), networks=networks)
-    filled: dict[str, Any] = {
-        "resources": legacy,
-        "reserved": node.reserved or _in_old_form(reserved),
-        "node_resources": owned,
-        "reserved_resources": reserved,
-    }
-    return FullNode(**asdict(node) | filled)
+    fields = asdict(node)
+    fields["resources"] = legacy
+    fields["reserved"] = node.reserved or _in_old_form(reserved)
+    fields["node_resources"] = owned
+    fields["reserved_resources"] = reserved
+    if fills_maps:
+        fields["attributes"] = node.attributes or {}
+        fields["drivers"] = node.drivers or {}
+        fields["meta"] = node.meta or {}
+    return FullNode(**fields)
 
 
 def _shown_resources(node: Node) -> NodeResources:
@@ -82,16 +85,20 @@ def _in_old_form(resources: NodeResources | ReservedResources) -> LegacyResource
 
 
 def node_stub(
-    node: Node, *, shows_resources: bool = False, shows_os: bool = False
+    node: Node,
+    *,
+    shows_resources: bool = False,
+    shows_os: bool = False,
+    fills_maps: bool = False,
 ) -> NodeStub:
-    """Return a node's entry in the list."""
+    """Return a node's entry in the list; `fills_maps` puts `{}` for unset `Drivers`."""
     attributes = node.attributes or {}
     return NodeStub(
         address=node.host,
         create_index=node.create_index,
         datacenter=node.datacenter,
         drain=node.drain,
-        drivers=node.drivers,
+        drivers={} if fills_maps and node.drivers is None else node.drivers,
         host_volumes=node.host_volumes,
         id=node.id,
         last_drain=node.last_drain,

@@ -262,12 +262,13 @@ async def test_a_node_id_ignores_case_and_the_position_of_hyphens(api):
 
 
 @rows("R12", "V33", "V53")
-async def test_fields_omitted_at_registration_are_null_or_zero(api):
+async def test_fields_omitted_at_registration_are_empty_null_or_zero(api):
     await api.register()
 
     node = await api.read()
 
-    for key in ("Drivers", "Links", "Meta", "HostVolumes", "LastDrain"):
+    assert (node["Drivers"], node["Meta"]) == ({}, {})
+    for key in ("Links", "HostVolumes", "LastDrain"):
         assert node[key] is None
     assert (node["Resources"]["CPU"], node["Reserved"]["CPU"]) == (0, 0)
     assert node["NodeResources"]["Disk"] == {"DiskMB": 0}
@@ -275,12 +276,12 @@ async def test_fields_omitted_at_registration_are_null_or_zero(api):
 
 
 @rows("R13", "V40")
-async def test_empty_maps_are_null(api):
+async def test_an_empty_meta_is_a_map_and_other_empty_maps_are_null(api):
     await api.register(Meta={}, Links={}, Drivers={"java": {"Attributes": {}}})
 
     node, (stub,) = await api.read(), (await api.get("/v1/nodes")).json
 
-    assert (node["Meta"], node["Links"]) == (None, None)
+    assert (node["Meta"], node["Links"]) == ({}, None)
     assert node["Drivers"]["java"]["Attributes"] is None
     assert stub["Drivers"] == node["Drivers"]
 
@@ -551,7 +552,7 @@ async def test_a_body_for_the_same_node_is_fine(api, tail):
         *(case("D17", word, False) for word in ("false", "False", "0", "f")),
     ],
 )
-async def test_the_legacy_enable_parameter_ignores_the_body(api, word, drains):
+async def test_the_legacy_enable_parameter_ignores_a_bad_body(api, word, drains):
     await api.register()
     await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
 

@@ -408,7 +408,8 @@ EVALUATION_ZEROS = {
     **dict.fromkeys(("PreviousEval", "QuotaLimitReached", "StatusDescription"), ""),
     **dict.fromkeys(("JobModifyIndex", "NodeModifyIndex", "SnapshotIndex", "Wait"), 0),
     **dict.fromkeys(("AnnotatePlan", "EscapedComputedClass"), False),
-    **dict.fromkeys(("ClassEligibility", "FailedTGAllocs", "QueuedAllocations")),
+    **dict.fromkeys(("ClassEligibility", "FailedTGAllocs")),
+    "QueuedAllocations": {},
     "WaitUntil": None,
 }
 

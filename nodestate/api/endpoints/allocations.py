@@ -58,7 +58,7 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.shapes import encode_allocation_stub, job_as_run, shown_failures
+from nodestate.api.shapes import encode_allocation_stub, job_as_run, shown_evaluation
 from nodestate.calls.agents import allocations_of, refuse_former_agent
 from nodestate.calls.options import Query, ReadOptions
 from nodestate.calls.permissions import (
@@ -348,10 +348,9 @@ async def _read_with_related(call: HttpCall, options: ReadOptions, id_: str) -> 
         )
         for one in _related(state, evaluation)
     )
-    fields: dict[str, Any] = asdict(evaluation) | {
-        "failed_tg_allocs": shown_failures(evaluation.failed_tg_allocs)
-    }
-    answer = FullEvaluation(**fields, related_evals=related)
+    answer = FullEvaluation(
+        **asdict(shown_evaluation(evaluation)), related_evals=related
+    )
     return call.json(answer, headers=headers)
 
 
