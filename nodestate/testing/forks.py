@@ -39,12 +39,13 @@ class UnsharedLoop(ResolvingLoop):
     """Notes each socket that listens, was accepted, or connects."""
 
     @override
-    async def create_server(  # type: ignore[override]  # at one IPv4 address alone
+    async def create_server(  # type: ignore[override]  # at one address alone
         self, factory: Callable[[], Any], host: str, port: int, **options: Any
     ) -> asyncio.Server:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with without_fork:
             # asyncio turns Nagle's delay off only for sockets that name their protocol.
-            listener = _Listener(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+            listener = _Listener(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
             _unshared.add(listener)
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
