@@ -410,8 +410,11 @@ export function keepEvaluation(raw) {
   const job = fleet.jobs.get(jobKey(raw));
   if (!job) return; // purged: nothing would drop the entry again
   job.evaluatedIndex = raw.ModifyIndex;
-  if (!raw.QueuedAllocations || ["pending", "canceled"].includes(raw.Status)) return;
-  const count = sum(Object.values(raw.QueuedAllocations), Number);
+  const queued = Object.values(raw.QueuedAllocations ?? {});
+  // An evaluation that has not run, such as a new blocked one, has an empty map too.
+  const hasResult = raw.Status === "complete" || queued.length > 0;
+  if (!hasResult || ["pending", "canceled"].includes(raw.Status)) return;
+  const count = sum(queued, Number);
   const unfit = unfitCount(job, raw);
   fleet.unplaced.set(job.key, { count, unfit, failures: raw.FailedTGAllocs });
   fleet.workVersion++;
