@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import signal
 import subprocess
 import threading
 import tomllib
@@ -37,7 +38,7 @@ class Reader:
         unwanted = shutil.ignore_patterns(".data", ".git", ".venv", ".*cache", "tests")
         shutil.copytree(ROOT, self.checkout, ignore=unwanted)
         blocks = re.findall(r"(?ms)^```sh\n(.*?)^```", GUIDE.read_text())
-        self.left = "".join(blocks).splitlines()
+        self.left = "".join(blocks).replace("\\\n", "").splitlines()
 
     def play(self, beginning):
         command = self.left.pop(0)
@@ -115,6 +116,9 @@ def use_one_container(reader):
     assert "NodeRegistered" in reader.play("docker exec nodes nodestate local log")
     assert "healed" in reader.play("docker exec nodes nodestate local heal")
     reader.play("docker stop")
+
+    reader.run("docker run -d --name early nodestate && docker stop --time 60 early")
+    assert reader.inspect("early")["State"]["ExitCode"] != 128 + signal.SIGKILL
 
     reader.run("docker run -d --name bare --read-only --tmpfs /tmp nodestate")
     reader.until_healthy("bare")
