@@ -179,6 +179,7 @@ class Keyring:
         self._ciphers: dict[str, Cipher] = {}
         self._stored: set[str] = set()
         """The ids of the keys that this process has made durable, and still finds in the file."""
+        self._has_failed_to_store = False
         self._disk_error = ""
         self._confirmed: dict[str, int] = {}
         """For each key id, the `Members.entry_index` at which a majority last confirmed it."""
@@ -543,10 +544,6 @@ class Keyring:
 
         A disk error is recorded in `_disk_error` and not raised. The keys are then still in
         memory, and decrypt variables.
-
-        A key that is found in the file may not be durable: the sync after a rename may have failed,
-        or an operator may have added the key. So the file is synced then. After an error it is
-        written anew instead, because a second sync may succeed without having saved anything.
         """
         self._ciphers |= ciphers_in(lines, self.ciphers())
         stored_before = self._stored
@@ -563,22 +560,35 @@ class Keyring:
                     file=KEYRING_FILE,
                     key_ids=vanished,
                 )
-            added = [one for id_, one in self._ciphers.items() if id_ not in stored]
-            is_unsynced = not self._ciphers.keys() <= self._stored
-            if added or (is_unsynced and self._disk_error):
-                # Keep the lines that are not valid keys: one may be a key with a typing error.
-                kept = b"".join(line + b"\n" for line in content.splitlines())
-                self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
-            elif is_unsynced:
-                # Not written anew: the disk may be full, or the file a link or a mount.
-                self._disk.sync_file(KEYRING_FILE)
-            self._stored = set(self._ciphers)
+            if not self._ciphers.keys() <= self._stored:
+                added = [one for id_, one in self._ciphers.items() if id_ not in stored]
+                self._store(content, added)
         except JournalError as error:
             if not self._disk_error:
                 self._logger.warning("keyring is unusable", error=str(error))
             self._disk_error = f"{NOT_STORED}: {error}"
         else:
             self._disk_error = ""
+
+    def _store(self, content: bytes, added: list[Cipher]) -> None:
+        """Make the file durable, with its `content` and the `added` keys.
+
+        A key that is found in the file may not be durable: the sync after a rename may have failed,
+        or an operator may have added the key. A sync is enough for that, and works on a full disk,
+        a link and a mount. But a sync after a failed one may succeed without saving anything.
+        """
+        try:
+            if added or self._has_failed_to_store:
+                # Keep the lines that are not valid keys: one may be a key with a typing error.
+                kept = b"".join(line + b"\n" for line in content.splitlines())
+                self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
+            else:
+                self._disk.sync_file(KEYRING_FILE)
+        except JournalError:
+            self._has_failed_to_store = True
+            raise
+        self._has_failed_to_store = False
+        self._stored = set(self._ciphers)
 
 
 def _lines_of(ciphers: Iterable[Cipher]) -> bytes:

@@ -284,6 +284,39 @@ async def test_a_sound_keyring_is_not_written_again(servers, real_disk, monkeypa
     await servers.write("a")
 
 
+async def test_a_linked_keyring_stays_a_link_after_a_failed_read(
+    servers, real_disk, tmp_path, monkeypatch
+):
+    def fail(_):
+        raise JournalError("permission denied")
+
+    keyring = servers.keyrings["a"]
+    (tmp_path / "elsewhere").write_bytes(OLD_KEY)
+    (tmp_path / KEYRING_FILE).symlink_to("elsewhere")
+    await keyring.answer(OLD_KEY)
+
+    with monkeypatch.context() as broken:
+        broken.setattr(real_disk, "read_file", fail)
+        keyring.mend_file()
+    await keyring.answer(OLD_KEY)
+
+    assert (tmp_path / KEYRING_FILE).is_symlink()
+
+
+@pytest.mark.usefixtures("real_disk")
+async def test_a_keyring_whose_sync_has_failed_is_written_anew(servers, tmp_path):
+    file = tmp_path / KEYRING_FILE
+    file.write_bytes(OLD_KEY)
+    doubtful = file.stat().st_ino
+
+    with failing_directory_syncs():
+        servers.keyrings["a"].mend_file()
+    servers.keyrings["a"].mend_file()
+
+    assert file.stat().st_ino != doubtful
+    assert file.read_bytes() == OLD_KEY
+
+
 async def test_what_is_no_key_stays_in_the_file(servers):
     servers.disks["a"].replace_file(KEYRING_FILE, b"a typing error")
 
