@@ -87,7 +87,7 @@ START_FIRST_KEPT: Final = (
     " to stop the old allocations now, send false (-start-first=false)"
 )
 ENABLE_DISAGREES: Final = 'parameter "enable" wins: DrainSpec asks for the opposite'
-ENABLE_BESIDE_BAD_BODY: Final = 'parameter "enable" wins: the body cannot be read. Without the parameter, the error says why'
+ENABLE_BESIDE_BAD_BODY: Final = 'parameter "enable" wins: the body cannot be read, or is not valid. Without the parameter, the error says why'
 ALL_FIELDS: Final = "*"
 
 # Reading one node
