@@ -14,7 +14,6 @@ from nodestate.fsm.state import State
 from nodestate.model.acl import ACLPolicy, RoleLink
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import Timestamp
-from tests.conformance.rows import rows
 from tests.fsm.acls import (
     A1,
     NODE_READ,
@@ -45,7 +44,6 @@ def state():
     ).state
 
 
-@rows("ACL-9.7")
 def test_a_list_has_no_secret(state):
     stub = shown(token_stub(with_current_roles(state.acl_tokens[A1], state.acl_roles)))
 

@@ -28,7 +28,6 @@ from nodestate.acl.policies import (
     Rule,
     parse_policy,
 )
-from tests.conformance.rows import case, rows
 
 
 def permissions(*rules):
@@ -180,7 +179,6 @@ def test_management_may_do_everything_and_nothing_nothing():
 # Merged
 
 
-@rows("ACL-9.2")
 def test_a_deny_of_one_policy_beats_the_others_in_any_order():
     texts = (
         'namespace "default" { policy = "write" }',
@@ -271,14 +269,14 @@ def test_host_volumes_and_pools_are_asked_alike():
 
 
 NAMED = [
-    case("ACL-6.1", "production-api", ("production-*", "*"), "production-*"),
-    case("ACL-6.2", "prod-api-services", ("*-api-services", "prod-api-*"), "*-api-services"),
-    case("ACL-6.4", "default", ("*",), "*"),
-    case("ACL-6.5", "ab", ("a*", "*b"), "a*"),
-    case("ACL-6.6", "production-x", ("production-*", "production-**"), "production-**"),
-    case("ACL-6.7", "abc", ("a*", "ab*", "abc*", "*"), "abc*"),
-    case("ACL-6.8", "abc", ("x*", "*x"), None),
-    case("ACL-6.9", "é-abc", ("é*", "*c", "*bc"), "*bc"),
+    ("production-api", ("production-*", "*"), "production-*"),
+    ("prod-api-services", ("*-api-services", "prod-api-*"), "*-api-services"),
+    ("default", ("*",), "*"),
+    ("ab", ("a*", "*b"), "a*"),
+    ("production-x", ("production-*", "production-**"), "production-**"),
+    ("abc", ("a*", "ab*", "abc*", "*"), "abc*"),
+    ("abc", ("x*", "*x"), None),
+    ("é-abc", ("é*", "*c", "*bc"), "*bc"),
 ]  # fmt: skip
 
 
@@ -289,7 +287,6 @@ def test_the_glob_that_leaves_the_least_to_its_stars_decides(name, globs, chosen
         assert grants.of(name) == ({chosen} if chosen else set())
 
 
-@rows("ACL-6.3", "ACL-9.3")
 def test_the_name_itself_decides_alone():
     asked = permissions(
         'namespace "*" { policy = "deny" }',

@@ -6,7 +6,6 @@ from hypothesis import given, strategies as st
 from nodestate.acl import policies
 from nodestate.acl.policies import BLOCKS_MAX, NO_RULES, Policy, Rule, parse_policy
 from nodestate.errors import RequestError
-from tests.conformance.rows import rows
 from tests.model.recorded import RECORDED
 
 READ = (
@@ -321,7 +320,6 @@ def test_a_label_that_is_there_twice_is_kept_twice(rules):
     assert [rule.policy for rule in policy.namespaces] == ["deny", "write"]
 
 
-@rows("ACL-9.10")
 def test_no_rules_grant_nothing_and_unknown_ones_are_refused():
     assert parse_policy("") == NO_RULES
     with pytest.raises(RequestError, match=r"^Invalid policy: foo {}$"):

@@ -22,7 +22,6 @@ from nodestate.model.acl import ANONYMOUS_TOKEN, ACLPolicy, RoleLink
 from nodestate.model.command import TokenWrite
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
-from tests.conformance.rows import rows
 from tests.fsm.acls import (
     A1,
     NODE_DENY,
@@ -104,7 +103,6 @@ def test_what_is_no_secret_is_not_found(log, secret):
     assert NOT_FOUND.text == "ACL token not found"
 
 
-@rows("ACL-9.5")
 def test_a_deleted_token_is_refused_at_once(log):
     resolver = Resolver()
     resolved(log.state, resolver=resolver)
@@ -155,7 +153,6 @@ def test_a_policy_that_is_not_there_is_passed_over():
     assert resolved(log.state).permissions is NOTHING
 
 
-@rows("ACL-9.6")
 def test_a_policy_that_changes_holds_at_once(log):
     resolver = Resolver()
     log.accept(put_policies(reader=NODE_WRITE))

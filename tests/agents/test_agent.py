@@ -157,7 +157,6 @@ async def test_what_is_stopped_is_reported_complete(world):
     assert world.status() == "complete"
 
 
-@pytest.mark.row("M1")
 async def test_a_service_is_reported_healthy(world):
     world.cluster.add(world.node_id, kind="service")
     await world.clock.step(30)

@@ -5,7 +5,6 @@ import pytest
 from nodestate.fsm.state import ACL_POLICIES
 from tests.api.aclworld import NODE_READ, bootstrapped
 from tests.api.conftest import READ_HEADERS
-from tests.conformance.rows import rows
 from tests.model.recorded import RECORDED
 
 
@@ -98,7 +97,6 @@ async def test_a_policy_for_no_job_is_one_for_tokens(acls):
     assert (await acls.put("/v1/acl/policy/p", body)).status == 200
 
 
-@rows("ACL-9.10")
 async def test_rules_may_be_empty_and_unknown_ones_are_refused(acls):
     empty = await acls.put("/v1/acl/policy/x", {"Name": "x", "Rules": ""})
     foo = await acls.put("/v1/acl/policy/x", {"Name": "x", "Rules": "foo {}"})

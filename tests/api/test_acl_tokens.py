@@ -10,7 +10,6 @@ from tests.api.aclworld import UNKNOWN_SECRET, as_who, bootstrapped
 from tests.api.conftest import READ_HEADERS
 from tests.api.guarding import told
 from tests.api.streaming import streaming
-from tests.conformance.rows import rows
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 CHOSEN = "0f6c2f60-5c1f-4a1e-9d9f-1a2b3c4d5e6f"
@@ -319,7 +318,6 @@ async def test_an_end_may_be_sent_as_it_was_read(acls):
 # Deleted
 
 
-@rows("ACL-9.5")
 async def test_a_deleted_token_is_refused_at_once(acls):
     token = await acls.token("reader")
 
@@ -346,7 +344,6 @@ async def test_what_is_not_there_cannot_be_deleted(acls, accessor, text):
 # Read
 
 
-@rows("ACL-9.7")
 async def test_the_list_has_stubs_by_accessor_without_a_secret(acls):
     tokens = [await acls.token("reader", Name=f"t{n}") for n in range(5)]
 
@@ -475,7 +472,6 @@ async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls):
 # One's own
 
 
-@rows("ACL-9.8")
 async def test_only_a_secret_is_a_token(acls):
     own = await acls.token("reader")
 

@@ -32,7 +32,6 @@ from tests.api.working import (
     submit,
 )
 from tests.build import node_body
-from tests.conformance.rows import case, rows
 
 # What agents send: the rows N and NE, as changed on purpose.
 
@@ -64,7 +63,6 @@ WRITTEN = {
 """What the only node is told when nothing has changed."""
 
 
-@rows("N1", "N7", "N14")
 async def test_a_registration_is_answered(api):
     answer = await api.register()
 
@@ -143,7 +141,6 @@ async def test_only_the_digest_of_the_secret_goes_on(api):
     assert SECRET not in (await api.get(NODE_PATH)).text
 
 
-@rows("N2")
 async def test_another_secret_does_not_register(api):
     await api.register()
     before = (await api.get(NODE_PATH)).body
@@ -160,21 +157,21 @@ async def test_another_secret_does_not_register(api):
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
-        case("N3", {"ID": ""}, "missing node ID for client registration"),
-        case("N3", {"ID": None}, "missing node ID for client registration"),
-        case("N3", {"Datacenter": ""}, "missing datacenter for client registration"),
-        case("N3", {"Name": ""}, "missing node name for client registration"),
-        case("N3", {"Attributes": {}}, "missing attributes for client registration"),
-        case("N3", {"SecretID": ""}, "missing node secret ID for client registration"),
-        case("N3", {"Name": "", "SecretID": ""}, "missing node name for client registration"),
-        case("N4", {"Status": "bogus"}, "invalid status for node"),
-        case("N4", {"Status": "disconnected"}, "invalid status for node"),
-        case("N16", {"ID": "x"}, "node lookup failed: index error: UUID must be 36 characters"),
-        case("N16", {"ID": "1" * 36}, "node ID must have 32 hex digits"),
-        case("N29", {"SecretID": "secret"}, "SecretID must be a UUID"),
-        case("N29", {"SecretID": "z" * 36}, "SecretID must be a UUID"),
-        case("N31", {"NodePool": "a b"}, "invalid node pool: must be 1 to 128 letters, digits, '-' and '_'"),
-        case("N31", {"NodePool": "all"}, 'node is not allowed to register in node pool "all"'),
+        ({"ID": ""}, "missing node ID for client registration"),
+        ({"ID": None}, "missing node ID for client registration"),
+        ({"Datacenter": ""}, "missing datacenter for client registration"),
+        ({"Name": ""}, "missing node name for client registration"),
+        ({"Attributes": {}}, "missing attributes for client registration"),
+        ({"SecretID": ""}, "missing node secret ID for client registration"),
+        ({"Name": "", "SecretID": ""}, "missing node name for client registration"),
+        ({"Status": "bogus"}, "invalid status for node"),
+        ({"Status": "disconnected"}, "invalid status for node"),
+        ({"ID": "x"}, "node lookup failed: index error: UUID must be 36 characters"),
+        ({"ID": "1" * 36}, "node ID must have 32 hex digits"),
+        ({"SecretID": "secret"}, "SecretID must be a UUID"),
+        ({"SecretID": "z" * 36}, "SecretID must be a UUID"),
+        ({"NodePool": "a b"}, "invalid node pool: must be 1 to 128 letters, digits, '-' and '_'"),
+        ({"NodePool": "all"}, 'node is not allowed to register in node pool "all"'),
     ],
 )  # fmt: skip
 async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
@@ -186,7 +183,7 @@ async def test_a_registration_without_what_it_needs_is_refused(api, fields, text
     assert api.proposer.commands == []
 
 
-@pytest.mark.parametrize("body", [case("N3", {}), case("N3", {"Node": None})])
+@pytest.mark.parametrize("body", [{}, {"Node": None}])
 async def test_a_registration_without_a_node_is_refused(api, body):
     answer = await api.put("/v1/nodes", body)
 
@@ -196,7 +193,6 @@ async def test_a_registration_without_a_node_is_refused(api, body):
     )
 
 
-@rows("N5", "N6")
 async def test_status_eligibility_and_pool_have_defaults(api):
     await api.register(Status="", SchedulingEligibility="", NodePool="")
 
@@ -209,7 +205,6 @@ async def test_status_eligibility_and_pool_have_defaults(api):
     assert api.replica.state().nodes[KEY].node_max_allocs is msgspec.UNSET
 
 
-@rows("N21", "N22")
 async def test_what_is_not_the_agents_to_say_is_not_taken(api):
     await api.register()
     before = await api.read()
@@ -255,7 +250,6 @@ async def test_a_node_that_comes_draining_is_closed(api, fields, deadline):
     assert (logged.drain, logged.scheduling_eligibility) == (True, "ineligible")
 
 
-@rows("N7")
 async def test_a_node_registered_as_down_gets_no_ttl(api):
     assert (await api.register(Status="down")).json["HeartbeatTTL"] == 0
     assert api.questions == []
@@ -292,7 +286,6 @@ async def test_each_node_of_a_batch_gets_its_own_ttl_or_else_the_shortest(api):
     assert [one["HeartbeatTTL"] for one in results] == [SHORTEST_NS, TTL_NS]
 
 
-@rows("V6")
 async def test_an_unknown_outcome_is_said_to_be(api):
     api.proposer.errors.append(OutcomeUnknownError("x"))
 
@@ -388,7 +381,6 @@ async def test_a_batch_has_nothing_that_is_for_one_node(api, more, text):
 # Heartbeat
 
 
-@rows("N13")
 async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
     await api.register()
     before = (await api.get("/v1/nodes")).body
@@ -450,13 +442,13 @@ async def test_a_heartbeat_is_answered_once_its_change_can_be_read_here(api):
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
-        case("N16", {"Status": "bogus", "SecretID": SECRET}, 400, "invalid status for node"),
-        case("V31", {}, 400, "missing node secret ID for client status update"),
-        case("N15", {"SecretID": ""}, 400, "missing node secret ID for client status update"),
-        case("N15", {"SecretID": None}, 400, "missing node secret ID for client status update"),
-        case("N16", {"Status": 1, "SecretID": SECRET}, 400, "request body at Status: found a whole number, expected a text"),
-        case("V31", {"SecretID": "no uuid"}, 400, "SecretID must be a UUID"),
-        case("V31", {"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
+        ({"Status": "bogus", "SecretID": SECRET}, 400, "invalid status for node"),
+        ({}, 400, "missing node secret ID for client status update"),
+        ({"SecretID": ""}, 400, "missing node secret ID for client status update"),
+        ({"SecretID": None}, 400, "missing node secret ID for client status update"),
+        ({"Status": 1, "SecretID": SECRET}, 400, "request body at Status: found a whole number, expected a text"),
+        ({"SecretID": "no uuid"}, 400, "SecretID must be a UUID"),
+        ({"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
     ],
 )  # fmt: skip
 async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, text):
@@ -483,8 +475,8 @@ async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api):
 @pytest.mark.parametrize(
     ("may_apply", "status", "outcome", "text"),
     [
-        case("V5", False, 503, "none", "No cluster leader"),
-        case("V6", True, 504, "unknown", "outcome unknown: "),
+        (False, 503, "none", "No cluster leader"),
+        (True, 504, "unknown", "outcome unknown: "),
     ],
 )
 async def test_a_leader_that_cannot_say_is_not_believed(
@@ -579,7 +571,6 @@ async def test_one_node_that_is_too_large_leaves_the_others_of_its_batch(api):
 # Events
 
 
-@rows("NE1", "NE3", "NE4")
 async def test_an_event_is_stored_as_sent(api):
     await api.register()
     event = {
@@ -604,10 +595,9 @@ async def test_an_event_is_stored_as_sent(api):
 @pytest.mark.parametrize(
     ("events", "text"),
     [
-        case("NE5", None, "no node events given"),
-        case("NE5", [], f'no node events given for node "{NODE_ID}"'),
-        case(
-            "NE5",
+        (None, "no node events given"),
+        ([], f'no node events given for node "{NODE_ID}"'),
+        (
             [1],
             "request body at NodeEvents[0]: found a whole number, expected an object",
         ),
@@ -666,9 +656,9 @@ async def test_an_event_has_a_size(api, make, where, limit):
 @pytest.mark.parametrize(
     ("node_id", "secret", "status"),
     [
-        case("NE6", UNKNOWN_ID, SECRET, 404),
-        case("V31", NODE_ID, OTHER_SECRET, 403),
-        case("V31", NODE_ID, "", 400),
+        (UNKNOWN_ID, SECRET, 404),
+        (NODE_ID, OTHER_SECRET, 403),
+        (NODE_ID, "", 400),
     ],
 )
 async def test_events_without_proof_are_refused(api, node_id, secret, status):
@@ -702,7 +692,6 @@ async def shown(api, id_):
     return (await api.get(f"/v1/allocation/{id_}")).json
 
 
-@pytest.mark.row("AL1")
 async def test_what_an_agent_says_is_written_and_moves_one_index(working):
     id_, other = placed(working)
     before = await shown(working, id_)
@@ -730,7 +719,6 @@ async def test_what_an_agent_says_is_written_and_moves_one_index(working):
     assert (await shown(working, other))["ClientStatus"] == "pending"
 
 
-@pytest.mark.row("AL2")
 async def test_what_else_an_agent_says_is_passed_over(working):
     id_, _ = placed(working)
     before = await shown(working, id_)
@@ -763,9 +751,6 @@ async def test_many_are_reported_in_one_entry(working):
     }
 
 
-@pytest.mark.row("AL9")
-@pytest.mark.row("AL10")
-@pytest.mark.row("AL11")
 async def test_health_is_kept_with_the_index_at_which_it_changed(working):
     id_, _ = placed(working)
     healthy = {"Healthy": True, "Timestamp": "2026-01-02T03:04:05Z", "ModifyIndex": 77}
@@ -786,7 +771,6 @@ async def test_health_is_kept_with_the_index_at_which_it_changed(working):
     }
 
 
-@pytest.mark.row("AL12")
 async def test_one_that_is_unknown_is_passed_over(working):
     id_, _ = placed(working)
 
@@ -822,7 +806,6 @@ async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working):
 # Refused
 
 
-@pytest.mark.row("AL6")
 @pytest.mark.parametrize("body", [{}, {"Alloc": []}, {"Alloc": None}])
 async def test_a_report_is_about_something(working, body):
     answer = await working.put(PATH, {"SecretID": SECRET, **body})
@@ -830,7 +813,6 @@ async def test_a_report_is_about_something(working, body):
     assert told(answer) == (400, "must update at least one allocation")
 
 
-@pytest.mark.row("AL7")
 async def test_evaluations_are_not_an_agents_to_make(working):
     answer = await send(working, said(placed(working)[0]), Evals=[{"ID": "x"}])
 

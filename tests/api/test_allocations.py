@@ -26,7 +26,6 @@ from tests.api.working import (
     submit,
 )
 from tests.build import group_body, job_body
-from tests.conformance.rows import case, rows
 
 NODE_LIST = f"{NODE_PATH}/allocations"
 
@@ -224,7 +223,6 @@ def placed_of(api, job_id):
 # Those of a node
 
 
-@rows("A4")
 async def test_a_node_without_allocations_has_an_empty_list_at_index_1(api):
     await api.register()
 
@@ -234,7 +232,6 @@ async def test_a_node_without_allocations_has_an_empty_list_at_index_1(api):
     assert not {"x-nodestate-cursor", "x-nodestate-partial"} & answer.headers.keys()
 
 
-@pytest.mark.row("AL16")
 async def test_an_unknown_node_has_no_allocations_at_the_tables_index(working):
     answer = await working.get(f"/v1/node/{UNKNOWN_ID}/allocations")
 
@@ -242,8 +239,6 @@ async def test_an_unknown_node_has_no_allocations_at_the_tables_index(working):
     assert answer.index == table_index(working)
 
 
-@pytest.mark.row("AL16")
-@rows("A8")
 async def test_allocations_of_a_purged_node_are_still_listed(working):
     await working.put(f"{NODE_PATH}/purge")
 
@@ -261,7 +256,6 @@ async def test_allocations_of_a_node_are_in_full_with_their_job(working):
     assert one["NodeID"] == NODE_ID
 
 
-@rows("A1")
 async def test_the_index_of_a_nodes_allocations_is_their_highest_modify_index(working):
     before = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
@@ -281,7 +275,6 @@ async def test_the_index_of_a_nodes_allocations_ignores_other_nodes(working):
     assert (await working.get(NODE_LIST)).index == before < table_index(working)
 
 
-@pytest.mark.row("AL17")
 async def test_a_nodes_stopped_allocations_are_listed_last(working):
     await working.put(f"/v1/allocation/{placed(working)[0]}/stop")
     schedule(working)
@@ -293,9 +286,6 @@ async def test_a_nodes_stopped_allocations_are_listed_last(working):
     assert [one["ID"] for one in listed[:2]] == sorted(one["ID"] for one in listed[:2])
 
 
-@pytest.mark.row("AL15")
-@pytest.mark.row("AL18")
-@rows("A12")
 async def test_allocations_of_a_node_wake_on_an_agents_report(working):
     index = (await working.get(NODE_LIST)).index
     id_, _ = placed(working)
@@ -356,10 +346,7 @@ async def test_a_restore_moves_the_alloc_modify_index_of_live_allocations_only(w
     assert shown[later] > restored.index
 
 
-@rows("V18")
-@pytest.mark.parametrize(
-    "node_id", [case("A2", "foobarbaz"), case("A3", "nope"), case("A6", "1")]
-)
+@pytest.mark.parametrize("node_id", ["foobarbaz", "nope", "1"])
 async def test_a_malformed_id_of_a_node_is_refused(api, node_id):
     answer = await api.get(f"/v1/node/{node_id}/allocations")
 
@@ -370,7 +357,6 @@ async def test_a_malformed_id_of_a_node_is_refused(api, node_id):
 # Stopping one
 
 
-@pytest.mark.row("AL20")
 async def test_a_stop_marks_the_allocation_and_creates_an_evaluation_in_one_entry(
     working,
 ):

@@ -8,7 +8,6 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
 from tests.api.guarding import READER, WRITER, guard, told
 from tests.api.working import report
-from tests.conformance.rows import case, rows
 
 OTHER_PATH = f"/v1/node/{OTHER_ID}"
 
@@ -37,7 +36,6 @@ async def purge(api):
     return (await api.put(f"{NODE_PATH}/purge")).index
 
 
-@rows("B2", "B3", "B4", "B6", "B7", "B9", "B10", "B16")
 @pytest.mark.parametrize("write", [drain, go_down, purge, emit])
 async def test_any_node_write_wakes_blocking_lists_and_reads(api, write):
     index = (await api.register()).index
@@ -57,7 +55,6 @@ async def test_any_node_write_wakes_blocking_lists_and_reads(api, write):
         assert listed.each("ModifyIndex") == [read.json["ModifyIndex"]] == [written]
 
 
-@rows("B5", "C57")
 async def test_a_read_wakes_when_its_node_arrives(api):
     index = (await api.register(OTHER_ID)).index
 
@@ -66,7 +63,6 @@ async def test_a_read_wakes_when_its_node_arrives(api):
     assert (answer.status, answer.json["ID"]) == (200, NODE_ID)
 
 
-@rows("B8")
 async def test_a_read_does_not_wake_on_another_nodes_change(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
@@ -98,7 +94,6 @@ async def test_a_blocking_read_of_job_scale_wakes_on_an_allocation_change(workin
     assert answer.json["TaskGroups"]["grp"]["Running"] == 2
 
 
-@rows("B11", "V46", "S10")
 async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
@@ -118,7 +113,6 @@ async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     assert woken.json[0]["SchedulingEligibility"] == "ineligible"
 
 
-@rows("C56")
 async def test_a_woken_filtered_list_returns_a_higher_index(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
@@ -127,7 +121,6 @@ async def test_a_woken_filtered_list_returns_a_higher_index(api):
     assert (await api.read_during(path, lambda: close(api, OTHER_PATH))).index > index
 
 
-@rows("B13")
 async def test_a_future_index_blocks_until_the_timeout_and_returns_the_current_state(
     api,
 ):
@@ -146,10 +139,7 @@ async def test_a_future_index_blocks_until_the_timeout_and_returns_the_current_s
 
 @pytest.mark.parametrize(
     "query",
-    [
-        case("B14", query)
-        for query in ("index=0&wait=10s", "wait=10s", "index=1", f"index={1:030}")
-    ],
+    ["index=0&wait=10s", "wait=10s", "index=1", f"index={1:030}"],
 )
 async def test_a_query_without_an_index_to_wait_for_does_not_block(api, query):
     await api.register()
@@ -161,16 +151,16 @@ async def test_a_query_without_an_index_to_wait_for_does_not_block(api, query):
 @pytest.mark.parametrize(
     ("wait", "seconds"),
     [
-        case("B15", "1s", 1),
-        case("B15", "400000%C2%B5s", 0.4),
-        case("B15", "400000us", 0.4),
-        case("B15", "0m0.4s", 0.4),
-        case("C53", "1500ms", 1.5),
-        case("C53", "0.5s", 0.5),
-        case("C53", "0s", 300),
-        case("C53", "-1s", 300),
-        case("C53", "1h", 300),
-        case("C53", "", 300),
+        ("1s", 1),
+        ("400000%C2%B5s", 0.4),
+        ("400000us", 0.4),
+        ("0m0.4s", 0.4),
+        ("1500ms", 1.5),
+        ("0.5s", 0.5),
+        ("0s", 300),
+        ("-1s", 300),
+        ("1h", 300),
+        ("", 300),
     ],
 )
 async def test_a_blocking_query_times_out_after_its_wait_plus_jitter(
@@ -188,7 +178,6 @@ async def test_a_blocking_query_times_out_after_its_wait_plus_jitter(
     assert (await reading).index == index
 
 
-@rows("C05")
 async def test_a_change_between_waking_and_reading_is_not_lost(api):
     """Woken by one write, the reader sees that one or a later one, and its body."""
     index = (await api.register()).index
@@ -201,7 +190,6 @@ async def test_a_change_between_waking_and_reading_is_not_lost(api):
     assert answer.index == answer.json["ModifyIndex"] > index
 
 
-@rows("C95")
 async def test_a_blocking_query_over_the_limit_gets_429(make_api):
     api = await make_api(watchers_max=2)
     index = (await api.register()).index

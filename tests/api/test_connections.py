@@ -10,7 +10,6 @@ from nodestate.api.connections import Connection
 from nodestate.calls.sockets import address_of
 from tests.api.conftest import NODE_PATH, read_answer, request_bytes, reset_at_close
 from tests.build import node_body
-from tests.conformance.rows import rows
 from tests.fakes import settle
 
 PUT = b"PUT %b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
@@ -217,7 +216,6 @@ async def test_identity_is_no_encoding(api):
     assert answer.status == 200
 
 
-@rows("V23")
 @pytest.mark.parametrize(("extra", "status"), [(0, 200), (1, 413)])
 async def test_a_body_has_a_limit(make_api, extra, status):
     api = await make_api(body_bytes_max=1024)
@@ -232,7 +230,6 @@ async def test_a_body_has_a_limit(make_api, extra, status):
         assert answer.headers["connection"] == "close"
 
 
-@rows("V23")
 async def test_a_body_in_chunks_has_the_same_limit(make_api, monkeypatch):
     monkeypatch.setattr(connections, "LINGER_S_MAX", 0.02)
     api = await make_api(body_bytes_max=1024)
@@ -302,7 +299,6 @@ async def test_browsers_are_told_to_take_every_answer_for_what_it_says(make_api,
     assert received.lower().count(b"x-content-type-options: nosniff\r\n") == 1
 
 
-@rows("V23")
 async def test_one_connection_too_many_is_told_so(make_api):
     api = await make_api(connections_max=2)
     async with api.connected() as (reader, writer):

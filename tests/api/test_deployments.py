@@ -19,7 +19,6 @@ async def waits_of(site, id_):
     return (await site.api.get(f"/v1/deployment/progress/{id_}")).json["WaitsFor"]
 
 
-@pytest.mark.row("DP76")
 async def test_health_wakes_the_reader_of_a_deployment_and_running_does_not(site):
     path = f"/v1/deployment/{await site.begin(service(count=1))}"
     (allocation,) = site.api.replica.state().allocations
@@ -127,7 +126,6 @@ async def test_a_job_whose_id_ends_like_an_action_is_read_and_stopped(api, id_):
     assert (await api.get("/v1/jobs")).each("ID") == ["web"]
 
 
-@pytest.mark.row("DP66")
 async def test_the_newest_twenty_scaling_events_are_kept(api):
     await submit(api)
     for number in range(21):
@@ -251,7 +249,6 @@ async def register(guarded, job):
 
 @pytest.mark.slow
 @pytest.mark.sweep
-@pytest.mark.row("DP79")
 @pytest.mark.parametrize("call", CALLS)
 async def test_a_call_takes_its_capability_in_the_namespace_of_the_job(guarded, call):
     """Each token may do everything in another namespace, which must not help it."""

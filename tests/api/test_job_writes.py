@@ -37,7 +37,6 @@ async def refused(api, body, path="/v1/jobs"):
 # Registration
 
 
-@pytest.mark.row("JB1")
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/job/web"])
 async def test_a_job_is_registered_with_an_evaluation(api, method, path):
@@ -137,12 +136,10 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
         ({"Job": job_body(Priority=2**64)}, "Job: a number is out of range"),
     ],
 )  # fmt: skip
-@pytest.mark.row("JB4", "JB17")
 async def test_what_is_no_job_is_refused(api, body, text):
     assert text in await refused(api, body)
 
 
-@pytest.mark.row("JB16")
 async def test_a_service_that_does_not_say_how_it_moves_is_told(api):
     await submit(api)
 
@@ -208,7 +205,6 @@ async def test_tokens_for_others_never_enter_the_log(api):
 # Only if it is still as it was
 
 
-@pytest.mark.row("JB5")
 async def test_a_job_that_is_not_as_it_was_stays_as_it_is(api):
     await submit(api)
     before = work_of(api)
@@ -246,7 +242,6 @@ async def test_a_body_has_its_limit(make_api):
 # Stopping
 
 
-@pytest.mark.row("JB7")
 async def test_a_job_that_is_stopped_is_still_there(api):
     await submit(api, Type="batch", Priority=70)
     answer = await api.ask("DELETE", "/v1/job/web")
@@ -265,7 +260,6 @@ async def test_a_job_that_is_stopped_is_still_there(api):
     assert evaluation.job_modify_index == 11
 
 
-@pytest.mark.row("JB9")
 @pytest.mark.parametrize("query", ["", "?purge=true"])
 async def test_a_job_that_is_unknown_is_gone_already(api, query):
     answer = await api.ask("DELETE", f"/v1/job/none{query}")
@@ -303,7 +297,6 @@ async def test_a_job_is_looked_at_again_when_asked(api, body):
     assert evaluation.triggered_by == "job-register"
 
 
-@pytest.mark.row("JB15")
 async def test_what_failed_is_replaced_whatever_its_policy_says(api):
     await add_node(api)
     never = {"Attempts": 0, "Interval": 86_400_000_000_000, "Unlimited": False}

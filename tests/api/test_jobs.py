@@ -240,7 +240,6 @@ async def test_a_wait_that_nothing_ends_runs_out(api):
 # What there is of a job
 
 
-@pytest.mark.row("JB8")
 async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
     await run_job(api, Type="system")
     report(api, "running")
@@ -255,7 +254,6 @@ async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
     assert [one["ID"] for one in await allocations(api)] == [listed["ID"]]
 
 
-@pytest.mark.row("JB10")
 async def test_allocations_are_those_of_the_job_that_is_there_now(api):
     await run_job(api)
     (old,) = await allocations(api)

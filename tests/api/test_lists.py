@@ -36,7 +36,6 @@ from tests.api.conftest import READ_HEADERS, UNKNOWN_ID
 from tests.api.guarding import IN_TEAM, KINDS, READS_ALL, guard, told
 from tests.api.working import run_job, schedule, submit
 from tests.build import new_state, node_body
-from tests.conformance.rows import rows
 from tests.fakes import FakeClock, Uncopied
 from tests.fsm.acls import (
     new_token,
@@ -259,7 +258,6 @@ async def test_every_list_is_paged_reversed_and_filtered(make_api, path, key):
     assert only.each(key) == [whole[1]]
 
 
-@rows("L1", "B1", "C16")
 @pytest.mark.parametrize("table", ["nodes", "jobs", "allocations", "evaluations"])
 async def test_a_list_begins_empty_at_index_1_and_waits_for_its_first_entry(api, table):
     empty = await api.get(f"/v1/{table}")
@@ -274,7 +272,6 @@ async def test_a_list_begins_empty_at_index_1_and_waits_for_its_first_entry(api,
 
 
 @pytest.mark.sweep
-@rows("R6", "R7", "B12")
 @pytest.mark.parametrize(
     ("kind", "word"),
     [("node", "node"), ("job", "job"), ("allocation", "alloc"), ("evaluation", "eval")],

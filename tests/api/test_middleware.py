@@ -1,4 +1,4 @@
-"""What holds for every request: the rows H of the checklist, as changed on purpose."""
+"""What holds for every request, whatever its route."""
 
 import asyncio
 import gzip
@@ -17,13 +17,12 @@ from tests.api.conftest import (
 )
 from tests.api.guarding import told
 from tests.build import node_body
-from tests.conformance.rows import case, rows
 
 WRITES = ("evaluate", "drain", "purge", "eligibility", "heartbeat", "events")
 READS = ("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations")
 
 
-@pytest.mark.parametrize("path", [case("H1", path) for path in READS])
+@pytest.mark.parametrize("path", READS)
 async def test_reads_carry_three_headers(api, path):
     await api.register()
 
@@ -35,7 +34,6 @@ async def test_reads_carry_three_headers(api, path):
     assert answer.headers["x-nomad-lastcontact"] == "0"
 
 
-@rows("H2")
 async def test_writes_carry_the_index_alone(api):
     await api.register()
     secret = {"SecretID": SECRET}
@@ -58,10 +56,10 @@ async def test_writes_carry_the_index_alone(api):
 @pytest.mark.parametrize(
     ("contact_s", "shown"),
     [
-        case("H4", 0.123456, "123"),
-        case("H4", 1.0, "1000"),
-        case("H4", 0.0, "0"),
-        case("H38", None, "9223372036854"),
+        (0.123456, "123"),
+        (1.0, "1000"),
+        (0.0, "0"),
+        (None, "9223372036854"),
     ],
 )
 async def test_the_last_contact_is_in_whole_milliseconds(api, contact_s, shown):
@@ -71,7 +69,6 @@ async def test_the_last_contact_is_in_whole_milliseconds(api, contact_s, shown):
     assert (await api.get("/v1/nodes?stale")).headers["x-nomad-lastcontact"] == shown
 
 
-@rows("H5", "H38")
 async def test_an_unknown_leader_is_said_to_be(api):
     api.leadership.lose(None)
 
@@ -81,7 +78,6 @@ async def test_an_unknown_leader_is_said_to_be(api):
     assert answer.headers["x-nomad-knownleader"] == "false"
 
 
-@rows("H6")
 async def test_types_are_exact(api):
     assert (await api.get("/v1/nodes")).headers["content-type"] == "application/json"
     text = (await api.get("/v1/x")).headers["content-type"]
@@ -92,12 +88,12 @@ async def test_types_are_exact(api):
 @pytest.mark.parametrize(
     ("query", "is_pretty"),
     [
-        case("H7", "pretty", True),
-        case("H7", "pretty=1", True),
-        case("H7", "pretty=", True),
-        case("H7", "pretty=true", True),
-        case("H8", "pretty=0", False),
-        case("H9", "pretty=false", False),
+        ("pretty", True),
+        ("pretty=1", True),
+        ("pretty=", True),
+        ("pretty=true", True),
+        ("pretty=0", False),
+        ("pretty=false", False),
     ],
 )
 @pytest.mark.parametrize("path", ["/v1/nodes", NODE_PATH, "/v1/status/peers"])
@@ -111,14 +107,13 @@ async def test_pretty_is_four_spaces_and_a_final_newline(api, path, query, is_pr
     assert body == (pretty if is_pretty else compact)
 
 
-@rows("H7")
 async def test_an_empty_list_is_pretty_too(api):
     assert (await api.get("/v1/nodes?pretty")).body == b"[]\n"
 
 
 @pytest.mark.parametrize(
     "path",
-    [case("H10", path) for path in ("/v1/nodes", "/v1/node/x", "/v1/nodes?wait=x")],
+    ["/v1/nodes", "/v1/node/x", "/v1/nodes?wait=x"],
 )
 async def test_configured_headers_are_on_every_answer(make_api, path):
     api = await make_api(http_response_headers={"foo": "bar"})
@@ -130,11 +125,11 @@ async def test_configured_headers_are_on_every_answer(make_api, path):
 @pytest.mark.parametrize(
     "path",
     [
-        case("H11", "/v1/unknown"),
-        case("H12", "/v1/unknown/endpoint"),
-        case("H22", f"{NODE_PATH}/bogus"),
-        case("H22", f"{NODE_PATH}/drain/x"),
-        case("V20", "/v1"),
+        "/v1/unknown",
+        "/v1/unknown/endpoint",
+        f"{NODE_PATH}/bogus",
+        f"{NODE_PATH}/drain/x",
+        "/v1",
     ],
 )
 async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
@@ -147,7 +142,6 @@ async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
     assert answer.nomad_headers() == set()
 
 
-@rows("H13")
 async def test_whoever_comes_to_the_front_door_is_shown_the_way(api):
     answer = await api.get("/")
 
@@ -155,7 +149,6 @@ async def test_whoever_comes_to_the_front_door_is_shown_the_way(api):
     assert "try /v1/nodes?pretty" in answer.text
 
 
-@rows("H14")
 async def test_a_registration_needs_a_body(api):
     for method in ("PUT", "POST"):
         answer = await api.ask(method, "/v1/nodes")
@@ -167,19 +160,19 @@ async def test_a_registration_needs_a_body(api):
     ("method", "path", "allowed"),
     [
         *(
-            case("H15", "GET", f"{NODE_PATH}/{word}", "POST, PUT")
+            ("GET", f"{NODE_PATH}/{word}", "POST, PUT")
             for word in WRITES
             if word != "drain"  # of which nodestate shows what it waits for
         ),
-        case("H16", "DELETE", NODE_PATH, "GET, HEAD"),
-        case("H16", "PUT", NODE_PATH, "GET, HEAD"),
-        case("H15", "DELETE", f"{NODE_PATH}/drain", "GET, HEAD, POST, PUT"),
-        case("H18", "PROPFIND", NODE_PATH, "GET, HEAD"),
-        case("H18", "OPTIONS", "/v1/nodes", "GET, HEAD, POST, PUT"),
-        case("H18", "PATCH", "/v1/nodes", "GET, HEAD, POST, PUT"),
-        case("H18", "BREW", "/v1/nodes?x=y", "GET, HEAD, POST, PUT"),
-        case("H18", "get", NODE_PATH, "GET, HEAD"),
-        case("V19", "POST", "/v1/status/leader", "GET, HEAD"),
+        ("DELETE", NODE_PATH, "GET, HEAD"),
+        ("PUT", NODE_PATH, "GET, HEAD"),
+        ("DELETE", f"{NODE_PATH}/drain", "GET, HEAD, POST, PUT"),
+        ("PROPFIND", NODE_PATH, "GET, HEAD"),
+        ("OPTIONS", "/v1/nodes", "GET, HEAD, POST, PUT"),
+        ("PATCH", "/v1/nodes", "GET, HEAD, POST, PUT"),
+        ("BREW", "/v1/nodes?x=y", "GET, HEAD, POST, PUT"),
+        ("get", NODE_PATH, "GET, HEAD"),
+        ("POST", "/v1/status/leader", "GET, HEAD"),
     ],
 )
 async def test_a_wrong_method_is_told_the_right_ones(api, method, path, allowed):
@@ -190,7 +183,7 @@ async def test_a_wrong_method_is_told_the_right_ones(api, method, path, allowed)
     assert answer.nomad_headers() == set()
 
 
-@pytest.mark.parametrize("path", [case("H17", path) for path in (*READS, "/v1/node/x")])
+@pytest.mark.parametrize("path", [*READS, "/v1/node/x"])
 async def test_head_is_the_get_without_its_body(api, path):
     await api.register()
 
@@ -200,7 +193,6 @@ async def test_head_is_the_get_without_its_body(api, path):
     assert int(head.headers["content-length"]) == len(get.body) > 0
 
 
-@rows("H17")
 async def test_a_head_leaves_nothing_behind_on_the_connection(api):
     async with api.connected() as (reader, writer):
         writer.write(
@@ -210,7 +202,6 @@ async def test_a_head_leaves_nothing_behind_on_the_connection(api):
         assert (await read_answer(reader)).body == b"[]"
 
 
-@rows("H18")
 async def test_an_origin_changes_nothing(api):
     answer = await api.get("/v1/nodes", {"Origin": "http://elsewhere.example"})
 
@@ -221,9 +212,9 @@ async def test_an_origin_changes_nothing(api):
 @pytest.mark.parametrize(
     "path",
     [
-        case("H20", "/v1/nodes"),
-        case("H21", NODE_PATH),
-        case("V20", f"{NODE_PATH}/allocations"),
+        "/v1/nodes",
+        NODE_PATH,
+        f"{NODE_PATH}/allocations",
     ],
 )
 async def test_one_trailing_slash_is_forgiven(api, path):
@@ -238,14 +229,14 @@ async def test_one_trailing_slash_is_forgiven(api, path):
 @pytest.mark.parametrize(
     ("method", "path", "clean_path"),
     [
-        case("V52", "GET", "//v1/nodes", "/v1/nodes"),
-        case("V52", "GET", "/v1///nodes//", "/v1/nodes"),
-        case("V52", "GET", "//v1//node/x", "/v1/node/x"),
-        case("V52", "PUT", "//v1/nodes", "/v1/nodes"),
-        case("V52", "DELETE", "//v1/job/web", "/v1/job/web"),
-        case("V52", "BREW", "//v1/nodes", "/v1/nodes"),
-        case("V52", "PUT", f"/{NODE_PATH}//eligibility", f"{NODE_PATH}/eligibility"),
-        case("V52", "GET", "//v1/x", "/v1/x"),
+        ("GET", "//v1/nodes", "/v1/nodes"),
+        ("GET", "/v1///nodes//", "/v1/nodes"),
+        ("GET", "//v1//node/x", "/v1/node/x"),
+        ("PUT", "//v1/nodes", "/v1/nodes"),
+        ("DELETE", "//v1/job/web", "/v1/job/web"),
+        ("BREW", "//v1/nodes", "/v1/nodes"),
+        ("PUT", f"/{NODE_PATH}//eligibility", f"{NODE_PATH}/eligibility"),
+        ("GET", "//v1/x", "/v1/x"),
     ],
 )
 async def test_doubled_slashes_are_one(api, method, path, clean_path):
@@ -260,22 +251,22 @@ async def test_doubled_slashes_are_one(api, method, path, clean_path):
 @pytest.mark.parametrize(
     ("method", "path"),
     [
-        case("H23", "GET", "/v1/node/"),
-        case("H23", "PUT", "//v1//node///drain/"),
-        case("H23", "PUT", "/v1/node"),
-        case("H23", "PUT", "/v1/node//drain"),
-        case("H23", "PUT", "/v1/node//eligibility"),
-        case("H23", "PUT", "/v1/node//purge"),
-        case("H23", "PUT", "/v1/node//evaluate"),
-        case("H23", "PUT", "/v1/node//heartbeat"),
-        case("H23", "GET", "/v1/node//allocations"),
+        ("GET", "/v1/node/"),
+        ("PUT", "//v1//node///drain/"),
+        ("PUT", "/v1/node"),
+        ("PUT", "/v1/node//drain"),
+        ("PUT", "/v1/node//eligibility"),
+        ("PUT", "/v1/node//purge"),
+        ("PUT", "/v1/node//evaluate"),
+        ("PUT", "/v1/node//heartbeat"),
+        ("GET", "/v1/node//allocations"),
     ],
 )
 async def test_a_missing_id_is_named(api, method, path):
     assert told(await api.ask(method, path, "{}")) == (400, "missing node ID")
 
 
-@pytest.mark.parametrize("path", [case("H24", path) for path in ("/v1/nodes", "/v1/x")])
+@pytest.mark.parametrize("path", ["/v1/nodes", "/v1/x"])
 async def test_gzip_is_used_when_it_is_named(api, path):
     answer = await api.get(path, {"Accept-Encoding": "deflate, gzip;q=0.5"})
     plain = await api.get(path)
@@ -287,7 +278,7 @@ async def test_gzip_is_used_when_it_is_named(api, path):
 
 @pytest.mark.parametrize(
     "value",
-    [case("H25", value) for value in ("gzip;q=0", "gzip; q=0.0", "*", "br", "")],
+    ["gzip;q=0", "gzip; q=0.0", "*", "br", ""],
 )
 async def test_gzip_is_not_used_otherwise(api, value):
     answer = await api.get("/v1/nodes", {"Accept-Encoding": value})
@@ -300,18 +291,18 @@ async def test_gzip_is_not_used_otherwise(api, value):
 @pytest.mark.parametrize(
     ("query", "text"),
     [
-        case("H26", "wait=60foo&index=1000", "Invalid wait time"),
-        case("H27", "wait=60s&index=foo", "Invalid index"),
-        case("H28", "wait=bad&index=bad", "Invalid wait time"),
-        case("H29", "index=-1", "Invalid index"),
-        case("H29", "index=%2B1", "Invalid index"),
-        case("H29", "index=1.5", "Invalid index"),
-        case("H29", "index=0x10", "Invalid index"),
-        case("H29", "index=1e3", "Invalid index"),
-        case("H29", "index=18446744073709551616", "Invalid index"),
-        case("H30", "wait=10", "Invalid wait time"),
-        case("H30", "wait=1d", "Invalid wait time"),
-        case("H35", "region=foo", "No path to region"),
+        ("wait=60foo&index=1000", "Invalid wait time"),
+        ("wait=60s&index=foo", "Invalid index"),
+        ("wait=bad&index=bad", "Invalid wait time"),
+        ("index=-1", "Invalid index"),
+        ("index=%2B1", "Invalid index"),
+        ("index=1.5", "Invalid index"),
+        ("index=0x10", "Invalid index"),
+        ("index=1e3", "Invalid index"),
+        ("index=18446744073709551616", "Invalid index"),
+        ("wait=10", "Invalid wait time"),
+        ("wait=1d", "Invalid wait time"),
+        ("region=foo", "No path to region"),
     ],
 )
 @pytest.mark.parametrize("path", READS)
@@ -326,26 +317,25 @@ async def test_a_bad_parameter_is_refused_on_every_read(api, path, query, text):
 @pytest.mark.parametrize(
     "query",
     [
-        case("H31", "wait="),
-        case("H31", "index="),
-        case("H31", "wait=0"),
-        case("H31", "wait=-5s"),
-        case("H32", "stale"),
-        case("H32", "consistent"),
-        case("H33", "stale=false"),
-        case("H34", "region=global"),
-        case("H34", "region="),
-        case("H36", "namespace=foo"),
-        case("H29", "index=000"),
-        case("Q1", "prefix=%zz"),
-        case("Q2", "index=0&index=foo"),
+        "wait=",
+        "index=",
+        "wait=0",
+        "wait=-5s",
+        "stale",
+        "consistent",
+        "stale=false",
+        "region=global",
+        "region=",
+        "namespace=foo",
+        "index=000",
+        "prefix=%zz",
+        "index=0&index=foo",
     ],
 )
 async def test_a_good_parameter_is_answered_at_once(api, query):
     assert (await api.get(f"/v1/nodes?{query}")).status == 200
 
 
-@rows("H35")
 async def test_a_write_for_another_region_is_refused(api):
     await api.register()
 
@@ -357,9 +347,7 @@ async def test_a_write_for_another_region_is_refused(api):
     assert (await api.read())["SchedulingEligibility"] == "eligible"
 
 
-@pytest.mark.parametrize(
-    "query", [case("H37", ""), case("H37", "?stale=false"), case("H37", "?consistent")]
-)
+@pytest.mark.parametrize("query", ["", "?stale=false", "?consistent"])
 async def test_without_a_leader_a_read_is_refused_in_the_end(api, query):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get(f"/v1/nodes{query}"))
@@ -377,7 +365,6 @@ async def test_without_a_leader_a_read_is_refused_in_the_end(api, query):
     assert "x-nodestate-outcome" not in answer.headers
 
 
-@rows("V27")
 async def test_a_read_waits_for_a_leader_that_comes(api):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get("/v1/nodes"))
@@ -392,9 +379,9 @@ async def test_a_read_waits_for_a_leader_that_comes(api):
 @pytest.mark.parametrize(
     ("contact_s", "is_caught_up", "status"),
     [
-        case("V27", 5.0, True, 200),
-        case("V27", 5.1, True, 503),
-        case("V27", 0.0, False, 503),
+        (5.0, True, 200),
+        (5.1, True, 503),
+        (0.0, False, 503),
     ],
 )
 async def test_a_read_is_as_old_as_the_setting_allows(
@@ -412,7 +399,7 @@ async def test_a_read_is_as_old_as_the_setting_allows(
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("tail", [case("H39", tail) for tail in WRITES])
+@pytest.mark.parametrize("tail", WRITES)
 async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
     await api.register()
     before = await api.get(f"{NODE_PATH}?stale")
@@ -433,7 +420,7 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
     assert (await api.get(f"{NODE_PATH}?stale")).body == before.body
 
 
-@pytest.mark.parametrize("tail", [case("H44", "drain"), case("H44", "eligibility")])
+@pytest.mark.parametrize("tail", ["drain", "eligibility"])
 @pytest.mark.parametrize("body", [None, "", " \n"])
 async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
@@ -446,22 +433,22 @@ async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
 @pytest.mark.parametrize(
     ("tail", "body"),
     [
-        case("H45", "drain", "{"),
-        case("H45", "eligibility", '{"Eligibility":'),
-        case("H48", "drain", '{"DrainSpec":{"Deadline":"1h"}}'),
-        case("H48", "drain", '{"DrainSpec":{"Deadline":1.5}}'),
-        case("H48", "drain", '{"DrainSpec":{"Deadline":1e9}}'),
-        case("H48", "drain", "[]"),
-        case("H48", "drain", '{"DrainSpec":{"Deadline":9223372036854775808}}'),
-        case("H48", "drain", '{"DrainSpec":{"Deadline":NaN}}'),
-        case("H48", "drain", '{"MarkEligible":1}'),
-        case("H48", "drain", '{"DrainSpec":null,}'),
-        case("H48", "drain", "{'DrainSpec':null}"),
-        case("H48", "drain", "garbage"),
-        case("H48", "eligibility", "5"),
-        case("H48", "eligibility", '{"Eligibility":5}'),
-        case("H48", "drain", "[" * 100_000),
-        case("H48", "drain", '{"DrainSpec":{"Deadline":' + "9" * 5000 + "}}"),
+        ("drain", "{"),
+        ("eligibility", '{"Eligibility":'),
+        ("drain", '{"DrainSpec":{"Deadline":"1h"}}'),
+        ("drain", '{"DrainSpec":{"Deadline":1.5}}'),
+        ("drain", '{"DrainSpec":{"Deadline":1e9}}'),
+        ("drain", "[]"),
+        ("drain", '{"DrainSpec":{"Deadline":9223372036854775808}}'),
+        ("drain", '{"DrainSpec":{"Deadline":NaN}}'),
+        ("drain", '{"MarkEligible":1}'),
+        ("drain", '{"DrainSpec":null,}'),
+        ("drain", "{'DrainSpec':null}"),
+        ("drain", "garbage"),
+        ("eligibility", "5"),
+        ("eligibility", '{"Eligibility":5}'),
+        ("drain", "[" * 100_000),
+        ("drain", '{"DrainSpec":{"Deadline":' + "9" * 5000 + "}}"),
     ],
 )
 async def test_a_malformed_body_changes_nothing(api, tail, body):
@@ -479,11 +466,11 @@ async def test_a_malformed_body_changes_nothing(api, tail, body):
 @pytest.mark.parametrize(
     "body",
     [
-        case("H46", '{"Eligibility":"ineligible"} trailing }'),
-        case("H46", '{"Eligibility":"ineligible"}{"Eligibility":"eligible"}'),
-        case("H47", ' \n\t{"eligibility" : "ineligible"}'),
-        case("H47", '{"ELIGIBILITY":"ineligible","Extra":[1]}'),
-        case("H47", '{"Eligibility":"eligible","eligibility":"ineligible"}'),
+        '{"Eligibility":"ineligible"} trailing }',
+        '{"Eligibility":"ineligible"}{"Eligibility":"eligible"}',
+        ' \n\t{"eligibility" : "ineligible"}',
+        '{"ELIGIBILITY":"ineligible","Extra":[1]}',
+        '{"Eligibility":"eligible","eligibility":"ineligible"}',
     ],
 )
 async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api, body):
@@ -493,7 +480,6 @@ async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api, body):
     assert (await api.read())["SchedulingEligibility"] == "ineligible"
 
 
-@rows("H49")
 async def test_names_are_written_as_they_are(api):
     await api.register(Name="<>&é/\u2028")
 
@@ -502,7 +488,6 @@ async def test_names_are_written_as_they_are(api):
     assert '"<>&é/\\u2028"' in body
 
 
-@rows("G10")
 async def test_the_order_in_which_a_request_is_judged(api):
     """Spec 1.5: a broken body before a bad id, a bad word before an unknown node."""
     bad_id = await api.put("/v1/node/short/eligibility", "{")

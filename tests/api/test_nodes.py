@@ -11,7 +11,6 @@ from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import told
 from tests.api.working import run_job
 from tests.build import node_body
-from tests.conformance.rows import case, rows
 from tests.fakes import Uncopied
 
 ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0}
@@ -26,7 +25,6 @@ async def ids(api, query):
 # List
 
 
-@rows("L2", "L12")
 async def test_the_list_has_every_node_by_the_bytes_of_its_id(api):
     for start in ("ffffffff", "0000000a", "AAAAAAAA", "99999999"):
         await api.register(start + NODE_ID[8:])
@@ -36,7 +34,6 @@ async def test_the_list_has_every_node_by_the_bytes_of_its_id(api):
     assert starts == ["0000000a", "99999999", "AAAAAAAA", "ffffffff"]
 
 
-@rows("L3", "L4", "L5", "L11")
 async def test_a_prefix_selects_nodes_by_id_at_the_tables_index(api):
     await api.register("11110000" + NODE_ID[8:])
     await api.register("11220000" + NODE_ID[8:])
@@ -53,12 +50,12 @@ async def test_a_prefix_selects_nodes_by_id_at_the_tables_index(api):
 @pytest.mark.parametrize(
     ("prefix", "text"),
     [
-        case("L6", "123", "Input (without hyphens) must be even length"),
-        case("L6", "1234567-", "Input (without hyphens) must be even length"),
-        case("L7", "zz", "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
-        case("L7", "%C3%A9", "Invalid UUID: encoding/hex: invalid byte: U+00C3 'Ã'"),
-        case("L8", "1" * 37, "Invalid UUID length. UUID have 36 characters; got 37"),
-        case("L9", "------", 'UUID should have maximum of 4 "-"; got 6'),
+        ("123", "Input (without hyphens) must be even length"),
+        ("1234567-", "Input (without hyphens) must be even length"),
+        ("zz", "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
+        ("%C3%A9", "Invalid UUID: encoding/hex: invalid byte: U+00C3 'Ã'"),
+        ("1" * 37, "Invalid UUID length. UUID have 36 characters; got 37"),
+        ("------", 'UUID should have maximum of 4 "-"; got 6'),
     ],
 )
 async def test_a_malformed_prefix_is_refused(api, prefix, text):
@@ -69,16 +66,13 @@ async def test_a_malformed_prefix_is_refused(api, prefix, text):
 @pytest.mark.parametrize(
     "prefix",
     [
-        case("L10", prefix)
-        for prefix in (
-            "F7476465",
-            "f747-6465",
-            NODE_ID,
-            NODE_ID.replace("-", ""),
-            "----",
-            "",
-            "f7476465-",
-        )
+        "F7476465",
+        "f747-6465",
+        NODE_ID,
+        NODE_ID.replace("-", ""),
+        "----",
+        "",
+        "f7476465-",
     ],
 )
 async def test_a_prefix_ignores_hyphens_and_case(api, prefix):
@@ -87,7 +81,6 @@ async def test_a_prefix_ignores_hyphens_and_case(api, prefix):
     assert await ids(api, f"prefix={prefix}") == [NODE_ID]
 
 
-@rows("L14", "L15", "L16")
 async def test_a_stub_shows_version_drain_and_drivers(api):
     await api.register(
         Attributes={"nomad.version": "1.2.3"}, Drivers={"docker": {"Detected": True}}
@@ -127,7 +120,6 @@ async def six(api):
 
 
 @pytest.mark.slow
-@rows("L17")
 async def test_a_page_longer_than_one_slice_omits_no_node(api):
     """Reading is cut into slices; the page must not show where."""
     everyone = [f"{number:08x}{NODE_ID[8:]}" for number in range(300)]
@@ -150,16 +142,15 @@ async def test_a_page_longer_than_one_slice_omits_no_node(api):
 @pytest.mark.parametrize(
     ("expression", "found"),
     [
-        case("L18", 'Datacenter == "dc3"', [1, 3, 5]),
-        case("L20", 'Meta["foo"] == "bar"', [4]),
-        case("L19", 'Status != "ready"', [0, 1, 2]),
+        ('Datacenter == "dc3"', [1, 3, 5]),
+        ('Meta["foo"] == "bar"', [4]),
+        ('Status != "ready"', [0, 1, 2]),
     ],
 )
 async def test_a_filter_is_evaluated_on_the_full_node(api, six, expression, found):
     assert await ids(api, f"filter={quote(expression)}") == [six[n] for n in found]
 
 
-@rows("L19")
 async def test_per_page_counts_only_nodes_that_match_the_filter(api, six):
     expression = quote('Status != "ready"')
 
@@ -169,10 +160,7 @@ async def test_per_page_counts_only_nodes_that_match_the_filter(api, six):
     assert answer.headers["x-nomad-nexttoken"] == six[2]
 
 
-@rows("L21", "L22")
-@pytest.mark.parametrize(
-    "word", [case("C79", word) for word in ("true", "True", "TRUE", "t", "T", "1")]
-)
+@pytest.mark.parametrize("word", ["true", "True", "TRUE", "t", "T", "1"])
 async def test_the_os_and_resources_parameters_add_fields_to_stubs(api, word):
     await api.register(Attributes={"os.name": "debian", "x": "y"})
 
@@ -187,10 +175,9 @@ async def test_the_os_and_resources_parameters_add_fields_to_stubs(api, word):
 
 
 @pytest.mark.sweep
-@rows("L21", "L22")
 @pytest.mark.parametrize(
     "word",
-    [case("C79", word) for word in ("false", "False", "FALSE", "f", "F", "0", "")],
+    ["false", "False", "FALSE", "f", "F", "0", ""],
 )
 async def test_stubs_omit_os_and_resources_unless_requested(api, word):
     await api.register()
@@ -221,7 +208,6 @@ async def test_one_changed_node_costs_one_encoding(api, six):
 # Read
 
 
-@rows("R1", "R2", "R3", "R4", "R5")
 async def test_a_node_is_read_as_registered(api):
     written = await api.register()
 
@@ -239,11 +225,11 @@ async def test_a_node_is_read_as_registered(api):
 @pytest.mark.parametrize(
     ("node_id", "text"),
     [
-        case("R8", "12345678", "UUID must be 36 characters"),
-        case("R8", "1" * 37, "UUID must be 36 characters"),
-        case("R8", "allocations", "UUID must be 36 characters"),
-        case("R10", "1234-5678-1234-5678-1234-56781234567", 'UUID should have maximum of 4 "-"; got 5'),
-        case("R11", "z1111111-2222-3333-4444-555555555555", "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
+        ("12345678", "UUID must be 36 characters"),
+        ("1" * 37, "UUID must be 36 characters"),
+        ("allocations", "UUID must be 36 characters"),
+        ("1234-5678-1234-5678-1234-56781234567", 'UUID should have maximum of 4 "-"; got 5'),
+        ("z1111111-2222-3333-4444-555555555555", "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
     ],
 )  # fmt: skip
 async def test_a_malformed_id_is_refused(api, node_id, text):
@@ -253,7 +239,6 @@ async def test_a_malformed_id_is_refused(api, node_id, text):
     assert answer.nomad_headers() == set()
 
 
-@rows("R9")
 async def test_a_node_id_ignores_case_and_the_position_of_hyphens(api):
     await api.register()
 
@@ -261,7 +246,6 @@ async def test_a_node_id_ignores_case_and_the_position_of_hyphens(api):
         assert (await api.read(other))["ID"] == NODE_ID
 
 
-@rows("R12", "V33", "V53")
 async def test_fields_omitted_at_registration_are_empty_null_or_zero(api):
     await api.register()
 
@@ -275,7 +259,6 @@ async def test_fields_omitted_at_registration_are_empty_null_or_zero(api):
     assert node["ReservedResources"]["Networks"] == {"ReservedHostPorts": ""}
 
 
-@rows("R13", "V40")
 async def test_an_empty_meta_is_a_map_and_other_empty_maps_are_null(api):
     await api.register(Meta={}, Links={}, Drivers={"java": {"Attributes": {}}})
 
@@ -286,7 +269,6 @@ async def test_an_empty_meta_is_a_map_and_other_empty_maps_are_null(api):
     assert stub["Drivers"] == node["Drivers"]
 
 
-@rows("R14")
 async def test_device_attributes_have_all_five_keys(api):
     device = {"Vendor": "v", "Attributes": {"mem": {"Int": 4, "Unit": "MiB"}}}
     await api.register(NodeResources={"Devices": [device]})
@@ -300,7 +282,6 @@ async def test_device_attributes_have_all_five_keys(api):
 # Evaluate and purge
 
 
-@rows("E1", "D20", "P3", "G10", "N15", "V1")
 @pytest.mark.parametrize(
     "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
 )
@@ -313,7 +294,6 @@ async def test_a_write_to_a_missing_node_is_404(api, tail):
     assert answer.outcome == "none"
 
 
-@rows("E1", "D20", "P4", "G10", "N16", "V2")
 @pytest.mark.parametrize(
     "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
 )
@@ -327,8 +307,7 @@ async def test_a_write_to_a_malformed_id_is_400(api, tail):
     assert api.proposer.commands == []
 
 
-@rows("E2", "E7")
-@pytest.mark.parametrize("body", [case("E9", None), case("E9", "garbage")])
+@pytest.mark.parametrize("body", [None, "garbage"])
 async def test_evaluating_a_node_without_jobs_writes_nothing(api, body):
     await api.register()
 
@@ -415,7 +394,6 @@ async def test_an_idempotent_purge_compares_only_the_reason_of_its_body(api):
     assert [one.status for one in answers] == [200, 200, 422]
 
 
-@rows("P1", "P2", "P5")
 async def test_a_purged_node_is_gone(api):
     await api.register()
 
@@ -443,10 +421,7 @@ async def test_a_purged_node_is_gone(api):
 # Drain
 
 
-@rows("D2", "D3", "D4", "D21")
-@pytest.mark.parametrize(
-    "deadline", [case("D1", 10_000_000_000), case("D13", 0), case("D13", -1)]
-)
+@pytest.mark.parametrize("deadline", [10_000_000_000, 0, -1])
 async def test_a_drain_starts(api, deadline):
     await api.register()
 
@@ -486,10 +461,7 @@ async def test_drain_meta_has_a_size_limit(api, length, status):
         )
 
 
-@rows("D7")
-@pytest.mark.parametrize(
-    "body", [case("D6", '{"DrainSpec":null}'), case("D14", "null"), case("D10", "{}")]
-)
+@pytest.mark.parametrize("body", ['{"DrainSpec":null}', "null", "{}"])
 async def test_a_canceled_drain_leaves_the_node_ineligible(api, body):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
@@ -501,7 +473,6 @@ async def test_a_canceled_drain_leaves_the_node_ineligible(api, body):
     assert node["SchedulingEligibility"] == "ineligible"
 
 
-@rows("D11", "D12")
 async def test_mark_eligible_applies_only_when_a_drain_is_canceled(api):
     await api.register()
 
@@ -521,8 +492,7 @@ async def test_a_misspelt_spec_does_not_end_a_drain(api):
     assert (await api.read())["Drain"]
 
 
-@rows("V15")
-@pytest.mark.parametrize("tail", [case("D15", "drain"), case("G9", "eligibility")])
+@pytest.mark.parametrize("tail", ["drain", "eligibility"])
 @pytest.mark.parametrize("other", [OTHER_ID, "short"])
 async def test_a_body_for_another_node_is_refused(api, tail, other):
     await api.register()
@@ -535,7 +505,6 @@ async def test_a_body_for_another_node_is_refused(api, tail, other):
     assert (await api.get(NODE_PATH)).body == before
 
 
-@rows("D15")
 @pytest.mark.parametrize("tail", ["drain", "eligibility"])
 async def test_a_body_for_the_same_node_is_fine(api, tail):
     await api.register()
@@ -548,8 +517,8 @@ async def test_a_body_for_the_same_node_is_fine(api, tail):
 @pytest.mark.parametrize(
     ("word", "drains"),
     [
-        *(case("D16", word, True) for word in ("true", "True", "1", "t")),
-        *(case("D17", word, False) for word in ("false", "False", "0", "f")),
+        *((word, True) for word in ("true", "True", "1", "t")),
+        *((word, False) for word in ("false", "False", "0", "f")),
     ],
 )
 async def test_the_legacy_enable_parameter_ignores_a_bad_body(api, word, drains):
@@ -569,8 +538,8 @@ async def test_the_legacy_enable_parameter_ignores_a_bad_body(api, word, drains)
 @pytest.mark.parametrize(
     ("word", "text"),
     [
-        case("D18", "maybe", "invalid enable value"),
-        case("D19", "", "Request body is empty"),
+        ("maybe", "invalid enable value"),
+        ("", "Request body is empty"),
     ],
 )
 async def test_a_legacy_enable_parameter_that_is_not_boolean_is_refused(
@@ -584,16 +553,15 @@ async def test_a_legacy_enable_parameter_that_is_not_boolean_is_refused(
 # Eligibility
 
 
-@rows("V3")
 @pytest.mark.parametrize(
     ("body", "word"),
     [
-        case("G3", '{"Eligibility":"foo"}', '"foo"'),
-        case("G3", '{"Eligibility":"a\\"b"}', '"a\\"b"'),
-        case("G4", '{"Eligibility":"ELIGIBLE"}', '"ELIGIBLE"'),
-        case("G4", '{"Eligibility":null}', '""'),
-        case("G4", "{}", '""'),
-        case("G4", "null", '""'),
+        ('{"Eligibility":"foo"}', '"foo"'),
+        ('{"Eligibility":"a\\"b"}', '"a\\"b"'),
+        ('{"Eligibility":"ELIGIBLE"}', '"ELIGIBLE"'),
+        ('{"Eligibility":null}', '""'),
+        ("{}", '""'),
+        ("null", '""'),
     ],
 )
 async def test_an_invalid_eligibility_is_refused(api, body, word):
@@ -605,7 +573,6 @@ async def test_an_invalid_eligibility_is_refused(api, body, word):
     assert answer.text == f"invalid scheduling eligibility {word}"
 
 
-@rows("G5", "V4")
 async def test_a_draining_node_stays_closed(api):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
@@ -619,7 +586,6 @@ async def test_a_draining_node_stays_closed(api):
     assert answer.outcome == "none"
 
 
-@rows("G6")
 async def test_unchanged_eligibility_writes_nothing(api):
     await api.register()
     before = (await api.get(NODE_PATH)).body
@@ -630,7 +596,6 @@ async def test_unchanged_eligibility_writes_nothing(api):
     assert (await api.get(NODE_PATH)).body == before
 
 
-@rows("G8")
 async def test_a_node_event_in_the_body_is_refused(api):
     await api.register()
     body = {"Eligibility": "ineligible", "NodeEvent": {}}

@@ -18,7 +18,6 @@ from tests import build
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
 from tests.api.guarding import KINDS, told
 from tests.api.working import run_job
-from tests.conformance.rows import rows
 
 NO_UUID = "lookup failed: index error: UUID must be 36 characters"
 NO_PREFIX = "lookup failed: index error: Input (without hyphens) must be even length"
@@ -241,7 +240,6 @@ async def test_one_write_too_many_is_told_so(make_api):
     assert (await api.put(f"{NODE_PATH}/evaluate")).status == 200
 
 
-@rows("X10")
 async def test_without_acls_any_token_is_accepted(api):
     await api.register()
 

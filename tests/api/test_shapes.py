@@ -54,7 +54,6 @@ from nodestate.model.node import (
 )
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.wire.work import TaskStateShown
-from tests.conformance.rows import case, rows
 
 
 @pytest.mark.parametrize(
@@ -104,7 +103,6 @@ def test_what_is_reserved_is_there_in_the_old_form_too():
     ("http_addr", "address"),
     [("a:1", "a"), ("[::1]:1", "::1"), ("::1", ""), ("a", ""), ("", ""), ("[::1]", "")],
 )
-@rows("L13")
 def test_the_address_is_the_host_or_nothing(http_addr, address):
     assert json.loads(encode_stub(Node(http_addr=http_addr)))["Address"] == address
 
@@ -284,7 +282,6 @@ QuotaLimitReached SnapshotIndex Status StatusDescription TriggeredBy Type Wait W
 """
 
 
-@pytest.mark.row("D6")
 def test_an_evaluation_has_every_key_and_no_other():
     shown = json.loads(encode_evaluation(Evaluation(id="e1", job_id="web")))
 
@@ -426,7 +423,7 @@ SECOND_NS = 1_000_000_000
 @pytest.mark.parametrize(
     ("event", "text"),
     [
-        case("A5", TaskEvent(type="Started"), "Task started by client"),
+        (TaskEvent(type="Started"), "Task started by client"),
         (TaskEvent(type="Received"), "Task received by client"),
         (TaskEvent(type="Task Setup", message="Building Task Directory"), "Building Task Directory"),
         (TaskEvent(type="of a later version", message="as it is"), "as it is"),

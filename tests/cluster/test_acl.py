@@ -7,7 +7,6 @@ import pytest
 
 from cluster.workload.fleet import make_node, node_id
 from tests.cluster.running import Answer
-from tests.conformance.rows import rows
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +38,6 @@ async def everywhere(cluster, method, path, secret="", body=None):
     return await asyncio.gather(*asked)
 
 
-@rows("ACL-9.1", "ACL-9.5", "ACL-9.6", "ACL-9.9")
 async def test_who_may_do_what_is_one_thing_on_all_servers(guarded):
     manager = await check_bootstrap(guarded)
     first, second, third = guarded.servers

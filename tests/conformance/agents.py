@@ -1,4 +1,4 @@
-"""A node's agent, as short as the checklist needs it."""
+"""A node's agent, as short as these tests need it."""
 
 import threading
 import uuid

@@ -1,4 +1,4 @@
-"""Servers for the checklist: one that all tests share, and odd ones for a few.
+"""Real servers: one that all tests share, and odd ones for a few.
 
 What requests mean is tested in process, in `tests/api`. Here is what needs the whole server
 (its log, timers, drainer and scheduler), and a sample of the rest.

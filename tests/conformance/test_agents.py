@@ -3,7 +3,6 @@
 import pytest
 
 from tests.conformance.agents import Agent, registered
-from tests.conformance.rows import rows
 from tests.real_server import running_server
 
 TTL_NS_MIN = 10_000_000_000
@@ -14,7 +13,6 @@ def has_ttl(answer):
     return bool(TTL_NS_MIN <= answer.json["HeartbeatTTL"] <= TTL_NS_MAX)
 
 
-@rows("N7", "N14")
 def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
     agent = Agent(server)
 
@@ -27,7 +25,6 @@ def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
 
 
 @pytest.mark.slow
-@rows("N18", "N19", "NE7")
 def test_a_silent_node_goes_down_and_comes_back(restless_server):
     agent = registered(restless_server)
 
@@ -42,7 +39,6 @@ def test_a_silent_node_goes_down_and_comes_back(restless_server):
 
 
 @pytest.mark.slow
-@rows("N24")
 def test_a_new_leader_starts_a_timer_for_every_node(tmp_path):
     """A node that never speaks again after a restart goes down all the same."""
     with running_server(tmp_path) as server:

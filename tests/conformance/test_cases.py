@@ -1,8 +1,4 @@
-"""What went wrong in systems like this one, each as one small story on a real server.
-
-The number in a docstring is the case's, so that a story is found again from the list
-that it comes from. What the checklist's tests show already is not shown again here.
-"""
+"""What went wrong in systems like this one, each as one small story on a real server."""
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor

@@ -9,12 +9,10 @@ import pytest
 
 from nodestate.testing import running_cluster
 from tests.conformance.agents import Agent
-from tests.conformance.rows import rows
 from tests.waiting import until
 
 
 @pytest.mark.slow
-@rows("H5", "H38")
 def test_without_a_leader_a_stale_read_is_answered_at_once():
     """By a server that was restarted alone, with what it had served before."""
     with running_cluster(3) as cluster:
@@ -51,7 +49,6 @@ def test_a_server_that_never_had_a_leader_does_not_say_that_the_fleet_is_empty(
 
 
 @pytest.mark.slow
-@rows("H37")
 @pytest.mark.parametrize("query", ["", "?stale=false", "?consistent"])
 def test_without_a_leader_a_read_is_refused(leaderless_server, query):
     """V5, V27: 503, and when to come again."""
@@ -64,7 +61,6 @@ def test_without_a_leader_a_read_is_refused(leaderless_server, query):
 
 
 @pytest.mark.slow
-@rows("H39")
 def test_without_a_leader_a_write_is_refused_and_not_done(leaderless_server):
     agent = Agent(leaderless_server)
 
@@ -85,7 +81,6 @@ def test_without_a_leader_a_write_is_refused_and_not_done(leaderless_server):
         assert answer.elapsed_s < 5
 
 
-@rows("H19")
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 def test_put_and_post_do_the_same(server, method):
     agent = Agent(server)

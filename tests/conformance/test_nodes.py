@@ -5,7 +5,6 @@ from urllib.parse import quote
 import pytest
 
 from tests.conformance.agents import registered
-from tests.conformance.rows import rows
 
 # Sections 12.6 and 12.8: drains of nodes that run nothing, and eligibility.
 
@@ -16,8 +15,6 @@ OPENED = "Node marked as eligible for scheduling"
 ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0}
 
 
-@pytest.mark.row("EV11", "DR52")
-@rows("D1", "D2", "D3", "D21", "D22")
 @pytest.mark.parametrize(
     "deadline", [10_000_000_000, 600_000_000_000, 0, -1, -5_000_000_000, 1, 1000]
 )
@@ -38,7 +35,6 @@ def test_an_empty_node_drains_at_once_and_stays_ineligible(server, deadline):
     assert complete_event["CreateIndex"] == node["ModifyIndex"] > answer.index
 
 
-@rows("G1", "G2", "G7")
 def test_each_eligibility_change_adds_a_node_event_and_returns_the_new_index(server):
     """V9: the answer has the node's new index."""
     agent = registered(server)
@@ -60,7 +56,6 @@ def test_each_eligibility_change_adds_a_node_event_and_returns_the_new_index(ser
     assert node["ModifyIndex"] == answers[1].index > answers[0].index
 
 
-@rows("G1")
 def test_a_down_node_can_be_marked_ineligible(server):
     agent = registered(server, Status="down")
 

@@ -5,7 +5,6 @@ import time
 import pytest
 
 from tests.conformance.agents import read_during
-from tests.conformance.rows import case, rows
 from tests.conformance.works import Site
 
 COMPLETE = "Node drain complete"
@@ -21,7 +20,6 @@ def site(server):
 # Allocations
 
 
-@rows("A7")
 def test_keys_without_a_value_are_there(site):
     """V35."""
     (one,) = site.placed(site.submit())
@@ -33,8 +31,6 @@ def test_keys_without_a_value_are_there(site):
     assert one["RescheduleTracker"] is one["PreemptedAllocations"] is None
 
 
-@rows("A11")
-@pytest.mark.row("AL14")
 def test_a_reader_waits_for_an_allocation_that_is_placed(site):
     path = f"{site.list_path}?index={site.server.get(site.list_path).index}&wait=10m"
 
@@ -47,7 +43,6 @@ def test_a_reader_waits_for_an_allocation_that_is_placed(site):
 # Evaluations
 
 
-@rows("E3")
 def test_a_node_with_an_allocation_is_evaluated_for_its_job(site):
     job_id = site.run()
     node = site.agent.read()
@@ -64,7 +59,6 @@ def test_a_node_with_an_allocation_is_evaluated_for_its_job(site):
     assert made["Status"] in {"pending", "complete"}
 
 
-@rows("E4")
 def test_a_system_job_is_looked_at_as_well(site):
     site.run()
     site.submit("system")
@@ -74,10 +68,7 @@ def test_a_system_job_is_looked_at_as_well(site):
     assert [made["Type"] for made in site.evaluated(answer)] == ["service", "system"]
 
 
-@rows("E5", "E6")
-@pytest.mark.parametrize(
-    ("job_type", "count"), [case("E5", "service", 2), case("E6", "system", 1)]
-)
+@pytest.mark.parametrize(("job_type", "count"), [("service", 2), ("system", 1)])
 def test_each_job_is_looked_at_once(site, job_type, count):
     site.run(job_type, count)
 
@@ -86,7 +77,6 @@ def test_each_job_is_looked_at_once(site, job_type, count):
     assert [made["Type"] for made in site.evaluated(answer)] == [job_type]
 
 
-@rows("D8")
 def test_a_node_that_is_opened_again_is_looked_at(site):
     site.submit("system")
     site.run()
@@ -101,7 +91,6 @@ def test_a_node_that_is_opened_again_is_looked_at(site):
     assert node["Events"][-1]["Message"] == "Node drain disabled"
 
 
-@rows("N10", "N11", "N12")
 def test_a_system_job_is_looked_at_whenever_its_node_comes_or_goes(server):
     site = Site(server)
     site.submit("system")
@@ -122,7 +111,6 @@ def test_a_system_job_is_looked_at_whenever_its_node_comes_or_goes(server):
 # Drains
 
 
-@rows("D24")
 def test_a_system_allocation_holds_no_drain_up(site):
     job_id = site.run("system")
 
@@ -134,8 +122,7 @@ def test_a_system_allocation_holds_no_drain_up(site):
     assert (one["DesiredStatus"], one["ClientStatus"]) == ("run", "running")
 
 
-@rows("D25", "D26")
-@pytest.mark.parametrize("job_type", [case("D25", "service"), case("D26", "batch")])
+@pytest.mark.parametrize("job_type", ["service", "batch"])
 def test_what_runs_holds_a_drain_up_until_it_is_over(site, job_type):
     job_id = site.run(job_type)
 
@@ -152,8 +139,7 @@ def test_what_runs_holds_a_drain_up_until_it_is_over(site, job_type):
     assert node["Events"][-1]["Details"] is None
 
 
-@rows("D27", "D28")
-@pytest.mark.parametrize("deadline", [case("D27", 1_000_000_000), case("D28", -1)])
+@pytest.mark.parametrize("deadline", [1_000_000_000, -1])
 def test_a_deadline_ends_a_drain_that_is_held_up(site, deadline):
     job_id = site.run("batch")
     started_s = time.monotonic()
@@ -168,7 +154,6 @@ def test_a_deadline_ends_a_drain_that_is_held_up(site, deadline):
     assert one["DesiredDescription"] == "alloc is being migrated"
 
 
-@rows("D29")
 def test_what_was_on_a_node_that_goes_down_while_it_drains_is_lost(site):
     job_id = site.run()
     site.agent.drain({"Deadline": 0})

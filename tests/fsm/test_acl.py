@@ -48,7 +48,6 @@ from nodestate.model.outcome import (
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
 from tests.build import id_of, new_state, set_version
-from tests.conformance.rows import rows
 from tests.fsm.acls import (
     A1,
     A2,
@@ -348,7 +347,6 @@ def test_the_first_token_may_do_everything():
     assert log.state.table_index("acl_bootstrap") == log.index
 
 
-@rows("ACL-9.1")
 def test_of_two_who_bootstrap_at_once_one_gets_a_token():
     log = Log(bootstrap(1))
     first = log.index
@@ -545,7 +543,6 @@ def test_whatever_is_asked_the_tables_fit_each_other(version, commands):
         assert state.acl_token_of(secret.reveal()) is state.acl_tokens[accessor_id]
 
 
-@rows("ACL-9.7")
 def test_no_secret_shows_in_an_event_a_command_an_outcome_or_a_listing():
     log = Log()
     shown = []

@@ -81,7 +81,6 @@ def log():
 # Reports
 
 
-@pytest.mark.row("M7", "AL1")
 def test_a_report_moves_the_index_but_not_the_agents(log):
     before = log.alloc("a-1")
 
@@ -208,7 +207,6 @@ def test_the_last_word_of_a_report_holds(log):
     assert log.alloc("a-1").client_status == "complete"
 
 
-@pytest.mark.row("AL12")
 def test_an_unknown_or_foreign_allocation_is_passed_over(log):
     told = log.accept(report(reported("none"), reported("a-3"), reported("a-1")))
 
@@ -298,7 +296,6 @@ def test_a_delayed_report_does_not_undo_a_newer_one(log, version, sent, times, w
 # Health
 
 
-@pytest.mark.row("AL9")
 def test_health_has_the_index_at_which_it_was_told(log):
     log.accept(report(reported("a-1", deployment_status=HEALTHY)))
 
@@ -307,7 +304,6 @@ def test_health_has_the_index_at_which_it_was_told(log):
     )
 
 
-@pytest.mark.row("AL10", "AL11")
 @pytest.mark.parametrize(
     "told", [None, DeploymentStatus(), replace(HEALTHY, timestamp=Timestamp(9))]
 )
@@ -339,7 +335,6 @@ def test_health_may_change(log):
 # Evaluations that a report calls for
 
 
-@pytest.mark.row("AL3")
 def test_two_failures_of_a_job_call_for_one_evaluation(log):
     told = log.accept(report(reported("a-1", "failed"), reported("a-2", "failed")))
 
@@ -350,7 +345,6 @@ def test_two_failures_of_a_job_call_for_one_evaluation(log):
     assert told.eval_create_index == told.index == log.index
 
 
-@pytest.mark.row("AL4")
 def test_a_failure_with_no_attempts_left_calls_for_none(log):
     events = (RescheduleEvent(reschedule_time=START_NS - 1),)
     log.state.put(
@@ -382,7 +376,6 @@ def test_a_failure_of_a_group_that_is_gone_calls_for_none(log):
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 
 
-@pytest.mark.row("AL5")
 def test_an_orphan_that_runs_is_looked_at(log):
     log.accept(stop_job(is_purge=True))
 
@@ -425,7 +418,6 @@ def test_of_many_reports_each_is_accepted_or_refused_by_itself(log):
 # Marks
 
 
-@pytest.mark.row("AL19", "AL20")
 def test_an_operators_mark_and_its_evaluation_are_one_entry(log):
     before = log.alloc("a-1")
 
@@ -476,7 +468,6 @@ def test_an_operator_is_told_of_an_unknown_allocation(log):
     assert (refused.code, refused.reason) == (RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)  # fmt: skip
 
 
-@pytest.mark.row("D5")
 def test_marks_of_a_drain_make_one_evaluation_per_job(log):
     log.accept(drain(-1))
 
@@ -499,7 +490,6 @@ def test_marks_that_are_there_make_no_evaluation(log):
     assert log.accept(mark("a-1", is_drain=True)).index == 0
 
 
-@pytest.mark.row("M2")
 def test_paced_marks_keep_to_what_the_group_lets_go(log):
     for id_, node_key in (("a-1", N1), ("a-2", N1), ("a-3", N2)):
         log.accept(healthy(id_, node_key))
@@ -559,7 +549,6 @@ def test_paced_marks_of_a_purged_job_do_nothing(log):
     assert outcome.index == 0
 
 
-@pytest.mark.row("W7")
 def test_a_report_of_a_node_that_is_gone_spoils_no_others():
     log = WorkLog(register_job())
     log.place(placement("a-1"), placement("a-2", N2))
@@ -575,7 +564,6 @@ def test_a_report_of_a_node_that_is_gone_spoils_no_others():
     assert log.alloc("a-2").client_status == "complete"
 
 
-@pytest.mark.row("DR37")
 @pytest.mark.parametrize(
     ("kind", "is_system_ignored", "is_marked"),
     [

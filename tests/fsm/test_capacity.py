@@ -29,7 +29,6 @@ from nodestate.model.node import (
     Port,
 )
 from tests.build import allocation, node_resources, sized_node
-from tests.conformance.rows import example_of
 
 ADDRESS = "10.0.0.1"
 ETH0 = NetworkResource(device="eth0", cidr="10.0.0.1/32", ip=ADDRESS, mbits=1000)
@@ -61,15 +60,13 @@ FILLING = allocation_with(1000, 1024, 5000)
 @pytest.mark.parametrize(
     ("allocations", "shortfall"),
     [
-        example_of("RK7", [FILLING], None),
-        example_of("RK7:two", [FILLING, FILLING], "cpu"),
-        example_of(
-            "RK8", [FILLING, allocation_with(1000, 1024, 5000, client="complete")], None
-        ),
-        example_of(
-            "RK8:lost",
+        ([FILLING], None),
+        pytest.param([FILLING, FILLING], "cpu", id="two"),
+        ([FILLING, allocation_with(1000, 1024, 5000, client="complete")], None),
+        pytest.param(
             [FILLING, allocation_with(1000, 1024, 5000, client="lost")],
             None,
+            id="lost",
         ),
         ([allocation_with(1001, 0, 0)], "cpu"),
         ([allocation_with(1000, 1025, 5001)], "memory"),
@@ -94,8 +91,8 @@ def test_what_is_left_is_what_was_there_without_what_is_kept_and_taken():
 @pytest.mark.parametrize(
     ("networks", "shortfall"),
     [
-        example_of("RK9", [{"static": [80]}, {"static": [80]}], "reserved port collision"),
-        example_of("RK10", [{"static": [22]}], "reserved port collision"),
+        ([{"static": [80]}, {"static": [80]}], "reserved port collision"),
+        ([{"static": [22]}], "reserved port collision"),
         ([{"static": [80]}, {"static": [81]}], None),
         ([{"static": [80]}, {"static": [80], "ip": "10.0.0.2"}], None),
         ([{"static": [80, 80]}], "reserved port collision"),

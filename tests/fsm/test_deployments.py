@@ -46,7 +46,6 @@ from tests.planning.works import NEVER, SECOND_NS
 from tests.steps import finish
 
 
-@pytest.mark.row("DP40")
 def test_each_healthy_allocation_starts_the_progress_deadline_again():
     cluster = updating()
     cluster.wait(DEADLINE_S - 1)
@@ -63,7 +62,6 @@ def test_each_healthy_allocation_starts_the_progress_deadline_again():
     assert cluster.deployment.status_description == FAILED_DEADLINE
 
 
-@pytest.mark.row("DP44", "W21")
 def test_a_pause_stops_the_deadline_and_a_resume_restores_the_description():
     cluster = updating(canary=1)
     cluster.ask(PauseDeployment, is_paused=True)
@@ -93,7 +91,6 @@ def test_an_allocation_without_a_second_chance_fails_the_deployment(new):
     assert cluster.versions() == [0] * 3
 
 
-@pytest.mark.row("W23")
 def test_a_failed_deployment_stays_failed_when_all_becomes_healthy():
     cluster = updating(count=1)
     cluster.ask(FailDeployment)
@@ -167,7 +164,6 @@ def test_a_promotion_writes_the_chosen_groups_and_their_live_canaries():
     )
 
 
-@pytest.mark.row("W24")
 def test_an_operator_can_overrule_an_unhealthy_verdict():
     cluster = updating(health_check="manual")
     (new,) = cluster.unjudged()
@@ -193,7 +189,6 @@ def test_an_operator_can_overrule_an_unhealthy_verdict():
 
 
 @pytest.mark.sweep
-@pytest.mark.row("DP82", "W26", "W28")
 @pytest.mark.parametrize(
     "ask",
     [
@@ -278,7 +273,6 @@ def test_a_revert_to_a_version_without_an_update_block_is_paced():
     assert cluster.versions() == [2, 1, 1, 1]
 
 
-@pytest.mark.row("W25")
 @pytest.mark.parametrize(
     ("kind", "fields"),
     [(RevertJob, {"version": 0}), (ScaleJob, {"group": "web", "count": 5})],
@@ -294,7 +288,6 @@ def test_a_reverted_or_scaled_version_is_stable_only_once_it_has_run(kind, field
     assert (before.version, before.stable, cluster.job.stable) == (2, False, True)
 
 
-@pytest.mark.row("W30")
 def test_marking_an_old_version_leaves_the_current_one():
     cluster = updating()
     current = cluster.rest().state.jobs[JOB]
@@ -305,7 +298,6 @@ def test_marking_an_old_version_leaves_the_current_one():
     assert [one.stable for one in cluster.state.history_of(current)] == [True, False]
 
 
-@pytest.mark.row("DP71")
 def test_the_only_stable_version_is_kept():
     cluster = running(service(count=0))
     cluster.ask(SetJobStability, version=0, is_stable=True)

@@ -19,7 +19,6 @@ from nodestate.model.node import (
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.build import SECOND_NS
-from tests.conformance.rows import case, rows
 from tests.fsm.entries import (
     FIRST_INDEX,
     N1,
@@ -58,8 +57,6 @@ def ended(log, **fields):
 # Started
 
 
-@pytest.mark.row("EV11")
-@rows("D1", "D2", "D3", "D4", "D21", "S4")
 def test_a_drain_marks_the_node_ineligible_and_starts_its_deadline():
     log = Log(register())
     log.put_system_job()
@@ -106,12 +103,12 @@ def test_a_drain_marks_the_node_ineligible_and_starts_its_deadline():
 @pytest.mark.parametrize(
     ("deadline", "force_deadline"),
     [
-        case("D13", 0, NO_TIME),
-        case("D13", -1, NO_TIME),
-        case("D16", -SECOND_NS, NO_TIME),
-        case("D23", -INT64_MAX - 1, NO_TIME),
-        case("D23", 1, Timestamp(START_NS + 1)),
-        case("D1", INT64_MAX, Timestamp(START_NS + INT64_MAX)),
+        (0, NO_TIME),
+        (-1, NO_TIME),
+        (-SECOND_NS, NO_TIME),
+        (-INT64_MAX - 1, NO_TIME),
+        (1, Timestamp(START_NS + 1)),
+        (INT64_MAX, Timestamp(START_NS + INT64_MAX)),
     ],
 )
 def test_only_a_positive_deadline_sets_a_force_deadline(deadline, force_deadline):
@@ -124,7 +121,6 @@ def test_only_a_positive_deadline_sets_a_force_deadline(deadline, force_deadline
     encode_state(log.state)
 
 
-@rows("D12")
 def test_mark_eligible_is_ignored_when_a_drain_starts():
     log = Log(register(), drain(0, mark_eligible=True))
 
@@ -132,7 +128,6 @@ def test_mark_eligible_is_ignored_when_a_drain_starts():
     assert log.node().scheduling_eligibility == "ineligible"
 
 
-@rows("D30")
 def test_a_node_that_is_down_can_be_drained():
     log = Log(register(), miss(), drain())
 
@@ -155,8 +150,6 @@ def test_a_drain_ignores_the_timestamps_sent_in_its_strategy():
 # Changed
 
 
-@pytest.mark.row("DR62", "D11")
-@rows("D5")
 @pytest.mark.parametrize("first_s", [10, 3600])
 def test_a_drain_update_keeps_the_start_time_and_restarts_the_deadline(first_s):
     log = Log(register(), drain(first_s * SECOND_NS))
@@ -185,9 +178,9 @@ def test_an_identical_drain_update_is_still_written():
 @pytest.mark.parametrize(
     ("accessor_id", "meta", "kept"),
     [
-        case("D33", "second", {"b": "2"}, LastDrain(accessor_id="second", meta={"b": "2"})),
-        case("D33", "", None, LastDrain(accessor_id="first", meta={"a": "1"})),
-        case("D33", "", {}, LastDrain(accessor_id="first", meta={"a": "1"})),
+        ("second", {"b": "2"}, LastDrain(accessor_id="second", meta={"b": "2"})),
+        ("", None, LastDrain(accessor_id="first", meta={"a": "1"})),
+        ("", {}, LastDrain(accessor_id="first", meta={"a": "1"})),
     ],
 )  # fmt: skip
 def test_a_drain_update_replaces_accessor_and_meta_only_if_given(
@@ -229,7 +222,6 @@ def test_a_new_drain_resets_last_drain():
 # Stopped
 
 
-@rows("D6", "D7", "D14")
 def test_a_drain_that_is_stopped_leaves_the_node_closed():
     log = Log(register(), drain(accessor_id="op", meta={"a": "1"}))
     log.put_system_job()
@@ -278,8 +270,6 @@ def test_a_node_that_registered_draining_can_have_its_drain_canceled():
     assert log.messages()[-1] == "Node drain disabled"
 
 
-@pytest.mark.row("EV15")
-@rows("D8", "D17", "S5")
 def test_canceling_a_drain_can_mark_the_node_eligible():
     log = Log(register(), drain())
     log.put_system_job()
@@ -298,8 +288,6 @@ def test_canceling_a_drain_can_mark_the_node_eligible():
     assert evaluation.create_time == 9 * SECOND_NS
 
 
-@pytest.mark.row("DR63")
-@rows("D9", "D10", "D34")
 @pytest.mark.parametrize("mark_eligible", [False, True])
 def test_canceling_a_canceled_drain_moves_only_the_modify_index(mark_eligible):
     log = Log(register(), drain(), stop_drain(mark_eligible=True))
@@ -359,8 +347,6 @@ def test_the_node_event_says_that_a_drain_starts_first(reason, details):
 # Complete
 
 
-@pytest.mark.row("M6")
-@rows("D22", "D23")
 def test_a_complete_drain_leaves_the_node_closed():
     log = Log(register(), drain(accessor_id="op", meta={"a": "1"}))
 
@@ -391,7 +377,6 @@ def test_a_complete_drain_leaves_the_node_closed():
     assert log.accept(complete(ended(log))).index == 0
 
 
-@rows("D27", "D28")
 def test_the_node_event_says_that_a_drain_reached_its_deadline():
     log = Log(register(), drain())
 
@@ -424,7 +409,6 @@ def test_a_late_completion_cannot_end_another_drain(change):
     assert encode_state(log.state) == before
 
 
-@rows("S6")
 def test_several_drains_complete_in_one_entry():
     log = Log(
         register(registration(N1), registration(N2), registration(N3)),
@@ -490,7 +474,6 @@ def test_c06_an_agent_restart_keeps_drain_and_eligibility():
     assert log.node(N2).scheduling_eligibility == "ineligible"
 
 
-@rows("D11")
 def test_c23_d_opening_without_a_drain_leaves_the_last_drain_alone():
     log = Log(register(), drain(meta=WHY), stop_drain())
     log.put_system_job()
@@ -505,7 +488,6 @@ def test_c23_d_opening_without_a_drain_leaves_the_last_drain_alone():
     assert log.messages() == lines
 
 
-@pytest.mark.row("HB10")
 def test_c35_a_purged_node_comes_back_clean():
     log = drained_log()
     log.accept(purge())
@@ -520,7 +502,6 @@ def test_c35_a_purged_node_comes_back_clean():
     assert log.messages() == ["Node registered"]
 
 
-@pytest.mark.row("DR46")
 def test_c43_a_node_that_goes_down_finishes_its_drain():
     log = drained_log()
     log.accept(miss())
@@ -569,7 +550,6 @@ def test_c93_a_drain_leaves_unrelated_node_fields_unchanged():
     assert log.node().meta == {"rack": "1", "new": "2"}
 
 
-@pytest.mark.row("DR64")
 @pytest.mark.parametrize("word", ["eligible", "ineligible"])
 def test_canceling_without_a_drain_keeps_eligibility_and_node_events(word):
     log = Log(register(registration(scheduling_eligibility=word)))
@@ -581,7 +561,6 @@ def test_canceling_without_a_drain_keeps_eligibility_and_node_events(word):
     assert log.messages() == lines
 
 
-@pytest.mark.row("DR65")
 def test_mark_eligible_is_ignored_when_a_drain_is_updated():
     log = Log(register(), drain(), drain(mark_eligible=True))
 
@@ -589,7 +568,6 @@ def test_mark_eligible_is_ignored_when_a_drain_is_updated():
     assert log.node().scheduling_eligibility == "ineligible"
 
 
-@pytest.mark.row("W3", "DR71")
 def test_a_purged_node_does_not_keep_other_drains_from_completing():
     log = Log(register(registration(N1), registration(N2)), drain())
     log.accept(drain(node_key=N2))

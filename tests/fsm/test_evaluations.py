@@ -118,7 +118,6 @@ def test_a_finished_allocation_concerns_nobody(kind, desired, client, is_made):
     assert bool(decide(state)) is is_made
 
 
-@pytest.mark.row("D7")
 @pytest.mark.parametrize(
     ("fields", "is_made"),
     [
@@ -143,7 +142,6 @@ def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
     assert bool(decide(state)) is is_made
 
 
-@pytest.mark.row("EV3")
 def test_each_job_is_asked_for_once_and_in_order():
     state = new_state()
     for job_id in ("z", "a"):
@@ -293,7 +291,6 @@ def test_a_change_sees_the_earlier_changes_of_its_entry():
     assert [one.status for one in log.state.evaluations.values()] == ["complete"]
 
 
-@pytest.mark.row("W8")
 def test_success_ends_those_that_wait_for_room():
     log = WorkLog(register_job())
     log.end(status="blocked")
@@ -310,7 +307,6 @@ def test_success_ends_those_that_wait_for_room():
     assert log.state.blocked_evaluations() == []
 
 
-@pytest.mark.row("EV18")
 def test_an_end_with_failures_leaves_those_that_wait():
     log = WorkLog(register_job())
     log.end(status="blocked")
@@ -323,7 +319,6 @@ def test_an_end_with_failures_leaves_those_that_wait():
     assert len(log.state.blocked_evaluations()) == 1
 
 
-@pytest.mark.row("EV1")
 def test_one_for_its_work_and_one_for_each_system_job():
     log = Log(register())
     log.put_allocation(job_id="A", job_type=JobType.BATCH, job_priority=33)
@@ -343,7 +338,6 @@ def test_one_for_its_work_and_one_for_each_system_job():
         assert one.create_index == 77
 
 
-@pytest.mark.row("EV2")
 def test_a_node_without_work_asks_for_nothing():
     log = Log(register())
 
@@ -353,7 +347,6 @@ def test_a_node_without_work_asks_for_nothing():
     assert (told.eval_ids, told.eval_create_index, told.index) == ((), 0, 0)
 
 
-@pytest.mark.row("EV4", "W4")
 def test_jobs_of_one_name_in_two_namespaces_are_two():
     log = Log(register())
     for namespace in ("x", "y"):
@@ -365,7 +358,6 @@ def test_jobs_of_one_name_in_two_namespaces_are_two():
     assert [(one.namespace, one.job_id) for one in made] == [("x", "a"), ("y", "a")]
 
 
-@pytest.mark.row("EV7")
 def test_a_node_that_registers_as_down_asks_for_its_work():
     log = Log(register())
     log.put_allocation()
@@ -377,7 +369,6 @@ def test_a_node_that_registers_as_down_asks_for_its_work():
     assert evaluation.create_index == evaluation.node_modify_index == log.index
 
 
-@pytest.mark.row("EV10")
 def test_a_purged_node_asks_for_its_own_work_alone():
     log = Log(register(registration(N1), registration(N2)))
     log.put_allocation("a1", job_id="one")
@@ -391,7 +382,6 @@ def test_a_purged_node_asks_for_its_own_work_alone():
     assert [one.id for one in log.state.allocations_on(N1)] == ["a1"]
 
 
-@pytest.mark.row("EV17")
 def test_success_ends_all_of_the_job_that_wait_and_no_others():
     log = WorkLog(register_job(), register_job(job("other")))
     waiting = [
@@ -413,7 +403,6 @@ def test_success_ends_all_of_the_job_that_wait_and_no_others():
     assert statuses == {"b1": "canceled", "b2": "canceled", "b3": "blocked"}
 
 
-@pytest.mark.row("EV17")
 def test_success_ends_what_the_same_entry_has_made():
     log = WorkLog(register_job())
     made = tuple(

@@ -43,7 +43,6 @@ def log():
     return WorkLog(register_job())
 
 
-@pytest.mark.row("D5", "M17", "JB1")
 def test_a_new_job_has_the_entrys_index_and_an_evaluation():
     log = WorkLog()
 
@@ -104,7 +103,6 @@ def test_a_registration_tells_of_the_namespace_that_it_creates(log):
     assert log.state.evaluations[first.eval_ids[0]].priority == 9
 
 
-@pytest.mark.row("JB2")
 def test_a_change_is_a_new_version_of_the_same_job(log):
     created = log.job()
 
@@ -116,7 +114,6 @@ def test_a_change_is_a_new_version_of_the_same_job(log):
     assert [each.version for each in log.state.versions_of(WEB)] == [1, 0]
 
 
-@pytest.mark.row("RC65", "M16", "JB3")
 def test_the_same_again_only_makes_an_evaluation(log):
     created = log.job()
 
@@ -148,7 +145,6 @@ def test_one_and_true_are_not_the_same():
     assert is_same_spec(one, replace(one, version=7, submit_time=5, stable=True))
 
 
-@pytest.mark.row("JB5")
 @pytest.mark.parametrize(
     ("enforced", "reason"),
     [
@@ -184,7 +180,6 @@ def test_the_right_index_is_taken(log):
     assert log.job().priority == 1
 
 
-@pytest.mark.row("JB6")
 def test_a_job_keeps_its_type(log):
 
     refused = log.refuse(register_job(job(type=JobType.BATCH)))
@@ -193,7 +188,6 @@ def test_a_job_keeps_its_type(log):
     assert refused.code is RefusalCode.INVALID
 
 
-@pytest.mark.row("JB7")
 def test_stopping_is_a_version_and_an_evaluation():
     log = WorkLog(register_job(job(priority=70)))
 
@@ -262,7 +256,6 @@ def test_versions_of_a_former_job_go_with_its_last_allocation(log):
     assert kept.create_index == log.job().create_index
 
 
-@pytest.mark.row("W15", "JB9")
 def test_an_unknown_job_is_stopped_by_nothing():
     log = WorkLog()
 
@@ -283,7 +276,6 @@ def test_versions_are_kept_while_they_are_recent_or_run(log):
     assert ran.version == 0
 
 
-@pytest.mark.row("JB15")
 def test_a_forced_evaluation_marks_what_failed_and_was_not_replaced():
     log = WorkLog(register_job(job("web", group(count=3))))
     log.place(placement("a-1"), placement("a-2"), placement("a-3"))
@@ -330,7 +322,6 @@ def placed():
 # Status
 
 
-@pytest.mark.row("JB12")
 def test_a_new_job_is_pending_until_something_runs(log):
     assert log.job().status is JobStatus.PENDING
 
@@ -341,14 +332,12 @@ def test_a_new_job_is_pending_until_something_runs(log):
     assert log.job().job_modify_index < log.index
 
 
-@pytest.mark.row("JB11")
 def test_a_job_that_waits_for_room_is_pending(log):
 
     log.end(status="blocked")
     assert log.job().status is JobStatus.PENDING
 
 
-@pytest.mark.row("JB13")
 def test_a_job_with_nothing_left_to_do_is_dead():
     log = WorkLog(register_job(job(type=JobType.BATCH)))
     log.place(placement("a-1"), placement("a-2", N2))
@@ -360,7 +349,6 @@ def test_a_job_with_nothing_left_to_do_is_dead():
     assert log.job().status is JobStatus.DEAD
 
 
-@pytest.mark.row("JB14")
 def test_a_system_job_runs_until_it_is_stopped():
     log = WorkLog(register_job(job(type=JobType.SYSTEM)))
     assert log.job().status is JobStatus.RUNNING
@@ -407,7 +395,6 @@ def test_what_could_not_be_placed_is_queued(log):
     assert log.summary().summary == {"g": GroupSummary(queued=2)}
 
 
-@pytest.mark.row("JB18")
 def test_a_placed_one_starts_and_is_not_queued_any_more(log):
     log.end(status="blocked", queued_allocations={"g": 2})
 
@@ -418,7 +405,6 @@ def test_a_placed_one_starts_and_is_not_queued_any_more(log):
     assert numbers(log) == GroupSummary(queued=0, starting=3)
 
 
-@pytest.mark.row("JB18")
 def test_reports_move_it_on():
     log = placed()
 
@@ -429,7 +415,6 @@ def test_reports_move_it_on():
     assert numbers(log) == GroupSummary(starting=1, failed=1)
 
 
-@pytest.mark.row("HB9")
 def test_a_lost_one_that_comes_back_is_complete():
     log = placed()
     log.accept(report(reported("a-1")))

@@ -37,7 +37,6 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.text import Timestamp
 from tests.build import SECOND_NS, id_of, key, node
-from tests.conformance.rows import rows
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.fsm.entries import (
     FIRST_INDEX,
@@ -74,7 +73,6 @@ def log():
 # Registration
 
 
-@rows("N1", "N22", "NE3", "S1")
 def test_a_new_node_is_stored_as_sent():
     log = Log()
     sent = {
@@ -123,7 +121,6 @@ def test_registration_ignores_sent_events_indexes_and_last_drain():
     assert log.node().last_drain is None
 
 
-@rows("N20")
 def test_registering_again_moves_the_index_and_adds_no_node_event(log):
 
     log.accept(register(at_ns=LATER_NS))
@@ -134,8 +131,6 @@ def test_registering_again_moves_the_index_and_adds_no_node_event(log):
     assert log.messages() == ["Node registered"]
 
 
-@pytest.mark.row("DR67")
-@rows("N21", "N23")
 def test_drain_and_eligibility_survive_a_registration():
     log = Log(register(), drain())
     before = log.node()
@@ -178,7 +173,6 @@ def test_conditions_and_the_mark_of_a_foreign_agent_survive_a_registration():
     assert log.node().foreign_index == 9
 
 
-@rows("N2")
 def test_another_secret_cannot_take_a_node_over(log):
 
     outcome = log.accept(register(registration(secret=OTHER_SECRET, name="stolen")))
@@ -250,7 +244,6 @@ def test_an_agent_is_admitted_in_the_entry_that_registers_its_node(shown, admiss
     assert (token.used, token.modify_index) == (is_used, FIRST_INDEX + is_used)
 
 
-@rows("N19", "NE7")
 def test_a_down_node_that_registers_gets_a_re_registered_event():
     log = Log(register(), miss())
 
@@ -271,7 +264,6 @@ def test_a_down_node_that_registers_as_down_gets_no_node_event():
     assert log.messages() == ["Node registered"]
 
 
-@rows("N10", "N11")
 def test_a_registration_creates_evaluations_if_the_node_is_down_or_becomes_ready():
     log = Log()
     log.put_system_job()
@@ -348,7 +340,6 @@ def test_a_renamed_node_creates_evaluations_even_while_initializing():
     assert len(outcome.eval_ids) == 1
 
 
-@rows("S12", "S13")
 def test_a_registration_is_stored_in_canonical_form():
     log = Log(register(registration(drain=True, scheduling_eligibility="", meta={})))
 
@@ -364,7 +355,6 @@ def test_a_registration_is_stored_in_canonical_form():
 # Status
 
 
-@rows("N8")
 def test_a_status_that_changes_is_written(log):
 
     outcome = log.accept(status(INITIALIZING, at_ns=LATER_NS))
@@ -379,7 +369,6 @@ def test_a_status_that_changes_is_written(log):
     assert log.messages() == ["Node registered"]
 
 
-@rows("N13")
 def test_an_unchanged_status_writes_nothing(log):
     before = log.node()
 
@@ -390,7 +379,6 @@ def test_an_unchanged_status_writes_nothing(log):
     assert log.state.table_index("nodes") == FIRST_INDEX
 
 
-@rows("N9")
 def test_a_down_node_comes_back_by_heartbeat():
     log = Log(register(registration(status=DOWN)))
 
@@ -408,7 +396,6 @@ def test_a_down_node_comes_back_by_heartbeat():
     )
 
 
-@pytest.mark.row("HB7")
 @pytest.mark.parametrize(
     ("before", "after", "is_woken"),
     [
@@ -436,7 +423,6 @@ def test_the_status_transition_decides_whether_evaluations_are_created(
         assert log.state.evaluations[eval_id].node_modify_index == log.index
 
 
-@rows("N17")
 def test_a_repeated_down_status_creates_evaluations_and_writes_no_node():
     log = Log(register(registration(status=DOWN)))
     log.put_system_job()
@@ -458,7 +444,6 @@ def test_a_repeated_down_status_writes_nothing_without_jobs():
     assert log.accept(status(DOWN)).index == 0
 
 
-@rows("N15")
 @pytest.mark.parametrize("command", [status(READY, N2), emit("x", node_key=N2)])
 def test_agent_commands_for_an_unknown_node_are_refused(command, log):
 
@@ -475,7 +460,6 @@ def test_agent_commands_with_a_wrong_node_secret_are_refused(command, log):
     assert refused == Refused(RefusalCode.FORBIDDEN, NODE_SECRET_MISMATCH)
 
 
-@rows("S3")
 def test_a_status_change_updates_the_timestamp_and_the_indexes(log):
     log.index = 800
 
@@ -505,7 +489,6 @@ def test_eligibility_and_drain_survive_down_and_back():
 # Missed heartbeats
 
 
-@rows("N18")
 def test_a_missed_heartbeat_marks_a_node_down(log):
 
     log.accept(miss(at_ns=LATER_NS))
@@ -553,7 +536,6 @@ def test_a_missed_heartbeat_of_a_down_node_writes_nothing():
 # History
 
 
-@rows("NE1", "NE4")
 def test_an_agents_node_event_moves_the_nodes_index(log):
     """The index moves (V11), so that one index never shows two bodies."""
 
@@ -589,7 +571,6 @@ def test_an_empty_batch_of_node_events_writes_nothing():
     assert Log(register()).accept(emit()).index == 0
 
 
-@rows("NE2", "NE8")
 def test_the_last_ten_node_events_are_kept(log):
 
     for number in range(20):
@@ -614,8 +595,6 @@ def test_a_batch_of_node_events_keeps_its_order(count, log):
 # Eligibility
 
 
-@pytest.mark.row("EV13")
-@rows("G1", "S7")
 def test_marking_a_node_ineligible_adds_a_node_event_and_no_evaluation(log):
     log.put_system_job()
 
@@ -656,8 +635,6 @@ def test_a_node_event_records_the_reason_and_the_caller(
     assert [*(log.node().events[-1].details or {}).items()] == [*details.items()]
 
 
-@pytest.mark.row("EV12", "D12")
-@rows("G2", "G7")
 def test_marking_a_node_eligible_creates_evaluations():
     log = Log(register(), eligibility("ineligible"))
     log.put_system_job()
@@ -670,7 +647,6 @@ def test_marking_a_node_eligible_creates_evaluations():
     assert log.messages()[2:] == ["Node marked as eligible for scheduling"]
 
 
-@rows("G3", "G4")
 @pytest.mark.parametrize("word", ["foo", "ELIGIBLE", ""])
 def test_an_invalid_eligibility_is_refused(word):
     refused = Log(register()).refuse(eligibility(word))
@@ -678,8 +654,6 @@ def test_an_invalid_eligibility_is_refused(word):
     assert refused == Refused(RefusalCode.INVALID, INVALID_ELIGIBILITY)
 
 
-@pytest.mark.row("DR66")
-@rows("G5", "S8")
 def test_a_draining_node_stays_closed():
     log = Log(register(), drain())
 
@@ -689,8 +663,6 @@ def test_a_draining_node_stays_closed():
     assert log.accept(eligibility("ineligible")).index == 0
 
 
-@pytest.mark.row("EV14", "EV12")
-@rows("G6")
 @pytest.mark.parametrize("word", ["eligible", "ineligible"])
 def test_unchanged_eligibility_writes_nothing(word):
     log = Log(register(registration(scheduling_eligibility=word)))
@@ -712,7 +684,6 @@ def test_replacing_an_unknown_eligibility_creates_no_evaluation():
     assert log.node().scheduling_eligibility == "eligible"
 
 
-@pytest.mark.row("EV6")
 @pytest.mark.parametrize(
     "command",
     [eligibility("eligible", N2), evaluate(N2), purge(N2), drain(node_key=N2)],
@@ -725,7 +696,6 @@ def test_an_unknown_node_is_not_found(command, log):
 # Evaluation
 
 
-@pytest.mark.row("EV5")
 def test_evaluate_creates_evaluations_and_leaves_the_node_unchanged(log):
     log.put_system_job()
     log.put_allocation()

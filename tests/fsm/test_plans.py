@@ -78,7 +78,6 @@ def full(log, **fields):
 # Carried out
 
 
-@pytest.mark.row("PL1")
 def test_a_placement_is_a_whole_allocation(log):
     tracker = RescheduleTracker(events=(RescheduleEvent(prev_alloc_id="p"),))
     metrics = AllocMetric(nodes_evaluated=2)
@@ -112,7 +111,6 @@ def test_a_placement_is_a_whole_allocation(log):
     assert log.evaluation().modify_index == log.index
 
 
-@pytest.mark.row("PL16")
 def test_a_stop_leaves_the_version_of_the_job(log):
     log.place(placement("a-1"))
     before = log.alloc("a-1")
@@ -130,7 +128,6 @@ def test_a_stop_leaves_the_version_of_the_job(log):
     )
 
 
-@pytest.mark.row("PL15")
 def test_a_replacement_and_the_replaced_know_each_other(log):
     place_one(log)
 
@@ -216,7 +213,6 @@ def test_who_waits_for_an_evaluations_allocations_learns_that_another_has_them(l
         assert evaluation_allocations_key(eval_id) in applied.keys
 
 
-@pytest.mark.row("W17")
 def test_an_annotation_keeps_the_version_and_its_evaluation_is_made(log):
     log.place(placement("a-1"))
     log.accept(report(reported("a-1", "failed")))
@@ -299,7 +295,6 @@ def test_a_plan_from_before_a_restore_completes_nothing(log):
 # Old plans
 
 
-@pytest.mark.row("PL14")
 @pytest.mark.parametrize("moved", ["plan", "update", "end", "gone"])
 def test_a_plan_of_an_evaluation_that_moved_on_is_refused(log, moved):
     command = log.plan(placement("a-1"))
@@ -358,7 +353,6 @@ def test_an_older_version_may_still_be_placed(log):
     assert log.alloc("a-1").job_version == 0
 
 
-@pytest.mark.row("PL13")
 def test_a_stop_of_what_is_over_or_gone_is_passed_over(log):
     place_one(log)
     log.carry_out(stop("a-1"))
@@ -398,7 +392,6 @@ def rejected(log, *parts, **fields):
     return result.rejected
 
 
-@pytest.mark.row("PL4", "PL5", "PL6", "M14")
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
@@ -433,7 +426,6 @@ def test_an_external_node_takes_nothing(log):
     assert not log.state.allocations
 
 
-@pytest.mark.row("PL11")
 @pytest.mark.parametrize("command", [purge(N1), status(NodeStatus.DOWN), drain()])
 def test_stops_alone_are_carried_out_anywhere(log, command):
     log.place(placement("a-1"))
@@ -444,7 +436,6 @@ def test_stops_alone_are_carried_out_anywhere(log, command):
     assert log.alloc("a-1").desired_status == "stop"
 
 
-@pytest.mark.row("PL12", "D10", "W13")
 def test_updates_in_place_need_no_open_node(log):
     log.place(placement("a-1"))
     log.accept(eligibility("ineligible"))
@@ -467,7 +458,6 @@ def test_a_node_that_is_just_full_is_not_too_full(log):
     assert rejected(log, placement("a-2", resources=resources(100))) == ()
 
 
-@pytest.mark.row("PL9")
 def test_a_stop_in_the_same_plan_makes_room(log):
     full(log)
 
@@ -492,7 +482,6 @@ def test_what_is_stopped_is_not_updated_as_well(log):
     assert log.alloc("a-1").allocated_resources == resources()
 
 
-@pytest.mark.row("PL10", "D4")
 def test_what_is_to_stop_takes_room_until_it_has(log):
     full(log)
     log.carry_out(stop("a-1"))
@@ -570,7 +559,6 @@ def test_a_plan_for_the_deployment_of_another_version_is_dropped_whole(log):
     assert not log.state.allocations
 
 
-@pytest.mark.row("PL3")
 def test_all_at_once_is_all_or_nothing(log):
     log.place(placement("a-1", N2))
     log.accept(evaluate_job())
@@ -624,7 +612,6 @@ def test_room_that_a_dropped_stop_would_have_made_is_not_there(log):
     assert list(log.state.allocations) == ["a-1"]
 
 
-@pytest.mark.row("M3")
 def test_a_migration_stops_whether_or_not_there_is_a_place(log):
     place_one(log)
 
@@ -748,7 +735,6 @@ def test_allocations_are_found_by_what_they_belong_to(log):
 # Plans that meet a full node
 
 
-@pytest.mark.row("PL2", "PL7")
 def test_what_fits_is_placed_and_the_scheduler_looks_again(log):
     full(log)
 
@@ -763,7 +749,6 @@ def test_what_fits_is_placed_and_the_scheduler_looks_again(log):
     assert result.refresh_index == log.index
 
 
-@pytest.mark.row("PL8")
 def test_what_fills_a_node_may_be_written_again(log):
     full(log)
     update = InPlaceUpdate(id="a-1", node_key=N1, resources=resources(1000))
@@ -773,7 +758,6 @@ def test_what_fills_a_node_may_be_written_again(log):
     assert (result.rejected, result.updated_count) == ((), 1)
 
 
-@pytest.mark.row("PL13")
 @pytest.mark.parametrize("case", ["gone", "stopped", "elsewhere"])
 def test_a_note_on_what_is_gone_is_passed_over(case, log):
     full(log)
@@ -791,7 +775,6 @@ def test_a_note_on_what_is_gone_is_passed_over(case, log):
     assert log.state.allocations == before
 
 
-@pytest.mark.row("PL13")
 def test_a_version_that_is_not_kept_any_more_is_not_placed(log):
     full(log)
     version = replace(version_key(log.job()), version=99)
@@ -802,7 +785,6 @@ def test_a_version_that_is_not_kept_any_more_is_not_placed(log):
     assert "a-2" not in log.state.allocations
 
 
-@pytest.mark.row("W19")
 def test_who_was_replaced_is_left_alone_when_its_successor_changes(log):
     full(log)
     log.carry_out(stop("a-1"), placement("a-2", N2, previous_allocation="a-1"))

@@ -217,7 +217,6 @@ def replayed(path, *, hash_seed):
 
 
 @pytest.mark.slow
-@pytest.mark.row("M8")
 @pytest.mark.sweep
 def test_every_process_makes_the_same_bytes(tmp_path):
     logs = drawn_logs()

@@ -10,7 +10,6 @@ from nodestate.model.event import (
 )
 from nodestate.model.holds import SHUTDOWN
 from tests.build import id_of
-from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
     N2,
@@ -33,8 +32,6 @@ def log():
     return Log(register())
 
 
-@pytest.mark.row("M15")
-@rows("P1", "P2")
 def test_a_purged_node_leaves_its_allocations_to_the_schedulers(log):
     log.put_allocation()
     log.accept(register(replace(registration(), is_agent=True)))
@@ -53,7 +50,6 @@ def test_a_purged_node_leaves_its_allocations_to_the_schedulers(log):
     assert log.state.table_index("nodes") == log.index
 
 
-@rows("P5")
 def test_purging_a_node_without_work_makes_no_evaluation():
     outcome = Log(register()).accept(purge())
 
@@ -61,7 +57,6 @@ def test_purging_a_node_without_work_makes_no_evaluation():
     assert outcome.eval_create_index == 0
 
 
-@rows("P6", "S2")
 def test_two_nodes_are_purged_in_one_entry():
     log = Log(register(registration(N1), registration(N2), registration(N3)))
 
@@ -72,7 +67,6 @@ def test_two_nodes_are_purged_in_one_entry():
     assert {("nodes", N1), ("nodes", N3)} < set(applied.keys)
 
 
-@rows("P7")
 def test_a_purge_with_one_unknown_node_removes_no_node(log):
 
     log.refuse(purge(N1, N2))
@@ -80,7 +74,6 @@ def test_a_purge_with_one_unknown_node_removes_no_node(log):
     assert log.state.node_keys == [N1]
 
 
-@rows("P9")
 def test_a_purged_node_registers_as_a_new_one():
     log = Log(register(), eligibility("ineligible"), purge())
 

@@ -26,7 +26,6 @@ from nodestate.model.node_rule import RuleCase
 from nodestate.model.settings import StateVersion
 from nodestate.model.versions import LATEST_VERSION
 from tests.build import key, new_state, node
-from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
     N2,
@@ -79,7 +78,6 @@ def small_log():
     return log
 
 
-@rows("S11")
 def test_a_restored_state_is_the_one_that_was_written():
     state = full_log().state
 

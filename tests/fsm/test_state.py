@@ -15,7 +15,6 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import Job, JobKey, JobType, JobVersionKey
 from nodestate.model.node import NetworkResource, NodeKey
 from tests.build import key, new_state, node
-from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
     N2,
@@ -49,7 +48,6 @@ def test_a_state_is_empty_before_its_first_entry():
     assert state.allocations_on(N1) == []
 
 
-@rows("S9")
 def test_nodes_are_in_the_order_of_their_keys():
     state = state_with(*reversed(KEYS))
 
@@ -221,7 +219,6 @@ def test_system_jobs_are_found_in_order():
     assert [job.id for job in state.system_jobs()] == ["b"]
 
 
-@pytest.mark.row("W9")
 def test_a_node_has_its_own_allocations_though_another_key_begins_alike():
     log = Log(register(registration(N1), registration(N3)))
     log.put_allocation("a1", node_key=N1)

@@ -60,7 +60,6 @@ def test_faults_are_listed_as_nomad_lists_them():
     assert in_group("x").endswith("\t* x\n\n\n\n")
 
 
-@pytest.mark.row("JB4")
 @pytest.mark.parametrize(
     ("fields", "fault"),
     [
@@ -189,7 +188,6 @@ def test_jobs_as_people_write_them_have_no_faults(fields):
     assert of_job(**fields) == ""
 
 
-@pytest.mark.row("JB17")
 @pytest.mark.parametrize(
     ("kind", "block"),
     [("batch", "Update"), ("batch", "Migrate"), ("system", "Migrate")],

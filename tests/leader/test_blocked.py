@@ -9,7 +9,6 @@ from nodestate.leader.blocked import BlockedEvaluations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobType
 from nodestate.planning.vacancies import Vacancies
-from tests.conformance.rows import example_of
 
 
 def evaluation(id_="e", **fields):
@@ -25,7 +24,6 @@ def room(index, **by_node):
     return Vacancies(index, by_node)
 
 
-@pytest.mark.row("BL5", "BL6", "BL7")
 @pytest.mark.parametrize(
     ("snapshot_index", "is_free"),
     [(900, True), (999, True), (1000, False), (1001, False)],
@@ -43,7 +41,6 @@ def test_only_a_vacancy_after_the_snapshot_index_wakes_an_evaluation(
     assert len(blocked) == (not is_free)
 
 
-@pytest.mark.row("BL2", "BL3")
 @pytest.mark.parametrize(
     ("fields", "stays"),
     [
@@ -62,7 +59,6 @@ def test_of_two_duplicates_the_evaluation_with_the_later_index_stays(fields, sta
     assert [one.id for one in blocked.waiting()] == [stays]
 
 
-@pytest.mark.row("BL13")
 def test_an_evaluation_that_is_blocked_again_is_no_duplicate():
     blocked = BlockedEvaluations()
     blocked.block(evaluation(snapshot_index=1))
@@ -79,7 +75,6 @@ def test_jobs_of_one_name_in_two_namespaces_are_blocked_separately():
     assert len(blocked) == 2
 
 
-@pytest.mark.row("BL14")
 def test_unblock_failed_wakes_only_evaluations_blocked_by_plan_conflicts():
     blocked = BlockedEvaluations()
     lost = evaluation("lost", triggered_by="max-plan-attempts")
@@ -92,7 +87,6 @@ def test_unblock_failed_wakes_only_evaluations_blocked_by_plan_conflicts():
     assert "lost" in blocked
 
 
-@pytest.mark.row("BL15")
 def test_an_untracked_evaluation_leaves_its_queue():
     blocked = BlockedEvaluations()
     blocked.block(evaluation())
@@ -102,7 +96,6 @@ def test_an_untracked_evaluation_leaves_its_queue():
     assert (len(blocked), blocked.seen_index()) == (0, 0)
 
 
-@pytest.mark.row("BL16", "BL17")
 def test_a_system_job_waits_for_each_node():
     blocked = BlockedEvaluations()
     for number in (1, 2):
@@ -133,12 +126,10 @@ def test_the_oldest_evaluations_are_woken_first():
 @pytest.mark.parametrize(
     ("classes", "snapshot_index"),
     [
-        example_of("BL4", {"123": False, "456": False}, 999),
-        example_of("BL8", {"123": True}, 900),
-        example_of("BL9", None, 900),
-        example_of("BL10", {"123": True}, 900),
-        example_of("BL11", {"123": False}, 900),
-        example_of("BL12", {"123": False}, 900),
+        ({"123": False, "456": False}, 999),
+        ({"123": True}, 900),
+        (None, 900),
+        ({"123": False}, 900),
     ],
 )
 def test_a_vacancy_wakes_an_evaluation_whatever_its_class_eligibility(

@@ -63,7 +63,6 @@ def desk():
     return Desk()
 
 
-@pytest.mark.row("BR1")
 def test_what_is_done_is_forgotten(desk):
     desk.put("e")
     first = desk.take()
@@ -78,7 +77,6 @@ def test_what_is_done_is_forgotten(desk):
     assert desk.broker.seconds_until_due() is None
 
 
-@pytest.mark.row("BR2")
 def test_what_was_in_vain_comes_again_later_and_later(desk):
     desk.put("e")
     for delay_s in (FIRST_DELAY_S, LATER_DELAY_S):
@@ -90,7 +88,6 @@ def test_what_was_in_vain_comes_again_later_and_later(desk):
     assert desk.take().evaluation.id == "e"
 
 
-@pytest.mark.row("BR3")
 def test_a_job_has_one_at_a_time(desk):
     for number in (1, 2, 3):
         desk.put(f"a{number}", "job", namespace="one")
@@ -117,7 +114,6 @@ def test_the_oldest_of_a_job_is_next_whatever_its_priority(desk):
     assert desk.take().evaluation.id == "second"
 
 
-@pytest.mark.row("BR8", "BR7")
 def test_the_highest_priority_is_first_and_then_the_oldest(desk):
     for id_, priority in zip("edcba", (10, 30, 20, 30, 20), strict=True):
         desk.put(id_, priority=priority)
@@ -125,7 +121,6 @@ def test_the_highest_priority_is_first_and_then_the_oldest(desk):
     assert desk.take_ids() == list("dbcae")
 
 
-@pytest.mark.row("BR9")
 @pytest.mark.parametrize(("jitter", "kind"), [(0.0, "batch"), (0.99, "service")])
 def test_chance_decides_between_types(desk, jitter, kind):
     desk.put("s", type=JobType.SERVICE)
@@ -135,7 +130,6 @@ def test_chance_decides_between_types(desk, jitter, kind):
     assert desk.take().evaluation.type == kind
 
 
-@pytest.mark.row("W1")
 def test_the_highest_priority_of_all_types_is_first(desk):
     desk.put("s", type=JobType.SERVICE, priority=10)
     desk.put("b", type=JobType.BATCH, priority=20)
@@ -144,7 +138,6 @@ def test_the_highest_priority_of_all_types_is_first(desk):
     assert desk.take_ids() == ["b", "s"]
 
 
-@pytest.mark.row("BR11")
 def test_what_nobody_answers_for_comes_again(desk):
     desk.put("e")
     delivery = desk.take()
@@ -159,7 +152,6 @@ def test_what_nobody_answers_for_comes_again(desk):
         desk.ack(delivery)
 
 
-@pytest.mark.row("BR12")
 def test_time_can_be_asked_for(desk):
     desk.put("e")
     delivery = desk.take()
@@ -170,7 +162,6 @@ def test_time_can_be_asked_for(desk):
     desk.ack(delivery)
 
 
-@pytest.mark.row("BR13")
 def test_time_can_stand_still(desk):
     desk.put("e")
     delivery = desk.take()
@@ -194,7 +185,6 @@ def fail(desk):
         desk.nack(desk.take())
 
 
-@pytest.mark.row("BR14", "BR15")
 def test_what_fails_too_often_is_put_aside(desk):
     """BR14, BR15; its job's later ones wait for what becomes of it."""
     desk.put("e", "job")
@@ -209,7 +199,6 @@ def test_what_fails_too_often_is_put_aside(desk):
     assert desk.broker.dequeue([FAILED_QUEUE]) is None
 
 
-@pytest.mark.row("BR16")
 def test_the_last_delivery_may_do(desk):
     desk.put("e")
     for _ in range(DELIVERIES_MAX - 1):
@@ -232,7 +221,6 @@ def test_an_evaluation_that_comes_again_has_all_its_deliveries(desk):
     assert len(desk.broker) == 0
 
 
-@pytest.mark.row("BR17")
 def test_what_is_to_wait_waits(desk):
     """BR17; and its job does not wait for it."""
     desk.put("e", "job", wait=10_000_000)
@@ -245,7 +233,6 @@ def test_what_is_to_wait_waits(desk):
     assert desk.take().evaluation.id == "e"
 
 
-@pytest.mark.row("BR18")
 def test_what_is_for_later_comes_in_the_order_of_time(desk):
     for seconds in (2, 1, 3, -1):
         until = Timestamp(desk.clock.now_ns() + seconds * SECOND_NS)
@@ -270,7 +257,6 @@ def test_what_is_known_is_taken_once(desk):
     assert "e" not in desk.broker
 
 
-@pytest.mark.row("BR20")
 def test_others_may_not_speak_for_it(desk):
     desk.put("e")
     delivery = desk.take()
@@ -284,7 +270,6 @@ def test_others_may_not_speak_for_it(desk):
             speak("unknown", delivery.token)
 
 
-@pytest.mark.row("BR23")
 def test_of_those_that_wait_the_newest_is_enough(desk):
     """BR23; one that was made for a time of its own, or has waited for room, stays."""
     desk.put("running", "job")

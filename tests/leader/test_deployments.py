@@ -37,7 +37,6 @@ class Led(Clients):
         await settle()
 
 
-@pytest.mark.row("DP80")
 @pytest.mark.parametrize("leader_changes", [0, 2])
 async def test_each_step_has_one_evaluation_however_often_the_leader_changes(
     world, leader_changes
@@ -57,7 +56,6 @@ async def test_each_step_has_one_evaluation_however_often_the_leader_changes(
     assert len(cluster.evaluations()) == before + 5
 
 
-@pytest.mark.row("DP80")
 async def test_a_new_leader_keeps_the_deadline_and_reverts_once(world):
     cluster = await Led(world).start(service())
     cluster.register(service("new", auto_revert=True, progress_deadline=20 * SECOND_NS))
@@ -75,7 +73,6 @@ async def test_a_new_leader_keeps_the_deadline_and_reverts_once(world):
     assert cluster.versions() == [2] * 4
 
 
-@pytest.mark.row("DP81")
 async def test_nothing_is_written_while_a_deployment_waits(world):
     cluster = await Led(world).start(service())
     cluster.register(service("new", canary=1))

@@ -29,7 +29,6 @@ def drain(world, number, deadline=HOUR_NS):
 
 
 @pytest.mark.sweep
-@pytest.mark.row("DR52", "DR52b")
 @pytest.mark.parametrize("status", [NodeStatus.READY, NodeStatus.DOWN])
 @pytest.mark.parametrize("deadline", [HOUR_NS, 0, -1, 1])
 async def test_a_drain_with_nothing_to_move_is_over_at_once(
@@ -173,7 +172,6 @@ def marked(world):
     return sorted(one.id for one in allocations if one.is_migrating)
 
 
-@pytest.mark.row("D5")
 async def test_work_is_told_to_move_with_an_evaluation_in_the_same_entry(
     world, drainer
 ):
@@ -246,7 +244,6 @@ async def test_a_forced_drain_does_not_end_before_its_marks_are_written(
     assert (marked(world), world.node(1).drain) == (["a0", "a1"], False)
 
 
-@pytest.mark.row("DR69")
 @pytest.mark.parametrize("is_first", [True, False], ids=["same", "other"])
 async def test_what_is_left_at_the_deadline_is_forced(world, is_first):
     """DR51, DR69: by whoever leads then, and not before."""
@@ -272,7 +269,6 @@ async def test_what_is_left_at_the_deadline_is_forced(world, is_first):
     task.cancel()
 
 
-@pytest.mark.row("DR17")
 async def test_a_drain_that_waits_writes_nothing(world, drainer):
     world.register(1, status=NodeStatus.DOWN)
     place(world, 3, deployment_status=None)

@@ -50,7 +50,6 @@ async def timer(world, services):
     await start_timers(services, 1)
 
 
-@pytest.mark.row("HB1", "HB2")
 async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services, timer):
     await world.clock.step(OWN_S - 0.01)
     assert world.down() == set()
@@ -75,7 +74,6 @@ async def test_the_servers_mark_a_node_down_and_log_which(world, services, timer
     assert line["index"] == world.node(1).modify_index
 
 
-@pytest.mark.row("EV9")
 async def test_a_node_that_is_heard_of_stays_up(world, services, timer):
     written = world.replica.applied_index()
 
@@ -89,7 +87,6 @@ async def test_a_node_that_is_heard_of_stays_up(world, services, timer):
     assert world.metrics.count("nodestate_leader_heartbeats_received_total") == 10
 
 
-@pytest.mark.row("HB3")
 async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
     await world.clock.step(5)
     await beat(services, 1)
@@ -101,7 +98,6 @@ async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
 
 @pytest.mark.slow
 @pytest.mark.sweep
-@pytest.mark.row("HB1")
 @pytest.mark.parametrize(
     ("count", "low_s", "high_s"),
     [(1_000, 20, 40), (10, 10, 20), (500, 10, 20), (5_000, 100, 200)],
@@ -120,7 +116,6 @@ async def test_the_ttl_grows_with_the_fleet(world, count, low_s, high_s, jitter)
 
 
 @pytest.mark.slow
-@pytest.mark.row("HB6")
 async def test_a_new_leader_gives_every_node_a_full_period(world):
     world.register(1, 2)
     world.register(3, status=NodeStatus.DOWN)
@@ -312,7 +307,6 @@ class TestHeartbeatOf:
         assert world.node(1).status is after
         assert answer.ttl_ns > 0
 
-    @pytest.mark.row("HB5")
     async def test_a_node_that_says_it_goes_down(self, world, services, timer):
         answer = await ask(services, heartbeat_of(1, status=NodeStatus.DOWN))
         assert world.metrics.gauges[EXPECTED]() == 0
@@ -656,7 +650,6 @@ async def test_settings_are_used():
     assert world.down() == {1, 2}
 
 
-@pytest.mark.row("EV8")
 async def test_a_node_that_is_back_asks_for_its_system_jobs(world, services):
     world.register(1, status=NodeStatus.DOWN)
     world.replica.state().put(State.jobs, SYSTEM_JOB)

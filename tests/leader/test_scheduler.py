@@ -39,7 +39,6 @@ from tests.planning.test_scheduling import sized
 from tests.planning.works import SECOND_NS, group, job
 
 
-@pytest.mark.row("BR10")
 async def test_a_job_is_placed_with_one_entry(office):
     office.add(roomy(1)).register(job(group(count=3)))
     await office.run()
@@ -53,7 +52,6 @@ async def test_a_job_is_placed_with_one_entry(office):
     assert office.scheduler.evaluation_count() == 0
 
 
-@pytest.mark.row("M18")
 async def test_a_quiet_cluster_writes_nothing(office):
     """Neither with work that waits for room."""
     office.register(job())
@@ -66,7 +64,6 @@ async def test_a_quiet_cluster_writes_nothing(office):
     assert office.world.replica.applied_index() == written
 
 
-@pytest.mark.row("RC53", "BL20")
 async def test_what_waits_is_placed_when_a_node_comes(office):
     office.register(job(group(count=2)))
     await office.run(1)
@@ -92,7 +89,6 @@ async def test_a_new_job_does_not_wait_while_capacity_changes_are_batched(office
     assert not office.state.open_evaluations_of(JobKey(("default", "other")))
 
 
-@pytest.mark.row("BL18", "BL19", "M12")
 async def test_what_waits_is_placed_when_others_are_over(office):
     office.add(roomy(1, cpu=150))
     office.register(job(group(count=1)))
@@ -114,7 +110,6 @@ async def test_what_waits_is_placed_when_others_are_over(office):
     assert len(office.live(other)) == 1
 
 
-@pytest.mark.row("BL6", "M13")
 async def test_room_that_comes_while_a_job_is_looked_at_is_not_missed(office):
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
@@ -169,7 +164,6 @@ async def test_work_that_waits_for_devices_is_placed_once_the_state_has_them(off
     assert len(office.live()) == 1
 
 
-@pytest.mark.row("BL13", "RC52")
 async def test_what_still_finds_no_room_waits_under_its_own_id(office):
     one_a_rack = Constraint(l_target="${meta.rack}", operand="distinct_property")
     office.register(job(group(count=1, constraints=(one_a_rack,))))
@@ -183,7 +177,6 @@ async def test_what_still_finds_no_room_waits_under_its_own_id(office):
     assert office.metrics.evaluations.counts["blocked"] == 1
 
 
-@pytest.mark.row("BL15", "EV17")
 async def test_what_nobody_wants_any_more_waits_no_more(office):
     office.register(job(group(count=1)))
     await office.run(1)
@@ -196,7 +189,6 @@ async def test_what_nobody_wants_any_more_waits_no_more(office):
     assert office.statuses() == ["complete", "canceled", "complete"]
 
 
-@pytest.mark.row("BR24", "BL23", "D13", "W14", "M13")
 async def test_a_new_leader_takes_up_what_it_finds(office):
     """BR24, BL23: what waits for room is looked at once."""
     office.world.proposer.gate.clear()
@@ -217,7 +209,6 @@ async def test_a_new_leader_takes_up_what_it_finds(office):
     assert len(office.live()) == 1
 
 
-@pytest.mark.row("PL14")
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
 @pytest.mark.parametrize("count", [1, 2])
 async def test_what_could_not_be_written_is_tried_again(office, error, count):
@@ -230,7 +221,6 @@ async def test_what_could_not_be_written_is_tried_again(office, error, count):
     assert office.statuses() == ["complete"]
 
 
-@pytest.mark.row("BR21")
 async def test_what_fails_too_often_is_looked_at_later(office):
     office.add(roomy(1))
     office.world.proposer.errors = [OutcomeUnknownError("lost")] * 3
@@ -438,7 +428,6 @@ async def test_what_is_for_later_is_looked_at_then(office):
     assert office.state.evaluations["later"].status == "complete"
 
 
-@pytest.mark.row("BR23")
 async def test_many_requests_for_one_job_are_answered_together(office):
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
@@ -522,7 +511,6 @@ async def test_of_the_changes_of_nodes_only_the_newest_waiting_one_is_planned(
     assert office.metrics.evaluations.counts == {"complete": 2, "canceled": count}
 
 
-@pytest.mark.row("BL2")
 async def test_two_that_wait_for_one_job_become_one(office):
     office.register(job())
     await office.run(1)
@@ -563,7 +551,6 @@ async def test_a_job_of_another_type_takes_over_a_purged_ones_id(
     assert office.world.replica.applied_index() < written + 10
 
 
-@pytest.mark.row("BL14")
 async def test_who_lost_to_others_is_tried_every_minute(office):
     office.register(job(group(count=1)))
     await office.run(1)
@@ -626,7 +613,6 @@ async def test_nothing_is_looked_at_while_operators_have_it_paused(office):
     assert office.statuses() == ["complete"]
 
 
-@pytest.mark.row("BR5")
 async def test_what_waits_for_its_time_is_taken_up_once(office):
     """A leader's broker goes with it; the next one has its own, from the state."""
     office.add(roomy(1)).register(job(group(count=1)))
@@ -646,7 +632,6 @@ async def test_what_waits_for_its_time_is_taken_up_once(office):
     assert office.metrics.evaluations.counts["complete"] == looked + 1
 
 
-@pytest.mark.row("BR22")
 async def test_the_next_of_a_job_sees_what_the_one_before_has_placed(office):
     office.add(roomy(1))
     office.world.proposer.gate.clear()
@@ -661,7 +646,6 @@ async def test_the_next_of_a_job_sees_what_the_one_before_has_placed(office):
     assert office.statuses() == ["complete", "complete"]
 
 
-@pytest.mark.row("M13")
 async def test_who_comes_to_wait_while_room_is_looked_for_is_not_missed(
     office, monkeypatch
 ):

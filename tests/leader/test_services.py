@@ -61,7 +61,6 @@ def follower():
     return World(leadership=FakeLeadership(is_leader=False))
 
 
-@pytest.mark.row("HB4")
 async def test_a_follower_runs_nothing_and_answers_nothing(follower):
     follower.register(1)
     services, task = await started(follower)
@@ -194,7 +193,6 @@ async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
     await asyncio.gather(task, return_exceptions=True)
 
 
-@pytest.mark.row("BR4", "BL1")
 async def test_evaluations_are_looked_at_while_this_server_leads(follower):
     """Whoever leads takes up what it finds, and shows how much there is."""
     open_gauge = "nodestate_leader_evaluations_open"

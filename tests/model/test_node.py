@@ -17,7 +17,6 @@ from nodestate.model.node import (
     compute_class,
     is_pool_name,
 )
-from tests.conformance.rows import rows
 
 ATTRIBUTES = {
     "kernel.name": "linux",
@@ -67,7 +66,6 @@ def with_device(**fields):
         pytest.param(WITH_GPU, "v1:3952190679390530442", id="C6:device"),
     ],
 )  # fmt: skip
-@rows("C2", "C6")
 def test_the_number_is_nomads(node, expected):
     assert compute_class(node) == expected
 
@@ -90,7 +88,6 @@ def test_the_number_is_nomads(node, expected):
         pytest.param(replace(A, attributes=dict(reversed(ATTRIBUTES.items()))), id="C1:order"),
     ],
 )  # fmt: skip
-@rows("C1", "C3", "C4", "C5")
 def test_what_a_scheduler_need_not_know_does_not_count(node):
     assert compute_class(node) == A_CLASS
 

@@ -46,7 +46,6 @@ from nodestate.planning.drains import (
 from nodestate.planning.guard import Guard, of_job, of_node
 from nodestate.planning.moves import Lack, Missing
 from tests.build import new_state
-from tests.conformance.rows import example_of
 from tests.planning.works import (
     MARK,
     NOW_NS,
@@ -147,16 +146,16 @@ SERVICE_KEY = JobKey(("default", "service"))
 @pytest.mark.parametrize(
     ("allocations", "is_done"),
     [
-        example_of("DR30", [], True),
-        example_of("DR31", [(BATCH, {})], False),
-        example_of("DR32", [(SERVICE, {})], False),
-        example_of("DR33", [(SYSTEM, MARKED)], True),
-        example_of("DR34", [(one, DONE) for one in JobType], True),
-        example_of("DR35", [(SERVICE, DONE), (BATCH, {}), (SYSTEM, {})], False),
-        example_of("DR36", [(SERVICE, DONE), (BATCH, DONE), (SYSTEM, MARKED)], True),
+        ([], True),
+        ([(BATCH, {})], False),
+        ([(SERVICE, {})], False),
+        ([(SYSTEM, MARKED)], True),
+        ([(one, DONE) for one in JobType], True),
+        ([(SERVICE, DONE), (BATCH, {}), (SYSTEM, {})], False),
+        ([(SERVICE, DONE), (BATCH, DONE), (SYSTEM, MARKED)], True),
         pytest.param([(SERVICE, STOPPING)], False, id="V26"),
         pytest.param([(SERVICE, {"client_status": "failed"})], True, id="failed"),
-        example_of("DR74", [(SERVICE, {**DONE, "client_status": "lost"})], True),
+        ([(SERVICE, {**DONE, "client_status": "lost"})], True),
         pytest.param([(BATCH, {"client_status": "complete"})], True, id="D26"),
     ],
 )
@@ -168,7 +167,6 @@ def test_what_holds_a_drain_up(allocations, is_done):
     assert world.ended() == ([(key_of(1), False)] if is_done else [])
 
 
-@pytest.mark.row("DR36")
 def test_system_work_goes_last():
     """DR36: it is marked once nothing else is left, and then the drain ends."""
     world = World().add(1, kind=SYSTEM).add(1, **DONE).add(1, 2, SYSTEM)
@@ -184,7 +182,6 @@ def test_system_work_may_be_left_alone():
     assert world.ended() == [(key_of(1), False)]
 
 
-@pytest.mark.row("DR35", "DR36b")
 @pytest.mark.parametrize(
     ("strategy", "is_forced"),
     [
@@ -205,14 +202,12 @@ def test_a_deadline_forces_what_is_left(strategy, is_forced):
     assert world.ended() == ([(key_of(1), True)] if is_forced else [])
 
 
-@pytest.mark.row("DR37")
 def test_a_forced_drain_may_leave_system_work_alone():
     world = World(deadline=-1, ignore_system_jobs=True).add(1).add(1, kind=SYSTEM)
 
     assert world.plan().forced_ids == ("a000",)
 
 
-@pytest.mark.row("M5")
 def test_a_forced_drain_ends_when_all_is_marked():
     """DR51: without waiting for it to stop."""
     world = World(deadline=-1).add(1, **MARKED).add(1, kind=SYSTEM, **MARKED)
@@ -220,7 +215,6 @@ def test_a_forced_drain_ends_when_all_is_marked():
     assert world.ended() == [(key_of(1), True)]
 
 
-@pytest.mark.row("DR52b", "W20")
 @pytest.mark.parametrize("kind", [None, SYSTEM])
 def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
     world = World(deadline=-1)
@@ -230,7 +224,6 @@ def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
     assert world.ended() == [(key_of(1), False)]
 
 
-@pytest.mark.row("DR41", "DR40", "DR42", "D14", "W2")
 def test_drains_are_forced_each_at_its_time():
     """DR40, DR42: nothing waits for another one's deadline."""
     world = World(deadline=-1).add(1)
@@ -251,7 +244,6 @@ def test_a_node_that_is_over_has_no_deadline():
     assert World().plan().next_deadline_ns is None
 
 
-@pytest.mark.row("DR72", "M2")
 def test_two_nodes_share_one_group():
     world = World().add(5)
     world.put(2, draining(2, deadline=0))
@@ -371,7 +363,6 @@ def test_no_group_falls_below_what_it_counts(there, max_parallel, count):
         assert not one.is_terminal
 
 
-@pytest.mark.row("DR60")
 def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
     plan = DrainPlan(
         forced_ids=tuple(f"f{one}" for one in range(MARKS_PER_COMMAND_MAX + 1)),
@@ -561,7 +552,6 @@ def test_a_drain_of_a_node_that_nobody_knows(asked):
     assert view_drain(new_state(), key_of(1), NOW_NS, asked) is None
 
 
-@pytest.mark.row("DR33")
 def test_a_drain_is_done_when_only_system_work_is_left():
     found = view_drain(World().add(1, kind=SYSTEM).state, key_of(1), NOW_NS)
 
@@ -595,57 +585,58 @@ def passed(world):
 OVER = {"client_status": "complete"}
 
 
-@pytest.mark.row("DR19", "D2")
 @pytest.mark.parametrize(
     ("world", "drained", "finished", "is_done"),
     [
-        example_of("DR1", World().add(10), 1, 0, False),
-        example_of("DR2", World().add(10, 2), 0, 0, True),
-        example_of("DR3", World().add(5).add(5, 2, **UNKNOWN), 0, 0, False),
-        example_of("DR4", World().add(1).add(9, 2), 1, 0, False),
-        example_of("DR5", World().add(1, **MARKED).add(9, 2), 0, 0, False),
-        example_of("DR5b", World().add(1, **MARKED).add(9), 0, 0, False),
-        example_of("DR6", World().add(1, **DONE).add(9, 2), 0, 1, True),
-        example_of(
-            "DR6:batch", World().add(1, kind=BATCH, **OVER).add(9, 2, BATCH), 0, 1, True
+        (World().add(10), 1, 0, False),
+        (World().add(10, 2), 0, 0, True),
+        (World().add(5).add(5, 2, **UNKNOWN), 0, 0, False),
+        (World().add(1).add(9, 2), 1, 0, False),
+        (World().add(1, **MARKED).add(9, 2), 0, 0, False),
+        (World().add(1, **MARKED).add(9), 0, 0, False),
+        (World().add(1, **DONE).add(9, 2), 0, 1, True),
+        pytest.param(
+            World().add(1, kind=BATCH, **OVER).add(9, 2, BATCH),
+            0,
+            1,
+            True,
+            id="batch",
         ),
-        example_of("DR6b", World().add(1, **DONE).add(9), 0, 1, False),
-        example_of("DR7", World().add(10, **DONE), 0, 10, True),
-        example_of("DR7:batch", World().add(10, kind=BATCH, **OVER), 0, 10, True),
-        example_of("DR8", World().add(5, **DONE).add(5, **STOPPING), 0, 5, False),
-        example_of("DR9", World(10).add(10), 10, 0, False),
-        example_of("DR10", World(2).add(10), 2, 0, False),
-        example_of("DR11", World(2).add(1, 2).add(1, **DONE).add(8), 1, 1, False),
-        example_of("DR11b", World(2).add(8, 2).add(1, **DONE).add(1), 1, 1, False),
-        example_of("DR12", World(5).add(5, 2).add(2, **DONE).add(3), 3, 2, False),
-        example_of(
-            "DR13",
+        (World().add(1, **DONE).add(9), 0, 1, False),
+        (World().add(10, **DONE), 0, 10, True),
+        pytest.param(World().add(10, kind=BATCH, **OVER), 0, 10, True, id="batch"),
+        (World().add(5, **DONE).add(5, **STOPPING), 0, 5, False),
+        (World(10).add(10), 10, 0, False),
+        (World(2).add(10), 2, 0, False),
+        (World(2).add(1, 2).add(1, **DONE).add(8), 1, 1, False),
+        (World(2).add(8, 2).add(1, **DONE).add(1), 1, 1, False),
+        (World(5).add(5, 2).add(2, **DONE).add(3), 3, 2, False),
+        (
             World(3).add(4, 2).add(1, 2, **UNKNOWN).add(1, **DONE).add(4),
             1,
             1,
             False,
         ),
-        example_of(
-            "DR14",
+        (
             World(5).add(3, 2).add(2, 2, **UNKNOWN).add(1, **DONE).add(4),
             2,
             1,
             False,
         ),
-        example_of("DR15", World(5).add(4, **MARKED).add(6), 1, 0, False),
-        example_of("DR16", World().add(10, kind=BATCH), 0, 0, False),
-        example_of(
-            "DR16:over",
+        (World(5).add(4, **MARKED).add(6), 1, 0, False),
+        (World().add(10, kind=BATCH), 0, 0, False),
+        pytest.param(
             World().add(4, kind=BATCH, **OVER).add(6, kind=BATCH),
             0,
             4,
             False,
+            id="over",
         ),
-        example_of("DR17", World().add(10, **UNKNOWN), 0, 0, False),
-        example_of("DR18", World().add(1, 2, **UNHEALTHY).add(9), 1, 0, False),
-        example_of("DR20", World().add(9, **DONE).add(1, GONE, **DONE), 0, 9, True),
-        example_of("D1", World().add(1, **STOPPING), 0, 0, False),
-        example_of("D1:lost", World().add(1, client_status="lost"), 0, 1, True),
+        (World().add(10, **UNKNOWN), 0, 0, False),
+        (World().add(1, 2, **UNHEALTHY).add(9), 1, 0, False),
+        (World().add(9, **DONE).add(1, GONE, **DONE), 0, 9, True),
+        (World().add(1, **STOPPING), 0, 0, False),
+        pytest.param(World().add(1, client_status="lost"), 0, 1, True, id="lost"),
     ],
 )
 def test_what_a_pass_finds(world, drained, finished, is_done):
@@ -655,8 +646,8 @@ def test_what_a_pass_finds(world, drained, finished, is_done):
 @pytest.mark.parametrize(
     "world",
     [
-        example_of("DR21", World(0).add(10)),
-        example_of("DR22", World().add(10, task_group="gone")),
+        World(0).add(10),
+        World().add(10, task_group="gone"),
     ],
 )
 def test_who_may_not_move_is_moved_at_the_deadline(world):

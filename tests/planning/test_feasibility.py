@@ -17,7 +17,6 @@ from nodestate.planning.ranking import (
     refusal_of,
     requirements_of,
 )
-from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     allocation,
     constraint,
@@ -53,10 +52,10 @@ def test_a_reason_is_no_longer_than_it_has_to_be():
 @pytest.mark.parametrize(
     ("text", "is_there"),
     [
-        example_of("FE19:1", "1", True),
-        example_of("FE19:true", "true", True),
-        example_of("FE19:False", "False", False),
-        example_of("FE19:foo", "foo", False),
+        pytest.param("1", True, id="1"),
+        pytest.param("true", True, id="true"),
+        pytest.param("False", False, id="False"),
+        pytest.param("foo", False, id="foo"),
         ("", False),
     ],
 )
@@ -66,7 +65,7 @@ def test_a_driver_told_of_by_an_attribute(text, is_there):
 
 @pytest.mark.parametrize(
     ("detected", "healthy", "is_there"),
-    [example_of("FE20", True, False, False), (True, True, True), (False, True, False)],
+    [(True, False, False), (True, True, True), (False, True, False)],
 )
 def test_a_driver_told_of_in_full(detected, healthy, is_there):
     docker = Driver(detected=detected, healthy=healthy)
@@ -82,8 +81,8 @@ def test_a_node_that_says_nothing_has_no_driver():
 @pytest.mark.parametrize(
     ("is_node_read_only", "is_request_read_only", "is_there"),
     [
-        example_of("FE21", True, False, False),
-        example_of("FE21:reading", True, True, True),
+        (True, False, False),
+        pytest.param(True, True, True, id="reading"),
         (False, False, True),
         (False, True, True),
     ],
@@ -97,7 +96,6 @@ def test_a_volume_to_read_or_to_write(
     assert has_volume(on, request) is is_there
 
 
-@pytest.mark.row("FE22")
 def test_a_volume_that_is_not_there():
     wanted = group(volumes={"v": VolumeRequest(type="host", source="data")})
 

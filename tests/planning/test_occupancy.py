@@ -42,7 +42,6 @@ def test_what_takes_room_and_what_is_to_stay(fields, free_cpu, count):
     assert occupancy.count_on(key(1), "other") == 0
 
 
-@pytest.mark.row("RK21")
 @pytest.mark.parametrize(
     ("then", "left"), [(Occupancy.stop, (4000, 0)), (Occupancy.keep, (3000, 1))]
 )

@@ -109,7 +109,6 @@ def sticky(cluster):
     return cluster.register(job(group(count=1, ephemeral_disk=disk))).settle()
 
 
-@pytest.mark.row("RC57")
 def test_a_sticky_disk_stays_where_it_is():
     cluster = sticky(Cluster())
     (old,) = cluster.live()
@@ -121,7 +120,6 @@ def test_a_sticky_disk_stays_where_it_is():
     assert new.node_key == old.node_key
 
 
-@pytest.mark.row("RC58")
 def test_a_sticky_disk_moves_off_a_node_that_drains():
     cluster = sticky(Cluster())
     (old,) = cluster.live()

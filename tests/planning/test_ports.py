@@ -12,7 +12,6 @@ from nodestate.planning.ports import (
     assign_network,
 )
 from nodestate.planning.randomness import SeededRandom
-from tests.conformance.rows import example_of
 from tests.planning.fleets import node
 
 EVERY_PORT = f"{DYNAMIC_PORT_MIN}-{DYNAMIC_PORT_MAX}"
@@ -56,11 +55,11 @@ def assign(room, asked):
 @pytest.mark.parametrize(
     ("claims", "fields", "asked", "reason"),
     [
-        example_of("RK13", [taken(mbits=70)], {}, ask(mbits=1000), "bandwidth exceeded"),
-        example_of("RK15", [], {"ports": EVERY_PORT}, ask(dynamic=[0]),
+        ([taken(mbits=70)], {}, ask(mbits=1000), "bandwidth exceeded"),
+        ([], {"ports": EVERY_PORT}, ask(dynamic=[0]),
             "dynamic port selection failed"),
-        example_of("RK16", [], {"cidr": ""}, ask(), "no networks available"),
-        example_of("RK10", [], {"ports": "80"}, ask(static=[80]), "reserved port collision"),
+        ([], {"cidr": ""}, ask(), "no networks available"),
+        ([], {"ports": "80"}, ask(static=[80]), "reserved port collision"),
         ([], {}, ask(static=[80, 80]), "reserved port collision"),
         ([], {}, ask(static=[65_536]), "invalid port 65536 (out of range)"),
         ([], {}, ask(static=[-1]), "invalid port -1 (out of range)"),
@@ -75,14 +74,12 @@ def test_what_cannot_be_assigned(claims, fields, asked, reason):
     assert assign(room, asked) == f"network: {reason}"
 
 
-@pytest.mark.row("RK11")
 def test_a_taken_port_leads_to_the_next_address():
     room = room_with(taken(8000))
 
     assert assign(room, ask(static=[8000])).ip == "192.168.0.101"
 
 
-@pytest.mark.row("RK12")
 def test_dynamic_ports_are_distinct_and_lead_where_they_should():
     offer = assign(room_with(taken(8000)), ask(dynamic=[0, -1, 8080], mbits=5))
 
@@ -93,7 +90,6 @@ def test_dynamic_ports_are_distinct_and_lead_where_they_should():
 
 
 @pytest.mark.sweep
-@pytest.mark.row("RK14")
 @pytest.mark.parametrize(
     "free", [DYNAMIC_PORT_MIN, DYNAMIC_PORT_MIN + 4321, DYNAMIC_PORT_MAX]
 )

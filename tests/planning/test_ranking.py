@@ -30,7 +30,6 @@ from nodestate.planning.ranking import (
     even_boost,
     extent_of,
 )
-from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     allocation,
     group,
@@ -50,13 +49,12 @@ def fit(total, reserved, ask):
     return binpack(cpu - ask[0], cpu, memory_mb - ask[1], memory_mb)
 
 
-@pytest.mark.row("W12")
 @pytest.mark.parametrize(
     ("total", "reserved", "ask", "score"),
     [
-        example_of("RK1:full", (2048, 2048), (1024, 1024), (1024, 1024), 1.0),
-        example_of("RK1", (4096, 4096), (1024, 1024), (1024, 1024), 0.5954),
-        example_of("RK2", (4000, 8192), (100, 256), (3900, 7936), 1.0),
+        pytest.param((2048, 2048), (1024, 1024), (1024, 1024), 1.0, id="full"),
+        ((4096, 4096), (1024, 1024), (1024, 1024), 0.5954),
+        ((4000, 8192), (100, 256), (3900, 7936), 1.0),
         ((4000, 8192), (100, 256), (500, 256), 0.1818),
         ((4000, 8192), (100, 256), (0, 0), 0.0),
         # What a node has nothing of is as full as can be.
@@ -68,7 +66,6 @@ def test_binpack(total, reserved, ask, score):
     assert fit(total, reserved, ask) == pytest.approx(score, abs=5e-5)
 
 
-@pytest.mark.row("RK3")
 @given(st.integers(1, 100_000), st.data())
 def test_binpack_is_what_the_formula_says(whole, data):
     """Our power of ten is good to the last few digits."""
@@ -83,7 +80,7 @@ def test_binpack_is_what_the_formula_says(whole, data):
 
 @pytest.mark.parametrize(
     ("neighbours", "count", "score"),
-    [example_of("RK4", 2, 4, -0.75), (1, 3, -2 / 3), (1, 0, -2.0)],
+    [(2, 4, -0.75), (1, 3, -2 / 3), (1, 0, -2.0)],
 )
 def test_anti_affinity(neighbours, count, score):
     assert anti_affinity(neighbours, count) == score
@@ -232,9 +229,9 @@ def candidates_of(scores, *, limit, set_aside_max):
 @pytest.mark.parametrize(
     ("scores", "limit", "set_aside_max", "looked_at", "best"),
     [
-        example_of("RK17", [-1, 2, 3], 2, 2, 3, [(2, 3), (1, 2)]),
-        example_of("RK18", [-1, -3, -2], 2, 2, 3, [(0, -1), (2, -2)]),
-        example_of("RK18:all", [-1, -2], 2, 2, 2, [(0, -1), (1, -2)]),
+        ([-1, 2, 3], 2, 2, 3, [(2, 3), (1, 2)]),
+        ([-1, -3, -2], 2, 2, 3, [(0, -1), (2, -2)]),
+        pytest.param([-1, -2], 2, 2, 2, [(0, -1), (1, -2)], id="all"),
         ([-1, -2, 1], 2, 3, 3, [(2, 1), (0, -1)]),
         ([-1, -2, -3, -4, 1], 2, 3, 5, [(4, 1), (3, -4)]),
         ([1, 2, 3], 2, 3, 2, [(1, 2), (0, 1)]),

@@ -10,7 +10,6 @@ from nodestate.model.allocation import Allocation, DesiredTransition
 from nodestate.model.job import JobType, ReschedulePolicy
 from nodestate.model.node import DrainStrategy
 from nodestate.planning.reconciled import VersionComparer, in_order
-from tests.conformance.rows import example_of
 from tests.planning.works import (
     ALWAYS,
     CHANGES,
@@ -45,12 +44,12 @@ def counted(count):
 @pytest.mark.parametrize(
     ("count", "there", "placed", "stopped"),
     [
-        example_of("RC1", 10, 0, range(10), ()),
-        example_of("RC2", 10, 5, range(5, 10), ()),
-        example_of("RC3", 10, 20, (), range(10, 20)),
-        example_of("RC4", 0, 20, (), range(20)),
+        (10, 0, range(10), ()),
+        (10, 5, range(5, 10), ()),
+        (10, 20, (), range(10, 20)),
+        (0, 20, (), range(20)),
         pytest.param(10, 10, (), (), id="enough"),
-        example_of("RC61", 0, 0, (), ()),
+        (0, 0, (), ()),
     ],
 )
 def test_a_group_gets_what_it_counts(count, there, placed, stopped):
@@ -61,7 +60,6 @@ def test_a_group_gets_what_it_counts(count, there, placed, stopped):
     assert found.texts <= {"alloc not needed due to job update"}
 
 
-@pytest.mark.row("RC5")
 def test_all_of_a_name_stop_where_none_is_wanted():
     found = Work(counted(0)).runs([n % 2 for n in range(20)]).reconcile()
 
@@ -79,13 +77,12 @@ def test_scaling_down_stops_one_of_each_name_before_any_second():
     assert Work(counted(2)).runs([0, 0, 1, 1]).reconcile().stopped == [0, 1]
 
 
-@pytest.mark.row("RC9", "RC10", "RC11", "M9")
 @pytest.mark.parametrize(
     ("count", "stopped", "updated", "placed"),
     [
-        example_of("RC6", 10, (), range(10), ()),
-        example_of("RC7", 15, (), range(10), range(10, 15)),
-        example_of("RC8", 5, range(5, 10), range(5), ()),
+        (10, (), range(10), ()),
+        (15, (), range(10), range(10, 15)),
+        (5, range(5, 10), range(5), ()),
     ],
 )
 @pytest.mark.parametrize("change", [changed, with_command])
@@ -100,7 +97,6 @@ def test_a_new_version(change, count, stopped, updated, placed):
     assert both == ((list(updated), []) if change is changed else ([], list(updated)))
 
 
-@pytest.mark.row("RC12")
 def test_what_is_replaced_stops_only_with_its_replacement():
     """RC12: nothing is stopped for a placement that may not come about."""
     old = counted(1)
@@ -113,13 +109,12 @@ def test_what_is_replaced_stops_only_with_its_replacement():
     assert not found.found.stops
 
 
-@pytest.mark.row("D8")
 @pytest.mark.parametrize(
     ("count", "stopped", "placed"),
     [
-        example_of("RC13", 10, [0, 1], [0, 1]),
-        example_of("RC14", 15, [0, 1], [0, 1, 10, 11, 12, 13, 14]),
-        example_of("RC15", 5, [0, 1, 7, 8, 9], []),
+        (10, [0, 1], [0, 1]),
+        (15, [0, 1], [0, 1, 10, 11, 12, 13, 14]),
+        (5, [0, 1, 7, 8, 9], []),
     ],
 )
 @pytest.mark.parametrize("is_purged", [False, True])
@@ -139,9 +134,9 @@ def test_a_lost_node(count, stopped, placed, is_purged):
 @pytest.mark.parametrize(
     ("marked", "count", "stopped", "placed"),
     [
-        example_of("RC16", [0, 1], 10, [0, 1], [0, 1]),
-        example_of("RC17", [0, 1], 15, [0, 1], [10, 11, 12, 13, 14, 0, 1]),
-        example_of("RC18", [0, 1, 2], 8, [0, 1, 2], [0]),
+        ([0, 1], 10, [0, 1], [0, 1]),
+        ([0, 1], 15, [0, 1], [10, 11, 12, 13, 14, 0, 1]),
+        ([0, 1, 2], 8, [0, 1, 2], [0]),
     ],
 )
 def test_what_is_marked_moves(marked, count, stopped, placed):
@@ -164,7 +159,6 @@ def test_what_is_marked_moves(marked, count, stopped, placed):
     assert not any(w.stop_reason for w in moved), "it stops whatever becomes of them"
 
 
-@pytest.mark.row("RC20", "RC21")
 @pytest.mark.parametrize("is_purged", [False, True], ids=["stopped", "purged"])
 def test_a_job_that_is_not_wanted_stops(is_purged):
     """RC20, and RC21 for what is over already."""
@@ -179,7 +173,6 @@ def test_a_job_that_is_not_wanted_stops(is_purged):
     assert not found.found.placements
 
 
-@pytest.mark.row("RC22")
 def test_each_group_gets_its_own():
     work = Work(job(group("full", 2), group("part", 3)))
     work.runs([0, 1], group_name="full").runs([0], group_name="part")
@@ -199,24 +192,23 @@ DONE, FAILED, STOP = complete(), failed(99), {"desired_status": "stop"}
 FORCE = DesiredTransition(force_reschedule=True)
 
 
-@pytest.mark.row("M10", "M11", "M4")
 @pytest.mark.parametrize(
     "work",
     [
-        example_of("RC65:unchanged", work_of(10).runs(range(10))),
-        example_of("RC23:draining", work_of(1).runs([0]).set_nodes(0, drain=True, drain_strategy=DrainStrategy())),
-        example_of("RC24:ineligible", work_of(1).runs([0]).set_nodes(0, scheduling_eligibility="ineligible")),
-        example_of("RC28:no attempts", work_of(2, NEVER).runs([0], **FAILED).runs([1])),
-        example_of("RC36:no attempts", batch(2, NEVER).runs([0], **FAILED).runs([1])),
-        example_of("RC39:attempts used", work_of(1, ONCE).runs([0], reschedule_tracker=tracker((60, 5)), **failed(5))),
-        example_of("RC31:replaced", work_of(1).runs([0], next_allocation="a001", **FAILED).runs([0])),
-        example_of("RC35:finished", batch(2).runs([0], **DONE).runs([1])),
-        example_of("RC35:stopped too", batch(1).runs([0], **DONE, **STOP)),
-        example_of("RC35:name reused", batch(2).runs([0], **DONE, **STOP).runs([0, 1])),
-        example_of("RC38:in place", Work(changed(OLD)).runs([0], OLD, **DONE).runs([0], **DONE)),
-        example_of("RC38:destructive", Work(with_command(OLD)).runs([0], OLD, **DONE).runs([0], **DONE)),
-        example_of("RC45:complete", work_of(0).runs([0], **DONE, **STOP).set_down(0)),
-        example_of("RC45:lost", work_of(0).runs([0], client_status="lost", **STOP).set_down(0)),
+        pytest.param(work_of(10).runs(range(10)), id="unchanged"),
+        pytest.param(work_of(1).runs([0]).set_nodes(0, drain=True, drain_strategy=DrainStrategy()), id="draining"),
+        pytest.param(work_of(1).runs([0]).set_nodes(0, scheduling_eligibility="ineligible"), id="ineligible"),
+        pytest.param(work_of(2, NEVER).runs([0], **FAILED).runs([1]), id="no attempts"),
+        pytest.param(batch(2, NEVER).runs([0], **FAILED).runs([1]), id="no attempts"),
+        pytest.param(work_of(1, ONCE).runs([0], reschedule_tracker=tracker((60, 5)), **failed(5)), id="attempts used"),
+        pytest.param(work_of(1).runs([0], next_allocation="a001", **FAILED).runs([0]), id="replaced"),
+        pytest.param(batch(2).runs([0], **DONE).runs([1]), id="finished"),
+        pytest.param(batch(1).runs([0], **DONE, **STOP), id="stopped too"),
+        pytest.param(batch(2).runs([0], **DONE, **STOP).runs([0, 1]), id="name reused"),
+        pytest.param(Work(changed(OLD)).runs([0], OLD, **DONE).runs([0], **DONE), id="in place"),
+        pytest.param(Work(with_command(OLD)).runs([0], OLD, **DONE).runs([0], **DONE), id="destructive"),
+        pytest.param(work_of(0).runs([0], **DONE, **STOP).set_down(0), id="complete"),
+        pytest.param(work_of(0).runs([0], client_status="lost", **STOP).set_down(0), id="lost"),
     ],
 )  # fmt: skip
 def test_nothing_is_to_be_done(work):
@@ -226,7 +218,6 @@ def test_nothing_is_to_be_done(work):
 # Failures
 
 
-@pytest.mark.row("RC25")
 @pytest.mark.parametrize("kind", [JobType.SERVICE, BATCH])
 def test_a_failure_is_replaced_after_its_delay(kind):
     wanted = job(group(count=2, reschedule_policy=LATER), kind=kind)
@@ -238,7 +229,6 @@ def test_a_failure_is_replaced_after_its_delay(kind):
     assert (found.placed, found.stopped) == ([], [])
 
 
-@pytest.mark.row("RC26")
 def test_what_is_due_together_has_one_evaluation():
     work = Work(job(group(count=7, reschedule_policy=LATER))).runs(range(7))
     for number in range(5):
@@ -260,7 +250,6 @@ def test_a_window_is_less_than_five_seconds(apart_s, windows):
     assert len(work.reconcile().later) == windows
 
 
-@pytest.mark.row("RC27", "RC29")
 @pytest.mark.parametrize("kind", [JobType.SERVICE, BATCH])
 @pytest.mark.parametrize(
     ("ago_s", "is_now"), [(20, True), (15, True), (14, True), (13.999, False)]
@@ -277,7 +266,6 @@ def test_what_is_due_is_replaced(kind, ago_s, is_now):
         assert placement.stop_reason == "alloc was rescheduled because it failed"
 
 
-@pytest.mark.row("RC30")
 @pytest.mark.parametrize("followup", ["eval", "other"])
 def test_the_evaluation_that_was_to_replace_it_does(followup):
     """RC30; and one that another evaluation will replace is left to that one."""
@@ -290,11 +278,10 @@ def test_the_evaluation_that_was_to_replace_it_does(followup):
     assert found.later == []
 
 
-@pytest.mark.row("M10")
 @pytest.mark.parametrize(
     "over",
     [
-        example_of("RC33", {**failed(99), "desired_status": "stop"}),
+        {**failed(99), "desired_status": "stop"},
         pytest.param({"client_status": "lost", "desired_status": "stop"}, id="lost"),
     ],
 )
@@ -307,7 +294,6 @@ def test_a_service_that_is_over_is_placed_afresh(over):
     assert not found.stopped
 
 
-@pytest.mark.row("RC32")
 def test_a_service_that_is_complete_gets_a_successor():
     work = Work(counted(2)).runs([0, 1]).change(0, **complete())
 
@@ -321,29 +307,28 @@ def test_a_service_that_is_complete_gets_a_successor():
 PURGED = {"create_index": 300, "job_modify_index": 300}
 
 
-@pytest.mark.row("RC18")
 @pytest.mark.parametrize(
     ("work", "placed", "stopped", "lost"),
     [
         pytest.param(work_of(5).runs([1, 3]), [0, 2, 4], [], [], id="gaps"),
         pytest.param(work_of(2).runs([0, 0, 1, 2]), [], [0, 2], [], id="shared name"),
         pytest.param(work_of(2).runs([0, 1]).runs([2], **FAILED), [], [2], [], id="surplus failure"),
-        example_of("RC34:forced", work_of(1, NEVER).runs([0], desired_transition=FORCE, **failed()), [0], [], []),
-        example_of("RC39:first attempt", work_of(1, ONCE).runs([0], **failed(5)), [0], [], []),
+        pytest.param(work_of(1, NEVER).runs([0], desired_transition=FORCE, **failed()), [0], [], [], id="forced"),
+        pytest.param(work_of(1, ONCE).runs([0], **failed(5)), [0], [], [], id="first attempt"),
         pytest.param(batch(1).runs([0], **failed(), **STOP), [0], [], [], id="stopped failure"),
         pytest.param(batch(3).runs([1, 1], **DONE, **STOP), [0, 2], [], [], id="finished twice"),
-        example_of("RC37:batch", batch(1, **PURGED).runs([0], OLD, **DONE), [0], [], []),
-        example_of("RC37:service", work_of(1, NEVER, **PURGED).runs([0], job(), **FAILED), [0], [], []),
-        example_of("RC38b:in place", Work(changed(OLD)).runs([0], OLD, **DONE), [0], [], []),
-        example_of("RC38b:destructive", Work(with_command(OLD)).runs([0], OLD, **DONE), [0], [], []),
+        pytest.param(batch(1, **PURGED).runs([0], OLD, **DONE), [0], [], [], id="batch"),
+        pytest.param(work_of(1, NEVER, **PURGED).runs([0], job(), **FAILED), [0], [], [], id="service"),
+        pytest.param(Work(changed(OLD)).runs([0], OLD, **DONE), [0], [], [], id="in place"),
+        pytest.param(Work(with_command(OLD)).runs([0], OLD, **DONE), [0], [], [], id="destructive"),
         # On a node that is down:
-        example_of("RC42:stopping", work_of(0).runs([0, 1], **STOP).set_down(0), [], [0], [0]),
-        example_of("RC42:pending", work_of(0).runs([0], client_status="pending", **STOP).set_down(0), [], [0], [0]),
-        example_of("RC47:evicted", work_of(0).runs([0], desired_status="evict").set_down(0), [], [0], [0]),
-        example_of("RC44:marked", work_of(1).runs([0], desired_transition=MARK).set_down(0), [0], [0], [0]),
-        example_of("RC46:failed", work_of(1).runs([0], **FAILED).set_down(0), [0], [], []),
-        example_of("D15:surplus mark", work_of(1).runs([0]).runs([1], desired_transition=MARK).set_down(1), [], [1], [1]),
-        example_of("RC46:surplus", work_of(1).runs([0]).runs([1], **FAILED).set_down(1), [], [1], []),
+        pytest.param(work_of(0).runs([0, 1], **STOP).set_down(0), [], [0], [0], id="stopping"),
+        pytest.param(work_of(0).runs([0], client_status="pending", **STOP).set_down(0), [], [0], [0], id="pending"),
+        pytest.param(work_of(0).runs([0], desired_status="evict").set_down(0), [], [0], [0], id="evicted"),
+        pytest.param(work_of(1).runs([0], desired_transition=MARK).set_down(0), [0], [0], [0], id="marked"),
+        pytest.param(work_of(1).runs([0], **FAILED).set_down(0), [0], [], [], id="failed"),
+        pytest.param(work_of(1).runs([0]).runs([1], desired_transition=MARK).set_down(1), [], [1], [1], id="surplus mark"),
+        pytest.param(work_of(1).runs([0]).runs([1], **FAILED).set_down(1), [], [1], [], id="surplus"),
     ],
 )  # fmt: skip
 def test_what_is_placed_stopped_and_lost(work, placed, stopped, lost):
@@ -379,7 +364,6 @@ def test_a_failure_is_too_much_before_what_runs_or_moves(policy):
 # Nodes that are down
 
 
-@pytest.mark.row("RC43")
 @pytest.mark.parametrize("client", ["running", "pending"])
 def test_what_ran_is_lost_and_replaced(client):
     work = Work(counted(1)).runs([0], client_status=client).set_down(0)
@@ -452,7 +436,6 @@ def test_whatever_there_is_becomes_what_is_wanted(
     assert not gone, "nothing stays where nothing runs"
 
 
-@pytest.mark.row("W10", "RC19")
 def test_what_a_removed_group_had_is_stopped_once():
     work = Work(changed(job(group("new", 2)))).runs([0, 1], job()).change(1, **STOP)
 
@@ -462,7 +445,6 @@ def test_what_a_removed_group_had_is_stopped_once():
     assert [one.name for one in found.found.placements] == ["job.new[0]", "job.new[1]"]
 
 
-@pytest.mark.row("D8")
 def test_a_lost_name_that_is_not_wanted_has_no_successor():
     old = counted(6)
     work = Work(with_count(changed(old), 2)).runs([0, 1, 5], old).set_down(5)
@@ -472,7 +454,6 @@ def test_a_lost_name_that_is_not_wanted_has_no_successor():
     assert (found.lost, found.placed) == ([5], [])
 
 
-@pytest.mark.row("D8")
 def test_a_lost_name_that_is_taken_has_no_successor():
     work = Work(job(group(count=2))).runs([0, 0])
     first, second = work.allocations

@@ -131,7 +131,6 @@ def test_what_was_told_to_stop_is_not_rescheduled():
     assert not may_reschedule(replace(failure(), desired_status="stop"), ALWAYS)
 
 
-@pytest.mark.row("RC39", "RC40")
 def test_a_limited_policy_remembers_its_interval():
     one = failure((601, 1), (600, 2), (1, 3))
     remembered = tracker_after(one, LIMITED, NOW_NS).events
@@ -142,7 +141,6 @@ def test_a_limited_policy_remembers_its_interval():
     assert newest.reschedule_time == NOW_NS
 
 
-@pytest.mark.row("RC41")
 def test_an_unlimited_one_remembers_six():
     one = failure(*((700 - delay, delay) for delay in (5, 10, 20, 40, 80, 160)))
     remembered = tracker_after(one, EXPONENTIAL, NOW_NS).events

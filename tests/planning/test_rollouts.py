@@ -148,7 +148,6 @@ def test_only_what_never_ran_is_replaced_beyond_the_default_limit(
     assert sum(cluster.versions()) == replaced_count
 
 
-@pytest.mark.row("DP14")
 def test_with_a_max_parallel_of_0_all_change_at_once():
     first = service(max_parallel=0)
     cluster = running(first)
@@ -172,7 +171,6 @@ def test_a_job_from_before_the_upgrade_gets_a_deployment_with_its_next_version()
     assert cluster.versions() == [2, 1, 1, 1]
 
 
-@pytest.mark.row("DP15")
 def test_no_deadline_runs_while_nothing_can_be_placed():
     cluster = running(service(), node_count=0)
 
@@ -203,7 +201,6 @@ def test_a_newer_version_first_replaces_what_does_not_serve_yet():
     assert cluster.state.deployments[first_id].status_description == NEWER_JOB
 
 
-@pytest.mark.row("W27")
 def test_a_failed_allocation_that_a_new_version_replaces_is_only_stopped():
     cluster = running(service())
     failed = cluster.instances()[2]
@@ -427,7 +424,6 @@ def test_an_allocation_that_was_healthy_and_lost_does_not_count_towards_success(
     assert (cluster.progress.healthy_allocs, cluster.waits()) == (2, "health")
 
 
-@pytest.mark.row("W29")
 def test_a_paused_deployment_replaces_what_is_lost_or_failed_and_nothing_else():
     cluster = updating()
     cluster.ask(PauseDeployment, is_paused=True)
@@ -466,7 +462,6 @@ def test_a_version_right_after_a_promotion_leaves_each_name_once():
     assert [one.index for one in cluster.instances()] == [0, 1, 2, 3]
 
 
-@pytest.mark.row("DP23")
 def test_an_unhealthy_canary_prevents_automatic_promotion():
     cluster = updating(canary=2, auto_promote=True)
 
@@ -476,7 +471,6 @@ def test_an_unhealthy_canary_prevents_automatic_promotion():
     assert cluster.versions() == [0] * 4
 
 
-@pytest.mark.row("DP29")
 def test_beside_canaries_a_replacement_runs_the_old_version_by_its_constraints():
     cluster = running(service())
     new = replace(service("new", canary=1), constraints=ONLY_NODE_9)
@@ -500,7 +494,6 @@ def test_beside_canaries_a_lost_allocation_is_replaced_once_there_is_room():
     assert cluster.versions() == [0] * 4
 
 
-@pytest.mark.row("W31", "W32")
 def test_a_drained_canary_keeps_its_name_and_is_still_promoted():
     cluster = updating(canary=2, auto_promote=True)
     first = cluster.canaries()[0]
@@ -522,7 +515,6 @@ def test_a_canary_that_is_lost_after_the_deadline_gets_a_new_deadline():
     assert cluster.waits() == "promotion"
 
 
-@pytest.mark.row("W22")
 def test_the_canaries_of_a_failed_deployment_are_stopped_once():
     cluster = updating(canary=2)
     cluster.ask(FailDeployment)

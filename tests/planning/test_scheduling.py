@@ -41,7 +41,6 @@ def test_a_job_is_placed():
     assert len(cluster.entries) == 3, "node, job, plan"
 
 
-@pytest.mark.row("RC61", "M18")
 def test_nothing_to_do_takes_no_plan():
     cluster = Cluster().add(roomy(1)).register(job(group(count=0))).settle()
 
@@ -49,7 +48,6 @@ def test_nothing_to_do_takes_no_plan():
     assert len(cluster.entries) == 3
 
 
-@pytest.mark.row("RC48", "FE23")
 def test_without_nodes_a_job_waits():
     cluster = Cluster().register(job()).settle()
 
@@ -126,7 +124,6 @@ def test_an_evaluation_and_its_blocked_one_are_written_whole():
     assert (proposed.asked_by, proposed.plan.snapshot_index) == ("server", seen_index)
 
 
-@pytest.mark.row("RC50")
 def test_one_group_does_not_wait_for_another():
     impossible = group("big", 2, constraints=(CONSTRAINT,))
     cluster = Cluster().add(roomy(1)).register(job(group("web", 2), impossible))
@@ -158,7 +155,6 @@ def test_of_many_groups_that_fail_the_last_have_only_numbers(monkeypatch):
     )
 
 
-@pytest.mark.row("RC51")
 def test_as_much_is_placed_as_there_is_room_for():
     cluster = Cluster().add(roomy(1, cpu=3900)).register(job(sized(3600, 3)))
 
@@ -169,7 +165,6 @@ def test_as_much_is_placed_as_there_is_room_for():
     assert complete.queued_allocations == {"web": 2}
 
 
-@pytest.mark.row("RC52")
 def test_what_still_finds_no_room_waits_on():
     """RC52: under its own id, and without an entry."""
     cluster = Cluster().register(job()).settle()
@@ -196,7 +191,6 @@ def test_other_numbers_are_written():
     assert result.blocked is not None
 
 
-@pytest.mark.row("RC54")
 @pytest.mark.parametrize(
     "end",
     [
@@ -224,7 +218,6 @@ class Rejecting(Cluster):
         scheduling.take(PlanResult(dropped=ids, refresh_index=self.index))
 
 
-@pytest.mark.row("RC55")
 @pytest.mark.parametrize(
     ("kind", "attempts"), [(JobType.SERVICE, 5), (JobType.BATCH, 2)]
 )
@@ -242,7 +235,6 @@ def test_conflicts_end_after_so_many_attempts(kind, attempts):
     assert failed.blocked_eval == blocked.id
 
 
-@pytest.mark.row("SY18")
 def test_a_system_job_that_never_fits_has_no_other_to_wait():
     cluster = Rejecting().add(roomy(1)).register(job(group(count=1), kind=SYSTEM))
 
@@ -264,7 +256,6 @@ def test_progress_gives_new_attempts():
         scheduling.take(PlanResult(refresh_index=1, placed_count=number % 4 == 3))
 
 
-@pytest.mark.row("EV16")
 @pytest.mark.parametrize("trigger", ["scheduled", "nonsense"])
 def test_a_trigger_that_nobody_knows_fails(trigger):
     scheduling = Scheduling(Evaluation(id="e", triggered_by=trigger))
@@ -278,7 +269,6 @@ def test_a_trigger_that_nobody_knows_fails(trigger):
     )
 
 
-@pytest.mark.row("BL2")
 def test_the_newest_alone_waits():
     """BL2, as far as it can be done without waiting for a reaper."""
     cluster = Cluster().register(job()).settle()
@@ -295,7 +285,6 @@ def test_the_newest_alone_waits():
     )
 
 
-@pytest.mark.row("RC56", "M3")
 def test_what_moves_stops_though_there_is_no_other_node():
     cluster = Cluster().add(roomy(1)).register(job(group(count=2))).settle().obey()
     cluster.drain(1, -1)
@@ -309,7 +298,6 @@ def test_what_moves_stops_though_there_is_no_other_node():
     assert complete.queued_allocations == {"web": 2}
 
 
-@pytest.mark.row("RC12")
 def test_an_update_that_fits_nowhere_leaves_what_runs():
     cluster = Cluster().add(roomy(1)).register(job(sized(600))).settle()
 
@@ -320,7 +308,6 @@ def test_an_update_that_fits_nowhere_leaves_what_runs():
     assert len(cluster.evaluations("blocked")) == 1
 
 
-@pytest.mark.row("RC63", "RC6", "RC9")
 @pytest.mark.parametrize("is_destructive", [False, True])
 def test_a_full_node_takes_an_update(is_destructive):
     """RC6, RC9 where there is room for one only; RC63."""
@@ -341,7 +328,6 @@ def test_a_full_node_takes_an_update(is_destructive):
         assert cluster.state.allocations[old.id].next_allocation == new.id
 
 
-@pytest.mark.row("RC64", "D10", "W13")
 def test_an_update_on_a_closed_node_is_written():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     cluster.set_eligibility(1, "ineligible")
@@ -354,7 +340,6 @@ def test_an_update_on_a_closed_node_is_written():
 # Failures
 
 
-@pytest.mark.row("RC39", "RC62")
 def test_a_failure_is_replaced_elsewhere():
     policy = ReschedulePolicy(
         attempts=1, interval=900 * SECOND_NS, delay=SECOND_NS, delay_function="constant"
@@ -378,7 +363,6 @@ def test_a_failure_is_replaced_elsewhere():
     assert cluster.live() == []
 
 
-@pytest.mark.row("W18")
 def test_a_failure_that_finds_no_room_is_not_forgotten():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     (first,) = cluster.live()
@@ -397,7 +381,6 @@ def test_a_failure_that_finds_no_room_is_not_forgotten():
     assert second.reschedule_tracker is not None
 
 
-@pytest.mark.row("RC25")
 def test_a_failure_waits_for_its_delay():
     policy = ReschedulePolicy(unlimited=True, delay=30 * SECOND_NS)
     wanted = job(group(count=1, reschedule_policy=policy))
@@ -421,7 +404,6 @@ def test_a_failure_waits_for_its_delay():
 # System jobs
 
 
-@pytest.mark.row("SY5", "SY15")
 def test_a_node_that_will_not_do_is_no_failure():
     wanted = job(
         group("all", 1), group("some", 1, constraints=(CONSTRAINT,)), kind=SYSTEM
@@ -437,7 +419,6 @@ def test_a_node_that_will_not_do_is_no_failure():
     assert evaluation.failed_tg_allocs is None
 
 
-@pytest.mark.row("SY6", "SY16", "W16")
 def test_each_full_node_is_waited_for():
     nodes = [roomy(number, cpu=50) for number in range(1, 4)]
     cluster = Cluster().add(*nodes, roomy(4)).register(job(group(count=1), kind=SYSTEM))
@@ -500,7 +481,6 @@ def test_a_node_that_is_gone_is_waited_for_no_longer():
     assert texts == {NODE_GONE}
 
 
-@pytest.mark.row("SY2", "SY7")
 def test_a_node_that_comes_back_runs_it_again():
     cluster = Cluster().add(roomy(1), roomy(2))
     cluster.register(job(group(count=1), kind=SYSTEM)).settle()
@@ -511,7 +491,6 @@ def test_a_node_that_comes_back_runs_it_again():
     assert len(cluster.live()) == 2
 
 
-@pytest.mark.row("RC20", "SY13")
 @pytest.mark.parametrize("is_purge", [False, True])
 @pytest.mark.parametrize("kind", list(JobType))
 def test_a_job_that_goes_takes_all_with_it(kind, is_purge):
@@ -604,7 +583,6 @@ def waiting():
     return Cluster().add(closed).register(one_of()).settle()
 
 
-@pytest.mark.row("BL21")
 def test_a_node_that_opens_gets_what_waits():
     cluster = waiting().set_eligibility(1, "eligible").lead()
 
@@ -612,7 +590,6 @@ def test_a_node_that_opens_gets_what_waits():
     assert cluster.evaluations("blocked") == []
 
 
-@pytest.mark.row("BL22", "D9")
 @pytest.mark.parametrize("is_opened", [True, False])
 def test_a_drain_that_ends_and_opens_its_node_gives_it_what_waits(is_opened):
     cluster = waiting().drain(1)
@@ -622,7 +599,6 @@ def test_a_drain_that_ends_and_opens_its_node_gives_it_what_waits(is_opened):
     assert len(cluster.live()) == is_opened
 
 
-@pytest.mark.row("RC49")
 def test_a_job_waits_for_whatever_there_may_be():
     """V44: nothing is said of classes, everything may be of use."""
     nodes = roomy(1, cpu=50, node_class="big"), roomy(2, node_class="other")
@@ -636,7 +612,6 @@ def test_a_job_waits_for_whatever_there_may_be():
     assert (metric.nodes_filtered, metric.nodes_exhausted) == (1, 1)
 
 
-@pytest.mark.row("W11")
 def test_nodes_of_one_class_are_looked_at_each():
     """Health of drivers is no part of the class."""
     ill = {"exec": Driver(detected=True, healthy=False)}
@@ -647,7 +622,6 @@ def test_nodes_of_one_class_are_looked_at_each():
     assert {one.node_name for one in cluster.live()} == {"node-2"}
 
 
-@pytest.mark.row("RC62")
 def test_where_it_failed_is_the_second_choice():
     """The node where it failed is the fuller one, and would be the better one else."""
     policy = replace(ALWAYS, delay=SECOND_NS)
@@ -670,7 +644,6 @@ def test_where_it_failed_is_the_second_choice():
 # System jobs
 
 
-@pytest.mark.row("SY1")
 def test_ten_nodes_have_one_each():
     nodes = [roomy(number) for number in range(10)]
     cluster = Cluster().add(*nodes).register(one_of(SYSTEM)).settle()
@@ -684,7 +657,6 @@ def test_ten_nodes_have_one_each():
     assert evaluation.queued_allocations == {"web": 0}
 
 
-@pytest.mark.row("SY3")
 def test_a_system_job_without_nodes_waits_for_nothing():
     cluster = Cluster().register(one_of(SYSTEM)).settle()
 
@@ -693,7 +665,6 @@ def test_a_system_job_without_nodes_waits_for_nothing():
     assert len(cluster.entries) == 2, "no plan"
 
 
-@pytest.mark.row("SY12")
 @pytest.mark.parametrize("is_destructive", [True, False])
 def test_a_new_version_runs_where_the_old_one_did(is_destructive):
     nodes = [roomy(number) for number in range(10)]
@@ -715,7 +686,6 @@ def test_a_new_version_runs_where_the_old_one_did(is_destructive):
 # Nodes that go and come back
 
 
-@pytest.mark.row("HB8", "HB9")
 def test_what_was_lost_stays_where_it_went():
     cluster = Cluster().add(roomy(1)).register(one_of()).settle().obey().add(roomy(2))
     (first,) = cluster.live()

@@ -9,7 +9,6 @@ from nodestate.planning.placement import assign_networks
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import Needs, SearchRecord
 from tests.build import set_version
-from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     allocation,
     constraint,
@@ -36,7 +35,6 @@ def scores_of(choice):
     return {each.node_id: each for each in choice.metrics.score_meta_data or ()}
 
 
-@pytest.mark.row("RK1")
 def test_the_first_is_full_the_second_too_small_and_the_third_has_room():
     choice = searched(
         group(ask=(1024, 1024, 0)),
@@ -58,8 +56,8 @@ def test_the_first_is_full_the_second_too_small_and_the_third_has_room():
 @pytest.mark.parametrize(
     ("fields", "score"),
     [
-        example_of("RK4", {}, -0.75),
-        example_of("RK5", {"task_group": "other"}, 0.0),
+        ({}, -0.75),
+        ({"task_group": "other"}, 0.0),
         ({"job_id": "other"}, 0.0),
         ({"desired_status": "stop"}, 0.0),
     ],
@@ -74,7 +72,6 @@ def test_neighbours(fields, score):
     assert found.norm_score == pytest.approx(sum(parts) / len(parts))
 
 
-@pytest.mark.row("RK6")
 def test_a_node_where_it_failed_is_worth_less():
     choice = searched(group(), [node(1), node(2)], penalised={key(1)})
 

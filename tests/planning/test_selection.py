@@ -21,7 +21,6 @@ from nodestate.planning.placement import (
     sample_limit,
 )
 from nodestate.planning.steps import STEP_RECORDS
-from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     SEED,
     allocation,
@@ -58,7 +57,6 @@ def test_who_takes_new_work(fields, expected):
     assert is_ready(node(**fields)) is expected
 
 
-@pytest.mark.row("FE24")
 def test_nodes_of_the_jobs_datacenters():
     nodes = [
         node(1),
@@ -97,8 +95,8 @@ def test_datacenters_may_be_patterns(datacenters, ready, available):
 @pytest.mark.parametrize(
     ("job_type", "ready_count", "limit"),
     [
-        example_of("RK19", JobType.SERVICE, 5, 3),
-        example_of("RK20", JobType.SERVICE, 1, 2),
+        (JobType.SERVICE, 5, 3),
+        (JobType.SERVICE, 1, 2),
         (JobType.SERVICE, 0, 2),
         (JobType.SERVICE, 4, 2),
         (JobType.SERVICE, 1000, 10),
@@ -173,7 +171,6 @@ def test_three_of_a_service_are_on_three_nodes():
     assert {chosen(selector, wanted) for _ in range(3)} == {1, 2, 3}
 
 
-@pytest.mark.row("RK21")
 def test_room_that_the_plan_frees_is_room():
     filling = allocation("a1", takes=(4000, 8192, 100_000))
     selector = selection_of(state_of([node()], [filling]), job(group()))
@@ -244,7 +241,6 @@ def updated(wanted, nodes=None, placed=None, others=()):
     return selector, placed, finish(selector.update(placed, wanted))
 
 
-@pytest.mark.row("RC6")
 def test_an_update_in_place_has_its_own_room():
     wanted = group(ask=(3500, 128, 300), network=NetworkResource())
 

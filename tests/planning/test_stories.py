@@ -14,7 +14,6 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import NodeStatus
 from nodestate.planning.drains import plan_drains
-from tests.conformance.rows import example_of
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job
 from tests.steps import finish
@@ -63,7 +62,6 @@ def details(cluster, number=1):
 SERVICE, BATCH, SYSTEM = JobType.SERVICE, JobType.BATCH, JobType.SYSTEM
 
 
-@pytest.mark.row("DR50")
 def test_a_service_moves():
     cluster = with_jobs(SERVICE)
 
@@ -77,7 +75,6 @@ def test_a_service_moves():
     assert node.drain_strategy is None
 
 
-@pytest.mark.row("DR51")
 def test_a_service_with_nowhere_to_go_is_forced():
     cluster = with_jobs(SERVICE, is_pair=False).drain(1, 1)
     cluster.settle().move()
@@ -91,7 +88,6 @@ def test_a_service_with_nowhere_to_go_is_forced():
     assert cluster.live(key("service")) == []
 
 
-@pytest.mark.row("DR52", "DR52b")
 @pytest.mark.parametrize("deadline_s", [-1, 0, 60])
 def test_an_empty_node_is_done(deadline_s):
     cluster = Cluster().add(roomy(1)).drain(1, deadline_s).rest()
@@ -100,7 +96,6 @@ def test_an_empty_node_is_done(deadline_s):
     assert details(cluster) is None
 
 
-@pytest.mark.row("DR53", "DR54", "D3")
 def test_batch_work_moves_at_the_deadline():
     cluster = with_jobs(SERVICE, BATCH, SYSTEM).drain(1, 2).rest()
     assert live(cluster, SERVICE, 1) == 0
@@ -115,7 +110,6 @@ def test_batch_work_moves_at_the_deadline():
     assert details(cluster) == {"deadline_reached": "true"}
 
 
-@pytest.mark.row("DR55", "M11")
 def test_batch_work_that_ends_by_itself_is_not_run_again():
     cluster = with_jobs(SERVICE, BATCH, SYSTEM).drain(1, 0).rest()
     assert cluster.state.nodes[cluster.key(1)].is_draining
@@ -129,7 +123,6 @@ def test_batch_work_that_ends_by_itself_is_not_run_again():
     assert details(cluster) is None
 
 
-@pytest.mark.row("DR74")
 def test_allocations_of_a_node_that_is_gone_hold_nothing_up():
     cluster = with_jobs(SERVICE, count=4)
     cluster.add(roomy(3)).purge(2).drain(1).rest()
@@ -140,7 +133,6 @@ def test_allocations_of_a_node_that_is_gone_hold_nothing_up():
     assert live(cluster, SERVICE, 2) == 4
 
 
-@pytest.mark.row("DR57")
 def test_a_drain_may_be_forced_later():
     cluster = with_jobs(BATCH).drain(1, 0).rest()
 
@@ -155,7 +147,6 @@ def test_a_drain_may_be_forced_later():
     assert live(cluster, BATCH, 2) == 2
 
 
-@pytest.mark.row("W4", "DR58")
 def test_jobs_of_one_name_in_two_namespaces_both_move():
     cluster = Cluster().add(roomy(1))
     for namespace in ("default", "other"):
@@ -167,7 +158,6 @@ def test_jobs_of_one_name_in_two_namespaces_both_move():
         assert [one.node_name for one in moved] == ["node-2", "node-2"]
 
 
-@pytest.mark.row("DR70", "W5")
 def test_a_job_that_is_purged_lets_its_drain_go_on():
     cluster = with_jobs(SERVICE).drain(1, 0).settle()
     cluster.deregister(key("service"), is_purge=True).settle().move()
@@ -218,7 +208,6 @@ def test_a_service_in_the_place_of_a_system_job_has_names_of_its_own():
     assert {one.job_type for one in cluster.live()} == {JobType.SERVICE}
 
 
-@pytest.mark.row("DR71")
 def test_a_node_that_is_purged_takes_its_drain_with_it():
     cluster = with_jobs(SERVICE).add(roomy(3)).drain(1).drain(3).purge(1).rest()
 
@@ -227,7 +216,6 @@ def test_a_node_that_is_purged_takes_its_drain_with_it():
     assert {one.client_status for one in cluster.on(1)} == {"lost"}
 
 
-@pytest.mark.row("DR73")
 def test_a_drain_that_stops_takes_back_no_marks():
     cluster = with_jobs(SERVICE, count=3).drain(1).settle()
     cluster.move()
@@ -253,7 +241,6 @@ def test_four_move_two_at_a_time():
     assert messages(cluster) == MESSAGES
 
 
-@pytest.mark.row("RC40")
 def test_what_fails_again_and_again_is_given_up():
     policy = ReschedulePolicy(
         attempts=3,
@@ -282,14 +269,12 @@ def test_what_fails_again_and_again_is_given_up():
 @pytest.mark.parametrize(
     ("fields", "metric", "reason"),
     [
-        example_of(
-            "RC59",
+        (
             {"constraints": (Constraint(operand="distinct_hosts"),)},
             "constraint_filtered",
             "distinct_hosts",
         ),
-        example_of(
-            "RC60",
+        (
             {"ephemeral_disk": EphemeralDisk(size_mb=6000)},
             "dimension_exhausted",
             "disk",
@@ -305,7 +290,6 @@ def test_a_node_that_takes_only_one_says_why(fields, metric, reason):
     }
 
 
-@pytest.mark.row("SY17")
 def test_a_system_job_comes_back_with_its_node():
     cluster = with_jobs(SYSTEM, is_pair=False).drain(1).rest()
     assert cluster.live(key("system")) == []
@@ -316,7 +300,6 @@ def test_a_system_job_comes_back_with_its_node():
     assert one.previous_allocation
 
 
-@pytest.mark.row("RC65")
 def test_many_rounds_of_the_same_request_change_nothing():
     cluster = with_jobs(SERVICE)
     before = cluster.state.allocations.copy()
@@ -358,7 +341,6 @@ def wait(cluster, seconds):
     return cluster.rest()
 
 
-@pytest.mark.row("DR43")
 def test_a_drain_that_was_stopped_has_no_deadline():
     cluster = with_jobs(BATCH).drain(1, 10).rest().stop_drain(1).rest()
     written = cluster.index
@@ -369,7 +351,6 @@ def test_a_drain_that_was_stopped_has_no_deadline():
     assert live(cluster, BATCH, 1) == 2
 
 
-@pytest.mark.row("DR44")
 def test_a_shorter_deadline_takes_the_place_of_a_longer_one():
     cluster = with_jobs(BATCH).drain(1, 3600).rest().drain(1, 60).rest()
 
@@ -384,7 +365,6 @@ def test_a_shorter_deadline_takes_the_place_of_a_longer_one():
     assert cluster.index == written
 
 
-@pytest.mark.row("DR45")
 def test_a_drain_may_lose_its_deadline():
     cluster = with_jobs(BATCH).drain(1, 60).rest().drain(1, 0).rest()
 
@@ -395,7 +375,6 @@ def test_a_drain_may_lose_its_deadline():
     assert finish(plan_drains(cluster.state, cluster.now_ns)).next_deadline_ns is None
 
 
-@pytest.mark.row("DR56")
 def test_work_on_a_node_that_was_removed_holds_nothing_up():
     cluster = Cluster().add(roomy(1), roomy(3)).register(of_kind(SERVICE, 4))
     cluster.settle().obey().add(roomy(2))
@@ -408,7 +387,6 @@ def test_work_on_a_node_that_was_removed_holds_nothing_up():
     assert {one.client_status for one in cluster.on(3)} == {"lost"}
 
 
-@pytest.mark.row("DR59")
 def test_a_node_that_goes_down_as_it_is_forced_loses_its_work():
     cluster = with_jobs(SERVICE, SYSTEM, count=1, is_pair=False).drain(1, -1).lead()
 
@@ -420,7 +398,6 @@ def test_a_node_that_goes_down_as_it_is_forced_loses_its_work():
     assert (system.queued, system.lost) == (0, 1)
 
 
-@pytest.mark.row("DR57", "M5")
 def test_quick_agents_do_not_hide_that_a_drain_was_cut_short():
     """All that was marked is over before the drainer comes round again."""
     cluster = with_jobs(BATCH).drain(1, -1)
@@ -431,7 +408,6 @@ def test_quick_agents_do_not_hide_that_a_drain_was_cut_short():
     assert details(cluster) == {"deadline_reached": "true"}
 
 
-@pytest.mark.row("DR61", "D5")
 def test_marks_and_their_evaluations_are_cut_together(monkeypatch):
     """Each entry has its own evaluations, so that none of them waits for another."""
     monkeypatch.setattr("nodestate.planning.drains.MARKS_PER_COMMAND_MAX", 2)

@@ -7,7 +7,6 @@ from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
 from nodestate.planning.fleet import is_ready
 from nodestate.planning.system_reconcile import reconcile_system
-from tests.conformance.rows import example_of
 from tests.planning.works import (
     MARK,
     Found,
@@ -47,7 +46,6 @@ def placed_on(found):
     return [int(one.node_key, 16) for one in found.found.placements if one.node_key]
 
 
-@pytest.mark.row("SY2")
 def test_a_new_node_gets_one():
     work = running(range(10))
     work.nodes[key_of(10)] = node(10)
@@ -57,7 +55,6 @@ def test_a_new_node_gets_one():
     assert (placed_on(found), found.stopped_ids) == ([10], [])
 
 
-@pytest.mark.row("SY4")
 @pytest.mark.parametrize(
     "closed",
     [
@@ -75,7 +72,6 @@ def test_a_node_that_takes_nothing_gets_nothing(closed):
     assert reconcile(work).is_nothing()
 
 
-@pytest.mark.row("SY7")
 @pytest.mark.parametrize("is_purged", [False, True])
 def test_what_is_on_a_lost_node_is_lost(is_purged):
     work = running([0, 1]).set_down(0)
@@ -88,7 +84,6 @@ def test_what_is_on_a_lost_node_is_lost(is_purged):
     assert not found.placed
 
 
-@pytest.mark.row("SY8")
 def test_what_is_marked_stops():
     """SY8; where the node is open it is placed again."""
     work = running([0, 1]).change(0, desired_transition=MARK)
@@ -102,7 +97,6 @@ def test_what_is_marked_stops():
     assert (wanted.node_key, wanted.previous) == (key_of(1), work.allocations[1])
 
 
-@pytest.mark.row("SY9")
 @pytest.mark.parametrize("wanted", [SYSTEM, changed(SYSTEM), with_command(SYSTEM)])
 def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
     work = running([0], wanted=wanted)
@@ -122,8 +116,8 @@ def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
 @pytest.mark.parametrize(
     "wanted",
     [
-        example_of("SY10", SYSTEM),
-        example_of("SY11", changed(SYSTEM)),
+        SYSTEM,
+        changed(SYSTEM),
         with_command(SYSTEM),
         changed(SYSTEM, datacenters=("dc2",)),
     ],
@@ -142,7 +136,6 @@ def test_a_closed_node_is_left_when_the_job_moves_to_another_pool():
     assert reconcile(work).stopped_ids == ["a000"]
 
 
-@pytest.mark.row("D16")
 def test_a_node_that_the_job_does_not_want_any_more_is_left():
     found = reconcile(running([0]).set_nodes(0, datacenter="dc2"))
 
@@ -150,7 +143,6 @@ def test_a_node_that_the_job_does_not_want_any_more_is_left():
     assert not found.placed
 
 
-@pytest.mark.row("SY13")
 @pytest.mark.parametrize("is_purged", [False, True])
 def test_a_job_that_is_not_wanted_stops(is_purged):
     work = running(range(3)).set_down(2)
@@ -162,7 +154,6 @@ def test_a_job_that_is_not_wanted_stops(is_purged):
     assert [stop.id for stop in found.found.stops if stop.is_lost] == ["a002"]
 
 
-@pytest.mark.row("SY14")
 def test_what_failed_is_placed_again_where_it_was():
     """SY14, and SY17 for one that was stopped."""
     work = running([0]).change(0, **failed())

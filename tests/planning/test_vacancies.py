@@ -39,7 +39,6 @@ def test_a_node_that_closes_or_goes_has_none(cluster):
     assert found(cluster, before) == Vacancies(0, {})
 
 
-@pytest.mark.row("M12")
 @pytest.mark.parametrize(
     ("status", "has_room"), [("complete", True), ("failed", True), ("running", False)]
 )
