@@ -132,6 +132,7 @@ def long_silence(world):
 
 def _fall_silent(number, seconds, world):
     world.machines[number] = Machine.SILENT
+    world.silent_since_ns[number] = world.now_ns
     world.lose(number).pass_time(seconds)
 
 

@@ -162,7 +162,12 @@ class Referee:
 
 
 def _may_overlap(world, old):
-    """Nothing waits for a silent node, and a stateless service waits for no lost allocation."""
+    """Nothing waits for a silent node, and a stateless service waits for no lost allocation.
+
+    With `stop_on_client_after`, every replacement waits.
+    """
+    if world.scene.stops_when_cut_off:
+        return False
     if not world.is_heard(old) or old.client_status == "unknown":
         return True
     return old.client_status == "lost" and not (

@@ -58,6 +58,7 @@ def _of_node(world, number, places):
     kept = silence.job_versions if silence else {}
     return (
         world.machines[number],
+        _seconds(world, world.now_ns - world.silence_ns(number)),
         node.status,
         node.scheduling_eligibility,
         node.drain_strategy and _seconds(world, node.drain_strategy.force_deadline.ns),

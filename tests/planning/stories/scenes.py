@@ -43,6 +43,8 @@ class Scene:
     has_canary: bool = False
     has_attempts: bool = True
     may_disconnect: bool = False
+    stops_when_cut_off: bool = False
+    """Whether the group has `stop_on_client_after`."""
     has_races: bool = False
 
 
@@ -76,6 +78,12 @@ _SCENES = (
         depth=5,
         rooms=(1, 2),
         may_disconnect=True,
+    ),
+    Scene(
+        "service-cut-off",
+        (scale, update, stop_and_run, drain, silence, back, fail, minute),
+        depth=3,
+        stops_when_cut_off=True,
     ),
     Scene(
         "sticky-three",

@@ -22,6 +22,8 @@ from tests.steps import finish
 
 NODE_NAMES = "ABC"
 TASK_MHZ = 100
+STOP_ON_CLIENT_AFTER_NS = 20 * SECOND_NS
+KILL_TIMEOUT_NS = 5 * SECOND_NS
 
 
 class Task(Enum):
@@ -49,6 +51,7 @@ class World(Doubting):
         self.scene = scene
         self.referee = referee
         self.machines = []
+        self.silent_since_ns = {}
         self.tasks = {}
         self.submit(count=scene.count, revision=0, priority=50)
         for number, room in enumerate(scene.rooms):
@@ -60,6 +63,7 @@ class World(Doubting):
         fork.state = private_copy(self.state)
         fork.referee = self.referee.fork()
         fork.machines = self.machines.copy()
+        fork.silent_since_ns = self.silent_since_ns.copy()
         fork.tasks = self.tasks.copy()
         fork.seen = self.seen.copy()
         fork.waiting_drains = WaitingDrains()
@@ -151,6 +155,7 @@ class World(Doubting):
 
     def obey(self):
         """Start tasks before others are stopped, so that only a wait keeps two copies apart."""
+        self._stop_cut_off_tasks()
         heard = list(filter(self.is_heard, self.allocations()))
         for one in heard:
             if self._may_start(one):
@@ -161,6 +166,18 @@ class World(Doubting):
                 self.tasks[one.id] = Task.KILLED
             self.tell(one)
         return self
+
+    def _stop_cut_off_tasks(self):
+        """A task that `stop_on_client_after` stops takes all of its `kill_timeout`."""
+        for one in self.running():
+            if self.silence_ns(home(one)) >= STOP_ON_CLIENT_AFTER_NS + KILL_TIMEOUT_NS:
+                self.tasks[one.id] = Task.KILLED
+
+    def silence_ns(self, number):
+        """Return for how long an agent has reached no server, if the job makes it count that."""
+        if self.scene.stops_when_cut_off and self.machines[number] is Machine.SILENT:
+            return self.now_ns - self.silent_since_ns[number]
+        return 0
 
     def _may_start(self, one):
         if one.is_terminal or self.tasks.get(one.id) not in {None, Task.AWAITS_BOOT}:
@@ -202,7 +219,7 @@ class World(Doubting):
             self._report_end(
                 one, TaskEvent(type="Terminated", exit_code=int(task is Task.FAILED))
             )
-        elif one.is_server_terminal:
+        elif task is Task.KILLED or one.is_server_terminal:
             self._report_end(one, TaskEvent(type="Killed"))
 
     def _report_end(self, one, event):
@@ -259,6 +276,8 @@ def _job(scene, count, revision, priority):
         group["Update"] = {"Canary": 1}
     if scene.may_disconnect:
         group["MaxClientDisconnect"] = 1800 * SECOND_NS
+    if scene.stops_when_cut_off:
+        group["Disconnect"] = {"StopOnClientAfter": STOP_ON_CLIENT_AFTER_NS}
     kind = "batch" if scene.is_batch else "service"
     return complete_job(
         {"ID": "job", "Type": kind, "Priority": priority, "TaskGroups": [group]}
