@@ -13,7 +13,8 @@ def test_workers_run_each_file_once_and_report_its_failures(run_planted):
     assert ran.returncode == 1
     assert "1 failed, 4 passed" in ran.stdout
     while_running, _ = ran.stdout.split("= FAILURES =")
-    assert "\nfailed: test_bad.py::test_bad\n" in while_running
+    _, cause = while_running.split("\nfailed: test_bad.py::test_bad\n")
+    assert "assert 0" in cause
 
 
 def test_a_test_that_ends_its_worker_fails_and_is_among_the_last_failed(run_planted):

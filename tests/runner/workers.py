@@ -77,7 +77,8 @@ def _hand_out(session, files, workers):
                 hook.pytest_runtest_logreport(report=report)
                 if report.failed:
                     # The summary may be an hour away, and is lost if the run is killed.
-                    terminal.write(f"\nfailed: {report.nodeid}\n", flush=True)
+                    failure = f"\nfailed: {report.nodeid}\n{report.longreprtext}\n"
+                    terminal.write(failure, flush=True)
             else:
                 hook.pytest_warning_recorded.call_historic(kwargs=content)
 
