@@ -20,6 +20,9 @@ export const shortId = (id) => id.slice(0, 8);
 export const sum = (items, valueOf) =>
   items.reduce((total, item) => total + valueOf(item), 0);
 
+/** The word for a node's state. The key `closed` is shown as the API calls it. */
+export const stateName = (state) => (state === "closed" ? "ineligible" : state);
+
 /** Join the parts that are there. */
 export const join = (parts, separator = ", ") => parts.filter(Boolean).join(separator);
 

@@ -114,7 +114,7 @@ def test_the_guide_shows_a_partition_a_refused_write_and_the_healing(up, page):
     members = page.request.get(f"{first}/v1/metrics/servers").json()
     assert [one.get("Fault") for one in members] == ["isolated", None, None]
     click(page, "link", "Fleet")
-    expect(headline(page)).to_have_text("2 of 3 nodes are ready, 1 closed")
+    expect(headline(page)).to_have_text("2 of 3 nodes are ready, 1 ineligible")
 
     run(up, heal)
     assert column(run(up, read), 3, 6) == {
@@ -126,7 +126,7 @@ def test_the_guide_shows_a_partition_a_refused_write_and_the_healing(up, page):
 
     for command, expected, shown in (
         (silence, "down", "1 of 3 nodes is down"),
-        (revive, "ready", "2 of 3 nodes are ready, 1 closed"),
+        (revive, "ready", "2 of 3 nodes are ready, 1 ineligible"),
     ):
         assert run(up, command) in up.output()
         assert "already" in run(up, command)

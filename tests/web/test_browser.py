@@ -102,7 +102,7 @@ def test_a_node_is_found_closed_and_opened_with_the_keyboard_alone(server, page)
 
     # With this filter, the arrow keys pass over all other tiles.
     page.keyboard.press("Escape")
-    page.get_by_role("button", name="1 closed").press("Enter")
+    page.get_by_role("button", name="1 ineligible").press("Enter")
     page.get_by_role("application").press("ArrowRight")
     page.keyboard.press("Enter")
     expect(details(page)).to_contain_text("worker-00007")
@@ -119,17 +119,24 @@ def test_the_map_fits_and_its_filters_are_in_the_address(server, page):
         server.client.agents.register_batch(make_fleet(range(first, first + 400)))
     server.client.nodes.set_eligibility(node_id(47), "ineligible")
     page.goto(server.url)
-    expect(headline(page)).to_have_text("1,199 of 1,200 nodes are ready, 1 closed")
+    expect(headline(page)).to_have_text("1,199 of 1,200 nodes are ready, 1 ineligible")
 
     for grouping in ("pool", "class", "rack"):
         click(page, "button", grouping)
         expect(page.get_by_role("application")).to_be_in_viewport(ratio=1)
     click(page, "link", "r07")
-    click(page, "button", "1 closed")
+    click(page, "button", "1 ineligible")
     click(page, "button", "list")
     page.reload()
 
     expect(page.get_by_role("button", name="29 ready")).to_be_visible()
+    expect(rows(page)).to_have_text([re.compile("worker-00047")])
+    assert "state=ineligible" in page.url
+
+    page.goto(page.url.replace("state=ineligible", "state=closed"))  # an older link
+    expect(
+        page.get_by_role("button", name="1 ineligible", pressed=True)
+    ).to_be_visible()
     expect(rows(page)).to_have_text([re.compile("worker-00047")])
 
 
@@ -1264,7 +1271,7 @@ def test_every_view_is_accessible_and_markup_stays_text(
     lines(page).filter(has_text="held by oncall").first.click()
     check("Holds[oncall]")
     click(page, "link", "The fleet then")
-    check("1 closed")
+    check("1 ineligible")
     click(page, "link", "Servers")
     check("is the only server")
 

@@ -129,7 +129,7 @@ def test_agents_are_named_and_one_that_hangs_is_given_up(server, own_page):
     # An event has an agent's address in another field than the list.
     expect(rows(page).first).to_contain_text("ready::1")
     server.client.nodes.set_eligibility(own.id, "ineligible")
-    expect(rows(page).first).to_contain_text("closed::1")
+    expect(rows(page).first).to_contain_text("ineligible::1")
 
 
 def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
@@ -157,7 +157,7 @@ def test_all_holds_are_in_one_list_below_the_progress_of_rolls(server, page):
         "1.*back",
         "3.*command",
         "4.*drained",
-        "8.*closed",
+        "8.*ineligible",
         "oncall<",
     ]
     expect(rows(page)).to_have_text([*map(re.compile, told)])
@@ -436,7 +436,7 @@ def test_maintenance_is_told_from_failure_now_and_in_the_past(server, page):
 
     page.goto(f"{server.url}/ui/clients?as=list&state=down")
     expect(page.get_by_label("Overview")).to_contain_text("z, a, b, c, d and 1 more")
-    expect(first.locator(".state")).to_have_text(["down", "closed"])
+    expect(first.locator(".state")).to_have_text(["down", "ineligible"])
     expect(last.locator(".state")).to_have_text(["down"])
     page.get_by_label("Select all 6").check()
     expect(page.get_by_role("button", name="Open 5")).to_be_visible()
@@ -451,7 +451,7 @@ def test_maintenance_is_told_from_failure_now_and_in_the_past(server, page):
     expect(details(page).get_by_role("button", name="Open…")).to_have_count(0)
 
     visit(page, f"/ui/clients?as=list&at={during}")
-    expect(first.locator(".state")).to_have_text(["down", "closed"])
+    expect(first.locator(".state")).to_have_text(["down", "ineligible"])
     expect(last.locator(".state")).to_have_text(["down"])
     visit(page, f"/ui/clients?as=list&at={now_ms()}")
     expect(first.locator(".state")).to_have_text(["down"])

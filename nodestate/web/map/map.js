@@ -1,6 +1,6 @@
 // The fleet as one picture. Tiles are on a canvas; labels, rings and the tooltip are
 // elements above it, so that they move without a repaint.
-import { number, percent, plural, some, when } from "../format.js";
+import { number, percent, plural, some, stateName, when } from "../format.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../html.js";
 import { shareUsed } from "../live/fleet.js";
 import { past, RECENT_MAX } from "../live/past.js";
@@ -158,7 +158,7 @@ function Tip({ tile, look, canvas, isPast }) {
   return html`
     <div class="tip" style=${style}>
       <p class="cut"><strong>${node.name}</strong></p>
-      <p class="is-${state}">${state}${owners.length > 0 && `, held by ${some(owners)}`}</p>
+      <p class="is-${state}">${stateName(state)}${owners.length > 0 && `, held by ${some(owners)}`}</p>
       ${look.isWaitedFor && html`<p class="is-down">waited for until ${when(node.waitedUntil)}</p>`}
       ${look.isUnhealthy && html`<p class="is-unhealthy cut">unhealthy: ${some(node.ailments)}</p>`}
       ${node.isExternal && html`<p class="dim cut">${node.address || "external"}</p>`}

@@ -1,5 +1,5 @@
 // Paints tiles on a canvas. A tile is painted again only when its look has changed.
-import { percent } from "../format.js";
+import { percent, stateName } from "../format.js";
 
 /** Paths in a box of 12 by 12: each state has a sign, for who cannot tell hues apart. */
 export const SIGNS = {
@@ -161,7 +161,7 @@ export class Painter {
     if (height < SECOND_LINE_HEIGHT_MIN) return;
     pen.fillStyle = this.#colour(style.text ?? "dim");
     const showsShare = look.state === "ready" && look.share !== null;
-    pen.fillText(showsShare ? percent(look.share) : look.state, x + 8, y + 35);
+    pen.fillText(showsShare ? percent(look.share) : stateName(look.state), x + 8, y + 35);
   }
 
   /** Drop the domain, then the middle: names mostly differ in their last digits. */

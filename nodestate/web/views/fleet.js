@@ -1,5 +1,14 @@
 // The Fleet view: what is not normal, and where?
-import { capitalize, compareText, join, moment, number, plural, sum } from "../format.js";
+import {
+  capitalize,
+  compareText,
+  join,
+  moment,
+  number,
+  plural,
+  stateName,
+  sum,
+} from "../format.js";
 import { html, useMemo, useState } from "../html.js";
 import { lazy } from "../lazy.js";
 import { currentOrigin } from "../live/api.js";
@@ -52,6 +61,10 @@ const UNUSED_OPTIONS = new Map([
 
 /** The menu offers the most common keys; the address takes any. */
 const META_KEYS_MAX = 200;
+
+/** The key of the state that the address asks for. Older links have the key `closed` itself. */
+const chosenState = () =>
+  route.params.state === "ineligible" ? "closed" : route.params.state;
 
 function option(name) {
   const value = route.params[name];
@@ -148,8 +161,8 @@ function Stage({ pinnedAt }) {
   const isUnhealthy = (node) => !then && isAiling(node);
   function lookOf(node) {
     const state = stateOf(node);
-    const isWanted =
-      params.state === "unhealthy" ? isUnhealthy(node) : state === (params.state || state);
+    const wanted = chosenState() || state;
+    const isWanted = wanted === "unhealthy" ? isUnhealthy(node) : state === wanted;
     return {
       state,
       isInMaintenance: isInMaintenance(then ? then.nodes?.get(node.id) : node),
@@ -196,7 +209,7 @@ function countStates(nodes, stateOf) {
 }
 
 const inWords = (counts, states) =>
-  join(states.map((state) => counts[state] && `${number(counts[state])} ${state}`));
+  join(states.map((state) => counts[state] && `${number(counts[state])} ${stateName(state)}`));
 
 function pastHeadline(counts, { at, error, isUnread }) {
   if (isUnread) return `Reading ${moment(at)}…`;
@@ -228,18 +241,19 @@ function headline(counts) {
 
 function Tools({ counts, unused }) {
   const { params } = route;
-  const ifAny = (state) => (counts[state] || params.state === state ? [state] : []);
+  const chosen = chosenState();
+  const ifAny = (state) => (counts[state] || chosen === state ? [state] : []);
   const states = [...ifAny("unhealthy"), ...UNUSUAL_STATES, ...ifAny("starting"), "ready"];
   const stateChip = (state) => html`
     <button
       key=${state}
       class="chip ${counts[state] ? "" : "none"}"
-      aria-pressed=${params.state === state}
-      onClick=${() => setParams({ state: params.state === state ? "" : state })}
+      aria-pressed=${chosen === state}
+      onClick=${() => setParams({ state: chosen === state ? "" : stateName(state) })}
     >
       <${Sign} of=${state} />
       <strong>${number(counts[state])}</strong>
-      ${state}
+      ${stateName(state)}
     </button>
   `;
   const filterChip = (name) => html`
@@ -299,7 +313,7 @@ function GroupHead({ group, by, stateOf }) {
   const counts = countStates(group.nodes, stateOf);
   const count = (state) =>
     counts[state] > 0 &&
-    html`<span class="count is-${state}">${number(counts[state])} ${state}</span>`;
+    html`<span class="count is-${state}">${number(counts[state])} ${stateName(state)}</span>`;
   const only = group.isFolded ? null : link("clients", route.id, { [by]: group.name });
   return html`
     <a class="cut" href=${only} title=${only && `Show only ${group.name}`}>${group.name}</a>

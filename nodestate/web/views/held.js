@@ -1,5 +1,5 @@
 // The fleet as a list of its holds: who keeps which node closed, why, and until when.
-import { byName, compareText, join, when } from "../format.js";
+import { byName, compareText, join, stateName, when } from "../format.js";
 import { html } from "../html.js";
 import { fleet } from "../live/fleet.js";
 import { holdsOn, rollsIn } from "../live/rolls.js";
@@ -22,7 +22,7 @@ const COLUMNS = [
   {
     title: "State",
     look: "optional",
-    value: ({ node }) => node.state,
+    value: ({ node }) => stateName(node.state),
     cell: ({ node }) => html`<${State} of=${node.state} />`,
   },
   {

@@ -31,7 +31,7 @@ export function heldBy(holds) {
 export function notesOn(hold) {
   const person = actorName(hold.Actor, hold.ActorName);
   return [
-    hold.Owner === "eligibility" && "closed",
+    hold.Owner === "eligibility" && "ineligible",
     person && person !== holderOf(hold) && `by ${person}`,
     stepOf(hold) || (hold.Drain && "drains it"),
   ];
@@ -163,7 +163,7 @@ function ReleaseForm({ node, hold, onClose }) {
       done="The hold of ${holderOf(hold)} is released."
       onClose=${onClose}
     >
-      <p>${others.length ? `It stays closed ${heldBy(others)}.` : "This is its last hold: it opens."}</p>
+      <p>${others.length ? `It stays ineligible, held ${heldBy(others)}.` : "This is its last hold: it opens."}</p>
     <//>
   `;
 }

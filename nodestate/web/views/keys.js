@@ -12,7 +12,7 @@ const KEYS = [
   ["c", "Close the node to new work"],
   ["o", "Open it, or stop its drain"],
   ["d", "Preview its drain"],
-  ["h", "Hold it closed"],
+  ["h", "Hold it, so that it stays ineligible"],
   ["p", "Purge it, if it is down"],
   ["u", "Undo closing it"],
   ["t", "Light or dark"],

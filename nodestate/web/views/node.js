@@ -7,6 +7,7 @@ import {
   plural,
   shortId,
   span,
+  stateName,
   when,
 } from "../format.js";
 import { html, useState } from "../html.js";
@@ -146,13 +147,13 @@ function Condition({ node, cause, outage, isPast }) {
     starting: ". Its agent has registered and is not ready yet.",
     down: `${since}. Its agent sends no heartbeats.${maintenance}`,
     draining: `${held ? "" : by + why}. What runs here is moved.${held}`,
-    closed: `${closed}.${isIdle ? " Nothing runs here." : ""}`,
+    closed: `. Closed${closed}.${isIdle ? " Nothing runs here." : ""}`,
     ...(node.isExternal && {
       ready: ". An external node: it has no agent, and gets no work.",
       down: `${since}.${CAUSE_WORDS[outage?.cause] ?? ""}${maintenance}`,
     }),
   }[state];
-  const word = capitalize(state === "down" ? node.status : state);
+  const word = capitalize(state === "down" ? node.status : stateName(state));
   return html`<p class="dim condition"><strong class="is-${state}">${word}</strong>${rest}</p>`;
 }
 
@@ -273,7 +274,7 @@ function CloseForm({ node, onClose }) {
       reasonHint="disk swap, ticket 4127"
       run=${close}
       undo=${() => change(node, "eligibility", { Eligibility: "eligible" })}
-      done="${node.name} ${node.isExternal ? "is closed" : "takes no new work"}."
+      done="${node.name} ${node.isExternal ? "is ineligible" : "takes no new work"}."
       onClose=${onClose}
     >
       <p>Marks it ineligible${!node.isExternal && ": no new work comes, and what runs here stays"}.</p>
@@ -288,7 +289,7 @@ function OpenForm({ node, onClose }) {
       submit="Open ${node.name}"
       reasonHint="disk replaced"
       run=${(reason) => change(node, "eligibility", { Eligibility: "eligible", Reason: reason })}
-      done="${node.name} ${node.isExternal || node.state === "down" ? "is open" : "takes work again"}."
+      done="${node.name} ${node.isExternal || node.state === "down" ? "is eligible" : "takes work again"}."
       onClose=${onClose}
     >
       <p>Marks it eligible${!node.isExternal && ": work can be placed here again"}.</p>

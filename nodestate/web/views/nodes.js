@@ -1,5 +1,5 @@
 // The fleet as a table, in which several nodes are selected and changed together.
-import { byName, capitalize, join, number, percent, plural, some } from "../format.js";
+import { byName, capitalize, join, number, percent, plural, some, stateName } from "../format.js";
 import { html, useRef, useState } from "../html.js";
 import {
   groupingName,
@@ -136,7 +136,7 @@ export function NodeList({ groups, by, lookOf, selectedId, isPast }) {
 export const State = ({ of }) => html`
   <span class="state is-${of}">
     <${Sign} of=${of} />
-    ${of}
+    ${stateName(of)}
   </span>
 `;
 
@@ -233,7 +233,7 @@ function CloseForm({ nodes, ...props }) {
   return html`
     <${ManyForm}
       verb="Close"
-      done=${["closed"]}
+      done=${["ineligible"]}
       reasonHint="rack maintenance"
       targets=${useTargets(nodes, CloseForm)}
       steps=${[close]}
@@ -252,7 +252,7 @@ function OpenForm({ nodes, ...props }) {
   return html`
     <${ManyForm}
       verb="Open"
-      done=${["open"]}
+      done=${["eligible"]}
       reasonHint="maintenance is over"
       targets=${useTargets(nodes, OpenForm)}
       steps=${[open]}
@@ -282,7 +282,7 @@ function DrainForm({ nodes, ...props }) {
   return html`
     <${ManyForm}
       verb="Drain"
-      done=${["closed", "draining"]}
+      done=${["ineligible", "draining"]}
       reasonHint="kernel upgrade"
       targets=${targets}
       steps=${steps}

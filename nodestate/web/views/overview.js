@@ -175,7 +175,7 @@ const rollConcern = ({ hasStopped, owner, reason, held }) =>
   hasStopped && {
     sign: "closed",
     title: `A roll has stopped: ${reason || owner}`,
-    note: `it keeps ${some(held.map(({ node }) => node.name))} closed`,
+    note: `it keeps ${some(held.map(({ node }) => node.name))} ineligible`,
     href: address(["clients"], { as: "holds" }),
   };
 
