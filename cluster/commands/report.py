@@ -119,20 +119,23 @@ def fault_table(
     skipped: Mapping[str, str] | None = None,
 ) -> str:
     """Return how often each kind of fault was injected and observed, or why not."""
-    lines, untried = [], []
+    lines, untried, impossible = [], [], []
     kinds = [kind for kind in CATALOGUE.values() if kind.number]
     for kind in sorted(kinds, key=lambda one: one.number):
-        name, start = kind.name, f"  {kind.number:3}  {kind.name:17}"
+        name = kind.name
         reason = (skipped or {}).get(name) if engine in kind.engines() else kind.absent
         if reason:
-            lines.append(f"{start}  none: {reason}")
+            impossible.append(f"    {name:17} {reason}")
         elif count := done.get(name):
-            lines.append(f"{start} {count:8,} done {noticed.get(name, 0):8,} noticed")
+            observed = noticed.get(name, 0)
+            lines.append(f"  {name:17} {count:8,} injected {observed:8,} observed")
         else:
             untried.append(name)
     if untried:
-        text = f"  not done this time: {', '.join(untried)}"
+        text = f"  not played this time: {', '.join(untried)}"
         lines += textwrap.wrap(text, TEXT_WIDTH, subsequent_indent="    ")
+    if impossible:
+        lines += ["  cannot be played here:", *impossible]
     return "\n".join(lines)
 
 

@@ -172,7 +172,7 @@ def _print_counts(counts: Counter[str]) -> None:
     observed = {kind: counts.pop(f"observed {kind}", 0) for kind in CATALOGUE}
     print("faults:")
     print(fault_table(Engine.SIM, fired, observed))
-    print("and what else there was:")
+    print("other counts:")
     for name, number in sorted(counts.items()):
         print(f"  {number:9d}  {name}")
 

@@ -99,12 +99,13 @@ def test_a_placeholder_in_a_text_stays_as_it_is():
 
 def test_the_table_of_faults_hides_no_kind():
     text = report.fault_table(Engine.SIM, {"kill": 3}, {"kill": 2}, {"cut": "no knife"})
-    listed, untried = " ".join(text.split()).split("not done this time:")
+    played, rest = " ".join(text.split()).split(" not played this time:")
+    untried, impossible = rest.split("cannot be played here:")
 
     assert all(kind.name in text for kind in CATALOGUE.values() if kind.number)
-    assert "1 kill 3 done 2 noticed" in listed
-    assert "orphan none: a server never forks" in listed
-    assert "cut none: no knife" in listed
+    assert played == "kill 3 injected 2 observed"
+    assert "orphan a server never forks" in impossible
+    assert "cut no knife" in impossible
     assert "pause" in untried
 
 

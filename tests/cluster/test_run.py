@@ -67,8 +67,8 @@ def test_the_ledger_has_every_kind_of_fault(capsys):
     )
 
     out = capsys.readouterr().out
-    assert re.search(r"^  not done this time: kill, ", out, re.MULTILINE)
-    assert re.search(r"^ +7  limit_files +none: simulated servers", out, re.MULTILINE)
+    assert re.search(r"^  not played this time: kill, ", out, re.MULTILINE)
+    assert re.search(r"^ +limit_files +simulated servers", out, re.MULTILINE)
 
 
 def test_a_scenario_is_played_again_with_its_trace(capsys, tmp_path):

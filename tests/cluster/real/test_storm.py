@@ -23,9 +23,9 @@ def test_only_what_showed_is_noticed():
 
     text = to_ledger(faults, {"lose": "no network of its own"})
 
-    listed, _, undone = text.partition("not done this time: ")
-    line_of = {line.split()[1]: line for line in listed.splitlines() if line.strip()}
-    assert line_of["kill"].split()[2:] == ["2", "done", "1", "noticed"]
+    undone = text.partition("not played this time: ")[2].partition("cannot be")[0]
+    line_of = {line.split()[0]: line for line in text.splitlines()}
+    assert line_of["kill"].split()[1:] == ["2", "injected", "1", "observed"]
     assert "ring" in undone.replace("\n", " ").replace(",", "").split()
     assert line_of["lose"].endswith("no network of its own")
 
