@@ -76,6 +76,7 @@ LINES_BELOW_ERROR_MAX: Final = 20
 WORDS_MAX: Final = 4
 """Most words that are quoted of an unknown command."""
 _SYNONYMS: Final = {
+    "local stop": "local down",
     "node import": "node register -external -file",
     "node delete": "node purge",
     "node deregister": "node purge",

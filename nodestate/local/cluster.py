@@ -196,7 +196,7 @@ class LocalCluster:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except OSError as error:
                 raise ClusterError(
-                    "this cluster is already running, kept up by process "
+                    "this cluster is already running, under process "
                     f"{self.keeper_pid()}; {self.how_to_stop()}"
                 ) from error
             lock.truncate(0)
@@ -241,7 +241,7 @@ class LocalCluster:
         advice = f"stop what listens there, or {self.wording.other_ports}"
         if other := find_running([files.http for files in self.servers], self.say):
             advice = (
-                f"process {other.keeper_pid()} keeps a cluster there: "
+                f"process {other.keeper_pid()} runs a cluster there: "
                 f"{other.how_to_stop()}"
             )
         raise ClusterError(f"port in use: {taken[0]}{more}; {advice}")
@@ -259,10 +259,10 @@ class LocalCluster:
                 self.say,
                 KEEPER_STOP_S,
             ):
-                raise ClusterError(f"process {keeper} does not stop its servers")
+                raise ClusterError(f"process {keeper} did not stop its servers in time")
         left_behind = self.pids()
         for name, pid in left_behind.items():
-            self.say(f"stopping {name}, process {pid}, left behind")
+            self.say(f"stopping {name}, process {pid}, which is still running")
             self._stop(pid)
         self._forget_faults()
         self.say("stopped" if keeper or left_behind else "not running")
@@ -274,7 +274,7 @@ class LocalCluster:
         name, pid, before = files.name, self._pid(files.name), self.faults()
         paused = [one for one, words in before.items() if PAUSED in words]
         if verb == "pause" and name in paused:
-            self.say(f"Warning: {name} is paused already")
+            self.say(f"Warning: {name} is already paused")
         elif is_resume and name not in paused:
             self._mend_nothing(server, f"{name} is not paused", paused)
         else:
@@ -289,7 +289,7 @@ class LocalCluster:
         files = self._victim(server)
         name, path = files.name, switches_path(files)
         if switches.is_isolated(path):
-            self.say(f"Warning: {name} is isolated already")
+            self.say(f"Warning: {name} is already isolated")
             return
         if switches.SWITCHES_VARIABLE not in psutil.Process(self._pid(name)).environ():
             raise ClusterError(f"{name} was not started by `{self.wording.up}`")
@@ -313,7 +313,7 @@ class LocalCluster:
     def _pid(self, name: str) -> int:
         if pid := self.pids().get(name):
             return pid
-        raise ClusterError(f"{name} does not run")
+        raise ClusterError(f"{name} is not running")
 
     def _refusal(self, reason: str) -> ClusterError:
         faults = [describe_faults(*pair) for pair in self.faults().items()]
@@ -342,8 +342,8 @@ class LocalCluster:
         """Have the keeper start a server, so that it is stopped with the others."""
         if not self.keeper_pid():
             raise ClusterError(
-                f"these servers were not started by `{self.wording.up}`, so it cannot "
-                "restart them"
+                f"these servers were not started by `{self.wording.up}`, so this "
+                "command cannot restart them"
             )
         old = self.pids().get(files.name)
         # Before the stop: a keeper with no server and no request may exit.
@@ -358,14 +358,14 @@ class LocalCluster:
         running = self.pids()
         for files in servers:
             if files.name not in running:
-                raise ClusterError(f"{files.name} has ended; see {files.log_path}")
+                raise ClusterError(f"{files.name} has exited; see {files.log_path}")
 
     def heal(self, server: str = "") -> None:
         """End the faults of one server or of all, and wait until the healthy ones serve."""
         running = self.pids()
         if not (running or self.keeper_pid()):
             raise ClusterError(
-                f"no server runs; `{self.wording.up}` starts all of them"
+                f"no server is running; `{self.wording.up}` starts all of them"
             )
         chosen = [self.find_broken(server)] if server else self.servers
         if server and chosen[0] in self._healthy():
@@ -425,7 +425,7 @@ class LocalCluster:
         own = _namespace(kind)
         if own and holder and holder.namespaces.get(kind, own) != own:
             raise ClusterError(
-                f"this cluster runs in another {kind} namespace; act on it from there"
+                f"this cluster runs in another {kind} namespace; run the command there"
             )
 
     def find(self, name: str) -> ServerFiles:
@@ -435,7 +435,7 @@ class LocalCluster:
             return known[name]
         if name not in {LEADER, FOLLOWER}:
             names = ", ".join(known)
-            raise ClusterError(f"no server is called {name!r}; there are {names}")
+            raise ClusterError(f"no server is called {name!r}; the servers are {names}")
         leader = asyncio.run(self._wait_for_election())
         # The last follower: clients and the page ask the first server first.
         found = [one for one in self._healthy() if (one == leader) == (name == LEADER)]

@@ -72,7 +72,7 @@ async def ask_server(
         async with session.get(f"{files.url}/v1/nodes?per_page=1") as answer:
             # With ACLs on, a 403 also shows that the server serves.
             if answer.status not in {200, 403}:
-                return ServerAnswer(leader, f"does not read: {await answer.text()}")
+                return ServerAnswer(leader, f"fails a read: {await answer.text()}")
     except TimeoutError:
         return ServerAnswer(problem=f"{NO_ANSWER} within {ASK_S:g} s")
     except aiohttp.ClientConnectorError as error:
@@ -166,7 +166,7 @@ async def wait_for_leader(
                 for files, answer in zip(servers, answers, strict=True)
             )
             raise TimeoutError(
-                f"no leader on all servers within {within_s:g} s ({said})\n{advice}".rstrip()
+                f"the servers did not all become ready under one leader within {within_s:g} s ({said})\n{advice}".rstrip()
             )
         await asyncio.sleep(POLL_S)
 

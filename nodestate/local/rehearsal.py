@@ -39,7 +39,7 @@ async def adopted_nodes(cluster: LocalCluster) -> AsyncIterator[Welcome]:
             await fleet.until_read()
             yield _welcome(cluster, fleet, path)
     except (NodestateError, TextError, TimeoutError) as error:
-        reason = str(error) or "the servers take too long"
+        reason = str(error) or "the servers did not answer in time"
         raise ClusterError(f"the simulated agents cannot start: {reason}") from error
 
 

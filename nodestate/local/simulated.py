@@ -118,7 +118,7 @@ async def _carry_out(request: _Request, client: Client, fleet: AgentFleet) -> _A
         changed = await act(node_ids)
     except (NodestateError, TimeoutError) as error:
         return _Answer(
-            str(error) or "the servers have not noticed yet", has_failed=True
+            str(error) or "the nodes' status has not changed yet", has_failed=True
         )
     verb = "silenced" if request.is_silencing else "revived"
     status = "silent" if request.is_silencing else "up"

@@ -81,6 +81,7 @@ def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
                 "restart",
             )
         ),
+        ("local stop", "local down"),
         ("node delete web3", "node purge"),
         ("node remove web3", "node purge"),
         ("job stpo web", "job stop"),

@@ -114,7 +114,7 @@ def test_a_port_in_use_is_named_and_does_not_bind_the_directory(tmp_path):
 def test_silence_without_a_name_or_filter_silences_no_node():
     ran = run_command(["local", "silence", "-filter= "])
 
-    assert (ran.code, "A node's name or -filter must say" in ran.err) == (1, True)
+    assert (ran.code, "Give a node's name, or -filter" in ran.err) == (1, True)
 
 
 def test_without_a_cluster_nothing_is_killed():
@@ -124,7 +124,7 @@ def test_without_a_cluster_nothing_is_killed():
 
     assert ran.code == 1
     assert f"No cluster of 'nodestate up' runs at 127.0.0.1:{port}" in ran.err
-    assert "honcho or systemd, are left alone" in ran.hint
+    assert "do not act on servers that honcho or systemd started" in ran.hint
 
 
 def ports_in(folder):
@@ -154,7 +154,7 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
 
         port = up.addresses.rpartition(":")[2]
         second = run_command(["up", "-servers=1", f"-port={port}"])
-        assert f"process {up.process.pid} keeps a cluster there" in second.err
+        assert f"process {up.process.pid} runs a cluster there" in second.err
         assert (
             f"local down -address {up.addresses.removeprefix('http://')}`" in second.err
         )

@@ -80,11 +80,11 @@ def terminal(request, tmp_path, monkeypatch, capsys):
 def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
     do = terminal.do
     assert "--links" in do("cut", "server1", "server2", code=1)
-    assert "no server runs" in do("heal", code=1)
+    assert "no server is running" in do("heal", code=1)
     up = terminal.up("--links")
     assert "no server is called 'server9'" in do("kill", "server9", code=1)
     refusal = do("up", code=1)
-    assert f"already running, kept up by process {up.pid}" in refusal
+    assert f"already running, under process {up.pid}" in refusal
     assert "nodestate local down -address 127.0.0.1:" in refusal
 
     deposed = terminal.leader() or "server1"
@@ -161,7 +161,7 @@ def test_down_also_stops_a_server_that_was_started_by_hand(terminal):
     until(lambda: "leads" in terminal.do("status", code=None))
 
     assert "not started by `scripts/run`" in terminal.do("restart", "server1", code=1)
-    assert "left behind" in terminal.do("down")
+    assert "which is still running" in terminal.do("down")
     assert server.wait(within_s=DONE_S) == 0
 
 

@@ -137,8 +137,8 @@ def test_a_role_that_was_not_broken_means_the_server_that_has_it_now(pretend):
     [
         (lambda one: one.send_signal("server3", "resume"), "server3 is not paused"),
         (lambda one: one.send_signal("server2", "resume"), "server2 is not paused"),
-        (lambda one: one.send_signal("server1", "pause"), "server1 is paused already"),
-        (lambda one: one.isolate("server2"), "server2 is isolated already"),
+        (lambda one: one.send_signal("server1", "pause"), "server1 is already paused"),
+        (lambda one: one.isolate("server2"), "server2 is already isolated"),
         (lambda one: one.heal("server3"), "server3 has no fault"),
     ],
 )

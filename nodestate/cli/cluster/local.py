@@ -73,8 +73,8 @@ def _running(session: Session, advice: str = "") -> Iterator[LocalCluster]:
         raise CommandError(
             f"No cluster of 'nodestate up' runs at {', '.join(hosts)}{advice}",
             hint="'nodestate up' starts one; -address or NODESTATE_ADDR names another. "
-            "Other servers, such as those of honcho or systemd, are left alone: they "
-            "may be production. So is a cluster in another network namespace",
+            "These commands do not act on servers that honcho or systemd started, which "
+            "may be in production, or on a cluster in another network namespace",
         )
     with cluster_errors():
         yield cluster
@@ -221,7 +221,7 @@ def _set_silence(session: Session, node: str, *, is_silencing: bool) -> None:
 
     expression = (session.args.filter or "").strip()
     if not (node or expression):
-        raise session.refuse("A node's name or -filter must say which nodes")
+        raise session.refuse("Give a node's name, or -filter")
     with _running(session) as cluster:
         set_silence(cluster, node, expression, is_silencing=is_silencing)
 
