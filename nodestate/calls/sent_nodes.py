@@ -88,9 +88,11 @@ def unused_node_keys(values: Iterable[Any]) -> Iterator[str]:
 def hint_for(key: str) -> str:
     """Return advice on an unused key, or "". The search for a similar key is costly."""
     lower = key.lower()
+    if lower == "external":
+        return "a node with a SecretID is not external"
     if lower in _ONLY_EXTERNAL:
         return 'it needs "External": true, and no SecretID'
     if lower in _KNOWN:
-        return "an external node is registered without it"
+        return "an external node does not store this field"
     similar = get_close_matches(lower[:KEY_CHARACTERS_MAX], _MEANT, n=1)
     return f'did you mean "{_MEANT[similar[0]]}"?' if similar else ""

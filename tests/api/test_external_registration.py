@@ -218,6 +218,13 @@ async def test_a_node_that_a_release_accepted_stays_ordinary(api, key):
     assert not warning(await api.register(**await api.read() | {"SecretID": SECRET}))
 
 
+async def test_a_node_with_a_secret_is_told_why_it_is_not_external(api):
+    assert warning(await api.register(External=True)).endswith(
+        ": a node with a SecretID is not external"
+    )
+    assert 'it needs "External": true' in warning(await api.register(TTL="5m"))
+
+
 async def test_an_unknown_key_gets_the_nearest_right_one(api):
     for key, meant in {"Mtea": "Meta", "Tags": "Meta", "Class": "NodeClass"}.items():
         assert warning(await api.register(**{key: "x"})).endswith(f'mean "{meant}"?')
