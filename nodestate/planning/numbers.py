@@ -32,8 +32,9 @@ def is_leaving(view: WorkView, one: Allocation) -> bool:
 class Places:
     """Decides which instances a group has.
 
-    Every instance claims a place, whether it runs, has failed or is gone. The best `count` claims
-    win, and every loser is stopped. Places that are left go to the lowest free numbers.
+    All instances are ranked, whether they run, have failed or are gone; each is a "claim" to one
+    of `count` places. The first `count` are kept (the winners), and the rest are stopped. Places
+    that are left go to the lowest free numbers.
 
     "Exactly 0 to count - 1" would be simpler, but stops healthy services and repeats finished work.
     """

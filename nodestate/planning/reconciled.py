@@ -33,15 +33,15 @@ WINDOW_NS: Final = 5_000_000_000
 
 
 class Steadiness(IntEnum):
-    """Why an instance needs no look; `roster` has the conditions."""
+    """Why the reconciler can skip an instance; `roster` has the conditions."""
 
     OPEN = 0
-    """It does need one, or there is no instance of that number."""
+    """The reconciler must examine the instance, or no instance has this number."""
     AVAILABLE = 1
     STARTING = 2
     FINISHED = 3
     OUTDATED = 4
-    """It is available, and its turn in a rolling update is not near."""
+    """The instance is available, and a rolling update will not replace it soon."""
 
 
 class Steady(NamedTuple):
@@ -58,7 +58,7 @@ class Steady(NamedTuple):
         return self.total - self.numbers.count(Steadiness.OUTDATED)
 
     def other_numbers(self) -> Iterator[int]:
-        """Yield the numbers of no steady instance, in ascending order and without end."""
+        """Yield each number that no steady instance has, in ascending order, for ever."""
         number = -1
         while (number := self.numbers.find(Steadiness.OPEN, number + 1)) >= 0:
             yield number
@@ -85,12 +85,18 @@ class ReconcilerInput(NamedTuple):
         return self.steady.get(group.name) or Steady()
 
     def is_gone(self, one: Allocation) -> bool:
-        """Say whether its node is down, disconnected or purged, and no doubt covers it."""
+        """Say whether the allocation's node is down, disconnected or purged.
+
+        The answer is false while the servers suspect the network, and wait for the allocation.
+        """
         node = self.view.node(one.node_key)
         return node is None or (node.is_silent and not is_in_doubt(self.view, one))
 
     def is_replaced_in_doubt(self, unknown: Allocation) -> bool:
-        """Say whether it is a stateless service, in both versions, whose node stays away."""
+        """Say whether the allocation belongs to a stateless service, and its node is silent.
+
+        The service must be stateless in the allocation's job version and in the current one.
+        """
         node = self.view.node(unknown.node_key)
         if node is None or not node.is_silent:
             return False
@@ -108,11 +114,14 @@ class ReconcilerInput(NamedTuple):
         return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
 
     def stopped_at_ns(self, lost: Allocation) -> int:
-        """Return by when its agent has stopped a lost allocation, 0 if it never does."""
+        """Return when the agent must have stopped a lost allocation; 0 if it never will."""
         return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
 
     def runs_beside_copy(self, marked: Allocation) -> bool:
-        """Say whether it is outgoing, its node is up, and a copy is still asked for."""
+        """Say whether the allocation is to keep running while its replacement starts.
+
+        The allocation must be outgoing, its node up and draining, and start-first still apply.
+        """
         node = self.view.node(marked.node_key) if marked.is_outgoing else None
         # A node that was purged comes back without its drain.
         drain = None if node is None or self.is_gone(marked) else node.drain_strategy
@@ -123,11 +132,11 @@ class ReconcilerInput(NamedTuple):
         return starts_first(self.job, running, marked.task_group, is_asked=is_asked)
 
     def needs_room_to_move(self, one: Allocation) -> bool:
-        """Say whether only its node's shutdown asks for the move."""
+        """Say whether the allocation is to move only because of its node's shutdown."""
         return is_awaited(self.view.node(one.node_key)) and not stays(self.view, one)
 
     def has_ended_early(self, allocation: Allocation) -> bool:
-        """Say whether it is complete though its work is not done."""
+        """Say whether the allocation is `complete` although its work is not done."""
         if has_timed_out(allocation):
             return False  # its tasks were killed, but not for a disconnect
         return has_ended_early(allocation, self.view.job_of(allocation))
@@ -136,10 +145,10 @@ class ReconcilerInput(NamedTuple):
 class PlacementRequest(NamedTuple):
     """An allocation to place, on `node_key` if that is given.
 
-    It replaces `previous`, which with a `stop_reason` is stopped only if the placement
-    succeeds. With `is_update` it may take that one's room. `is_rescheduling` marks the
-    replacement of a failed or unknown allocation. With `old_job` it runs that earlier version,
-    to which `group` then belongs.
+    The new allocation replaces `previous`. With a `stop_reason`, `previous` is stopped only if
+    the placement succeeds. With `is_update`, the new allocation may use the resources of
+    `previous`. `is_rescheduling` marks the replacement of a failed or unknown allocation. With
+    `old_job`, the new allocation runs that earlier version, to which `group` then belongs.
     """
 
     name: str
@@ -202,10 +211,10 @@ class Changes:
 class Reconciled:
     """The reconciler's result; `stops` happen even if placements fail.
 
-    `kept` has by group the allocations that count as instances, outdated ones included;
-    steady ones are neither there nor in `changes`.
-    `waiting` has those that have ended and must not be replaced yet. At `retry_at_ns` the
-    first of such waits is over, and the job needs another evaluation.
+    `kept` has, by group, the allocations that count as instances, including outdated ones.
+    Steady instances are neither in `kept` nor in `changes`. `waiting` has the allocations that
+    have ended and must not be replaced yet. At `retry_at_ns` the first such wait ends, and the
+    job needs another evaluation.
     """
 
     stops: list[Stop] = field(default_factory=list)
@@ -218,9 +227,9 @@ class Reconciled:
     retry_at_ns: int | None = None
     changes: dict[str, Changes] = field(default_factory=dict)
     outgoing_ids: dict[str, str] = field(default_factory=dict)
-    """Those that run on, by the id of the allocation whose replacement they would wait for."""
+    """Ids of outgoing allocations, by the id of the allocation whose replacement they await."""
     unreplaced: dict[str, Allocation] = field(default_factory=dict)
-    """By name, the newest allocation if it was moved or lost, and had no room to go to."""
+    """By name, the newest allocation if it was moved or lost, and no node had room for it."""
 
     def tie_to_outgoing(self) -> Steps[None]:
         """Name in each request the outgoing allocation that is to wait for it."""
@@ -234,7 +243,10 @@ class Reconciled:
             self.placements = yield from mapped(tied, self.placements)
 
     def link_late_replacements(self) -> Steps[None]:
-        """Call after pacing, which takes a request without a predecessor for a new instance."""
+        """Give each placement without a predecessor the `unreplaced` allocation of its name.
+
+        Call this after pacing, which treats a request without a predecessor as a new instance.
+        """
 
         def linked(one: PlacementRequest) -> PlacementRequest:
             if one.previous or one.is_canary:
@@ -304,9 +316,10 @@ def sweep_lost(
 ) -> Steps[list[Stop]]:
     """Mark allocations as lost that were still stopping when their node went down.
 
-    One that was scaled away keeps that reason: with the usual text it would count as still
-    wanted, and come back in its old version when the count rises beside canaries. One that has
-    given way keeps its reason too, or it would be taken for the instance.
+    An allocation that a scale-down stopped keeps that reason. With the usual reason it would
+    count as still wanted, and come back in its old version if the count rises while there are
+    canaries. An allocation that was stopped in favour of another of its name keeps its reason
+    too, or the reconciler would mistake it for the instance.
     """
     is_job_wanted = inputs.job is not None and not inputs.job.stop
 
@@ -353,7 +366,7 @@ class VersionComparer:
         )
 
     def needs_replacement(self, allocation: Allocation) -> bool:
-        """Say whether its update is destructive, as it always is if its job was purged."""
+        """Say whether the allocation's update is destructive; always, if its job was purged."""
         if allocation.job_create_index != self._job.create_index:
             return True
         key = (allocation.version_key, allocation.task_group)
