@@ -27,7 +27,7 @@ _EXPECTED: Final = {
     "Extra data": "the end",
     "Illegal trailing comma before end of object": "a key in double quotes",
     "Illegal trailing comma before end of array": "a JSON value",
-    "Unterminated string starting at": "a text that ends",
+    "Unterminated string starting at": "a string with a closing quote",
 }
 
 

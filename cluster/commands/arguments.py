@@ -27,9 +27,9 @@ def above_zero(text: str) -> float:
 
 
 def count(text: str) -> int:
-    """Parse a whole number of at least 1."""
+    """Parse an integer of at least 1."""
     if not text.isdecimal() or not int(text):
-        raise ArgumentTypeError(f"{text!r}: must be a whole number from 1")
+        raise ArgumentTypeError(f"{text!r}: must be an integer from 1")
     return int(text)
 
 

@@ -52,7 +52,7 @@ def parse_device(text: str) -> DeviceSpec:
             attributes[key] = value
     count = parse_attribute(attributes.pop("count", str(len(ids) or 1)))
     if count.int_ is None or count.unit:
-        raise ValueError("the count of a device must be a whole number")
+        raise ValueError("the count of a device must be an integer")
     return DeviceSpec(name, count.int_, attributes, tuple(ids))
 
 

@@ -109,7 +109,7 @@ def parse_number(query: Query, name: str) -> int | None:
     try:
         return request.parse_index(query[name])
     except RequestError:
-        raise RequestError(f"`{name}` is not an index: a whole number") from None
+        raise RequestError(f"`{name}` is not an index: expected an integer") from None
 
 
 def parse_when(query: Query, name: str) -> When | None:

@@ -62,7 +62,7 @@ _CAUSES: Final[tuple[tuple[type[BadHttpMessage], str, str], ...]] = (
     (
         BadHttpMessage,
         "[^:]* can't be present with",
-        "the headers Content-Length and Transfer-Encoding exclude each other",
+        "the headers Content-Length and Transfer-Encoding cannot be used together",
     ),
     (BadHttpMessage, "[^:]*Content-Length", _BAD_LENGTH),
     (
@@ -113,7 +113,7 @@ def wrong_method(allowed: bytes) -> Problem:
 def malformed(error: BaseException | None) -> Problem:
     """Return the answer to a malformed request, without echoing any of it."""
     if isinstance(error, LineTooLong):
-        text = "the request line or a header is over its limit (header_bytes_max)"
+        text = "the request line or a header is too long (header_bytes_max)"
         return Problem(431, text, closes=True)
     if type(error) is BadHttpMessage and error.message.startswith(TOO_MANY_HEADERS):
         return Problem(431, f"more than {HEADERS_MAX} headers", closes=True)

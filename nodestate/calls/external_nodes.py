@@ -135,7 +135,7 @@ def ttl_ns_of(sent: object) -> int:
         with suppress(ValueError):
             sent = parse_duration_ns(sent or "0")
     if type(sent) is not int:
-        raise _wrong("TTL", "no duration", 'nanoseconds, or a text such as "5m"')
+        raise _wrong("TTL", "no duration", 'nanoseconds, or a string such as "5m"')
     if sent and sent < EXTERNAL_TTL_S_MIN * NANOSECONDS:
         expected = f'at least "{EXTERNAL_TTL_S_MIN}s" (EXTERNAL_TTL_S_MIN)'
         raise _wrong(

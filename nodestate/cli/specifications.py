@@ -127,7 +127,7 @@ def _value(item: Item, kind: object, unsupported: str) -> object:
         return word == "true"
     if kind is int:
         if not re.fullmatch("-?[0-9]{1,18}", word):
-            raise RequestError(f"{where} is not a whole number")
+            raise RequestError(f"{where} is not an integer")
         return int(word)
     if tuple[str, ...] in types_in(kind):
         if not isinstance(item.value, Array):
@@ -138,5 +138,5 @@ def _value(item: Item, kind: object, unsupported: str) -> object:
 
 def _text(item: Item) -> str:
     if not isinstance(item.value, str):
-        raise RequestError(f"{item.key!r} at {item.place} is not a text in quotes")
+        raise RequestError(f"{item.key!r} at {item.place} is not a quoted string")
     return item.value

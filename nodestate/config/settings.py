@@ -634,7 +634,7 @@ def allowed(setting: str) -> str:
         return str(info.extra["allowed"])
     match info.type:
         case msgspec.inspect.IntType(ge=lowest, le=highest):
-            return f"a whole number from {lowest} to {highest}"
+            return f"an integer from {lowest} to {highest}"
         case msgspec.inspect.FloatType(ge=lowest, le=highest):
             return f"a number from {lowest} to {highest}"
         case other:

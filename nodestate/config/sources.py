@@ -210,7 +210,7 @@ def _check_http(config: ServerConfig) -> None:
         if not (_HEADER_NAME.fullmatch(name) and _HEADER_TEXT.fullmatch(text)):
             raise _UnfitError(
                 "http_response_headers",
-                "a name is letters, digits, '-' and '_'; a text has no line breaks, "
+                "a name is letters, digits, '-' and '_'; a value has no line breaks, "
                 "and is ASCII",
                 found=f"{name}: {text}",
             )

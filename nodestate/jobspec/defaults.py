@@ -132,7 +132,7 @@ class _UnknownJobType(str):
 def _job_type(sent: object) -> JobType:
     name = sent or JobType.SERVICE
     if not isinstance(name, str):
-        raise RequestError("Job.Type: expected a text")
+        raise RequestError("Job.Type: expected a string")
     if name in tuple(JobType):
         return JobType(name)
     return cast("JobType", _UnknownJobType(name))
@@ -144,9 +144,9 @@ _KINDS: Final = {
     "array": "a list",
     "bool": "true or false",
     "float": "a number",
-    "int": "a whole number",
+    "int": "an integer",
     "object": "an object",
-    "str": "a text",
+    "str": "a string",
 }
 _DURATION_ENDINGS: Final = (
     *("Time", "Timeout", "Deadline", "Delay", "Interval", "Stagger"),

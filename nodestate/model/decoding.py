@@ -136,9 +136,9 @@ def _kind_of(value: Any) -> str:
         case bool():
             return "a boolean"
         case str():
-            return "a text"
+            return "a string"
         case int():
-            return "a whole number"
+            return "an integer"
         case float():
             return "a number"
         case dict():
@@ -173,13 +173,13 @@ def _plan_for(info: inspect.Type) -> _Fit:
 
 def _fit_text(value: Any) -> str:
     if not isinstance(value, str):
-        raise _unfit(value, "a text")
+        raise _unfit(value, "a string")
     return value
 
 
 def _fit_word(words: Mapping[str, Any], value: Any) -> Any:
     if _fit_text(value) not in words:
-        raise MisfitError("another word", " or ".join(words))
+        raise MisfitError("an unknown value", " or ".join(words))
     return words[value]
 
 
@@ -191,12 +191,14 @@ def _fit_boolean(value: Any) -> bool:
 
 def _fit_integer(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
-        expected = "a whole number written as one"
-        if isinstance(value, str) and _DURATION.fullmatch(value):
+        expected = "an integer"
+        if isinstance(value, float):
+            expected += ", without a point or an exponent"
+        elif isinstance(value, str) and _DURATION.fullmatch(value):
             expected += IN_NANOSECONDS
         raise _unfit(value, expected)
     if not INTEGER_MIN <= value <= INTEGER_MAX:
-        raise MisfitError("a number out of range", "one of 64 bits")
+        raise MisfitError("a number out of range", "a signed 64-bit integer")
     return value
 
 
@@ -208,15 +210,15 @@ def _fit_number(value: Any) -> float:
     except OverflowError:
         number = math.inf
     if not math.isfinite(number):
-        raise MisfitError("a number out of range", "one of 64 bits")
+        raise MisfitError("a number out of range", "a 64-bit floating-point number")
     return number
 
 
 def _fit_anything(value: Any, depth: int = 0) -> Any:
     """Accept any JSON within the depth limit; integers are not range-checked here."""
     if depth > NESTING_MAX:
-        expected = f"at most {NESTING_MAX} inside each other (NESTING_MAX)"
-        raise MisfitError("lists and objects too deep", expected)
+        expected = f"at most {NESTING_MAX} levels (NESTING_MAX)"
+        raise MisfitError("lists or objects nested too deeply", expected)
     match value:
         case dict():
             return {
@@ -310,7 +312,7 @@ def _refuse_misspelt(sent: Mapping[str, Any], kind: type[Handwritten]) -> None:
     unknown = [key for key in sent if key.lower() not in known]
     if len(unknown) > UNKNOWN_KEYS_MAX:
         expected = f"at most {UNKNOWN_KEYS_MAX} (UNKNOWN_KEYS_MAX)"
-        raise MisfitError("too many keys that nobody knows", expected)
+        raise MisfitError("too many unknown fields", expected)
     for key in unknown:
         lower = key.lower()[:KEY_CHARACTERS_MAX]
         if lower in PASSED_KEYS:
@@ -318,7 +320,8 @@ def _refuse_misspelt(sent: Mapping[str, Any], kind: type[Handwritten]) -> None:
         similar = difflib.get_close_matches(lower, missing, n=1, cutoff=MISSPELT)
         if similar or kind.decisive_key.lower() in missing:
             meant = missing[similar[0]] if similar else kind.decisive_key
-            found = f"a key that nobody knows, {json.dumps(key[:KEY_CHARACTERS_MAX])}"
+            # `meant` has no quotes: `nodestate test` masks from the first quote to the last.
+            found = f"an unknown field {json.dumps(key[:KEY_CHARACTERS_MAX])}"
             raise MisfitError(found, meant)
 
 
@@ -512,7 +515,7 @@ def _under(key: Key, value: Any, place: str, on_unused: OnUnused | None) -> Any:
 
 _KINDS: Final[Mapping[type, str]] = {
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     list: "a list",
     dict: "an object",
 }
@@ -526,7 +529,7 @@ def _read_texts(sent: Any, place: str) -> Any:
         if not isinstance(value, str | None):
             shown = json.dumps(key[:KEY_CHARACTERS_MAX])
             raise RequestError(
-                f"{place}[{shown}]: found {_KINDS.get(type(value), 'a number')}, expected a text"
+                f"{place}[{shown}]: found {_KINDS.get(type(value), 'a number')}, expected a string"
             )
     return {key: value or "" for key, value in sent.items()}
 

@@ -97,7 +97,7 @@ _ESCAPED: Final = {
     "\\": "\\", '"': '"',
 }  # fmt: skip
 _SHOWN_TERMINALS: Final = {
-    "NAME": "a field", "QUOTED": "a text", "RAW": "a text", "NUMBER": "a number",
+    "NAME": "a field", "QUOTED": "a string", "RAW": "a string", "NUMBER": "a number",
     "DOT_NAME": "'.'", "DOT_POSITION": "'.'", "LPAR": "'('", "RPAR": "')'",
     "LSQB": "'['", "RSQB": "']'", "LBRACE": "'{'", "RBRACE": "'}'",
     "COMMA": "','", "UNNAMED": "'_'", "$END": "the end",

@@ -48,8 +48,8 @@ _Step = Callable[[Any], Any]
 class ValueKind(StrEnum):
     """The JSON type at a path, as error messages name it."""
 
-    TEXT = "a text"
-    WHOLE_NUMBER = "a whole number"
+    TEXT = "a string"
+    WHOLE_NUMBER = "an integer"
     NUMBER = "a number"
     BOOLEAN = "true or false"
     MAP = "a map"

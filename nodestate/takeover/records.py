@@ -135,7 +135,7 @@ def _text(value: Any, unknown: set[str]) -> str:
 
 def _bytes(value: Any, _: set[str]) -> bytes:
     if type(value) is not bytes:
-        raise RecordError("is not a text")
+        raise RecordError("is not a string")
     return value
 
 
@@ -147,7 +147,7 @@ def _boolean(value: Any, _: set[str]) -> bool:
 
 def _integer(value: Any, _: set[str]) -> int:
     if type(value) is not int or not INTEGER_MIN <= value <= INTEGER_MAX:
-        raise RecordError("is not a whole number of 64 bits")
+        raise RecordError("is not a 64-bit integer")
     return value
 
 

@@ -256,9 +256,7 @@ class FaultProxy(HttpFaults):
 def check_count(name: str, value: object, least: int, most: float = math.inf) -> None:
     if not isinstance(value, int) or not least <= value <= most:
         bound = "" if most == math.inf else f" to {most}"
-        raise ValueError(
-            f"{name}={value!r}: must be a whole number from {least}{bound}"
-        )
+        raise ValueError(f"{name}={value!r}: must be an integer from {least}{bound}")
 
 
 def check_seconds(value: object, name: str = "seconds") -> None:

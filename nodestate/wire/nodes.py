@@ -460,7 +460,7 @@ class NodeSent(Record, frozen=True, kw_only=True):
     ttl: Any = 0
     """Only of an external node: how long it stays ready without a heartbeat.
 
-    A number of ns, or a text such as `5m`, from a second to 365 days; 0 for no limit.
+    A number of ns, or a string such as `5m`, from a second to 365 days; 0 for no limit.
     """
 
 

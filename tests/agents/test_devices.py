@@ -52,7 +52,7 @@ def test_like_instances_are_one_device_however_they_are_named():
         ("a/gpu/m,x=1,x=2", "repeated"),
         ("a/gpu/m,count=0", "1 to 256"),
         ("a/gpu/m,count=257", "1 to 256"),
-        ("a/gpu/m,count=two", "whole number"),
+        ("a/gpu/m,count=two", "integer"),
         ("a/gpu/m,count=2,id=x", "an id for each"),
         ("a/gpu/m,id=", "an id for each"),
         ("a/gpu/m,id=x,id=x", 'have the id "x"'),

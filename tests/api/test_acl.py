@@ -268,7 +268,7 @@ async def test_a_new_role_is_answered_in_full(acls, method):
         ({"Name": "taken"}, "role with name taken already exists"),
         ({"ID": UNKNOWN}, f"cannot find role {UNKNOWN}"),
         ({"ID": "x"}, "invalid ACL role ID"),
-        ({"Policies": ["p"]}, "request body at Policies[0]: found a text"),
+        ({"Policies": ["p"]}, "request body at Policies[0]: found a string"),
     ],
 )
 async def test_what_cannot_be_a_role_is_refused(acls, sent, text):

@@ -70,7 +70,7 @@ async def test_every_write_says_who_made_it(acls):
         ("p", {"Rules": ""}, "ACL policy name does not match request path"),
         ("p", None, "Request body is empty"),
         ("p", "{", "request body at line 1, column 2: found the end"),
-        ("p", {"Name": 7}, "request body at Name: found a whole number"),
+        ("p", {"Name": 7}, "request body at Name: found an integer"),
         ("p", {"Name": "p", "Rules": "{"}, "policy 0 invalid: 1 error occurred:\n\t* "),
         ("a%20b", {"Name": "a b"}, "policy 0 invalid: 1 error occurred:\n\t* invalid name 'a b'\n\n"),
         ("p", {"Name": "p", "Description": "d" * 257}, "policy 0 invalid: 1 error occurred:\n\t* description longer than 256\n\n"),

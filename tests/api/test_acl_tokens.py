@@ -111,10 +111,10 @@ async def test_go_clients_send_a_token_whole(acls):
         ({"ExpirationTTL": True}, "ExpirationTTL must be a duration"),
         ({"ExpirationTTL": {}}, "ExpirationTTL must be a duration"),
         ({"ExpirationTTL": 9 * 10**19}, "token 0 invalid: 1 error occurred"),
-        ({"ExpirationTime": "x"}, "request body at ExpirationTime: found a text"),
+        ({"ExpirationTime": "x"}, "request body at ExpirationTime: found a string"),
         ({"Roles": [{"Name": "none"}]}, "cannot find role none"),
         ({"Roles": [{"ID": UNKNOWN}]}, f"cannot find role {UNKNOWN}"),
-        ({"Policies": "reader"}, "request body at Policies: found a text"),
+        ({"Policies": "reader"}, "request body at Policies: found a string"),
         ({"AccessorID": "x"}, "token lookup failed: index error: UUID must be 36"),
     ],
 )  # fmt: skip

@@ -446,7 +446,7 @@ async def test_a_heartbeat_is_answered_once_its_change_can_be_read_here(api):
         ({}, 400, "missing node secret ID for client status update"),
         ({"SecretID": ""}, 400, "missing node secret ID for client status update"),
         ({"SecretID": None}, 400, "missing node secret ID for client status update"),
-        ({"Status": 1, "SecretID": SECRET}, 400, "request body at Status: found a whole number, expected a text"),
+        ({"Status": 1, "SecretID": SECRET}, 400, "request body at Status: found an integer, expected a string"),
         ({"SecretID": "no uuid"}, 400, "SecretID must be a UUID"),
         ({"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
     ],
@@ -599,7 +599,7 @@ async def test_an_event_is_stored_as_sent(api):
         ([], f'no node events given for node "{NODE_ID}"'),
         (
             [1],
-            "request body at NodeEvents[0]: found a whole number, expected an object",
+            "request body at NodeEvents[0]: found an integer, expected an object",
         ),
     ],
 )
@@ -834,7 +834,7 @@ async def test_evaluations_are_not_an_agents_to_make(working):
         ({"ID": 1}, "request body at Alloc[1].ID: found a"),
         (
             {"ID": "x", "TaskStates": {"t": {"Events": [{"Time": "x"}]}}},
-            "request body at Alloc[1].TaskStates.t.Events[0].Time: found a text",
+            "request body at Alloc[1].TaskStates.t.Events[0].Time: found a string",
         ),
     ],
 )

@@ -132,7 +132,7 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
         ({"Job": job_body(Region="mars")}, "No path to region"),
         ({"Job": job_body(Namespace="a b")}, 'invalid namespace "a b"'),
         ({"Job": job_body(Namespace="*")}, 'invalid namespace "*"'),
-        ({"Job": job_body(Priority="high")}, "Job.Priority: found a text, expected a whole number"),
+        ({"Job": job_body(Priority="high")}, "Job.Priority: found a string, expected an integer"),
         ({"Job": job_body(Priority=2**64)}, "Job: a number is out of range"),
     ],
 )  # fmt: skip
@@ -327,7 +327,7 @@ async def test_what_failed_is_replaced_whatever_its_policy_says(api):
         ("none", None, 404, "job not found"),
         ("web", {}, 400, "Job ID must be specified"),
         ("web", {"JobID": "other"}, 400, "JobID not same as job name"),
-        ("web", {"JobID": 1}, 400, "request body at JobID: found a whole number"),
+        ("web", {"JobID": 1}, 400, "request body at JobID: found an integer"),
     ],
 )
 async def test_what_can_not_be_evaluated(api, path, body, status, text):

@@ -122,7 +122,7 @@ WRONG = [
     ({"Filter": 'Class == "gpu"'}, "invalid Filter"),
     ({"Filter": 'not LastDrain.Status == "complete"'}, "changes LastDrain"),
     ({"Filter": 'any Events as e { e.Message == "a" }'}, "changes Events"),
-    ({"Action": "reboot"}, "at Action: found another word, expected hold or drain"),
+    ({"Action": "reboot"}, "at Action: found an unknown value, expected hold or drain"),
     ({"Action": []}, "at Action: found a list"),
     ({"For": 60}, "For must be 0, or from 1 ms"),
     ({"For": "1m"}, "in nanoseconds"),

@@ -389,7 +389,7 @@ def test_a_misfit_is_located(body, where):
     assert "expected" in text
 
 
-# Keys that nobody knows
+# Unknown fields
 
 
 @pytest.mark.parametrize(
@@ -417,7 +417,7 @@ def test_a_misfit_is_located(body, where):
 def test_a_misspelt_key_does_not_mean_that_it_was_left_out(kind, sent, key, meant):
     text = refusal(json.dumps(sent).encode(), kind)
 
-    assert f'found a key that nobody knows, "{key}", expected {meant}' in text
+    assert f'found an unknown field "{key}", expected {meant}' in text
 
 
 @pytest.mark.parametrize(
@@ -652,7 +652,7 @@ def test_what_may_be_anything_is_kept_as_it_is(sent, kept):
 @pytest.mark.parametrize(
     ("sent", "text"),
     [
-        (b"[" * 66 + b"]" * 66, "at most 64 inside each other"),
+        (b"[" * 66 + b"]" * 66, "at most 64 levels"),
         (b'{"a":1e999}', "Config.a: found a number out of range"),
     ],
 )

@@ -382,7 +382,7 @@ def test_a_job_is_an_object(sent):
 @pytest.mark.parametrize(
     ("sent", "text"),
     [
-        ({"ID": 1}, "^Job.ID: found a whole number, expected a text$"),
+        ({"ID": 1}, "^Job.ID: found an integer, expected a string$"),
         ({"ID": "a", "Region": 7}, "Region"),
         ({"ID": "a", "TaskGroups": {}}, "found an object, expected a list$"),
         ({"ID": "a", "TaskGroups": [{"Tasks": [{"Env": {"a": 1}}]}]}, "Env"),

@@ -127,7 +127,7 @@ async def test_a_list_is_paged_and_filtered(api):
         ("a%ff", BODY, "invalid path"),
         ("a?namespace=*", BODY, "namespace"),
         ("a?cas=" + "9" * 30, BODY, "value out of range"),
-        ("a", {"Items": {"a": [VALUE]}}, "found a list, expected a text"),
+        ("a", {"Items": {"a": [VALUE]}}, "found a list, expected a string"),
         ("a", {"Items": {"a": "é" * 33_000}}, "64KiB"),
         ("a", '{"Items": {"a": "' + VALUE, "found the end"),
     ],

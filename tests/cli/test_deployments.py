@@ -213,7 +213,7 @@ async def test_run_can_preserve_counts(site):
     ("line", "complaint"),
     [
         ("job scale web", "two or three arguments"),
-        ("job scale web many", 'whole number, not "many"'),
+        ("job scale web many", 'integer, not "many"'),
         ("job scale web other 2", 'task group "other"'),
         ("job revert web 9", "at version 9 not found"),
         ("job history -version 9 web", "has no version 9: it has 0"),

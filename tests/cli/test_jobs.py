@@ -290,7 +290,7 @@ async def test_a_misspelt_key_is_named_without_a_server(run):
             "non-empty string\n",
         ),
         ({"Type": "_core"}, "Job validation errors:\njob type cannot be core\n"),
-        ({"Type": 7}, "Job validation errors:\nJob.Type: expected a text\n"),
+        ({"Type": 7}, "Job validation errors:\nJob.Type: expected a string\n"),
     ],
 )
 async def test_all_that_is_wrong_is_said(run, fields, text):

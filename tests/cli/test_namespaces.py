@@ -85,7 +85,7 @@ async def test_what_is_shown_as_json_can_be_applied(namespace):
     [
         ("missing.hcl", "", "Failed to read file"),
         ("-", 'name = "a"\nquota = "small"', "'quota' at line 2, column 1"),
-        ("-", "capabilities { enabled_task_drivers = [1] }", "not a text in quotes"),
+        ("-", "capabilities { enabled_task_drivers = [1] }", "not a quoted string"),
         ("-", '{"Name": "a", "Quota": "small"}', "'Quota'"),
         ("a_b", "", "Must match regex"),
     ],

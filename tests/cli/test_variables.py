@@ -167,7 +167,7 @@ async def test_a_files_namespace_yields_only_to_the_flag(var, run):
         ("a -", "items { k = <<EOF\nhidden\n}", "line 1, column 13"),
         ("a -", 'password = "hidden"', "unknown key 'password'"),
         ("a -", 'items = "hidden"', "Items"),
-        ("a -", '{"Items": {"k": ["hidden"]}}', "expected a text"),
+        ("a -", '{"Items": {"k": ["hidden"]}}', "expected a string"),
         ("-in json a -", 'items { k = "hidden" }', "line 1"),
         ("-in json a -", '["hidden"]', "object"),
         ("a -", "Namespace = default\n\nItems\nk = hidden", "-out json"),

@@ -198,8 +198,8 @@ def test_both_sides_of_a_bound():
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("body_bytes_max = 1", "body_bytes_max = 1: must be a whole number from 1024 to"),
-        ("body_bytes_max = 2000.5", "body_bytes_max = 2000.5: must be a whole number"),
+        ("body_bytes_max = 1", "body_bytes_max = 1: must be an integer from 1024 to"),
+        ("body_bytes_max = 2000.5", "body_bytes_max = 2000.5: must be an integer"),
         ("log_level = true", "log_level = True: must be one of debug, info, warning, error"),
         ("name = \"a b\"", 'name = "a b": must be 1 to 63 letters'),
         ("log_levl = 'info'", "no setting is called 'log_levl'; did you mean log_level?"),
@@ -217,7 +217,7 @@ def test_both_sides_of_a_bound():
             "(Object contains unknown field `role` - at `$[0]`)",
         ),
         ("[http_response_headers]\n'a b' = 'x'", "a name is letters, digits"),
-        ("[http_response_headers]\na = \"x\\ny\"", "a text has no line breaks"),
+        ("[http_response_headers]\na = \"x\\ny\"", "a value has no line breaks"),
         (
             "election_timeout_s_min = 2",
             "election_timeout_s_max = 2.0: must be above election_timeout_s_min, 2.0",

@@ -181,10 +181,10 @@ def test_an_error_in_a_map_of_texts_names_the_key():
         in_task(Env={"HOST": "a", "PORT": 80})
 
     assert str(refused.value) == (
-        'Job.TaskGroups[0].Tasks[0].Env["PORT"]: found a whole number, expected a text'
+        'Job.TaskGroups[0].Tasks[0].Env["PORT"]: found an integer, expected a string'
     )
     (warning,) = in_group(Services=[{"Name": "s", "Meta": {"weight": 1.5}}])
-    assert 'Meta["weight"]: found a number, expected a text' in warning
+    assert 'Meta["weight"]: found a number, expected a string' in warning
 
 
 def test_a_kill_timeout_beyond_the_progress_deadline_is_warned_of():
@@ -199,7 +199,7 @@ def test_a_kill_timeout_beyond_the_progress_deadline_is_warned_of():
 
 
 def test_an_error_in_a_volume_names_the_volume():
-    with pytest.raises(RequestError, match=r'Volumes\["b"\]\.Source: found a whole'):
+    with pytest.raises(RequestError, match=r'Volumes\["b"\]\.Source: found an integer'):
         in_group(Volumes={"a": {"Source": "a"}, "b": {"Source": 1}})
 
 

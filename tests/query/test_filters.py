@@ -125,13 +125,13 @@ def test_a_position_past_the_end_of_a_list_is_absent():
     ("text", "complaint"),
     [
         ("Nope == 1", "no field is called 'Nope'"),
-        ("CreateIndex == x", "CreateIndex is a whole number, which 'x' is not"),
+        ("CreateIndex == x", "CreateIndex is an integer, which 'x' is not"),
         ("CreateIndex == 1.5", "which '1.5' is not"),
         ("Drain == maybe", "Drain is true or false, which 'maybe' is not"),
         ("Meta == x", "Meta is a map: it cannot be compared"),
         ("DrainStrategy == x", "DrainStrategy is an object: it cannot be compared"),
         ("x in Events", "Events is a list: it cannot contain a value"),
-        ("CreateIndex contains 1", "CreateIndex is a whole number: it cannot contain"),
+        ("CreateIndex contains 1", "CreateIndex is an integer: it cannot contain"),
         ("Drain is empty", "Drain is true or false: it cannot be empty"),
         ("Meta matches x", "Meta is a map: it cannot match a regular expression"),
         ("Name matches `(`", "regular expression '(': missing )"),
@@ -283,10 +283,10 @@ def test_nodes_are_gone_through_too(text, names):
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("any Name as x { x == a }", "Name is a text: it cannot be gone through"),
-        ("any Meta as k { k.x == a }", "k is a text: there is no 'x' in it"),
+        ("any Name as x { x == a }", "Name is a string: it cannot be gone through"),
+        ("any Meta as k { k.x == a }", "k is a string: there is no 'x' in it"),
         ("any Drivers as _, d { d.Nope == a }", "no field of d is called 'Nope'"),
-        ("any Events as i, _ { i == x }", "i is a whole number, which 'x' is not"),
+        ("any Events as i, _ { i == x }", "i is an integer, which 'x' is not"),
         ("any Events as e { any Events as f { f.Message == a } }", "can only go through a part of its value, e"),
         (" or ".join(["any Meta as k { k == a }"] * (COLLECTIONS_MAX + 1)), "more than 8 `any` and `all`"),
         (

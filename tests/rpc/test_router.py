@@ -322,7 +322,7 @@ async def test_bad_requests_reach_no_agent(site):
         ("GET", "fs/readat/{}?path=x&offset=many", None, "offset"),
         ("GET", "fs/cat/{}?path=%ff", None, "UTF-8"),
         ("GET", "fs/logs/{}?task=app&type=all", None, "log type"),
-        ("PUT", "metadata", {"NodeID": NODE_ID, "Meta": {"a": 1}}, "is a text"),
+        ("PUT", "metadata", {"NodeID": NODE_ID, "Meta": {"a": 1}}, "is a string"),
     ):
         answer = await site.api.ask(
             method, f"/v1/client/{path.format(site.allocation)}", body

@@ -137,7 +137,7 @@ from nodestate.wire.acl import (
 
 OTHER_TOKEN: Final = "ACL token accessor does not match request path"  # noqa: S105  a text
 BAD_TTL: Final = (
-    'ExpirationTTL must be a duration, such as "1h", or a whole number of nanoseconds'
+    'ExpirationTTL must be a duration, such as "1h", or nanoseconds as an integer'
 )
 READ: Final = "acl token"
 WRITE: Final = "token"

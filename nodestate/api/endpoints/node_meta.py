@@ -54,7 +54,7 @@ async def apply_metadata(call: HttpCall) -> Reply:
     for name, value in sent.meta.items():
         if not isinstance(value, str | None):
             raise RequestError(
-                f"{excerpt(name)}: a value of Meta is a text, or null to remove its key"
+                f"{excerpt(name)}: a value of Meta is a string, or null to remove its key"
             )
     key = await named_node(call, sent.node_id, catches_up=True)
     if call.services.view.state().nodes[key].has_real_agent:

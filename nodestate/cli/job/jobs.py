@@ -865,7 +865,7 @@ async def _revert(session: Session, client: Client, job: str, version: str) -> i
 
 def _whole_number(session: Session, name: str, text: str) -> int:
     if re.fullmatch("[0-9]{1,18}", text) is None:
-        raise session.refuse(f'The {name} must be a whole number, not "{text}"')
+        raise session.refuse(f'The {name} must be an integer, not "{text}"')
     return int(text)
 
 

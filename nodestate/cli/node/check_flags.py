@@ -118,6 +118,6 @@ def _reserve(session: Session, name: str) -> Reserve:
     if re.fullmatch(r"100%|[0-9]{1,2}(\.[0-9]{1,6})?%", text):
         return Reserve(percent=float(text[:-1]))
     raise session.refuse(
-        f"-{name}-free-min takes a whole number or a percentage such as 10%, "
+        f"-{name}-free-min takes an integer or a percentage such as 10%, "
         f"not {excerpt(text)}"
     )

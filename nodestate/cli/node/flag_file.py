@@ -16,10 +16,10 @@ KEY_SHOWN_MAX: Final = 32
 
 _EXPECTED: Final[dict[object, str]] = {
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
-    list: "a list of texts in quotes",
-    dict: 'a table of texts in quotes, such as { rack = "r1", "a.b" = "2" }',
+    list: "a list of quoted strings",
+    dict: 'a table of quoted strings, such as { rack = "r1", "a.b" = "2" }',
 }
 
 
@@ -44,7 +44,7 @@ def _read(flags: Flags, name: str) -> list[str]:
         texts = _texts(value, kind)
         if texts is None or any("\0" in text for text in texts):
             hint = _misplaced(value, known)
-            expected = _EXPECTED.get(kind, "a text in quotes")
+            expected = _EXPECTED.get(kind, "a quoted string")
             raise UsageError(f"{path}: {key} must be {expected}{hint}")
         words[flag] = [f"-{flag}={text}" for text in texts]
         try:
