@@ -389,6 +389,12 @@ def test_a_misfit_is_located(body, where):
     assert "expected" in text
 
 
+def test_a_number_with_a_point_is_told_why_it_is_no_integer():
+    text = refusal(b'{"DrainSpec": {"Deadline": 1.0}}', DrainSent)
+
+    assert "expected an integer, without a point or an exponent" in text
+
+
 # Unknown fields
 
 
