@@ -41,3 +41,15 @@ async def test_an_evaluation_is_found_but_a_jobs_name_keeps_its_case(api, run):
     for line in ("eval status", "status"):
         assert (await run(line, eval_id.upper())).code == 0, line
     assert (await run("status WEB")).code == 1
+
+
+async def test_a_name_wins_over_an_id_in_another_case(api, run):
+    await api.put("/v1/jobs", {"Job": job_body("A747-job")})
+    await api.put("/v1/nodes", {"Node": external_body("db1", ID=NODE_ID)})
+    eval_id = next(iter(api.replica.state().evaluations))
+    name = eval_id[:18].upper()
+    await api.put("/v1/nodes", {"Node": external_body(name)})
+
+    assert (await run("status A747")).out == (await run("job status A747-job")).out
+    assert name != eval_id[:18]
+    assert name in (await run("status", name)).out

@@ -57,17 +57,20 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
         raise CommandError("The id is empty")
     found = await client.search.by_prefix(text)
     # Servers match ids by whole bytes, so they pass over an odd last digit.
-    matches = [
+    in_any_case = [
         (noun, id_)
         for context, noun in _NOUNS.items()
         for id_ in dict.fromkeys(found.matches.get(context) or ())
         if id_.lower().startswith(text.lower())
     ]
+    matches = [one for one in in_any_case if one[1].startswith(text)]
     matches = [one for one in matches if one[1] == text] or matches
     if all(noun == "node" for noun, _ in matches):
         with suppress(ResponseError):  # the token may not list nodes
             if await nodes_called(client, text):
                 return "node", text
+    # Last, because a name such as DB1 is also the start of an id in another case.
+    matches = matches or in_any_case
     if not matches:
         raise CommandError(
             f'Unable to resolve ID: "{text}"',
