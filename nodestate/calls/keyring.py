@@ -179,7 +179,8 @@ class Keyring:
         self._ciphers: dict[str, Cipher] = {}
         self._stored: set[str] = set()
         """The ids of the keys that this process has made durable, and still finds in the file."""
-        self._has_failed_to_store = False
+        self._is_file_doubtful = False
+        """Whether a sync of the present file, or of its name, has failed."""
         self._disk_error = ""
         self._confirmed: dict[str, int] = {}
         """For each key id, the `Members.entry_index` at which a majority last confirmed it."""
@@ -577,17 +578,20 @@ class Keyring:
         or an operator may have added the key. A sync is enough for that, and works on a full disk,
         a link and a mount. But a sync after a failed one may succeed without saving anything.
         """
+        was_doubtful, self._is_file_doubtful = self._is_file_doubtful, True
         try:
-            if added or self._has_failed_to_store:
+            if added or was_doubtful:
                 # Keep the lines that are not valid keys: one may be a key with a typing error.
                 kept = b"".join(line + b"\n" for line in content.splitlines())
                 self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
             else:
                 self._disk.sync_file(KEYRING_FILE)
         except JournalError:
-            self._has_failed_to_store = True
+            if added and self._disk.read_file(KEYRING_FILE) == content:
+                # The file was not replaced, as a mount never is, so no sync of it has failed.
+                self._is_file_doubtful = was_doubtful
             raise
-        self._has_failed_to_store = False
+        self._is_file_doubtful = False
         self._stored = set(self._ciphers)
 
 

@@ -219,6 +219,10 @@ class SystemDisk:
             descriptor = self._directory.open(name, os.O_RDONLY)
             try:
                 sync_all(descriptor)
+            except OSError as error:
+                # A read-only file system, such as squashfs, has no sync and needs none.
+                if error.errno != errno.EINVAL:
+                    raise
             finally:
                 os.close(descriptor)
             self._directory.sync()

@@ -317,6 +317,38 @@ async def test_a_keyring_whose_sync_has_failed_is_written_anew(servers, tmp_path
     assert file.read_bytes() == OLD_KEY
 
 
+async def test_a_key_can_be_added_by_hand_to_a_keyring_that_cannot_be_replaced(
+    servers, real_disk, tmp_path, monkeypatch
+):
+    def refuse(*_):
+        raise JournalError("a mount is busy")
+
+    keyring = servers.keyrings["a"]
+    await keyring.answer(OLD_KEY)
+    monkeypatch.setattr(real_disk, "replace_file", refuse)
+    with pytest.raises(NoLeaderError, match="cannot be stored"):
+        await keyring.answer(NEW_KEY)
+
+    (tmp_path / KEYRING_FILE).write_bytes(OLD_KEY + NEW_KEY)
+
+    assert await keyring.answer(NEW_KEY) == OLD_KEY + NEW_KEY
+
+
+@pytest.mark.usefixtures("real_disk")
+async def test_a_keyring_whose_new_name_was_not_synced_is_written_anew(
+    servers, tmp_path
+):
+    keyring = servers.keyrings["a"]
+    await keyring.answer(OLD_KEY)
+    with failing_directory_syncs(), pytest.raises(NoLeaderError):
+        await keyring.answer(NEW_KEY)
+    doubtful = (tmp_path / KEYRING_FILE).stat().st_ino
+
+    await keyring.answer(NEW_KEY)
+
+    assert (tmp_path / KEYRING_FILE).stat().st_ino != doubtful
+
+
 async def test_what_is_no_key_stays_in_the_file(servers):
     servers.disks["a"].replace_file(KEYRING_FILE, b"a typing error")
 

@@ -6,6 +6,7 @@ import shutil
 import stat
 import threading
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -89,6 +90,23 @@ def test_a_listing_follows_a_moved_directory_and_is_empty_once_that_is_removed(
 
     shutil.rmtree(moved)
     assert system_disk.names() == []
+
+
+def test_the_sync_of_a_file_fails_unless_its_file_system_has_no_sync(
+    system_disk, monkeypatch
+):
+    def sync(number, descriptor):
+        if stat.S_ISREG(os.fstat(descriptor).st_mode):
+            raise OSError(number, os.strerror(number))
+
+    system_disk.replace_file("keyring", b"key")
+
+    replace_syncs(monkeypatch, partial(sync, errno.EINVAL))
+    system_disk.sync_file("keyring")
+
+    replace_syncs(monkeypatch, partial(sync, errno.EIO))
+    with pytest.raises(JournalError, match="cannot sync"):
+        system_disk.sync_file("keyring")
 
 
 def test_a_file_is_replaced_whole(disk):
