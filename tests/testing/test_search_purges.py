@@ -127,7 +127,7 @@ def test_a_fault_that_must_be_named_still_must_be(bed, search, line, code):
 
     assert (ran.code, "n2 is purged while work" in ran.out) == (code, True), ran
     if not code:
-        assert ran.out.splitlines()[-1] == (
+        assert ran.err.splitlines()[-1] == (
             "With -strict, 1 warning would fail the search "
             "(1 only if a second run confirms it)."
         )

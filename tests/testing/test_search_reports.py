@@ -101,8 +101,8 @@ def test_a_warning_has_its_details_and_is_counted(search):
         "",
         "0 findings in 1 run of 1 write; the command exited with an error in 0 runs; "
         "1 warning",
-        "With -strict, 1 warning would fail the search.",
     ]
+    assert ran.err.endswith("With -strict, 1 warning would fail the search.\n")
 
 
 def test_json_and_junit_tell_a_warning_from_a_finding(search, tmp_path):

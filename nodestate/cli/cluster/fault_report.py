@@ -61,8 +61,6 @@ def write_report(
         if notes:
             report["Notes"] = notes
         session.console.output(as_json(encode_json(report)))
-        if verdicts["warning"]:
-            session.console.error(_with_strict(results))
     else:
         warnings = verdicts["warning"]
         summary = (
@@ -73,10 +71,10 @@ def write_report(
             f"{f'; -runs left {untried} untried' if untried else ''}"
         )
         lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
-        lines.append(summary)
-        if warnings:
-            lines.append(_with_strict(results))
-        session.console.output("\n".join(lines))
+        session.console.output("\n".join([*lines, summary]))
+    if verdicts["warning"]:
+        # Not in the output, whose last line scripts take for the summary.
+        session.console.error(_with_strict(results))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
     return EXIT_FAILED if verdicts["finding"] else EXIT_OK
