@@ -64,3 +64,13 @@ async def test_a_file_can_be_overwritten_after_a_full_disk_has_refused_a_new_one
             await store.replace(NAME, b"longer")
 
     await store.overwrite(NAME, 0, b"new")
+
+
+async def test_a_new_agent_syncs_a_files_folder_before_it_overwrites_the_file(tmp_path):
+    await LocalStore(tmp_path).replace(NAME, b"old")
+
+    folder = (tmp_path / NAME).parent
+    with failing_directory_syncs(folder), pytest.raises(OSError, match="output"):
+        await LocalStore(tmp_path).overwrite(NAME, 0, b"new")
+
+    assert (tmp_path / NAME).read_bytes() == b"old"

@@ -53,6 +53,13 @@ async def test_a_list_has_those_of_the_maps_that_it_shows_empty(external, path, 
     assert maps_of(entry) == maps
 
 
+async def test_a_map_with_entries_keeps_them(api):
+    maps = {"Attributes": {"os.name": "debian"}, "Meta": {"rack": "r1"}}
+    await api.put("/v1/nodes", {"Node": external_body(ID=NODE_ID, **maps)})
+
+    assert maps_of((await api.get(NODE_PATH)).json) == EMPTY | maps
+
+
 async def test_the_state_and_rpc_keep_none(external):
     await external.get_all([NODE_PATH, "/v1/nodes"])
     (node,) = external.replica.state().nodes.values()

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import weakref
 
 import pytest
 
@@ -503,3 +504,43 @@ def test_a_daemon_thread_that_waits_prints_nothing_when_the_program_ends():
     )
 
     assert (ran.returncode, ran.stderr) == (0, "")
+
+
+def test_cancelled_tasks_end_before_the_closing():
+    order = []
+    tasks = []
+
+    async def background():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for _ in range(5):
+                await asyncio.sleep(0)
+            order.append("task")
+
+    async def opening():
+        tasks.append(asyncio.create_task(background()))
+        await asyncio.sleep(0)
+
+    async def closing():
+        order.append("closing")
+
+    loop = LoopThread(opening, closing)
+    loop.start()
+    loop.stop()
+
+    assert order == ["task", "closing"]
+
+
+def test_the_result_of_an_ended_call_is_not_kept():
+    async def produce():
+        return asyncio.Event()
+
+    loop = LoopThread()
+    result = weakref.ref(loop.run(produce()))
+    loop.run(produce())
+    gc.collect()
+    is_kept = result() is not None
+    loop.stop()
+
+    assert not is_kept
