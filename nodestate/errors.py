@@ -80,6 +80,10 @@ class CorruptRecordError(JournalError):
     """A journal record that was durable, and perhaps acknowledged, is damaged."""
 
 
+class UnsyncedNameError(JournalError):
+    """A file was replaced, but the sync of its directory failed: a power cut may undo that."""
+
+
 class SnapshotError(NodestateError):
     """A snapshot cannot be written or cannot be trusted."""
 

@@ -554,7 +554,10 @@ class Disk(Protocol):
         """Return the whole of a small file, or `None` if there is none."""
 
     def replace_file(self, name: str, content: bytes) -> None:
-        """Put `content` in place of the file, durably: all of it, or as it was."""
+        """Put `content` in place of the file, durably: all of it, or as it was.
+
+        The file is as it was after every `JournalError` but `UnsyncedNameError`.
+        """
 
     def sync_file(self, name: str) -> None:
         """Make a file durable as it is, with its name; this needs no room and no right to write."""

@@ -45,6 +45,8 @@ NOT_OFFERED: Final = {
     "nodestate.model.node.OWN_BUILD",
     # The servers word their own errors with this.
     "nodestate.errors.listening_reason",
+    # Only a server's keyring catches this.
+    "nodestate.errors.UnsyncedNameError",
     # The servers and the command line share these.
     "nodestate.errors.drop_tracebacks",
     "nodestate.wire.nodes.APPLIED_KEYS",

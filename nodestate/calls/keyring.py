@@ -45,6 +45,7 @@ from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
     RequestError,
+    UnsyncedNameError,
 )
 from nodestate.fsm.state import State
 from nodestate.fsm.variables import newest_root_key
@@ -334,7 +335,7 @@ class Keyring:
         try:
             words = key_words(self._disk.read_file(KEYRING_FILE) or b"")
             kept = (one for one in words if gone.isdisjoint(ciphers_in(one)))
-            self._disk.replace_file(KEYRING_FILE, b"".join(one + b"\n" for one in kept))
+            self._replace_file(b"".join(one + b"\n" for one in kept))
         except JournalError as error:
             if gone != self._not_erased:
                 self._logger.warning(NOT_ERASED, key_ids=sorted(gone), error=str(error))
@@ -578,21 +579,28 @@ class Keyring:
         or an operator may have added the key. A sync is enough for that, and works on a full disk,
         a link and a mount. But a sync after a failed one may succeed without saving anything.
         """
-        was_doubtful, self._is_file_doubtful = self._is_file_doubtful, True
+        if added or self._is_file_doubtful:
+            # Keep the lines that are not valid keys: one may be a key with a typing error.
+            kept = b"".join(line + b"\n" for line in content.splitlines())
+            self._replace_file(kept + _lines_of(added))
+        else:
+            self._sync_file()
+        self._stored = set(self._ciphers)
+
+    def _replace_file(self, content: bytes) -> None:
         try:
-            if added or was_doubtful:
-                # Keep the lines that are not valid keys: one may be a key with a typing error.
-                kept = b"".join(line + b"\n" for line in content.splitlines())
-                self._disk.replace_file(KEYRING_FILE, kept + _lines_of(added))
-            else:
-                self._disk.sync_file(KEYRING_FILE)
-        except JournalError:
-            if added and self._disk.read_file(KEYRING_FILE) == content:
-                # The file was not replaced, as a mount never is, so no sync of it has failed.
-                self._is_file_doubtful = was_doubtful
+            self._disk.replace_file(KEYRING_FILE, content)
+        except UnsyncedNameError:
+            self._is_file_doubtful = True
             raise
         self._is_file_doubtful = False
-        self._stored = set(self._ciphers)
+
+    def _sync_file(self) -> None:
+        try:
+            self._disk.sync_file(KEYRING_FILE)
+        except JournalError:
+            self._is_file_doubtful = True
+            raise
 
 
 def _lines_of(ciphers: Iterable[Cipher]) -> bytes:

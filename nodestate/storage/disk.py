@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 
 import structlog
 
-from nodestate.errors import JournalError, system_reason
+from nodestate.errors import JournalError, UnsyncedNameError, system_reason
 from nodestate.portable import (
     boot_id,
     forget_cached,
@@ -44,6 +44,7 @@ ZEROS_BYTES: Final = 1 << 20
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
 """Bytes of a snapshot written between syncs, for the same reason."""
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SYNC: Final = "the file system cannot sync: a power cut may lose the file's changes"
 _ANEW: Final = os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
 MakeRoom = Callable[[], None]
@@ -211,18 +212,35 @@ class SystemDisk:
 
     def replace_file(self, name: str, content: bytes) -> None:
         """Replace the whole file atomically and durably."""
-        with _as_journal_error("write", self._path_of(name)):
-            _with_room(self._make_room, _replace, self._directory, name, content)
+        directory = self._directory
+        is_renamed = False
+
+        def replace() -> None:
+            nonlocal is_renamed
+            _write_and_rename(directory, name, content)
+            is_renamed = True
+            directory.sync()
+
+        try:
+            with _as_journal_error("write", self._path_of(name)):
+                _with_room(self._make_room, replace)
+        except JournalError as error:
+            if is_renamed:
+                raise UnsyncedNameError(str(error)) from error.__cause__
+            raise
 
     def sync_file(self, name: str) -> None:
-        with _as_journal_error("sync", self._path_of(name)):
+        path = self._path_of(name)
+        with _as_journal_error("sync", path):
             descriptor = self._directory.open(name, os.O_RDONLY)
             try:
                 sync_all(descriptor)
             except OSError as error:
-                # A read-only file system, such as squashfs, has no sync and needs none.
                 if error.errno != errno.EINVAL:
                     raise
+                # The file system has no sync. A read-only one, such as squashfs, needs none.
+                if not os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:
+                    log.warning(NO_SYNC, path=str(path))
             finally:
                 os.close(descriptor)
             self._directory.sync()
@@ -588,7 +606,7 @@ def _with_room(make_room: MakeRoom, work: Callable[..., T], *arguments: object) 
     return work(*arguments)
 
 
-def _replace(directory: Directory, name: str, content: bytes) -> None:
+def _write_and_rename(directory: Directory, name: str, content: bytes) -> None:
     unfinished = name + UNFINISHED_SUFFIX
     descriptor = directory.open(unfinished, _ANEW)
     try:
@@ -597,7 +615,6 @@ def _replace(directory: Directory, name: str, content: bytes) -> None:
     finally:
         os.close(descriptor)
     directory.rename(unfinished, name)
-    directory.sync()
 
 
 def _allocate(directory: Directory, name: str, bytes_allocated: int) -> int:

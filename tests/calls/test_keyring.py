@@ -349,6 +349,39 @@ async def test_a_keyring_whose_new_name_was_not_synced_is_written_anew(
     assert (tmp_path / KEYRING_FILE).stat().st_ino != doubtful
 
 
+async def test_a_key_can_be_added_by_hand_during_an_attempt_to_replace_the_keyring(
+    servers, real_disk, tmp_path, monkeypatch
+):
+    def refuse(*_):
+        (tmp_path / KEYRING_FILE).write_bytes(OLD_KEY + NEW_KEY)
+        raise JournalError("a mount is busy")
+
+    keyring = servers.keyrings["a"]
+    await keyring.answer(OLD_KEY)
+    monkeypatch.setattr(real_disk, "replace_file", refuse)
+    with pytest.raises(NoLeaderError, match="cannot be stored"):
+        await keyring.answer(NEW_KEY)
+
+    assert await keyring.answer(NEW_KEY) == OLD_KEY + NEW_KEY
+
+
+@pytest.mark.usefixtures("real_disk")
+async def test_a_keyring_whose_erasure_was_not_synced_is_written_anew(
+    servers, tmp_path, monkeypatch
+):
+    keyring, file = servers.keyrings["a"], tmp_path / KEYRING_FILE
+    await keyring.answer(OLD_KEY)
+    monkeypatch.setattr(keyring, "_removed", set)
+    with failing_directory_syncs():
+        await keyring.erase_removed()
+    file.write_bytes(OLD_KEY + NEW_KEY)
+    doubtful = file.stat().st_ino
+
+    await keyring.answer(NEW_KEY)
+
+    assert file.stat().st_ino != doubtful
+
+
 async def test_what_is_no_key_stays_in_the_file(servers):
     servers.disks["a"].replace_file(KEYRING_FILE, b"a typing error")
 

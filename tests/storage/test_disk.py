@@ -1,5 +1,6 @@
 import asyncio
 import errno
+import itertools
 import os
 import random
 import shutil
@@ -8,11 +9,12 @@ import threading
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
-from nodestate.errors import JournalError
+from nodestate.errors import JournalError, UnsyncedNameError
 from nodestate.storage.disk import ZEROS_BYTES, SystemDisk
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import append_all, contents, entries, open_journal
@@ -102,11 +104,47 @@ def test_the_sync_of_a_file_fails_unless_its_file_system_has_no_sync(
     system_disk.replace_file("keyring", b"key")
 
     replace_syncs(monkeypatch, partial(sync, errno.EINVAL))
-    system_disk.sync_file("keyring")
+    with capture_logs() as logs:
+        system_disk.sync_file("keyring")
+        read_only = SimpleNamespace(f_flag=os.ST_RDONLY)
+        monkeypatch.setattr(os, "fstatvfs", lambda _: read_only)
+        system_disk.sync_file("keyring")
+    assert [line["log_level"] for line in logs] == ["warning"]
 
     replace_syncs(monkeypatch, partial(sync, errno.EIO))
     with pytest.raises(JournalError, match="cannot sync"):
         system_disk.sync_file("keyring")
+
+
+@pytest.mark.parametrize(
+    ("failing", "error", "content"),
+    [
+        pytest.param({1: errno.EIO}, JournalError, b"old", id="the file"),
+        pytest.param({2: errno.EIO}, UnsyncedNameError, b"new", id="the directory"),
+        pytest.param(
+            {2: errno.ENOSPC, 3: errno.ENOSPC},
+            UnsyncedNameError,
+            b"new",
+            id="the directory, and the file of the second attempt",
+        ),
+    ],
+)
+def test_a_failed_sync_tells_whether_the_file_was_replaced(
+    system_disk, monkeypatch, failing, error, content
+):
+    counter = itertools.count(1)
+
+    def sync(_):
+        if number := failing.get(next(counter)):
+            raise OSError(number, os.strerror(number))
+
+    system_disk.replace_file("keyring", b"old")
+    replace_syncs(monkeypatch, sync)
+
+    with pytest.raises(JournalError, match="cannot write") as raised:
+        system_disk.replace_file("keyring", b"new")
+
+    assert (raised.type, system_disk.read_file("keyring")) == (error, content)
 
 
 def test_a_file_is_replaced_whole(disk):
