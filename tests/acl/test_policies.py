@@ -116,7 +116,7 @@ def test_a_capability_can_be_listed(block, capability):
     assert getattr(policy, FIELDS[block])[0].capabilities == (capability,)
 
 
-def test_the_capabilities_are_those_of_the_specification():
+def test_the_capabilities_are_those_of_nomad():
     listed = {*WRITE, "deny", "alloc-node-exec", "sentinel-override", "parse-job"}
 
     assert listed < policies._NAMESPACE_CAPABILITIES

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 async def test_a_server_without_a_majority_says_so_and_answers_stale_reads(
     make_cluster,
 ):
-    """C55, C85: and what it says of writes is true when the others are back."""
+    """What the server says of writes is true when the others are back."""
     impatient = {"propose_timeout_s": 1.0, "read_staleness_max_s": 1.0}
     async with make_cluster(**QUICK, **impatient) as cluster:
         files, *others = cluster.servers
@@ -50,7 +50,7 @@ async def test_a_server_without_a_majority_says_so_and_answers_stale_reads(
 
 
 async def test_losing_a_follower_changes_nothing(make_cluster):
-    """C82: and when it is back it has what the others have."""
+    """When the follower is back, it has what the others have."""
     async with make_cluster() as cluster:
         leader, follower, other = await cluster.roles()
         nodes = await cluster.register(other, 15)
@@ -67,7 +67,7 @@ async def test_losing_a_follower_changes_nothing(make_cluster):
 
 
 async def test_a_client_may_hop_between_servers(make_cluster):
-    """C49, C59: one index is one body, and a read that asks for a write sees it."""
+    """One index is one body, and a read that asks for a write sees it."""
     async with make_cluster() as cluster:
         (node,) = await cluster.register(cluster.servers[0], 1)
         await cluster.settle()

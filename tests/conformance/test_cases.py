@@ -15,7 +15,7 @@ HEARTBEATS = 10
 
 
 def test_the_same_index_is_the_same_body_and_no_wake_up_is_lost(server):
-    """C05: a reader that misses the last write waits until its request times out."""
+    """A reader that misses the last write waits until its request times out."""
     agent = registered(server)
     seen = [server.get(agent.path)]
 
@@ -38,7 +38,6 @@ def test_the_same_index_is_the_same_body_and_no_wake_up_is_lost(server):
 
 
 def test_a_secret_is_in_no_answer_and_no_log_line(server):
-    """C07."""
     agent = registered(server)
     secret = agent.secret
     answers = [agent.register(), agent.heartbeat(), agent.emit("x")]
@@ -63,7 +62,7 @@ def test_a_secret_is_in_no_answer_and_no_log_line(server):
 
 
 def test_a_filter_cannot_guess_a_secret(server):
-    """C07: the record that filters look at does not have it."""
+    """The record that filters look at does not have the secret."""
     agent = registered(server)
 
     expression = quote(f'SecretID == "{agent.secret}"')
@@ -75,7 +74,6 @@ def test_a_filter_cannot_guess_a_secret(server):
 
 @pytest.mark.slow
 def test_heartbeats_move_no_index_and_write_no_entry(empty_server):
-    """C26."""
     server = empty_server
     agents = [registered(server) for _ in range(5)]
     index = server.get("/v1/nodes").index
@@ -95,7 +93,7 @@ def test_heartbeats_move_no_index_and_write_no_entry(empty_server):
 @pytest.mark.slow
 @pytest.mark.parametrize("is_torn", [False, True])
 def test_every_acknowledged_write_survives_a_power_cut(tmp_path, is_torn):
-    """C04: also when the log ends in the middle of a record that nobody was told of."""
+    """Also when the log ends in the middle of a record that nobody was told of."""
     with running_server(tmp_path) as server:
         agents = [registered(server) for _ in range(20)]
         for agent in agents[:5]:

@@ -303,7 +303,7 @@ def test_an_unknown_job_is_not_evaluated():
     assert (refused.code, refused.reason) == (RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
 
 
-# Status and numbers of jobs, as their work changes (JB11 to JB14, JB18)
+# Status and numbers of jobs, as their work changes
 
 
 FAILED = {"g": AllocMetric(nodes_evaluated=1)}

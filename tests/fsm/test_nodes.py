@@ -399,7 +399,7 @@ def test_a_down_node_comes_back_by_heartbeat():
 @pytest.mark.parametrize(
     ("before", "after", "is_woken"),
     [
-        pytest.param(INITIALIZING, READY, True, id="N12"),
+        pytest.param(INITIALIZING, READY, True),
         pytest.param(READY, INITIALIZING, False, id="6.5:ready-initializing"),
         pytest.param(DOWN, INITIALIZING, False, id="6.5:down-initializing"),
         pytest.param(DOWN, READY, True, id="6.5:down-ready"),

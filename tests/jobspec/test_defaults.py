@@ -1,4 +1,4 @@
-"""What a job becomes when its author left things out (JB16)."""
+"""What a job becomes when its author left things out."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What is wrong with jobs, in the words that clients know (JB4, JB17)."""
+"""What is wrong with jobs, in the words that clients know."""
 
 import json
 from pathlib import Path

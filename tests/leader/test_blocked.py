@@ -1,6 +1,6 @@
-"""Evaluations that wait for room; ids of cases are the specification's.
+"""Evaluations that wait for room.
 
-Every one of them counts as escaped: BL4 and BL8 to BL12 tell classes apart.
+Each one counts as escaped, so no test tells node classes apart.
 """
 
 import pytest
@@ -31,7 +31,7 @@ def room(index, **by_node):
 def test_only_a_vacancy_after_the_snapshot_index_wakes_an_evaluation(
     snapshot_index, is_free
 ):
-    """BL5, BL6, BL7: whether it came before the wait or during it."""
+    """The room may have come before the wait, or during it."""
     blocked = BlockedEvaluations()
     blocked.block(evaluation(snapshot_index=snapshot_index))
 
@@ -50,7 +50,7 @@ def test_only_a_vacancy_after_the_snapshot_index_wakes_an_evaluation(
     ],
 )
 def test_of_two_duplicates_the_evaluation_with_the_later_index_stays(fields, stays):
-    """BL3; the newcomer on ties."""
+    """With equal indexes, the newcomer stays."""
     blocked = BlockedEvaluations()
     blocked.block(evaluation("first", snapshot_index=6))
 

@@ -1,4 +1,4 @@
-"""Which evaluation is next; ids of cases are the specification's."""
+"""Which evaluation is next."""
 
 import pytest
 from msgspec.structs import replace
@@ -186,7 +186,7 @@ def fail(desk):
 
 
 def test_what_fails_too_often_is_put_aside(desk):
-    """BR14, BR15; its job's later ones wait for what becomes of it."""
+    """The job's later evaluations wait for the outcome."""
     desk.put("e", "job")
     fail(desk)
     desk.put("later", "job")
@@ -222,7 +222,7 @@ def test_an_evaluation_that_comes_again_has_all_its_deliveries(desk):
 
 
 def test_what_is_to_wait_waits(desk):
-    """BR17; and its job does not wait for it."""
+    """A delayed evaluation does not hold up its job."""
     desk.put("e", "job", wait=10_000_000)
     desk.put("other", "job")
 
@@ -271,7 +271,7 @@ def test_others_may_not_speak_for_it(desk):
 
 
 def test_of_those_that_wait_the_newest_is_enough(desk):
-    """BR23; one that was made for a time of its own, or has waited for room, stays."""
+    """An evaluation stays if it was made for a time of its own, or has waited for room."""
     desk.put("running", "job")
     desk.put("one", "job")
     desk.put("room", "job", status="blocked")

@@ -246,7 +246,7 @@ async def test_a_forced_drain_does_not_end_before_its_marks_are_written(
 
 @pytest.mark.parametrize("is_first", [True, False], ids=["same", "other"])
 async def test_what_is_left_at_the_deadline_is_forced(world, is_first):
-    """DR51, DR69: by whoever leads then, and not before."""
+    """The leader of that moment forces the work, and none does so earlier."""
     world.register(1, status=NodeStatus.DOWN)
     place(world, 3)
     drain(world, 1, HOUR_NS)

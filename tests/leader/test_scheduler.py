@@ -1,4 +1,4 @@
-"""Evaluations are looked at, by whoever leads; ids of cases are the specification's."""
+"""Evaluations are looked at, by whoever leads."""
 
 import asyncio
 
@@ -190,7 +190,7 @@ async def test_what_nobody_wants_any_more_waits_no_more(office):
 
 
 async def test_a_new_leader_takes_up_what_it_finds(office):
-    """BR24, BL23: what waits for room is looked at once."""
+    """What waits for room is looked at once."""
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()

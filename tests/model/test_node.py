@@ -57,13 +57,13 @@ def with_device(**fields):
 @pytest.mark.parametrize(
     ("node", "expected"),
     [
-        pytest.param(A, A_CLASS, id="C6:A"),
-        pytest.param(replace(A, datacenter="dc2"), "v1:6901289125721939385", id="C6:datacenter"),
-        pytest.param(replace(A, node_class="x"), "v1:1986062535179102726", id="C6:class"),
-        pytest.param(replace(A, attributes=ATTRIBUTES | {"foo": "1"}), "v1:12315373005066596357", id="C6:attribute"),
-        pytest.param(replace(A, meta=META | {"foo": "1"}), "v1:17283876458346244545", id="C6:meta"),
-        pytest.param(replace(A, node_resources=None), "v1:15109268452017801875", id="C6:resources"),
-        pytest.param(WITH_GPU, "v1:3952190679390530442", id="C6:device"),
+        pytest.param(A, A_CLASS, id="A"),
+        pytest.param(replace(A, datacenter="dc2"), "v1:6901289125721939385", id="datacenter"),
+        pytest.param(replace(A, node_class="x"), "v1:1986062535179102726", id="class"),
+        pytest.param(replace(A, attributes=ATTRIBUTES | {"foo": "1"}), "v1:12315373005066596357", id="attribute"),
+        pytest.param(replace(A, meta=META | {"foo": "1"}), "v1:17283876458346244545", id="meta"),
+        pytest.param(replace(A, node_resources=None), "v1:15109268452017801875", id="resources"),
+        pytest.param(WITH_GPU, "v1:3952190679390530442", id="device"),
     ],
 )  # fmt: skip
 def test_the_number_is_nomads(node, expected):
@@ -73,19 +73,19 @@ def test_the_number_is_nomads(node, expected):
 @pytest.mark.parametrize(
     "node",
     [
-        pytest.param(replace(A), id="C1"),
-        pytest.param(replace(A, id="other"), id="C3:id"),
-        pytest.param(replace(A, attributes=ATTRIBUTES | {"unique.foo": "1"}), id="C4:attribute"),
-        pytest.param(replace(A, meta=META | {"unique.foo": "1"}), id="C4:meta"),
-        pytest.param(replace(A, name="other"), id="C5:name"),
-        pytest.param(replace(A, drivers={"docker": Driver(healthy=True)}), id="C5:drivers"),
-        pytest.param(replace(A, links={"consul": "x"}), id="C5:links"),
-        pytest.param(replace(A, node_resources=NodeResources(cpu=CpuResources(cpu_shares=9))), id="C5:cpu"),
-        pytest.param(replace(A, node_resources=NodeResources(networks=[NetworkResource(ip="::1")])), id="C5:networks"),
-        pytest.param(replace(A, host_volumes={"v": HostVolume(name="v")}), id="C5:volumes"),
-        pytest.param(replace(A, status=NodeStatus.DOWN), id="C5:status"),
-        pytest.param(replace(A, computed_class="v1:1"), id="C5:class"),
-        pytest.param(replace(A, attributes=dict(reversed(ATTRIBUTES.items()))), id="C1:order"),
+        pytest.param(replace(A), id="copy"),
+        pytest.param(replace(A, id="other"), id="id"),
+        pytest.param(replace(A, attributes=ATTRIBUTES | {"unique.foo": "1"}), id="unique attribute"),
+        pytest.param(replace(A, meta=META | {"unique.foo": "1"}), id="unique meta"),
+        pytest.param(replace(A, name="other"), id="name"),
+        pytest.param(replace(A, drivers={"docker": Driver(healthy=True)}), id="drivers"),
+        pytest.param(replace(A, links={"consul": "x"}), id="links"),
+        pytest.param(replace(A, node_resources=NodeResources(cpu=CpuResources(cpu_shares=9))), id="cpu"),
+        pytest.param(replace(A, node_resources=NodeResources(networks=[NetworkResource(ip="::1")])), id="networks"),
+        pytest.param(replace(A, host_volumes={"v": HostVolume(name="v")}), id="volumes"),
+        pytest.param(replace(A, status=NodeStatus.DOWN), id="status"),
+        pytest.param(replace(A, computed_class="v1:1"), id="class"),
+        pytest.param(replace(A, attributes=dict(reversed(ATTRIBUTES.items()))), id="order"),
     ],
 )  # fmt: skip
 def test_what_a_scheduler_need_not_know_does_not_count(node):
@@ -95,14 +95,14 @@ def test_what_a_scheduler_need_not_know_does_not_count(node):
 @pytest.mark.parametrize(
     "node",
     [
-        pytest.param(replace(A, datacenter="dc2"), id="C2:datacenter"),
-        pytest.param(replace(A, node_class=""), id="C2:class"),
-        pytest.param(replace(A, attributes=ATTRIBUTES | {"arch": "arm"}), id="C2:attribute"),
-        pytest.param(replace(A, attributes={"arch": "x86"}), id="C2:removed"),
-        pytest.param(replace(A, attributes=None), id="C2:none"),
-        pytest.param(replace(A, meta=META | {"version": "5.7"}), id="C2:meta"),
-        pytest.param(replace(A, node_resources=NodeResources(devices=[GPU])), id="C2:device"),
-        pytest.param(replace(A, node_pool="gpu"), id="C2:pool"),
+        pytest.param(replace(A, datacenter="dc2"), id="datacenter"),
+        pytest.param(replace(A, node_class=""), id="class"),
+        pytest.param(replace(A, attributes=ATTRIBUTES | {"arch": "arm"}), id="attribute"),
+        pytest.param(replace(A, attributes={"arch": "x86"}), id="removed"),
+        pytest.param(replace(A, attributes=None), id="none"),
+        pytest.param(replace(A, meta=META | {"version": "5.7"}), id="meta"),
+        pytest.param(replace(A, node_resources=NodeResources(devices=[GPU])), id="device"),
+        pytest.param(replace(A, node_pool="gpu"), id="pool"),
     ],
 )  # fmt: skip
 def test_what_a_scheduler_looks_at_counts(node):
@@ -134,9 +134,9 @@ def test_each_part_of_a_device_counts():
     [
         pytest.param(
             with_device(attributes={**(GPU.attributes or {}), "unique.x": DeviceAttribute(int_=1)}),
-            id="C4:device",
+            id="unique device",
         ),
-        pytest.param(with_device(instances=[DeviceInstance(id="i")]), id="C5:instances"),
+        pytest.param(with_device(instances=[DeviceInstance(id="i")]), id="instances"),
     ],
 )  # fmt: skip
 def test_instances_and_unique_attributes_of_a_device_do_not_count(node):

@@ -1,6 +1,5 @@
 """What holds of work after every entry, and what holds once all is at rest.
 
-The numbers are those of the invariants in section 8.4 of the specification of scheduling.
 What an entry may do is looked at from outside: whoever plans, whoever leads.
 """
 
@@ -49,7 +48,7 @@ class Before:
         assert home.scheduling_eligibility == "eligible", "1"
 
     def _check_ended_drains(self, state, command):
-        """9: what was to move is gone, or told to go because the time was over.
+        """What was to move is gone, or told to go because the time was over.
 
         System jobs are told to go last, and may still be at it.
         """
@@ -69,7 +68,7 @@ class Before:
 
 
 def check_change(old, one):
-    """5 and 12: indexes never fall, and what is stopped or over stays so."""
+    """Indexes never fall, and what is stopped or over stays so."""
     assert one.create_index == old.create_index, "5"
     assert one.modify_index >= old.modify_index, "5"
     assert one.is_server_terminal or not old.is_server_terminal, "12"
@@ -77,14 +76,14 @@ def check_change(old, one):
 
 
 def check_room(state):
-    """2: what may run on a node fits on it, ports too."""
+    """What may run on a node fits on it, ports too."""
     for key, node in state.nodes.items():
         running = [one for one in state.allocations_on(key) if not one.is_terminal]
         assert room_left(node, running).shortfall() is None, "2"
 
 
 def check_counts(state):
-    """3: of no group runs more than is wanted, once its job has been looked at."""
+    """Of no group runs more than is wanted, once its job has been looked at."""
     for key, job in state.jobs.items():
         waits = any(one.status == "pending" for one in state.evaluations_of(key))
         if waits or job.type is JobType.SYSTEM:
@@ -98,7 +97,7 @@ def check_counts(state):
 
 
 def check_pace(state, command):
-    """8: a drain takes no group below Count - MaxParallel."""
+    """A drain takes no group below Count - MaxParallel."""
     for key, job in state.jobs.items():
         allocations = state.allocations_of(key)
         if not {one.id for one in allocations} & set(command.ids):
@@ -116,7 +115,7 @@ def check_pace(state, command):
 
 
 def check_links(state):
-    """7: of each two that follow each other both know, as long as both are there."""
+    """Of each two that follow each other both know, as long as both are there."""
     successors = Counter(
         one.previous_allocation
         for one in state.allocations.values()
@@ -131,7 +130,7 @@ def check_links(state):
 
 
 def check_rest(state):
-    """3 and 4: what holds once every evaluation is over."""
+    """What holds once every evaluation is over."""
     for key, job in state.jobs.items():
         _check_job_at_rest(state, job)
         for status in ("pending", "blocked"):

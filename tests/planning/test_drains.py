@@ -153,10 +153,10 @@ SERVICE_KEY = JobKey(("default", "service"))
         ([(one, DONE) for one in JobType], True),
         ([(SERVICE, DONE), (BATCH, {}), (SYSTEM, {})], False),
         ([(SERVICE, DONE), (BATCH, DONE), (SYSTEM, MARKED)], True),
-        pytest.param([(SERVICE, STOPPING)], False, id="V26"),
+        pytest.param([(SERVICE, STOPPING)], False),
         pytest.param([(SERVICE, {"client_status": "failed"})], True, id="failed"),
         ([(SERVICE, {**DONE, "client_status": "lost"})], True),
-        pytest.param([(BATCH, {"client_status": "complete"})], True, id="D26"),
+        pytest.param([(BATCH, {"client_status": "complete"})], True),
     ],
 )
 def test_what_holds_a_drain_up(allocations, is_done):
@@ -168,7 +168,7 @@ def test_what_holds_a_drain_up(allocations, is_done):
 
 
 def test_system_work_goes_last():
-    """DR36: it is marked once nothing else is left, and then the drain ends."""
+    """System work is marked once nothing else is left, and then the drain ends."""
     world = World().add(1, kind=SYSTEM).add(1, **DONE).add(1, 2, SYSTEM)
     world.put(2, draining(2))
 
@@ -192,7 +192,7 @@ def test_system_work_may_be_left_alone():
     ],
 )
 def test_a_deadline_forces_what_is_left(strategy, is_forced):
-    """DR36b, DR41, DR53: whatever kind it is of, and whatever its group says."""
+    """The job's type and the group's settings make no difference."""
     world = World(0, **strategy)
     for kind in JobType:
         world.add(1, kind=kind).add(1, kind=kind, **DONE)
@@ -209,7 +209,7 @@ def test_a_forced_drain_may_leave_system_work_alone():
 
 
 def test_a_forced_drain_ends_when_all_is_marked():
-    """DR51: without waiting for it to stop."""
+    """The drain does not wait for the work to stop."""
     world = World(deadline=-1).add(1, **MARKED).add(1, kind=SYSTEM, **MARKED)
 
     assert world.ended() == [(key_of(1), True)]
@@ -225,7 +225,7 @@ def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
 
 
 def test_drains_are_forced_each_at_its_time():
-    """DR40, DR42: nothing waits for another one's deadline."""
+    """Nothing waits for another one's deadline."""
     world = World(deadline=-1).add(1)
     for number, seconds in ((2, 5), (3, 9)):
         until = Timestamp(NOW_NS + seconds * SECOND_NS)

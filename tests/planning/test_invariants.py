@@ -255,7 +255,7 @@ def test_with_room_and_agents_every_drain_ends_and_leaves_nothing(
 
 
 def test_a_drain_is_the_same_for_a_leader_that_changes_at_every_step():
-    """DR68: marks are not repeated, and the times stay as they were."""
+    """Marks are not repeated, and the times stay as they were."""
     cluster = Watched()
     cluster.add(*[roomy(number, cpu=2000) for number in (1, 2)])
     cluster.set_eligibility(2, "ineligible")

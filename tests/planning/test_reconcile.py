@@ -1,4 +1,4 @@
-"""What service and batch jobs want; ids of cases are the specification's."""
+"""What service and batch jobs want."""
 
 from functools import partial
 
@@ -87,7 +87,7 @@ def test_scaling_down_stops_one_of_each_name_before_any_second():
 )
 @pytest.mark.parametrize("change", [changed, with_command])
 def test_a_new_version(change, count, stopped, updated, placed):
-    """RC6 to RC8 in place; RC9, RC10, RC11 where another command is to run."""
+    """The update is in place, unless another command is to run."""
     old = counted(10)
     found = Work(with_count(change(old), count)).runs(range(10), old).reconcile()
 
@@ -98,7 +98,7 @@ def test_a_new_version(change, count, stopped, updated, placed):
 
 
 def test_what_is_replaced_stops_only_with_its_replacement():
-    """RC12: nothing is stopped for a placement that may not come about."""
+    """Nothing is stopped for a placement that may not come about."""
     old = counted(1)
     found = Work(with_command(old)).runs([0], old).reconcile()
 
@@ -161,7 +161,6 @@ def test_what_is_marked_moves(marked, count, stopped, placed):
 
 @pytest.mark.parametrize("is_purged", [False, True], ids=["stopped", "purged"])
 def test_a_job_that_is_not_wanted_stops(is_purged):
-    """RC20, and RC21 for what is over already."""
     work = Work(job()).runs(range(5)).change(0, client_status="complete")
     work.change(1, desired_status="stop").change(2, **failed()).set_down(3)
     work.job = None if is_purged else replace(job(), stop=True)
@@ -268,7 +267,7 @@ def test_what_is_due_is_replaced(kind, ago_s, is_now):
 
 @pytest.mark.parametrize("followup", ["eval", "other"])
 def test_the_evaluation_that_was_to_replace_it_does(followup):
-    """RC30; and one that another evaluation will replace is left to that one."""
+    """An allocation that another evaluation will replace is left to that evaluation."""
     wanted = job(group(count=1, reschedule_policy=LATER))
     work = Work(wanted).runs([0]).change(0, followup_eval_id=followup, **failed(0))
 

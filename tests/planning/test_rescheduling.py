@@ -1,4 +1,4 @@
-"""When failed allocations are replaced; rows are of the specification's arithmetic."""
+"""When failed allocations are replaced."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Evaluations from beginning to end; ids of cases are the specification's."""
+"""Evaluations from beginning to end."""
 
 import pytest
 from msgspec.structs import replace
@@ -166,7 +166,7 @@ def test_as_much_is_placed_as_there_is_room_for():
 
 
 def test_what_still_finds_no_room_waits_on():
-    """RC52: under its own id, and without an entry."""
+    """The evaluation keeps its id, and no entry is written."""
     cluster = Cluster().register(job()).settle()
     (blocked,) = cluster.evaluations("blocked")
     written = cluster.index
@@ -270,7 +270,6 @@ def test_a_trigger_that_nobody_knows_fails(trigger):
 
 
 def test_the_newest_alone_waits():
-    """BL2, as far as it can be done without waiting for a reaper."""
     cluster = Cluster().register(job()).settle()
     (older,) = cluster.evaluations("blocked")
 
@@ -310,7 +309,7 @@ def test_an_update_that_fits_nowhere_leaves_what_runs():
 
 @pytest.mark.parametrize("is_destructive", [False, True])
 def test_a_full_node_takes_an_update(is_destructive):
-    """RC6, RC9 where there is room for one only; RC63."""
+    """The node has room for only one allocation."""
     cluster = Cluster().add(roomy(1)).register(job(sized(600))).settle()
     (old,) = cluster.live()
     wanted = (

@@ -1,4 +1,4 @@
-"""Drains and failures from beginning to end; ids of cases are the specification's."""
+"""Drains and failures from beginning to end."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""What system jobs want; ids of cases are the specification's."""
+"""What system jobs want."""
 
 import pytest
 from msgspec.structs import replace
@@ -85,7 +85,7 @@ def test_what_is_on_a_lost_node_is_lost(is_purged):
 
 
 def test_what_is_marked_stops():
-    """SY8; where the node is open it is placed again."""
+    """On an eligible node, the work is placed again."""
     work = running([0, 1]).change(0, desired_transition=MARK)
     work.nodes[key_of(0)] = draining(0)
 
@@ -155,7 +155,6 @@ def test_a_job_that_is_not_wanted_stops(is_purged):
 
 
 def test_what_failed_is_placed_again_where_it_was():
-    """SY14, and SY17 for one that was stopped."""
     work = running([0]).change(0, **failed())
 
     (wanted,) = reconcile(work).found.placements

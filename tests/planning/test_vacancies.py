@@ -1,4 +1,4 @@
-"""Since when there may be more room; ids of cases are the specification's."""
+"""Since when there may be more room."""
 
 import pytest
 
@@ -43,7 +43,7 @@ def test_a_node_that_closes_or_goes_has_none(cluster):
     ("status", "has_room"), [("complete", True), ("failed", True), ("running", False)]
 )
 def test_what_an_agent_reports_over_makes_room(cluster, status, has_room):
-    """BL18, BL19: not what servers want to stop."""
+    """An allocation that only the servers want to stop makes no room."""
     before = cluster.index
     cluster.deregister().settle()
     assert found(cluster, before) == Vacancies(0, {})
