@@ -357,7 +357,7 @@ def _text(item: Item | None) -> str:
     if item is None:
         return ""
     if not isinstance(item.value, str):
-        raise _parse_error(item, f"{_shown(item.key)} is not a text")
+        raise _parse_error(item, f"{_shown(item.key)} is not a string")
     return item.value
 
 
@@ -368,11 +368,11 @@ def _capabilities(
     if item is None:
         return ()
     if not isinstance(item.value, Array):
-        raise _parse_error(item, f"{item.key} is not a list of texts")
+        raise _parse_error(item, f"{item.key} is not a list of strings")
     listed: dict[Capability, None] = {}
     for word in item.value.values:
         if not isinstance(word, str):
-            raise _parse_error(item, f"{item.key} is not a list of texts")
+            raise _parse_error(item, f"{item.key} is not a list of strings")
         if known is not None and word not in known:
             raise RequestError(
                 f"Invalid {noun} capability '{_shown(word)}': {item.place}"

@@ -458,7 +458,7 @@ class ServerConfig(
     # HTTP limits and the audit log
     http_response_headers: Annotated[
         dict[str, str],
-        _other("headers to add to every answer", "a table of header names and texts"),
+        _other("headers to add to every answer", "a table of header names and strings"),
     ] = msgspec.field(default_factory=dict)
     http_hosts_allowed: Annotated[
         tuple[Word, ...],

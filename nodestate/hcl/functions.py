@@ -126,7 +126,7 @@ def _parseint(text: str, base: int) -> int:
             and all(int(one, 36) < base for one in digits)
         ):
             return int(text, base)
-    raise UnsuitableError("the text is no whole number in a base from 2 to 36")
+    raise UnsuitableError("the string is not an integer in a base from 2 to 36")
 
 
 def _range(budget: Budget, *numbers: Fraction) -> Value:
@@ -378,7 +378,7 @@ def _base64decode(text: str) -> str:
         return base64.b64decode(re.sub("[\r\n]", "", text), validate=True).decode()
     except ValueError:
         raise UnsuitableError(
-            "the argument is not the base64 of a text in UTF-8"
+            "the argument is not the base64 of a string in UTF-8"
         ) from None
 
 

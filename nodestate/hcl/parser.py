@@ -60,7 +60,7 @@ _JSON: Final = (
     + _VALUES
 )
 _SHOWN_TERMINALS: Final = {
-    "NAME": "a name", "TEXT": "a text", "NUMBER": "a number", "WORD": "true or false",
+    "NAME": "a name", "TEXT": "a string", "NUMBER": "a number", "WORD": "true or false",
     "EQUAL": "'='", "COLON": "':'", "COMMA": "','", "LBRACE": "'{'", "RBRACE": "'}'",
     "LSQB": "'['", "RSQB": "']'", "$END": "the end",
 }  # fmt: skip
@@ -101,7 +101,7 @@ def _syntax_error(text: str, error: UnexpectedInput, expected: Iterable[str]) ->
     line = text.count("\n", 0, position) + 1
     column = position - text.rfind("\n", 0, position)
     if found.startswith('"') and isinstance(error, UnexpectedCharacters):
-        return f"{place(line, column)}: a text without closing quote"
+        return f"{place(line, column)}: a string without closing quote"
     if found.startswith("/*"):
         return f"{place(line, column)}: a comment without an end"
     shown = sorted({_SHOWN_TERMINALS.get(name, name) for name in expected})
@@ -138,7 +138,7 @@ def _unquoted(literal: Token) -> str:
     except (msgspec.DecodeError, UnicodeError) as error:
         where = place(literal.line or 1, literal.column or 1)
         raise RequestError(
-            f"{where}: {literal[:_SHOWN_CHARACTERS_MAX]!r} is not a text: it has an "
+            f"{where}: {literal[:_SHOWN_CHARACTERS_MAX]!r} is not a string: it has an "
             "escape or a character that none may have"
         ) from error
 

@@ -111,7 +111,9 @@ def normalized(text: str, span: Span) -> str:
         return text
     categories = "".join(map(unicodedata.category, text))[::2]
     if "M" * (MARKS_MAX + 1) in categories:
-        raise LimitError(span, f"A text has over {MARKS_MAX} combining marks in a row.")
+        raise LimitError(
+            span, f"A string has over {MARKS_MAX} combining marks in a row."
+        )
     return unicodedata.normalize("NFC", text)
 
 

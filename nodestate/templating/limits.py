@@ -87,4 +87,6 @@ class Budget:
 
 def check_size(size: int) -> None:
     if size > OUTPUT_BYTES_MAX:
-        raise LimitError(f"a text has over {OUTPUT_BYTES_MAX} bytes (OUTPUT_BYTES_MAX)")
+        raise LimitError(
+            f"a string has over {OUTPUT_BYTES_MAX} bytes (OUTPUT_BYTES_MAX)"
+        )

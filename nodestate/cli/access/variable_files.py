@@ -34,7 +34,7 @@ def read_value(session: Session, path: str, hint_if_empty: str) -> str:
     except UnicodeDecodeError as error:
         raise CommandError(
             f"{name}: is not UTF-8 at byte {error.start}",
-            hint="a value is a text; base64 makes one of any bytes",
+            hint="a value is a string; base64 makes one of any bytes",
         ) from None
 
 
@@ -123,7 +123,7 @@ def _value(token: re.Match[str]) -> str:
         try:
             return _ESCAPE.sub(_unescaped, token["text"][1:-1].encode()).decode()
         except (KeyError, ValueError, OverflowError):
-            raise _misfit(token, "a text in UTF-8, with known escapes") from None
+            raise _misfit(token, "a string in UTF-8, with known escapes") from None
     if token["heredoc"]:
         lines = [f"{line}\n" for line in token["lines"].split("\n")[:-1]]
         if token["dash"] and all(line.startswith(token["indent"]) for line in lines):
@@ -131,7 +131,7 @@ def _value(token: re.Match[str]) -> str:
         return "".join(lines)
     word = token["word"] or ""
     if word not in _BOOLEANS and not _NUMBER.fullmatch(word):
-        raise _misfit(token, "a text between quotes, or a heredoc with its end")
+        raise _misfit(token, "a string between quotes, or a heredoc with its end")
     return _BOOLEANS.get(word, word)
 
 
