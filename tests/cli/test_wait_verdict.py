@@ -160,6 +160,7 @@ PLACES = {
     "one number done twice": (2, [FIRST_DONE, FIRST_DONE], NOT_RUN),
     "lost within the count": (2, [FIRST_DONE, numbered(1, "lost", StopReason.NODE_DOWN)], LOST),
     "lost beyond the count": (1, [FIRST_DONE, numbered(1, "lost", StopReason.NODE_DOWN)], Done()),
+    "lost, but not yet stopped, beyond the count": (1, [FIRST_DONE, numbered(1, "lost")], Done()),
     "moved beyond the count": (1, [FIRST_DONE, numbered(1, "failed", StopReason.MIGRATING)], Done()),
     "killed beyond the count": (1, [numbered(1, "complete", StopReason.NOT_NEEDED)], NOT_RUN),
     "done beyond the count": (1, [numbered(1, "complete")], Done()),
