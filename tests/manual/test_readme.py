@@ -374,6 +374,7 @@ def test_the_guide_to_the_log(programs, tmp_path):
             f"{function}\n{reader.take('nodestate local isolate')}"
         ).stdout
         assert "outcome unknown" in said
+        assert said.endswith(" 504\n")
         isolated = said.split()[1]
         await_table(isolated)
         reader.play("nodestate local heal")
@@ -381,6 +382,7 @@ def test_the_guide_to_the_log(programs, tmp_path):
         twice = [function, reader.take("enable_web1"), reader.take("enable_web1")]
         first, repeat = reader.run("\n".join(twice)).stdout.splitlines()
         assert first == repeat
+        answer = json.loads(first.removesuffix(" 200"))
         await_table()
 
         with running_projection(reader) as lines:
@@ -393,7 +395,7 @@ def test_the_guide_to_the_log(programs, tmp_path):
             shown = [line.partition(" ")[2] for line in projected.splitlines()]
             until(lambda: len(lines()) >= len(shown))
             assert [line.partition(" ")[2] for line in lines()] == shown
-            assert int(lines()[0].split()[0]) == json.loads(first)["Index"]
+            assert int(lines()[0].split()[0]) == answer["Index"]
 
             # A restore has no events, so the stream has a gap.
             client.operator.restore_snapshot(backup)

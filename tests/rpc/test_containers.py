@@ -113,7 +113,9 @@ def use_one_container(reader):
     listing = reader.left.pop(0).replace("curl", "curl -s")
     until(lambda: len(json.loads(reader.run(listing))) == 3)
     reader.play("docker exec nodes nodestate local kill")
-    assert "NodeRegistered" in reader.play("docker exec nodes nodestate local log")
+    write = reader.left.pop(0)
+    until(lambda: '"Index"' in reader.run(write))
+    assert "web1" in reader.play("docker exec nodes nodestate local log")
     assert "healed" in reader.play("docker exec nodes nodestate local heal")
     reader.play("docker stop")
 
@@ -140,6 +142,7 @@ def use_compose(reader):
         first = {"Node": {"Name": f"first{url[-4:]}", "External": True}}
         assert ask(url, "/v1/nodes", body=first)[0] == 200
     reader.play("curl")
+    assert '"web1"' in reader.play("curl")
     published = re.findall(r"(\S+)->", reader.run("docker ps --format '{{.Ports}}'"))
     assert sorted(published) == [url.removeprefix("http://") for url in URLS]
     assert (
