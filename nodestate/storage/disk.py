@@ -239,7 +239,7 @@ class SystemDisk:
                 if error.errno != errno.EINVAL:
                     raise
                 # The file system has no sync. A read-only one, such as squashfs, needs none.
-                if not os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:
+                if not _is_read_only(descriptor):
                     log.warning(NO_SYNC, path=str(path))
             finally:
                 os.close(descriptor)
@@ -572,15 +572,32 @@ def _close_to_others(directory: Path) -> None:
             log.warning("data directory is open to others", path=str(directory))
         return
     wide = [each for each in (directory, *entries) if each.stat().st_mode & OTHERS_MASK]
+    closed_count = 0
     for each in wide:
-        each.chmod(stat.S_IMODE(each.stat().st_mode) & ~OTHERS_MASK)
-    if wide:
+        try:
+            each.chmod(stat.S_IMODE(each.stat().st_mode) & ~OTHERS_MASK)
+        except OSError as error:
+            if each == directory:
+                raise
+            # A mounted file may be read-only, or another user's. The directory hides it.
+            reason = system_reason(error)
+            log.warning("file is open to others", path=str(each), error=reason)
+        else:
+            closed_count += 1
+    if closed_count:
         log.warning(
             "data directory was open to others and is not any more",
             path=str(directory),
             mode=f"{stat.S_IMODE(status.st_mode):04o}",
-            entry_count=len(wide),
+            entry_count=closed_count,
         )
+
+
+def _is_read_only(descriptor: int) -> bool:
+    """Say whether a file's file system is known to be read-only."""
+    with suppress(OSError):
+        return bool(os.fstatvfs(descriptor).f_flag & os.ST_RDONLY)
+    return False
 
 
 @contextmanager

@@ -317,6 +317,29 @@ async def test_a_keyring_whose_sync_has_failed_is_written_anew(servers, tmp_path
     assert file.read_bytes() == OLD_KEY
 
 
+async def test_the_doubt_about_a_keyring_lasts_until_it_is_written_anew(
+    servers, real_disk, tmp_path, monkeypatch
+):
+    def refuse(*_):
+        raise JournalError("No space left on device")
+
+    keyring, file = servers.keyrings["a"], tmp_path / KEYRING_FILE
+    file.write_bytes(OLD_KEY)
+    with failing_directory_syncs():
+        keyring.mend_file()
+
+    with monkeypatch.context() as full:
+        full.setattr(real_disk, "replace_file", refuse)
+        for _ in range(2):
+            with pytest.raises(NoLeaderError, match="No space"):
+                await keyring.answer(OLD_KEY)
+    await keyring.answer(OLD_KEY)
+
+    monkeypatch.setattr(real_disk, "replace_file", refuse)
+    file.write_bytes(OLD_KEY + NEW_KEY)
+    assert await keyring.answer(NEW_KEY) == OLD_KEY + NEW_KEY
+
+
 async def test_a_key_can_be_added_by_hand_to_a_keyring_that_cannot_be_replaced(
     servers, real_disk, tmp_path, monkeypatch
 ):

@@ -9,7 +9,7 @@ import threading
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -104,12 +104,15 @@ def test_the_sync_of_a_file_fails_unless_its_file_system_has_no_sync(
     system_disk.replace_file("keyring", b"key")
 
     replace_syncs(monkeypatch, partial(sync, errno.EINVAL))
-    with capture_logs() as logs:
-        system_disk.sync_file("keyring")
-        read_only = SimpleNamespace(f_flag=os.ST_RDONLY)
-        monkeypatch.setattr(os, "fstatvfs", lambda _: read_only)
-        system_disk.sync_file("keyring")
-    assert [line["log_level"] for line in logs] == ["warning"]
+    for statvfs, levels in (
+        (Mock(return_value=Mock(f_flag=0)), ["warning"]),
+        (Mock(return_value=Mock(f_flag=os.ST_RDONLY)), []),
+        (Mock(side_effect=OSError(errno.ENOSYS, "not implemented")), ["warning"]),
+    ):
+        monkeypatch.setattr(os, "fstatvfs", statvfs)
+        with capture_logs() as logs:
+            system_disk.sync_file("keyring")
+        assert [line["log_level"] for line in logs] == levels
 
     replace_syncs(monkeypatch, partial(sync, errno.EIO))
     with pytest.raises(JournalError, match="cannot sync"):
@@ -414,6 +417,24 @@ def test_what_others_could_look_at_is_closed_to_them_and_that_is_said(tmp_path):
     assert {mode_of(file) for file in directory.iterdir()} == {0o600}
     assert (directory / "identity").read_bytes() == b"me"
     assert locked_once(directory) == []
+
+
+@pytest.mark.parametrize("number", [errno.EROFS, errno.EPERM])
+def test_a_mounted_file_whose_mode_cannot_change_gets_a_warning(
+    tmp_path, monkeypatch, number
+):
+    def chmod(path, mode):
+        if path.name == "keyring":
+            raise OSError(number, os.strerror(number))
+        real_chmod(path, mode)
+
+    real_chmod = Path.chmod
+    tmp_path.chmod(0o700)
+    (tmp_path / "keyring").write_bytes(b"key")
+    (tmp_path / "keyring").chmod(0o644)
+    monkeypatch.setattr(Path, "chmod", chmod)
+
+    assert locked_once(tmp_path) == ["file is open to others"]
 
 
 @pytest.mark.parametrize("foreign", ["folder", "link"])
