@@ -23,8 +23,7 @@ from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.replica import Replica
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.replication.snapshotting import Compactor, Snapshotting
-from nodestate.storage import journal, records
-from nodestate.storage.applied import AppliedFile
+from nodestate.storage import applied, journal, records
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshots import SnapshotStore
 
@@ -118,10 +117,10 @@ def serves_before_it_has_recovered(patch: Patches) -> None:
 
 
 @flaw(NO_WAY_BACK, "crashes", 60)
-@instead_of(AppliedFile, "_decode")
-def trusts_its_mark_after_a_power_cut(real: Any, self: Any, content: bytes) -> Any:
+@instead_of(applied, "decode_mark")
+def trusts_its_mark_after_a_power_cut(real: Any, *arguments: Any) -> Any:
     """A mark that was never synced counts as exact after the machine has booted."""
-    mark = real(self, content)
+    mark = real(*arguments)
     return mark and mark._replace(is_exact=True)
 
 
