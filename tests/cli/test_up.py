@@ -1,6 +1,5 @@
 """`up` and `local …`."""
 
-import re
 import socket
 
 import pytest
@@ -13,7 +12,7 @@ from nodestate.local.processes import _claim_port, take_free_ports
 from nodestate.wire.doctor import Finding
 from tests.cli.conftest import run_command
 from tests.local.fleets import OF_NOMAD, all_bytes, secrets_of_nomad
-from tests.local.running import is_alive, running_up
+from tests.local.running import is_alive, ports_in, running_up
 from tests.waiting import until
 
 SLEEPER = {
@@ -127,14 +126,6 @@ def test_without_a_cluster_nothing_is_killed():
     assert "do not act on servers that honcho or systemd started" in ran.hint
 
 
-def ports_in(folder):
-    """Return the ports that the settings of a kept cluster name."""
-    text = "".join(one.read_text(encoding="utf-8") for one in folder.rglob("*.toml"))
-    ports = {int(one) for one in re.findall(r'127\.0\.0\.1:(\d+)"', text)}
-    assert ports
-    return ports
-
-
 @pytest.mark.slow
 @pytest.mark.unforked
 def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
@@ -171,12 +162,8 @@ def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
         assert " down " not in run_command(["local", "status", address]).out
 
         processes = up.descendants()
-        ports = ports_in(tmp_path / "kept")
         up.process.kill()
         until(lambda: not any(map(is_alive, processes)))
-        # The claims have ended with `up`, and another test could draw one of these ports.
-        for one in ports:
-            _claim_port(one)
 
     with running_up(tmp_path, "-data-dir=kept") as up:
         with SyncClient(up.addresses) as client:
@@ -222,6 +209,7 @@ def test_a_rehearsal_takes_the_folder_of_a_wiped_cluster(tmp_path):
     flags = "-servers=1", f"-data-dir={kept}"
     with running_up(tmp_path, *flags):
         (kept / "data/server1").rename(tmp_path / "gone")
+    assert {_claim_port(one) for one in ports_in(kept)} == {False}  # stay reserved
 
     with running_up(tmp_path, *flags, f"-from={OF_NOMAD}") as up:
         token = (kept / "rehearsal.token").read_text().strip()

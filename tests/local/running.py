@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
-from nodestate.local.processes import tied_group
+from nodestate.local.processes import _claim_port, tied_group
 from tests.waiting import WORK_DEADLINE_S, until
 
 DONE_S = 100.0
@@ -18,6 +18,12 @@ def is_alive(process):
     with suppress(psutil.NoSuchProcess):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     return False
+
+
+def ports_in(folder):
+    """Return the ports that the settings of a kept cluster name."""
+    text = "".join(one.read_text("utf-8") for one in folder.glob("server*.toml"))
+    return {int(one) for one in re.findall(r'127\.0\.0\.1:(\d+)"', text)}
 
 
 class Up:
@@ -61,3 +67,9 @@ def running_up(
             yield up
         finally:
             process.terminate()
+    # The claims have ended with `up`. A kept cluster starts on the same ports again, so no other
+    # test may draw them.
+    for flag in flags:
+        if flag.startswith("-data-dir="):
+            for port in ports_in(directory / flag.removeprefix("-data-dir=")):
+                _claim_port(port)
