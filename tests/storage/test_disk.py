@@ -437,6 +437,17 @@ def test_a_mounted_file_whose_mode_cannot_change_gets_a_warning(
     assert locked_once(tmp_path) == ["file is open to others"]
 
 
+def test_a_directory_that_cannot_be_closed_to_others_is_refused(tmp_path, monkeypatch):
+    def chmod(path, mode):
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    tmp_path.chmod(0o755)
+    monkeypatch.setattr(Path, "chmod", chmod)
+
+    with pytest.raises(JournalError, match="Operation not permitted"):
+        locked_once(tmp_path)
+
+
 @pytest.mark.parametrize("foreign", ["folder", "link"])
 def test_a_directory_that_is_not_ours_alone_is_left_as_it_is(tmp_path, foreign):
     directory = tmp_path / "data"
