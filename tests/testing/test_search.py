@@ -260,7 +260,9 @@ def test_a_correct_script_has_no_finding(testbed, attempt):
     names = [*BASIC_FAULTS] * 2
     trials = [Trial(names[attempt % len(BASIC_FAULTS) + n], n) for n in range(1, 5)]
 
-    assert [search.play(one).verdict for one in trials] == ["passed"] * 4
+    results = [search.play(one) for one in trials]
+
+    assert [one.text for one in results if one.verdict != "passed"] == []
 
 
 @pytest.mark.release
