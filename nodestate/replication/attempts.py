@@ -56,7 +56,7 @@ class Expired(NamedTuple):
 
 AttemptEnding = Resolved | NotAppended | MaybeAppended | Expired
 REPLACED: Final = NotAppended("another entry took its place")
-LEADER_CHANGED: Final = MaybeAppended("another server leads")
+LEADER_CHANGED: Final = MaybeAppended("a leader was elected meanwhile")
 DISCONNECTED: Final = MaybeAppended("connection to the leader lost")
 PASSED_BY: Final = MaybeAppended("a snapshot took the place of its entry")
 
@@ -92,7 +92,7 @@ class Attempt(msgspec.Struct, eq=False):
     ending: "asyncio.Future[AttemptEnding]"
     peer_id: str | None = None  # the leader that the attempt was sent to, if any
     index: int = 0  # the index of the attempt's entry, once known
-    term: int = 0
+    term: int = 0  # the term of that entry; until then, the term when it was sent
 
     def end(self, ending: AttemptEnding) -> None:
         """Set the ending, unless the attempt has ended already or its caller was cancelled."""
@@ -250,17 +250,15 @@ class PendingProposals:
         if pending.attempt is not None:
             pending.attempt.end(pending.resolved)
 
-    def on_leader_changed(self, leader_id: str | None) -> None:
-        """End the attempts that went to another leader than the new one, so they are tried again.
+    def on_leader_known(self, term: int) -> None:
+        """End the attempts from before the leader's `term`, so that they are tried again.
 
-        They end as `MaybeAppended`. An attempt with `is_only` stays open. While there is no
-        leader all attempts stay open, because no server could take a retry.
+        The term decides, not the name: a leader that restarts may be elected again, and knows
+        nothing of what it was sent. The attempts end as `MaybeAppended`. An attempt with `is_only`
+        stays open.
         """
-        if leader_id is None:
-            return
         for attempt in self._repeatable():
-            appended_by = attempt.peer_id or self._server_id
-            if appended_by != leader_id:
+            if attempt.term < term:
                 attempt.end(LEADER_CHANGED)
 
     def on_disconnected(self, peer_id: str) -> None:
@@ -328,6 +326,7 @@ class Appender:
         if len(body) > entries.BODY_BYTES_MAX:
             raise RequestError(f"entry of {len(body)} bytes is too large")
         attempt.peer_id = leader_id
+        attempt.term = engine.term()
         return self._peers.send(leader_id, Proposal(attempt.attempt_id, body))
 
     def append_as_leader(self, attempt: Attempt, body: bytes, *, term: int) -> None:

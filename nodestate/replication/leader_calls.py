@@ -72,8 +72,16 @@ class _OpenRequest:
 class PeerRequests:
     """Sends requests to peers, and answers their requests; implements `ports.LeaderCalls`."""
 
-    def __init__(self, *, send: Send, clock: Clock, spawner: Spawner) -> None:
+    def __init__(
+        self,
+        *,
+        send: Send,
+        clock: Clock,
+        spawner: Spawner,
+        is_heard: Callable[[str], bool] = lambda _: True,
+    ) -> None:
         self._send = send
+        self._is_heard = is_heard
         self._clock = clock
         self._spawner = spawner
         self._last_id = 0
@@ -109,8 +117,8 @@ class PeerRequests:
     ) -> bytes:
         """Return the leader's answer to a request; if this server leads, it answers itself.
 
-        Raises `NoLeaderError` at once if no leader is known, and otherwise the errors of `ask`, or
-        of `answer_here` if this server leads.
+        Raises `NoLeaderError` at once if no leader is known or its answer could not arrive, and
+        otherwise the errors of `ask`, or of `answer_here` if this server leads.
         """
         engine = self._engine
         leader_id = None if engine is None else engine.leader_id()
@@ -118,6 +126,9 @@ class PeerRequests:
             raise NoLeaderError(NO_LEADER)
         if engine.is_leader():
             return await self.answer_here(request, deadline_s=deadline_s, kind=kind)
+        # After a restart, the connection to the leader may be back before the one from the leader.
+        if not self._is_heard(leader_id):
+            raise NoLeaderError(NO_LEADER)
         return await self.ask(leader_id, request, deadline_s=deadline_s, kind=kind)
 
     async def ask(

@@ -192,6 +192,10 @@ class Peers:
         """Say whether messages can be sent to the peer."""
         return self._transport is not None and self._transport.is_connected(peer_id)
 
+    def is_heard(self, peer_id: str) -> bool:
+        """Say whether messages can come from the peer."""
+        return self._transport is not None and self._transport.is_heard(peer_id)
+
     async def try_handshake(
         self, server: ServerAddress, *, deadline_s: float
     ) -> TrialAnswer:

@@ -299,7 +299,10 @@ class Replica:
         self.proposals = PendingProposals(self._server_id, ids.new_id())
         self.appender = Appender(self.proposals, self.peers)
         self.peer_requests = PeerRequests(
-            send=self.peers.send, clock=clock, spawner=spawner
+            send=self.peers.send,
+            is_heard=self.peers.is_heard,
+            clock=clock,
+            spawner=spawner,
         )
         self._reads = Reads(self, clock=clock, spawner=spawner)
         self.keyring = Keyring(
@@ -496,7 +499,9 @@ class Replica:
             self._logger.info(
                 "leader changed", leader=self._leader_id, term=engine.term()
             )
-            self.proposals.on_leader_changed(self._leader_id)
+        # While there is no leader, no server could take a retry.
+        if self._leader_id is not None:
+            self.proposals.on_leader_known(engine.term())
         self._change_waiters.wake()
         for callback in self._on_change:
             callback()

@@ -394,6 +394,10 @@ class PeerTransport:
             return False
         return peer.link is not None and peer.link.is_open()
 
+    def is_heard(self, peer_id: str) -> bool:
+        """Say whether the connection on which the peer sends has been accepted, and is open."""
+        return peer_id in self._incoming
+
     def drop(self, peer_id: str) -> None:
         """Hang up on a peer in both directions, and dial the peer again at once.
 

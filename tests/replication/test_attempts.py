@@ -38,6 +38,7 @@ async def opened(proposals, **options):
     """Return an open attempt of a new proposal, sent to B."""
     attempt = proposals.open(proposals.begin(), GIVE_UP_AT_S, **options)
     attempt.peer_id = "B"
+    attempt.term = 2
     return attempt
 
 
@@ -214,10 +215,9 @@ async def test_a_new_leader_ends_what_it_need_not_have(is_placed, proposals, att
     if is_placed:
         proposals.place(attempt, 7, 2)
 
-    proposals.on_leader_changed("B")
-    proposals.on_leader_changed(None)
+    proposals.on_leader_known(2)
     assert not attempt.ending.done()
-    proposals.on_leader_changed("C")
+    proposals.on_leader_known(3)
 
     assert attempt.ending.result() == LEADER_CHANGED
 
@@ -226,9 +226,9 @@ async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed(pro
     attempt = proposals.open(proposals.begin(), GIVE_UP_AT_S)
     proposals.place(attempt, 7, 2)
 
-    proposals.on_leader_changed("A")
+    proposals.on_leader_known(2)
     assert not attempt.ending.done()
-    proposals.on_leader_changed("B")
+    proposals.on_leader_known(3)
 
     assert attempt.ending.result() == LEADER_CHANGED
 
@@ -248,7 +248,7 @@ async def test_a_lost_connection_ends_what_went_over_it(proposals):
 async def test_the_only_attempt_is_waited_for_to_the_end(proposals):
     attempt = await opened(proposals, is_only=True)
 
-    proposals.on_leader_changed("C")
+    proposals.on_leader_known(3)
     proposals.on_disconnected("B")
 
     assert not attempt.ending.done()
@@ -429,6 +429,7 @@ async def test_a_leader_appends_and_others_send_to_it():
     attempt, is_taken = other.submit()
     assert is_taken
     assert other.sent == [("A", Proposal(attempt.attempt_id, BODY))]
+    assert attempt.term == a.engine.term()
     with pytest.raises(RequestError, match="too large"):
         other.submit(bytes(entries.BODY_BYTES_MAX + 1))
     other.is_connected = False

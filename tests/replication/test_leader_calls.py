@@ -20,6 +20,7 @@ from nodestate.replication.leader_calls import (
     SharedRounds,
 )
 from tests.fakes import FakeClock, settle
+from tests.replication.clusters import until, with_cluster
 from tests.replication.networks import TaskList
 from tests.replication.tasks import Tasks
 
@@ -450,3 +451,19 @@ async def test_a_lost_answer_is_asked_for_again_until_the_deadline():
     follower.answers = [NoLeaderError("none")] * 100
     with pytest.raises(NoLeaderError):
         await follower.reads.wait_until_fresh(deadline_s=1.0)
+
+
+@with_cluster(election_timeout_s_min=2.0, election_timeout_s_max=4.0)
+async def test_a_restarted_leader_is_not_asked_before_it_can_answer(
+    cluster, leader, follower
+):
+    name, replica = leader.server_id, follower.replica
+    cluster.kill(name, has_power_loss=False)
+    await until(lambda: not replica.peers.is_connected(name))
+    # The follower's connection is back before the one on which the answer is sent.
+    cluster.network.slow(name, follower.server_id, 0.3)
+    await cluster.start(name)
+    await until(lambda: replica.peers.is_connected(name))
+
+    with pytest.raises(NoLeaderError):
+        await replica.peer_requests.ask_leader(b"", deadline_s=DEADLINE_S)

@@ -162,6 +162,25 @@ async def test_a_proposal_waits_for_a_leader():
         assert all(isinstance(outcome, Accepted) for outcome in outcomes)
 
 
+@with_cluster(election_timeout_s_min=2.0, election_timeout_s_max=4.0)
+async def test_a_leader_that_restarts_and_is_elected_again_leaves_nobody_waiting(
+    cluster, leader, follower
+):
+    name = leader.server_id
+    cluster.kill(name, has_power_loss=False)
+    await until(lambda: not follower.replica.peers.is_connected(name))
+    # The follower's connection is back before the one on which a refusal could be sent.
+    cluster.network.slow(name, follower.server_id, 0.3)
+    proposing = asyncio.create_task(register(follower, deadline_s=10.0))
+    restarted = await cluster.start(name)
+    await until(lambda: restarted.replica.peers.is_connected(follower.server_id))
+
+    restarted.replica.engine.campaign_at_once()
+
+    assert isinstance(await proposing, Accepted)
+    assert cluster.leader() is restarted
+
+
 @with_cluster()
 async def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting(
     cluster, follower
@@ -553,7 +572,7 @@ async def test_a_leader_change_is_heard_of(replica, propose):
     task = await propose()
 
     replica.leader_id = "C"
-    replica.proposals.on_leader_changed("C")
+    replica.proposals.on_leader_known(2)
     await settle()
 
     assert [attempt.peer_id for attempt, _ in replica.submitted] == ["B", "C"]
@@ -688,7 +707,7 @@ async def test_a_leaders_own_word_is_waited_for_though_another_leads(
     """Its entry may be in the new leader's log, and its services must not repeat it."""
     task = await propose(proposer.propose_as_leader(line(), term=1, deadline_s=1.0))
 
-    replica.proposals.on_leader_changed("C")
+    replica.proposals.on_leader_known(2)
     replica.proposals.on_disconnected("B")
     await settle()
     assert not task.done()
