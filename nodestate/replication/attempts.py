@@ -311,9 +311,9 @@ class Appender:
         """Append an attempt's entry here if this server leads, else send it to the leader.
 
         Returns whether the entry was appended or sent. It is not if no leader is known or
-        connected, or if this server is transferring its leadership or its journal fails. Raises
-        RequestError if the body is too large, and TooBusyError if this server leads and has too
-        much uncommitted.
+        connected in both directions, or if this server is transferring its leadership or its
+        journal fails. Raises RequestError if the body is too large, and TooBusyError if this server
+        leads and has too much uncommitted.
         """
         engine = self._engine
         if engine is None:
@@ -321,7 +321,7 @@ class Appender:
         if engine.is_leader():
             return self._append(engine, attempt, body)
         leader_id = engine.leader_id()
-        if leader_id is None:
+        if leader_id is None or not self._peers.is_heard(leader_id):
             return False
         if len(body) > entries.BODY_BYTES_MAX:
             raise RequestError(f"entry of {len(body)} bytes is too large")

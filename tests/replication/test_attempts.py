@@ -392,6 +392,7 @@ class Desk:
     def __init__(self):
         self.sent = []
         self.is_connected = True
+        self.hears = True
         self.proposals = PendingProposals("A", "boot")
         peers = self
         self.appender = Appender(self.proposals, peers)
@@ -399,6 +400,9 @@ class Desk:
     def send(self, peer_id, message):
         self.sent.append((peer_id, message))
         return self.is_connected
+
+    def is_heard(self, _):
+        return self.hears
 
     def attach(self, server):
         self.appender.attach(server.engine, server.journal)
@@ -434,6 +438,16 @@ async def test_a_leader_appends_and_others_send_to_it():
         other.submit(bytes(entries.BODY_BYTES_MAX + 1))
     other.is_connected = False
     assert not other.submit()[1]
+
+
+async def test_nothing_is_sent_to_a_leader_whose_refusal_could_not_arrive():
+    cluster, desk = HandCluster(), Desk()
+    cluster.elect("A")
+    desk.attach(cluster["B"])
+    desk.hears = False
+
+    assert not desk.submit()[1]
+    assert desk.sent == []
 
 
 async def test_a_leader_that_can_take_no_more_says_so(monkeypatch):

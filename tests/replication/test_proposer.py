@@ -182,6 +182,35 @@ async def test_a_leader_that_restarts_and_is_elected_again_leaves_nobody_waiting
 
 
 @with_cluster()
+async def test_a_write_is_tried_again_in_a_new_term_of_the_same_leader(
+    cluster, leader, follower, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        patch.setattr(leader.replica.appender, "on_proposal", lambda *_: None)
+        proposing = asyncio.create_task(register(follower))
+        await asyncio.sleep(0.1)
+    engine = leader.replica.engine
+
+    engine._follow(engine.term(), None)
+    engine.campaign_at_once()
+
+    assert isinstance(await proposing, Accepted)
+    assert cluster.leader() is leader
+
+
+@with_cluster()
+async def test_a_write_of_the_present_term_is_not_tried_again(follower):
+    proposing = asyncio.create_task(register(follower))
+    await asyncio.sleep(0)
+    (attempt,) = follower.replica.proposals._by_id.values()
+
+    follower.replica._on_leadership_changed(follower.replica.engine)
+
+    await proposing
+    assert isinstance(attempt.ending.result(), Resolved)
+
+
+@with_cluster()
 async def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting(
     cluster, follower
 ):
