@@ -31,7 +31,7 @@ server = socket.create_connection(('127.0.0.1', $port), timeout=2); \
 server.sendall(b'GET /v1/agent/health HTTP/1.0\r\n\r\n'); \
 assert b' 200 ' in server.recv(16)" 2>/dev/null && exit 0; done; exit 1
 
-# Process 1 ignores a signal that it has no handler for, and Python has one for SIGINT at once.
+# Process 1 ignores a signal that it has no handler for, and Python sets the one for SIGINT first.
 STOPSIGNAL SIGINT
 ENTRYPOINT ["nodestate"]
 CMD ["up", "-bind", "0.0.0.0"]

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -107,6 +108,13 @@ def check_image(reader):
     assert "Using cache" not in package
 
 
+def has_python_begun(pid):
+    """Say whether Python has its handler of SIGINT; the kernel drops process 1's signal before."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    caught = int(re.search(r"SigCgt:\s*(\w+)", status)[1], 16)
+    return status.startswith("Name:\tnodestate") and caught & 1 << (signal.SIGINT - 1)
+
+
 def use_one_container(reader):
     reader.play("docker run")
     reader.until_healthy("nodes")
@@ -119,7 +127,9 @@ def use_one_container(reader):
     assert "healed" in reader.play("docker exec nodes nodestate local heal")
     reader.play("docker stop")
 
-    reader.run("docker run -d --name early nodestate && docker stop --time 60 early")
+    reader.run("docker run -d --name early nodestate")
+    until(partial(has_python_begun, reader.inspect("early")["State"]["Pid"]))
+    reader.run("docker stop --time 60 early")
     assert reader.inspect("early")["State"]["ExitCode"] != 128 + signal.SIGKILL
 
     reader.run("docker run -d --name bare --read-only --tmpfs /tmp nodestate")
