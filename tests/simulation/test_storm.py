@@ -10,6 +10,7 @@ import pytest
 
 from cluster.checkers.everything import check_history
 from cluster.checkers.instances import ALONE
+from cluster.checkers.liveness import CALLED_OFF
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -158,6 +159,7 @@ def test_what_once_failed_does_not_fail_again(path):
 
 KNOWN_FAULTS = {
     "a-canary-starts-beside-its-own-version-after-a-purge": ALONE,
+    "stopped-work-is-taken-back-after-a-rerun": CALLED_OFF,
 }
 """The promise that each scenario still breaks. After a mend, move the file up one folder."""
 
