@@ -2,8 +2,8 @@
 
 Faults start at their times, and may overlap. On real servers an `is_lonely` fault waits
 until other faults have ended and the cluster is healthy, and delays all later steps.
-A drawn storm ends on time all the same. Any other scenario ends that much later, and each
-of its steps is played or named as skipped.
+A drawn storm ends on time all the same, unless too few kinds of fault have taken effect.
+Any other scenario ends that much later, and each of its steps is played or named as skipped.
 """
 
 import asyncio
@@ -38,6 +38,9 @@ AGAIN_MS: Final = 3000
 """The least duration of a fault that is repeated because it had no effect."""
 UNTIL_S: Final = 30.0
 """How long a fault waits for its condition if it has no `for_ms`."""
+OVERTIME_SHARE: Final = 0.5
+"""How much longer a drawn storm may go on, to reach the kinds of fault that its verdict needs.
+Even on an idle machine, one lonely fault can take half of a one-minute storm."""
 TARGET_S: Final = 10.0
 TOO_FEW: Final = "there are too few servers for it"
 NOT_WHOLE: Final = "the cluster is not whole"
@@ -67,7 +70,8 @@ class Player:
         self._act_count = 0
         self._faults: list[tuple[Step, asyncio.Task[None]]] = []
         self._clients: list[tuple[ClientStep, asyncio.Task[None]]] = []
-        self._shown: set[str] = set()
+        self._shown_kinds: set[str] = set()
+        self._unplayable_kinds: set[str] = set()
         self._is_drawn = is_drawn
         self._late_s = 0.0
         self._listed: list[Step | Operation] = [*scenario.steps, *scenario.operations]
@@ -106,7 +110,7 @@ class Player:
         end_s = max([scenario.duration_ms, *(one.at_ms for one in steps)]) / 1000
         for step in steps:
             at_s = step.at_ms / 1000 + self._late_s
-            if self._is_drawn and at_s > end_s:
+            if self._is_drawn and at_s > end_s + self._overtime_s():
                 break
             wait_s = began_s + at_s - loop.time()
             # A plain sleep is cheaper, and most steps of a simulation are close together.
@@ -133,6 +137,11 @@ class Player:
         await is_set(self._over, began_s + end_s - loop.time())
         self._over.set()
         await _ended([task for _, task in self._faults])
+
+    def _overtime_s(self) -> float:
+        if len(self._shown_kinds) >= self._scenario.fault_kinds_min:
+            return 0.0
+        return self._end_ms / 1000 * OVERTIME_SHARE
 
     def _ask(self, step: ClientStep) -> None:
         stage = self._stage
@@ -203,7 +212,9 @@ class Player:
         """Repeat, one at a time, the kinds of fault that had no observed effect."""
         self._over.clear()
         for kind, step in {step.fault: step for step, _ in self._faults}.items():
-            if CATALOGUE[kind].number and not (kind in self._shown or self.is_stopped):
+            if kind in self._shown_kinds or kind in self._unplayable_kinds:
+                continue
+            if CATALOGUE[kind].number and not self.is_stopped:
                 for_ms = max(step.for_ms, AGAIN_MS)
                 await self.perform_alone(replace(step, for_ms=for_ms))
 
@@ -265,7 +276,7 @@ class Player:
                 )
             )
         if act.evidence():
-            self._shown.add(step.fault)
+            self._shown_kinds.add(step.fault)
         elif kind.number and not self._is_drawn:
             # `start` and `heal` have no number. A drawn storm's file keeps each injected fault.
             is_late = step.at_ms >= self._end_ms and not kind.is_brief
@@ -274,7 +285,7 @@ class Player:
     def _skip(self, step: Step, reason: str) -> None:
         self._note_unplayed(step, reason)
         now_ns = self._stage.now()
-        self._shown.add(step.fault)
+        self._unplayable_kinds.add(step.fault)
         self._stage.note(Fault(kind=step.fault, began_ns=now_ns, skipped=reason))
 
     async def _last(self, step: Step, targets: list[str], led: str | None) -> None:

@@ -208,6 +208,40 @@ def test_a_drawn_storm_ends_in_time_and_keeps_the_steps_that_it_reached():
     assert player.coverage().skipped == ()
 
 
+SHORT_OF_KINDS = """
+name = "the wipe delays all later steps past the end"
+duration_ms = 10000
+fault_kinds_min = {kinds_min}
+steps = [
+  {{ at_ms = 100, fault = "{first}", target = "follower", for_ms = 300 }},
+  {{ at_ms = 1000, fault = "wipe", target = "follower", for_ms = {wipe_ms} }},
+  {{ at_ms = 7000, fault = "rolling_restart", target = "all", every_ms = 100 }},
+  {{ at_ms = 7100, fault = "wipe", target = "follower", for_ms = 100 }},
+]
+"""
+
+
+@pytest.mark.parametrize(
+    ("first", "kinds_min", "wipe_ms", "step_count"),
+    [
+        pytest.param("kill", 2, 4000, 2, id="enough in time"),
+        pytest.param("kill", 3, 4000, 3, id="one is missing"),
+        pytest.param("fill_disk", 2, 4000, 3, id="one had no effect"),
+        pytest.param("ring", 2, 4000, 3, id="one was skipped"),
+        pytest.param("kill", 3, 8500, 2, id="the overtime is over"),
+    ],
+)
+def test_a_delayed_storm_goes_on_until_enough_kinds_took_effect(
+    first, kinds_min, wipe_ms, step_count
+):
+    text = SHORT_OF_KINDS.format(first=first, kinds_min=kinds_min, wipe_ms=wipe_ms)
+
+    _, history = loop.run(play_delayed(is_drawn=True, text=text))
+
+    kinds = [one.kind for one in history.faults]
+    assert kinds == [first, "wipe", "rolling_restart"][:step_count]
+
+
 def test_a_run_that_is_stopped_names_the_steps_that_are_left():
     player, _ = loop.run(play_delayed(is_drawn=False, stop_s=1.1))
 
