@@ -39,7 +39,7 @@ AGAIN_MS: Final = 3000
 UNTIL_S: Final = 30.0
 """How long a fault waits for its condition if it has no `for_ms`."""
 OVERTIME_SHARE: Final = 0.5
-"""How much longer a drawn storm may go on, to reach the kinds of fault that its verdict needs.
+"""How much longer a drawn storm may begin delayed faults, to reach the kinds that it needs.
 Even on an idle machine, one lonely fault can take half of a one-minute storm."""
 TARGET_S: Final = 10.0
 TOO_FEW: Final = "there are too few servers for it"
@@ -134,6 +134,9 @@ class Player:
                 self._faults.append((step, stage.begin(self._perform(step))))
         if not self._is_drawn:
             end_s += self._late_s
+        elif loop.time() > began_s + end_s:
+            # The last fault of the overtime would otherwise end as it begins.
+            await self._timed_faults_ended()
         await is_set(self._over, began_s + end_s - loop.time())
         self._over.set()
         await _ended([task for _, task in self._faults])
@@ -229,10 +232,13 @@ class Player:
         is_real = self._stage.engine is Engine.REAL
         return is_real and CATALOGUE[step.fault].is_lonely and not _is_open(step)
 
+    async def _timed_faults_ended(self) -> None:
+        await _ended([task for one, task in self._faults if not _is_open(one)])
+
     async def perform_alone(self, step: Step) -> None:
         """Inject a fault into a whole cluster, once all others have ended."""
         stage = self._stage
-        await _ended([task for one, task in self._faults if not _is_open(one)])
+        await self._timed_faults_ended()
         if not await stage.allow(stage.is_whole):
             self._skip(step, NOT_WHOLE)
             return

@@ -242,6 +242,31 @@ def test_a_delayed_storm_goes_on_until_enough_kinds_took_effect(
     assert kinds == [first, "wipe", "rolling_restart"][:step_count]
 
 
+def test_a_fault_in_a_storms_overtime_is_played_for_its_whole_time():
+    text = "fault_kinds_min = 2" + DELAYED.replace("3000", "3900")
+
+    _, history = loop.run(play_delayed(is_drawn=True, text=text))
+
+    _, kill = history.faults
+    assert kill.ended_ns - kill.began_ns == pytest.approx(300e6)
+
+
+@pytest.mark.parametrize(
+    ("first", "stop_s", "repeated"),
+    [("fill_disk", 99, ["fill_disk"]), ("fill_disk", 2.9, []), ("ring", 99, [])],
+    ids=["no effect", "stopped", "skipped"],
+)
+def test_a_running_storm_repeats_only_faults_without_effect(first, stop_s, repeated):
+    text = DELAYED.replace("wipe", first)
+
+    async def play_and_repeat():
+        player, history = await play_delayed(is_drawn=True, stop_s=stop_s, text=text)
+        await player.repeat_unseen()
+        return [one.kind for one in history.faults]
+
+    assert loop.run(play_and_repeat()) == [first, "kill", *repeated]
+
+
 def test_a_run_that_is_stopped_names_the_steps_that_are_left():
     player, _ = loop.run(play_delayed(is_drawn=False, stop_s=1.1))
 
