@@ -211,6 +211,20 @@ async def test_a_write_of_the_present_term_is_not_tried_again(follower):
 
 
 @with_cluster()
+async def test_a_write_is_not_tried_again_while_a_new_term_has_no_leader(follower):
+    replica = follower.replica
+    proposing = asyncio.create_task(register(follower, deadline_s=10.0))
+    await asyncio.sleep(0)
+    (attempt,) = replica.proposals._by_id.values()
+
+    replica.engine._follow(replica.engine.term() + 1, None)
+    replica._on_leadership_changed(replica.engine)
+
+    assert not attempt.ending.done()
+    assert isinstance(await proposing, Accepted)
+
+
+@with_cluster()
 async def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting(
     cluster, follower
 ):

@@ -419,6 +419,19 @@ def test_what_others_could_look_at_is_closed_to_them_and_that_is_said(tmp_path):
     assert locked_once(directory) == []
 
 
+def test_the_warning_counts_the_entries_that_were_closed_to_others(tmp_path):
+    (tmp_path / "identity").write_bytes(b"me")
+    (tmp_path / "identity").chmod(0o644)
+    tmp_path.chmod(0o755)
+    disk = SystemDisk(tmp_path)
+
+    with capture_logs() as lines:
+        disk.lock()
+    disk.close()
+
+    assert [(line["mode"], line["entry_count"]) for line in lines] == [("0755", 2)]
+
+
 @pytest.mark.parametrize("number", [errno.EROFS, errno.EPERM])
 def test_a_mounted_file_whose_mode_cannot_change_gets_a_warning(
     tmp_path, monkeypatch, number
