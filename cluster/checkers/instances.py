@@ -233,7 +233,7 @@ class InstanceJudge:
             (ops.PurgeNode, name),
             (ops.StopAllocation, one.job_id),
         )
-        if not self._ordered.isdisjoint(moves) or host.cut_off_s > host.shutdown_s:
+        if not self._ordered.isdisjoint(moves) or host.cut_off_s >= host.shutdown_s:
             return
         if life.away_since_s <= host.shutdown_s <= life.away_until_s:
             return
@@ -332,7 +332,9 @@ class InstanceJudge:
         # No data moves between nodes, or to a canary, which runs beside the old version.
         if any(one.host is not life.host for one in chain):
             return
-        if life is not before and any(one.is_canary for one in chain):
+        # The chain may replace a canary that was placed before the chain, and has outlived `before`.
+        replaced = [self._lives.get(x.record.previous_allocation) for x in chain[1:]]
+        if life is not before and any(x and x.is_canary for x in chain + replaced):
             return
         # What follows a job's stop, a scale-down or finished work replaces nothing.
         if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):

@@ -347,6 +347,8 @@ class Host:
             self._stage.on_skip(step, "the agent is not running")
             return
         machine.struck[f"agents ended by {step.how}"] += 1
+        if step.how == "shutdown" and not self._in_reach():
+            self.judge.on_cut_off()  # the node may be down before the next look
         if step.how in ("stop", "shutdown"):
             self.judge.on_told_to_stop(is_going_down=step.how == "shutdown")
             self._told_to_stop.set()
