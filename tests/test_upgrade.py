@@ -55,6 +55,7 @@ RELEASES = (
     Release("ccd4e69", "0.8.0", 10),
     Release("ee97fea", "0.9.0", 11),
     Release("3d2ea53", "0.9.1", 11),
+    Release("cdb8d75", "0.10.0", 11),
 )
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {
