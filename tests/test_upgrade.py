@@ -1,16 +1,12 @@
 """Three servers of each earlier release are replaced one by one, while they take writes."""
 
-import compileall
 import json
 import shutil
-import subprocess
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import product
-from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
@@ -31,32 +27,9 @@ from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.cli.conftest import run_command
 from tests.cluster.running import STEADY, kill_all
+from tests.releases import RELEASES, unpack_release
 from tests.waiting import until
 
-
-class Release(NamedTuple):
-    commit: str
-    name: str
-    state_version: int
-    has_same_digests: bool = True
-
-
-ROOT = Path(__file__).parents[1]
-RELEASES = (
-    # Its records have fewer fields, so its digests are compared only among its own servers.
-    Release("ed888dc", "0.1.0", 3, has_same_digests=False),
-    Release("1855ed5", "0.1.0", 4),
-    Release("e2988a8", "0.2.0", 5),
-    Release("b7e7e3b", "0.3.0", 6),
-    Release("7e56301", "0.4.0", 7),
-    Release("a66e279", "0.5.0", 8),
-    Release("2a48d51", "0.6.0", 9),
-    Release("93be210", "0.7.0", 10),
-    Release("ccd4e69", "0.8.0", 10),
-    Release("ee97fea", "0.9.0", 11),
-    Release("3d2ea53", "0.9.1", 11),
-    Release("cdb8d75", "0.10.0", 11),
-)
 HISTORY_NEWS = {"history begins anew", "history copied"}
 SETTINGS = {
     **QUICK,
@@ -220,15 +193,6 @@ class Upgrade:
         self.cluster.start()
         self.work()
         assert raft_stats(leader)["term"] == term
-
-
-def unpack_release(commit, code):
-    code.mkdir()
-    command = f"git archive {commit} nodestate | tar -x -C $0"
-    if subprocess.run(["sh", "-c", command, code], cwd=ROOT, check=False).returncode:
-        pytest.skip(f"needs a clone that has commit {commit}")
-    # Or each server would, all at once, in the time that it has to start.
-    compileall.compile_dir(code, quiet=1)
 
 
 EARLIER = [pytest.param(one, marks=pytest.mark.release) for one in RELEASES[:-1]]

@@ -12,7 +12,7 @@ from nodestate.client import Client
 from tests.agents.hosts import agent, kill_all_in, script, take_pids
 from tests.local.running import is_alive
 from tests.real_server import RealServer
-from tests.test_upgrade import unpack_release
+from tests.releases import unpack_release
 from tests.waiting import soon
 
 TASK = script("echo $$ >pids; exec sleep 300")

@@ -9,8 +9,8 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing import QUICK, running_cluster
 from nodestate.testing.cluster import Cluster
 from tests.cluster.running import STEADY
+from tests.releases import unpack_release
 from tests.rpc.box import Agent, nomad, play_in_box, with_tls
-from tests.test_upgrade import unpack_release
 from tests.waiting import until
 
 JOB = """
