@@ -47,7 +47,8 @@ def _check_record(state, table, key):
     match table:
         case State.nodes.name | State.node_secrets.name:
             node = state.nodes.get(key)
-            assert (node is not None) == (key in state.node_secrets)
+            needs_secret = node is not None and not node.external
+            assert needs_secret == (key in state.node_secrets)
             if node is not None and node.is_draining:
                 assert node.scheduling_eligibility == INELIGIBLE
         case State.acl_tokens.name | State.acl_secrets.name | State.acl_digests.name:

@@ -12,6 +12,7 @@ that together take every branch and set every field that any of them does.
 import lzma
 import sys
 from collections import defaultdict
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -103,28 +104,65 @@ def record(bodies):
     return RecordedLog(entries, table_digests(state), pieces_of(state))
 
 
+# Noting what tests apply
+
+
+class Noting:
+    """A plugin of pytest that passes each call of `machine.apply` through its own `apply`."""
+
+    def pytest_configure(self, config):
+        # Before the tests are imported, since some of them import `apply` by name.
+        patch = pytest.MonkeyPatch()
+        patch.setattr(machine, "apply", partial(self.apply, machine.apply))
+        config.add_cleanup(patch.undo)
+
+    def apply(self, apply, state, index, command, request=None, decided=None):
+        """Note the entry, and return what the real `apply` does."""
+        raise NotImplementedError
+
+
+def body_of(command, request):
+    """Return the body of the command's entry, or `None` if no entry can hold the command."""
+    request = request or NO_REQUEST
+    try:
+        body = encode_command(
+            request.origin,
+            command,
+            floor=request.floor,
+            idempotency=request.idempotency,
+        )
+        decode_body(body)
+    except (JournalError, NotImplementedError, OverflowError, UnicodeError):
+        return None
+    return body
+
+
+def run_tests(arguments, plugin):
+    """Run pytest in this process with a `Noting` plugin, and return its exit code."""
+    options = ["-q", "--all"]
+    options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
+    return pytest.main([*options, *arguments], plugins=[plugin])
+
+
 # Pinning a release
 
 
-class Collector:
-    """A plugin of pytest that notes the entries which each test applies to each state."""
+class Collector(Noting):
+    """Keeps the entries that each test applies to each state."""
 
     def __init__(self):
         self.logs = {}
+        self._applied = defaultdict(list)
+
+    def apply(self, apply, state, index, command, request=None, decided=None):
+        self._applied[state].append((index, command, request))
+        return apply(state, index, command, request, decided)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item):
-        applied = defaultdict(list)
-        apply = machine.apply
-
-        def noting(state, index, command, request=None, decided=None):
-            applied[state].append((index, command, request or NO_REQUEST))
-            return apply(state, index, command, request, decided)
-
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(machine, "apply", noting)
-            result = yield
-        for number, log in enumerate(applied.values()):
+        self._applied.clear()
+        result = yield
+        for number, log in enumerate(self._applied.values()):
             if len(log) <= LOG_ENTRIES_MAX:
                 self.logs[f"{item.nodeid[:120]} {number}"] = log
         return result
@@ -135,16 +173,10 @@ def as_proposed(log, version):
     state, bodies, reached = new_state(version=0), {}, set()
     raising = (1, RaiseVersion(at_ns=0, version=version), NO_REQUEST)
     for index, command, request in (raising, *log):
-        try:
-            body = encode_command(
-                request.origin,
-                command,
-                floor=request.floor,
-                idempotency=request.idempotency,
-            )
-            decoded = decode_body(body).command
-        except (JournalError, NotImplementedError, OverflowError, UnicodeError):
-            continue  # no entry can hold this command
+        body = body_of(command, request)
+        if body is None:
+            continue
+        decoded = decode_body(body).command
         if index <= max(bodies, default=0) or machine.check(state, decoded):
             continue
         bodies[index] = body
@@ -189,10 +221,9 @@ def _fields_set(value):
 def collect(version):
     """Run the tests; return few logs that reach all that theirs do (greedy set cover)."""
     collector = Collector()
-    options = ["-q", "--all", "-m", "not hypothesis", "-k", "not recordings"]
+    options = ["-m", "not hypothesis", "-k", "not recordings"]
     options += ["--timeout=0"]  # tracing makes the tests many times slower
-    options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
-    if pytest.main([*options, *SOURCES], plugins=[collector]) != pytest.ExitCode.OK:
+    if run_tests([*options, *SOURCES], collector) != pytest.ExitCode.OK:
         sys.exit("the tests fail: nothing is pinned")
     left = {name: as_proposed(log, version) for name, log in collector.logs.items()}
     missing = set().union(*(reached for _, reached in left.values()))

@@ -12,7 +12,7 @@ from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 
-STEPS = ("programs", "manual", "releases", "lowest", "newest")
+STEPS = ("programs", "manual", "releases", "replays", "lowest", "newest")
 CONFTEST = """
 def pytest_addoption(parser):
     parser.addoption("--all", action="store_true")
@@ -99,6 +99,23 @@ def test_a_failed_kit_leaves_the_run_red_and_is_told_last(run_ci):
 
     assert (ran.returncode, closing_lines(ran)) == (1, ["1 passed, 1 deselected"])
     assert ran.stdout.endswith("the step releases, which printed:\nthe cause\n")
+
+
+def test_a_failed_replay_leaves_the_run_red(run_ci):
+    ran = run_ci(failing=".ci/replays")
+
+    assert ran.returncode == 1
+    assert ran.stdout.endswith("the step replays, which printed:\nthe cause\n")
+
+
+def test_a_shallow_clone_skips_the_replays_and_says_so(run_ci, tmp_path):
+    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
+    (tmp_path / ".git/shallow").write_text("1" * 40 + "\n")
+
+    ran = run_ci(failing=".ci/replays")
+
+    assert ran.returncode == 0
+    assert ".ci/replays is skipped" in ran.stdout
 
 
 def test_the_summary_has_the_evidence_of_a_kit_that_others_followed(run_ci):

@@ -1,0 +1,112 @@
+"""Notes the commands that tests apply, as logs that another process can apply again.
+
+Each log begins with a snapshot, because a test may load its state, copy it, or put records into it
+by hand. A write by hand between two commands ends one log, and the next command begins another.
+"""
+
+from contextlib import contextmanager
+from hashlib import sha256
+
+import msgspec
+import pytest
+
+from tests.fsm.recordings import Noting, body_of, pieces_of
+
+TEST_RECORDS_MAX = 200_000
+"""A test's commands are noted until their states had this many records in all.
+
+Each entry costs a pass over its state, so a test of a large fleet would take minutes.
+"""
+TEST_LOGS_MAX = 100
+"""A search makes a copy of its state for each of thousands of steps."""
+
+
+class NotedLog(msgspec.Struct, array_like=True):
+    """A snapshot, and the entries that a test applied to that state: their indexes and bodies."""
+
+    pieces: list[bytes]
+    entries: list[tuple[int, bytes]]
+
+
+class NotedTest(msgspec.Struct, array_like=True):
+    """The logs of one test, and how many of its commands are in none of them."""
+
+    name: str
+    logs: list[NotedLog] = []
+    over_limit: int = 0
+    unwritable: int = 0
+
+
+class LogWriter(Noting):
+    """A plugin of pytest that writes a `NotedTest` into a folder for each test.
+
+    Files carry the logs, since the tests may run in the processes of `--workers`.
+    """
+
+    def __init__(self, folder):
+        self._folder = folder
+        self._begin("the import of the tests")
+
+    def _begin(self, name):
+        self._test = NotedTest(name)
+        self._record_count = 0
+        # By state: its open log, and its contents after the log's last entry.
+        self._open = {}
+
+    def apply(self, apply, state, index, command, request=None, decided=None):
+        log = self._note(state, index, command, request)
+        applied = apply(state, index, command, request, decided)
+        if log is not None:
+            self._open[state] = (log, [part.copy() for part in _contents(state)])
+        return applied
+
+    def _note(self, state, index, command, request):
+        """Append the entry to the state's log, and return that log; `None` if it is left out."""
+        log, contents_before = self._open.pop(state, (None, None))
+        contents = _contents(state)
+        if any(type(part) is not dict for part in contents):
+            self._test.unwritable += 1  # the test watches who reads this table
+            return None
+        is_new = contents != contents_before
+        self._record_count += sum(map(len, contents))
+        has_no_room = is_new and len(self._test.logs) == TEST_LOGS_MAX
+        if has_no_room or self._record_count > TEST_RECORDS_MAX:
+            self._test.over_limit += 1
+            return None
+        try:
+            body = body_of(command, request)
+            if is_new:
+                log = NotedLog(pieces_of(state), [])
+        except Exception:  # noqa: BLE001  tests make broken states and commands on purpose
+            body = None
+        if body is None:
+            self._test.unwritable += 1
+            return None
+        if is_new:
+            self._test.logs.append(log)
+        log.entries.append((index, body))
+        return log
+
+    @contextmanager
+    def noting(self, name):
+        """Write down what is applied within the block, as the test with this name."""
+        self._begin(name)
+        yield
+        path = self._folder / sha256(name.encode()).hexdigest()
+        path.write_bytes(msgspec.msgpack.encode(self._test))
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item):
+        with self.noting(item.nodeid):
+            return (yield)
+
+
+def read_tests(folder):
+    """Return what a `LogWriter` wrote, sorted by the tests' names."""
+    decoder = msgspec.msgpack.Decoder(NotedTest)
+    tests = [decoder.decode(path.read_bytes()) for path in folder.iterdir()]
+    return sorted(tests, key=lambda test: test.name)
+
+
+def _contents(state):
+    return [state.indexes, *(getattr(state, table.name) for table in state.tables)]
