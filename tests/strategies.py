@@ -261,7 +261,11 @@ def registrations():
     return ordinary_registrations() | external_registrations()
 
 
+_DRAWN_KINDS = set()
+
+
 def command(kind, **fields):
+    _DRAWN_KINDS.add(kind)
     return st.builds(kind, at_ns=times_ns, asked_by=asked_by, **fields)
 
 
@@ -352,7 +356,7 @@ rule_commands = st.one_of(
 
 @cache
 def commands():
-    """Return every kind of command but those of restores, on few keys."""
+    """Return the commands about nodes, their rules and pools, and settings, on few keys."""
     few_keys = st.lists(keys, max_size=3).map(tuple)
     # Old state versions refuse a batch with an external node, so not all batches are mixed.
     batches = (ordinary_registrations(), external_registrations(), registrations())
@@ -441,6 +445,12 @@ def commands():
         command(DeleteNodePools, names=st.lists(pool_names, max_size=2).map(tuple)),
     )
     return st.one_of(*registering, *others, rule_commands)
+
+
+def drawn_kinds():
+    """Return the classes of the commands that `commands` draws."""
+    commands()  # calls `command` for each of them
+    return frozenset(_DRAWN_KINDS)
 
 
 versions = st.sampled_from(VERSIONS)

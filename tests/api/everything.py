@@ -13,6 +13,7 @@ from tests.api.leading import service
 from tests.api.restoring import snapshot_of
 from tests.api.working import add_node, report, schedule, submit
 from tests.build import instance_body, job_body, node_body
+from tests.rows import assert_rows
 
 ROUTE = {route.name: route for route in ROUTES}
 
@@ -377,6 +378,16 @@ async def acl_requests(guarded):
     ]
 
 
+def assert_each_route_is_asked(asked):
+    """Fail if a route is not among the requests; `acl.bootstrap` is always sent apart."""
+    assert_rows(
+        "particular_requests (or acl_requests) in tests/api/everything.py",
+        {"acl.bootstrap", *(one.name for one in asked)},
+        "ROUTES in nodestate/api/endpoints/",
+        ROUTE,
+    )
+
+
 class QuietAgents:
     """Agents that reply to calls with nothing, and open no streams."""
 
@@ -405,12 +416,15 @@ async def ask_everything(make_api, parameters=lambda _: {}, **headers):
     api, guarded = await make_api(), await make_api(acl_enabled=True)
     api.services.agents = QuietAgents()
     await fill(api)
-    for asked in requests(api):
+    usual = requests(api)
+    for asked in usual:
         async for told in ask(api, asked):
             yield told
     async for told in ask(guarded, Asked("acl.bootstrap", body=BOOTSTRAP)):
         yield told
     named["X-Nomad-Token"] = MANAGER
-    for asked in await acl_requests(guarded):
+    of_acls = await acl_requests(guarded)
+    assert_each_route_is_asked(usual + of_acls)
+    for asked in of_acls:
         async for told in ask(guarded, asked):
             yield told

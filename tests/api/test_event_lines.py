@@ -1,6 +1,8 @@
 """The lines of the event stream: topics, selections and encoding."""
 
 import json
+import re
+from pathlib import Path
 from typing import get_args
 
 import msgspec
@@ -75,6 +77,7 @@ from nodestate.model.service import ServiceInstance
 from nodestate.model.variable import Variable
 from nodestate.secret import Secret
 from tests.build import new_state
+from tests.rows import assert_rows
 
 ENTRY = Recorded(
     7,
@@ -402,9 +405,52 @@ def test_deleting_no_policy_and_marking_a_version_stable_are_no_events(event):
 def test_every_event_is_told_or_known_not_to_be():
     told = {kind for kinds in KINDS_OF_TOPIC.values() for kind in kinds}
 
-    assert told | UNTOLD | {StateRestored} == set(get_args(Event))
+    assert_rows(
+        "a Topic in nodestate/api/views.py (or, if the stream must not show it, "
+        "UNTOLD in nodestate/event_buffer.py)",
+        told | UNTOLD | {StateRestored},
+        "the union Event in nodestate/model/event.py",
+        get_args(Event),
+    )
     assert not told & UNTOLD
-    assert {type(event) for event, *_ in TOLD + CONSEQUENCES} == told
+    assert_rows(
+        "TOLD (or, for a side effect, CONSEQUENCES) in tests/api/test_event_lines.py",
+        {type(event) for event, *_ in TOLD + CONSEQUENCES},
+        "a Topic in nodestate/api/views.py",
+        told,
+    )
+
+
+def documented_types():
+    """Return `Topic/Type` for each type in the manual's table; `…` stands for the topic."""
+    page = (Path(__file__).parents[2] / "docs/reference/http.md").read_text("utf-8")
+    table = page.partition("| Topic | Types |")[2].partition("\n\n")[0]
+    found = set()
+    for row in table.splitlines()[2:]:
+        _, topics, types, *_ = row.split("|")
+        for topic in re.findall(r"`(\w+)`", topics.partition("without")[0]):
+            names = re.findall(r"`(…?\w+)`", types)
+            found |= {f"{topic}/{name.replace('…', topic)}" for name in names}
+    return found
+
+
+def test_the_manual_lists_the_types_of_each_topic_and_no_others():
+    sent = {
+        f"{topic}/{name}"
+        for topic, types in KINDS_OF_TOPIC.items()
+        for name in types.values()
+        if name  # a side effect has no type of its own
+    }
+    # The evaluation that a job's write creates has the type of that write.
+    created = EvaluationCreated(EVALUATION)
+    sent |= {f"Evaluation/{outline(created, leading).type}" for leading, *_ in TOLD}
+
+    assert_rows(
+        'the table under "Events" in docs/reference/http.md',
+        documented_types(),
+        "a Topic in nodestate/api/views.py",
+        sent,
+    )
 
 
 @pytest.mark.parametrize(

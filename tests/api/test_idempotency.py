@@ -16,6 +16,7 @@ from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import told
 from tests.api.working import add_node, schedule, submit
 from tests.build import job_body, node_body
+from tests.rows import assert_rows
 
 KEY = {"Idempotency-Key": "8e03978e-40d5-43dd-bc93-6894a57f9324"}
 REPLAYED = "idempotency-replayed"
@@ -203,7 +204,12 @@ def test_bytes_that_are_no_text_have_a_fingerprint():
 def test_every_route_that_writes_is_tried_here_or_needs_no_key():
     names = {route.name for route in ROUTES if route.methods is WRITES}
 
-    assert names == LOGGED.keys() | OF_WORK.keys() | NOT_LOGGED | ELSEWHERE
+    assert_rows(
+        "LOGGED (or OF_WORK, NOT_LOGGED, ELSEWHERE) in tests/api/test_idempotency.py",
+        LOGGED.keys() | OF_WORK.keys() | NOT_LOGGED | ELSEWHERE,
+        "ROUTES in nodestate/api/endpoints/",
+        names,
+    )
 
 
 @pytest.mark.sweep

@@ -23,6 +23,7 @@ from tests.api.everything import (
     Asked,
     QuietAgents,
     acl_requests,
+    assert_each_route_is_asked,
     fill,
     requests,
 )
@@ -188,7 +189,8 @@ async def every_request(make_api):
     api, guarded = await make_api(), await make_api(acl_enabled=True)
     api.services.agents = QuietAgents()
     await fill(api)
-    for asked in requests(api):
+    usual = requests(api)
+    for asked in usual:
         if asked.name in SCHEDULED_ROUTES:  # an earlier request may have paused it
             await api.put(
                 "/v1/operator/scheduler/configuration", {"PauseEvalBroker": False}
@@ -199,7 +201,9 @@ async def every_request(make_api):
         else:
             yield api, ROUTE[asked.name].methods[0], asked, {}
     yield guarded, "PUT", Asked("acl.bootstrap", body=BOOTSTRAP), {}
-    for asked in await acl_requests(guarded):
+    of_acls = await acl_requests(guarded)
+    assert_each_route_is_asked(usual + of_acls)
+    for asked in of_acls:
         yield guarded, ROUTE[asked.name].methods[0], asked, {"X-Nomad-Token": MANAGER}
 
 

@@ -23,7 +23,16 @@ from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.secret import Secret
 from tests.api.closed_document import closed_document
 from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID
-from tests.api.everything import ROUTE, Asked, Told, ask_everything
+from tests.api.everything import (
+    ROUTE,
+    Asked,
+    Told,
+    acl_requests,
+    ask_everything,
+    assert_each_route_is_asked,
+    fill,
+    requests,
+)
 from tests.api.working import run_job
 from tests.build import group_body
 
@@ -182,6 +191,14 @@ async def test_it_is_served_as_it_is_described(api):
     assert answer.headers["content-type"] == "application/json"
     assert answer.json == DOCUMENT
     assert (await api.get(f"{PATH}?pretty")).json == DOCUMENT
+
+
+async def test_each_route_has_a_sample_request(make_api):
+    """Only slow tests send the requests, so a quick run would not show that one is missing."""
+    api, guarded = await make_api(), await make_api(acl_enabled=True)
+    await fill(api)
+
+    assert_each_route_is_asked(requests(api) + await acl_requests(guarded))
 
 
 QUERIES = {

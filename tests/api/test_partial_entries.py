@@ -40,6 +40,11 @@ async def fields_of(api, route):
     return refused.text.partition("expected one of ")[2].split(", ")
 
 
+async def failing_fields(api, route, names):
+    path = f"{path_of(route)}?fields="
+    return [name for name in names if (await api.get(path + name)).status != 200]
+
+
 @pytest.fixture
 async def varied(working):
     """A node with work, a hold and a condition, and a node that has nothing."""
@@ -67,6 +72,10 @@ async def test_each_field_fits_the_document(varied, route):
         query = ",".join(asked).replace("<key>", "rack")
         answer = await varied.get(f"{path_of(route)}?fields={query}")
 
+        assert answer.status == 200, (
+            f"?fields= fails for {await failing_fields(varied, route, whole)}. If a node's "
+            "field may be UNSET, add it to _NODE_GETTERS in nodestate/api/fields.py."
+        )
         assert faults_of(route, answer) == []
 
 

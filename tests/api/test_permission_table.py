@@ -267,7 +267,8 @@ _PROOF = {
 
 def what_it_takes(route):
     key = _SORT[route.methods], route.path
-    assert key in EXPECTED, f"say in EXPECTED what {key} takes"
+    if key not in EXPECTED:
+        pytest.fail(f"Add {key} to EXPECTED in tests/api/test_permission_table.py.")
     return EXPECTED[key]
 
 

@@ -17,6 +17,7 @@ import pytest
 from nodestate.client import NOW, Client, Reading, SyncClient
 from nodestate.client.sync import LoopThread
 from nodestate.errors import ResponseError
+from tests.rows import assert_rows
 from tests.scripted_server import NODE_ID, Answer, node, scripted_server
 from tests.waiting import DEADLINE_S
 
@@ -53,7 +54,12 @@ def test_every_method_has_its_synchronous_face():
     assert isinstance(behind, Client)
     assert synchronous.keys() == asynchronous.keys()
     for name, part in asynchronous.items():
-        assert methods(synchronous[name]) == methods(part), name
+        assert_rows(
+            f"{type(synchronous[name]).__name__} in nodestate/client/sync.py",
+            methods(synchronous[name]),
+            f"{type(part).__name__} in nodestate/client/",
+            methods(part),
+        )
 
 
 def test_it_asks_and_returns_the_value(scripted):

@@ -61,6 +61,7 @@ from tests.fsm.entries import (
 )
 from tests.fsm.images import encode_state
 from tests.fsm.work import WorkLog, register_job
+from tests.rows import assert_rows
 
 NODE_EVENTS = (
     NodeRegistered,
@@ -334,10 +335,20 @@ def test_an_unknown_command_stops_the_server():
 def test_every_command_has_a_rule_but_registrations_and_restores():
     special = {RegisterNodes, *get_args(Restoring)}
 
-    assert machine.DECIDE.keys() == set(get_args(Command)) - special
+    assert_rows(
+        "the @decides functions in the modules that nodestate/fsm/machine.py imports",
+        machine.DECIDE,
+        "the union Command in nodestate/model/command.py",
+        set(get_args(Command)) - special,
+    )
 
 
 def test_every_event_is_written_to_a_table():
     """A restore has no table: it swaps all as one."""
-    assert machine.EVOLVE.keys() == {*get_args(Event)} - {StateRestored}
+    assert_rows(
+        "the @evolves functions in the modules that nodestate/fsm/machine.py imports",
+        machine.EVOLVE,
+        "the union Event in nodestate/model/event.py",
+        set(get_args(Event)) - {StateRestored},
+    )
     assert {event.table for event in machine.EVOLVE} == new_state().indexes.keys()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from itertools import count
 from pathlib import Path
+from typing import get_args
 
 import msgspec
 import pytest
@@ -16,9 +17,12 @@ from hypothesis import HealthCheck, Phase, find, given, settings, strategies as 
 from nodestate.fsm import machine
 from nodestate.fsm.state import EVALUATIONS, NODES
 from nodestate.model.command import (
+    AdmitAgents,
+    Command,
     MissExternalHeartbeats,
     RegisterNodes,
     ReportExternalNodes,
+    SetForeignIndex,
 )
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import NodeStatus
@@ -30,9 +34,10 @@ from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
 from tests.fsm.replay import digests
 from tests.fsm.saving import load, pieces_of, restoring, set_offset
+from tests.rows import assert_rows
 from tests.runner import sweeps
 from tests.steps import finish
-from tests.strategies import NOW_NS, registrations, sequences, versions
+from tests.strategies import NOW_NS, drawn_kinds, registrations, sequences, versions
 from tests.waiting import WORK_DEADLINE_S
 
 
@@ -144,7 +149,24 @@ def test_a_batch_does_what_its_registrations_do_one_by_one(version, applying, ba
     assert encode_state(state) == encode_state(other)
 
 
-# The strategies reach both kinds of node
+# The strategies reach every command about nodes, and both kinds of node
+
+NOT_DRAWN = {AdmitAgents, SetForeignIndex}
+"""Commands about nodes that only tests by example apply. Add no more."""
+
+
+def about_nodes(kinds):
+    return {kind for kind in kinds if kind.__struct_config__.tag.startswith("node")}
+
+
+def test_every_command_about_nodes_is_drawn():
+    assert_rows(
+        "commands() in tests/strategies.py",
+        about_nodes(drawn_kinds()),
+        "the union Command in nodestate/model/command.py",
+        about_nodes(get_args(Command)) - NOT_DRAWN,
+    )
+
 
 FIRST_FOUND = settings(
     max_examples=1000, derandomize=True, database=None, phases=[Phase.generate]

@@ -28,6 +28,7 @@ from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR
+from tests.rows import assert_rows
 
 DECODER = msgpack_decoder(c.Command)
 KEY = NodeKey("1" * 32)
@@ -226,7 +227,12 @@ def test_a_command_reads_back_by_its_tag(tag):
 
 
 def test_every_command_is_here():
-    assert {type(command) for command in COMMANDS.values()} == set(get_args(c.Command))
+    assert_rows(
+        "COMMANDS in tests/model/test_command.py",
+        map(type, COMMANDS.values()),
+        "the union Command in nodestate/model/command.py",
+        get_args(c.Command),
+    )
 
 
 def test_a_version_that_this_code_does_not_know_is_no_command():

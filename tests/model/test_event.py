@@ -32,6 +32,7 @@ from nodestate.model.silence import Silence
 from nodestate.model.variable import Lease, RootKey, Variable
 from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR, SOURCE
+from tests.rows import assert_rows
 
 JOB = Job(id="j", task_groups=(TaskGroup(name="g"),))
 ALLOCATION = Allocation(
@@ -131,4 +132,9 @@ def test_an_event_reads_back_by_its_tag(tag):
 
 
 def test_every_event_is_here():
-    assert {type(event) for event in EVENTS.values()} == set(get_args(e.Event))
+    assert_rows(
+        "EVENTS in tests/model/test_event.py",
+        map(type, EVENTS.values()),
+        "the union Event in nodestate/model/event.py",
+        get_args(e.Event),
+    )
