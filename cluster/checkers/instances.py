@@ -30,8 +30,10 @@ from nodestate.model.allocation import (
     StopReason,
     total_cpu,
 )
+from nodestate.model.holds import SHUTDOWN, hold_of
 from nodestate.model.job import JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NodeStatus
+from nodestate.model.node_rule import OWNER_PREFIX
 from nodestate.model.start_first import META_KEY
 
 ALONE: Final = "an instance with state or start_first = false never runs twice while its nodes answer"
@@ -65,6 +67,8 @@ class _Life:
     is_given_up: bool = False
     """Its job was stopped or scaled down while it was the instance's latest allocation."""
     is_shut_down: bool = False
+    is_wait_ended: bool = False
+    """A node rule's drain has ended the wait of its node's present shutdown."""
 
     @override
     def __str__(self) -> str:
@@ -130,6 +134,7 @@ class InstanceJudge:
                 if old.client_status != COMPLETE == new.client_status:
                     self._check_success(life)
             self._follow_node(life)
+            self._follow_shutdown(life)
         for *_, latest in self._instances.values():
             latest.is_given_up |= not self._is_wanted(latest)
         if is_restored:
@@ -170,6 +175,16 @@ class InstanceJudge:
                 life.away_since_s, life.away_until_s = now_s, math.inf
         else:
             life.away_until_s = min(life.away_until_s, now_s)
+
+    def _follow_shutdown(self, life: _Life) -> None:
+        """Remember a rule's drain until the shutdown is over, even if the drain is cancelled."""
+        node = life.host.node()
+        if node is None or hold_of(node, SHUTDOWN) is None:
+            life.is_wait_ended = False
+        elif any(
+            x.drain and x.owner.startswith(OWNER_PREFIX) for x in node.holds or ()
+        ):
+            life.is_wait_ended = True
 
     def _is_wanted(self, life: _Life) -> bool:
         one = life.record
@@ -240,6 +255,11 @@ class InstanceJudge:
         cases = self._state.rule_cases.values()
         if any(case.node_key == one.node_key and case.is_drained for case in cases):
             return  # a node rule drains as an operator does
+        if life.is_wait_ended:
+            self._judge.counts["sticky disks moved after a cancelled drain"] += (
+                life.group.ephemeral_disk.sticky and one.is_migrating
+            )
+            return
         has_data = life.group.ephemeral_disk.sticky and host.runs(one.id)
         if has_data and one.job_type is not JobType.SYSTEM and self._is_wanted(life):
             self._judge.count("sticky disks judged at a shutdown")

@@ -5,6 +5,7 @@ import json
 import signal
 from typing import Any, Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.checkers.fences import FENCED
@@ -36,7 +37,8 @@ from nodestate.agents.host.service import HostAgent
 from nodestate.agents.host.shutdown import ShutdownHold
 from nodestate.agents.host.task_runner import TaskRunner
 from nodestate.calls import lookups
-from nodestate.fsm import allocations, shutdowns, waits
+from nodestate.fsm import allocations, holds, shutdowns, waits
+from nodestate.model.holds import SHUTDOWN
 from nodestate.planning import numbers, reconciled, standings
 
 SILENCE_S: Final = 60
@@ -215,6 +217,15 @@ def forgets_whom_a_late_replacement_follows(*_: Any) -> Any:
 def moves_state_at_a_shutdown(patch: Patches) -> None:
     """A shutdown moves work with a sticky disk to a node that has room."""
     patch.put(shutdowns, "why_stateful", lambda _: "")
+
+
+@flaw(STICKY, AGENTS, 0)
+@instead_of(holds, "with_holds")
+def awaits_no_reboot_of_a_held_node(real: Any, node: Any, placed: Any) -> Any:
+    """Another owner's hold ends the wait for a reboot, even if the hold has no drain."""
+    if any(one.owner != SHUTDOWN for one in placed):
+        placed = [replace(one, wait=UNSET) for one in placed]
+    return real(node, placed)
 
 
 @flaw(SEEN, AGENTS, 0)

@@ -2,13 +2,15 @@
 
 import re
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.commands.run import play_one, play_seeds
+from cluster.flaws import is_shown
 from cluster.flaws.museum import read_directed
-from cluster.scenario import decode_scenario, encode_scenario
+from cluster.scenario import decode_scenario, encode_scenario, read_scenario
 from cluster.scenarios.generator import AGENTS, SILENCE, draw_scenario
 from cluster.workload.operations import (
     BreakDisk,
@@ -20,6 +22,7 @@ from cluster.workload.operations import (
 )
 from tests.runner import sweeps
 
+SCENARIO_FILES = Path(__file__).parent / "scenarios"
 SEEDS = range(1, 41)
 EFFECTS = {
     "agents ended by power_cut",
@@ -188,3 +191,21 @@ def test_a_failed_allocation_is_not_healthy_for_having_no_checks_any_more():
     )
 
     assert not play_one(replace(scenario, seed=12, operations=operations)).violations
+
+
+@pytest.mark.slow
+def test_a_cancelled_drain_of_a_rule_ends_the_wait_for_a_reboot():
+    name = "a-sticky-disk-moves-after-a-drain-is-cancelled-in-a-shutdown"
+
+    played = play_one(read_scenario(SCENARIO_FILES / f"{name}.toml"))
+
+    assert not played.violations
+    assert played.counts["sticky disks moved after a cancelled drain"] > 0
+
+
+@pytest.mark.slow
+def test_a_drain_of_a_rule_does_not_end_the_wait_for_a_later_reboot():
+    name = "a-node-reboots-after-a-rule-has-cancelled-its-drain"
+    scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
+
+    assert is_shown("moves_state_at_a_shutdown", scenario)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.instances import ALONE, STICKY
+from cluster.checkers.instances import ALONE
 from cluster.checkers.liveness import CALLED_OFF
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
@@ -159,7 +159,6 @@ def test_what_once_failed_does_not_fail_again(path):
 
 KNOWN_FAULTS = {
     "a-canary-starts-beside-its-own-version-after-a-purge": ALONE,
-    "a-sticky-disk-moves-after-a-drain-is-cancelled-in-a-shutdown": STICKY,
     "stopped-work-is-taken-back-after-a-rerun": CALLED_OFF,
 }
 """The promise that each scenario still breaks. After a mend, move the file up one folder."""
