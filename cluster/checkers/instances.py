@@ -58,6 +58,9 @@ class _Life:
     host: HostJudge
     placed_s: float
     is_canary: bool
+    """It was placed as a canary, and may have been promoted since."""
+    took_over_s: float = math.inf
+    """When it became, as a promoted canary, its instance's only live allocation."""
     away_since_s: float = math.inf
     away_until_s: float = -math.inf
     """When its node was last down, disconnected or purged; infinite while that lasts."""
@@ -69,6 +72,11 @@ class _Life:
     is_shut_down: bool = False
     is_wait_ended: bool = False
     """A node rule's drain has ended the wait of its node's present shutdown."""
+
+    @property
+    def is_promoted(self) -> bool:
+        status = self.record.deployment_status
+        return self.is_canary and not (status and status.canary)
 
     @override
     def __str__(self) -> str:
@@ -137,10 +145,18 @@ class InstanceJudge:
             self._follow_shutdown(life)
         for *_, latest in self._instances.values():
             latest.is_given_up |= not self._is_wanted(latest)
+        self._note_takeovers()
         if is_restored:
             self._note_disks()
         for *_, latest in self._restored.values():
             latest.is_given_up |= not self._is_wanted(latest)
+
+    def _note_takeovers(self) -> None:
+        for lives in self._instances.values():
+            live = [one for one in lives if not one.record.is_terminal]
+            if len(live) == 1 and live[0].is_promoted:
+                now_s = live[0].host.machine.loop.time()
+                live[0].took_over_s = min(live[0].took_over_s, now_s)
 
     def _note_disks(self) -> None:
         """Note what the sticky disks hold at a restore."""
@@ -344,17 +360,27 @@ class InstanceJudge:
             life.host.blame(ONCE, f"{life} starts, and {other} has done the work")
 
     def _check_disk(self, life: _Life, last: SimulatedRun) -> None:
-        """Check that a run finds what the instance's run before it has written."""
+        """Check that a run finds what the instance's run before it has written.
+
+        That run is found by name, so that a replacement that names no predecessor is judged too.
+        """
         before, folders = self._lives[last.allocation_id], life.host.machine.folders
         lives = self._instances[instance_of(life.record)]
         first, end = sorted((lives.index(before), lives.index(life)))
         chain = lives[first : end + 1]
+        is_placed_beside = life.placed_s < before.took_over_s
+        if life is not before and (linked := self._chain_from_canary(life)):
+            # The old version may have started after the canary, but its data is not owed.
+            chain, before = linked, linked[0]
+            if not (runs := before.host.runs(before.record.id)):
+                return
+            last = runs[-1]
+        elif life is not before and before.is_canary and is_placed_beside:
+            return  # the old version goes on, beside the canary or after its failure
         # No data moves between nodes, or to a canary, which runs beside the old version.
         if any(one.host is not life.host for one in chain):
             return
-        # The chain may replace a canary that was placed before the chain, and has outlived `before`.
-        replaced = [self._lives.get(x.record.previous_allocation) for x in chain[1:]]
-        if life is not before and any(x and x.is_canary for x in chain + replaced):
+        if life is not before and any(one.is_canary for one in (life, *chain[1:])):
             return
         # What follows a job's stop, a scale-down or finished work replaces nothing.
         if any(one.is_given_up or self._is_over(one) for one in chain[:-1]):
@@ -375,8 +401,22 @@ class InstanceJudge:
         self._judge.counts["sticky disks judged after a replacement"] += (
             life is not before
         )
+        self._judge.counts["sticky disks judged after a promotion"] += (
+            life is not before and before.is_canary
+        )
         if last not in folders.written[life.record.id]:
             life.host.blame(STICKY, f"{life} lacks the data of {before}")
+
+    def _chain_from_canary(self, life: _Life) -> list[_Life]:
+        """Return a canary and its successors up to `life`; nothing if one between has run."""
+        chain = [life]
+        while previous := self._lives.get(chain[0].record.previous_allocation):
+            chain.insert(0, previous)
+            if previous.is_canary:
+                return chain
+            if previous.host.runs(previous.record.id):
+                break
+        return []
 
     def _check_restored_disk(self, life: _Life) -> None:
         """Check that a run finds what the allocation in the snapshot had written."""

@@ -31,6 +31,7 @@ from nodestate.agents.host.drivers.interface import Exit
 from nodestate.agents.host.known_servers import FILE, KnownServers
 from nodestate.agents.host.lifecycle import health, inputs, steps
 from nodestate.agents.host.lifecycle.record import Now
+from nodestate.agents.host.lineage import Lineage
 from nodestate.agents.host.names.catalog import Catalog
 from nodestate.agents.host.recorder import Recorder
 from nodestate.agents.host.service import HostAgent
@@ -39,7 +40,7 @@ from nodestate.agents.host.task_runner import TaskRunner
 from nodestate.calls import lookups
 from nodestate.fsm import allocations, holds, shutdowns, waits
 from nodestate.model.holds import SHUTDOWN
-from nodestate.planning import numbers, reconciled, standings
+from nodestate.planning import numbers, plan, reconciled, standings
 
 SILENCE_S: Final = 60
 
@@ -211,6 +212,19 @@ def repeats_work_that_finished_as_it_was_moved(patch: Patches) -> None:
 def forgets_whom_a_late_replacement_follows(*_: Any) -> Any:
     """A replacement that had to wait for room has no predecessor."""
     yield
+
+
+@flaw(STICKY, AGENTS, 0)
+@instead_of(plan, "Placement")
+def names_no_predecessor(real: Any, **fields: Any) -> Any:
+    """A replacement does not say which allocation it replaces."""
+    return replace(real(**fields), previous_allocation="")
+
+
+@flaw(STICKY, AGENTS, 0)
+def takes_over_no_disk(patch: Patches) -> None:
+    """The agent leaves a sticky disk with the allocation that is replaced."""
+    patch.put(Lineage, "disk_sources", lambda *_: [])
 
 
 @flaw(STICKY, AGENTS, 0)

@@ -209,3 +209,19 @@ def test_a_drain_of_a_rule_does_not_end_the_wait_for_a_later_reboot():
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
 
     assert is_shown("moves_state_at_a_shutdown", scenario)
+
+
+@pytest.mark.slow
+def test_the_disk_of_a_promoted_canary_is_judged_at_its_replacement():
+    played = play_one(read_directed()["takes_over_no_disk"])
+
+    assert not played.violations
+    assert played.counts["sticky disks judged after a promotion"] == 1
+
+
+@pytest.mark.slow
+def test_a_canary_owes_its_disk_although_the_old_version_started_later():
+    name = "a-sticky-canary-is-placed-before-its-old-version-and-replaced"
+    scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
+
+    assert play_one(scenario).counts["sticky disks judged after a promotion"] == 1
