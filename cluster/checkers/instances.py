@@ -72,6 +72,8 @@ class _Life:
     is_shut_down: bool = False
     is_wait_ended: bool = False
     """A node rule's drain has ended the wait of its node's present shutdown."""
+    has_lost_to_copy: bool = False
+    """When a node returned, it was stopped in favour of another allocation of its instance."""
 
     @property
     def is_promoted(self) -> bool:
@@ -136,6 +138,7 @@ class InstanceJudge:
             elif new is None:
                 life.is_collected |= id_ in known_ids
             elif new is not old:
+                self._note_reconnect(life, old, known_ids)
                 self._check_ends(life)
                 self._check_loss(life, old)
                 self._check_reboot(life, old)
@@ -150,6 +153,19 @@ class InstanceJudge:
             self._note_disks()
         for *_, latest in self._restored.values():
             latest.is_given_up |= not self._is_wanted(latest)
+
+    def _note_reconnect(
+        self, life: _Life, old: Allocation, known_ids: set[str]
+    ) -> None:
+        """Note whether a loser has a winner. What is placed with the stop has won nothing."""
+        one, reason = life.record, StopReason.RECONNECTED
+        if one.was_stopped_for(reason) and not old.was_stopped_for(reason):
+            life.has_lost_to_copy = any(
+                instance_of(other) == instance_of(one)
+                and other.id in known_ids
+                and not other.was_stopped_for(reason)
+                for other in self._state.allocations_of(one.job_key)
+            )
 
     def _note_takeovers(self) -> None:
         for lives in self._instances.values():
@@ -287,16 +303,16 @@ class InstanceJudge:
         if not one.job_type.runs_to_completion:
             return
         self._judge.count("successes judged")
-        # As in Nomad: its job was stopped, updated or scaled down, or its time was up, or it
-        # lost to another copy of the instance when a node returned.
+        # As in Nomad: its job was stopped, updated or scaled down, or its time was up.
         is_called_off = one.desired_description in (
             StopReason.NOT_NEEDED,
             StopReason.UPDATING,
-            StopReason.RECONNECTED,
         )
         job = self._state.job(one.job_key)
         if is_called_off or not job or job.stop or one.client_description == TIMED_OUT:
             return
+        if one.was_stopped_for(StopReason.RECONNECTED) and life.has_lost_to_copy:
+            return  # the other copy does the work
         # It has never begun, because its predecessor has finished while it waited.
         is_spared = one.desired_description == StopReason.DONE_MEANWHILE
         if is_spared and not life.host.runs(one.id):

@@ -40,7 +40,7 @@ from nodestate.agents.host.task_runner import TaskRunner
 from nodestate.calls import lookups
 from nodestate.fsm import allocations, holds, shutdowns, waits
 from nodestate.model.holds import SHUTDOWN
-from nodestate.planning import numbers, plan, reconciled, standings
+from nodestate.planning import numbers, plan, reconcile, reconciled, standings
 
 SILENCE_S: Final = 60
 
@@ -198,6 +198,15 @@ def completes_what_a_drain_has_cut_short(patch: Patches) -> None:
 def drops_work_that_had_to_wait_for_room(patch: Patches) -> None:
     """Batch work that a drain has stopped runs again only if it finds room at once."""
     patch.put(standings, "_is_last_run", lambda *_: True)
+
+
+@flaw(DONE, AGENTS, 0)
+@instead_of(reconcile, "reconnect_losers")
+def lets_no_copy_win_a_reconnect(_real: Any, _group: Any, counted: Any, *_: Any) -> Any:
+    """Work that returns from a disconnect is stopped with its copies, even if it has none."""
+    yield
+    names = {x.name for x in counted if x.alloc_states and not x.is_unknown}
+    return [one for one in counted if one.name in names]
 
 
 @flaw(ONCE, AGENTS, 0)

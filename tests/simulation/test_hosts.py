@@ -225,3 +225,11 @@ def test_a_canary_owes_its_disk_although_the_old_version_started_later():
     scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
 
     assert play_one(scenario).counts["sticky disks judged after a promotion"] == 1
+
+
+@pytest.mark.slow
+def test_killed_batch_work_is_no_success_if_its_other_copy_has_lost_too():
+    name = "killed-copies-of-returned-batch-work-are-complete"
+    scenario = read_scenario(SCENARIO_FILES / f"{name}.toml")
+
+    assert is_shown("lets_no_copy_win_a_reconnect", scenario)
