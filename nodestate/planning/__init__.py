@@ -3,9 +3,10 @@
 `scheduling` takes an evaluation through its plans to its result, and `plan` builds each.
 `reconcile` compares a job with its allocations: `standings` says what has become of each,
 `rescheduling` when a failed one is replaced, and `numbers` which instances a group has;
-`reconciled` has the input and the result. `rollouts` limits how much changes at once,
-and `placement` chooses nodes, using `ranking`, `sampling`, `occupancy`, `ports` and
-`randomness`; `fleet` remembers what follows from node records.
+`reconciled` has the input and the result. `purges` says when a purged job's work has to go
+first. `rollouts` limits how much changes at once, and `placement` chooses nodes, using
+`ranking`, `sampling`, `occupancy`, `ports` and `randomness`; `fleet` remembers what follows
+from node records.
 A plan reads the state through one of `views`, and the job's allocations from its `roster`.
 `vacancies` tells when blocked evaluations may find room. `drains`, `deployments` and
 `garbage` serve the leader's other services; `job_diff` and `forecast` serve dry runs.

@@ -35,6 +35,7 @@ from nodestate.model.node import LegacyResources, NodeKey
 from nodestate.model.text import Timestamp
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.placement import Choice, NodeSelector, Selected, is_kept_waiting
+from nodestate.planning.purges import awaits_purge
 from nodestate.planning.randomness import SeededRandom
 from nodestate.planning.ranking import SearchRecord, spares_running
 from nodestate.planning.reconcile import reconcile_generic
@@ -207,11 +208,14 @@ def compute_plan(attempt: SchedulingAttempt) -> Steps[ComputedPlan]:
     if backlog is not None and backlog.goes_on(attempt.state, job):
         yield from builder.resume(backlog)
         return builder.build()
+    inputs = yield from builder.reconciler_input()
     if job is None or job.stop:
-        found = yield from reconcile_generic((yield from builder.reconciler_input()))
+        found = yield from reconcile_generic(inputs)
         yield from builder.take_stops(found)
+    elif awaits_purge(attempt.state, job):
+        found = yield from builder.stop_purged(job, inputs)
     else:
-        found = yield from builder.fill(job)
+        found = yield from builder.fill(job, inputs)
     yield from builder.add_follow_ups(found)
     return builder.build()
 
@@ -305,11 +309,34 @@ class _PlanBuilder:
             self.stops = alone[:STOPS_MAX]
             self._cut_off().stops += alone[STOPS_MAX:]
 
-    def fill(self, job: Job) -> Steps[Reconciled]:
+    def stop_purged(self, job: Job, inputs: ReconcilerInput) -> Steps[Reconciled]:
+        """Stop what a purged job has left, and leave the new job to the next plan.
+
+        In one plan with the new job's placements, a stop could be dropped or deferred, and the new
+        deployment would then keep that allocation. Only a dry run shows both at once.
+        """
+        left = yield from filtered(
+            lambda one: one.job_create_index != job.create_index, inputs.allocations
+        )
+        purge = yield from reconcile_generic(
+            inputs._replace(job=None, allocations=left)
+        )
+        yield from self.take_stops(purge)
+        if not self._attempt.is_whole:
+            self._cut_off()
+            return purge
+        own = yield from filtered(
+            lambda one: one.job_create_index == job.create_index, inputs.allocations
+        )
+        found = yield from self.fill(job, inputs._replace(allocations=own))
+        for name, changes in purge.changes.items():
+            found.changes_of(name).stopped += changes.stopped
+        return found
+
+    def fill(self, job: Job, inputs: ReconcilerInput) -> Steps[Reconciled]:
         """Reconcile the job, and add its stops, updates and placements."""
         attempt = self._attempt
         selector = yield from self._selector(job)
-        inputs = yield from self.reconciler_input()
         if job.type.runs_on_every_node:
             keys = self._roster.unserved(selector.ready_keys)
             if has_deployments(job, attempt.state.version):

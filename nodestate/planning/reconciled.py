@@ -365,6 +365,10 @@ class VersionComparer:
             and allocation.job_create_index == job.create_index
         )
 
+    def is_of_job(self, allocation: Allocation) -> bool:
+        """Say whether the allocation is of this job, and not of a purged job with its id."""
+        return allocation.job_create_index == self._job.create_index
+
     def needs_replacement(self, allocation: Allocation) -> bool:
         """Say whether the allocation's update is destructive; always, if its job was purged."""
         if allocation.job_create_index != self._job.create_index:

@@ -166,6 +166,7 @@ class Roster:
                 found = _steadiness_of(state, standing[0])
             elif (
                 group_name in self._paced
+                and versions.is_of_job(standing[0])  # a purged job's may all be stopped
                 and is_available(state, standing[0])
                 and versions.needs_replacement(standing[0])
                 and not any(map(versions.is_current, members))

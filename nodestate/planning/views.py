@@ -56,6 +56,11 @@ class JobView(State):
         open_ids = state.open_evaluations_by_job.group(key)
         self.evaluations = {id_: state.evaluations[id_] for id_ in open_ids}
         self._headcounts = {key: state.headcount(key)}
+        has_purged_work = any(
+            job is None or one.job_create_index != job.create_index
+            for one, _ in self._headcounts[key]
+        )
+        self._all_evaluations = state.evaluations_of(key) if has_purged_work else []
         is_system = job is not None and job.type is JobType.SYSTEM
         self._completed = state.completed_allocations_of(key) if is_system else []
         # Not through `state`: a restore gives it other tables, and leaves these as they are.
@@ -96,6 +101,11 @@ class JobView(State):
     @override
     def open_evaluations_of(self, key: JobKey) -> list[Evaluation]:
         return [self.evaluations[id_] for id_ in sorted(self.evaluations)]
+
+    @override
+    def evaluations_of(self, key: JobKey) -> list[Evaluation]:
+        """Return them if a purged job has left allocations; no other plan asks."""
+        return self._all_evaluations
 
     @override
     def headcount(self, key: JobKey) -> Headcount:

@@ -1,0 +1,40 @@
+"""Work that a purged job has left behind, when a new job with its id comes before any plan.
+
+Taken for an old version of the new job, such work would run on beside a canary until somebody
+promotes that canary. So the new job's first plan does what the purge's own plan would have done.
+"""
+
+from nodestate.fsm.state import State
+from nodestate.model.evaluation import EVAL_COMPLETE, Trigger
+from nodestate.model.job import Job
+
+
+def awaits_purge(state: State, job: Job) -> bool:
+    """Say whether allocations of a purged job are live, and no plan has followed the purge.
+
+    Nomad and older releases planned the new job as an update of such allocations, which may be
+    all that serves. They then stay until a deployment replaces them. That deployment may have
+    been garbage-collected, so the evaluations have to show that nothing was planned yet.
+    """
+    if job.type.runs_on_every_node or state.deployments_by_job.count(job.key):
+        return False
+    has_left_work = any(
+        one.job_create_index != job.create_index and not one.is_terminal
+        for one, _ in state.headcount(job.key)
+    )
+    if not has_left_work:
+        return False
+    evaluations = state.evaluations_of(job.key)
+    purged_at = max(
+        (
+            x.create_index
+            for x in evaluations
+            if x.triggered_by == Trigger.JOB_DEREGISTER
+        ),
+        default=None,
+    )
+    # The purge's own evaluation may be cancelled: the broker keeps only a job's newest.
+    return purged_at is not None and not any(
+        one.status == EVAL_COMPLETE and one.create_index >= purged_at
+        for one in evaluations
+    )
