@@ -602,7 +602,7 @@ class NodeSelector:
         fits, and is waited for during `PASSING_REASONS`: it has the data. The search passes
         over the other nodes for which `is_withheld` is true.
         """
-        if preferred is not None and self._may_stay_on(preferred):
+        if preferred is not None and self.may_stay_on(preferred):
             choice = yield from self.choose_on(group, preferred)
             if choice.selected is not None:
                 return choice
@@ -695,7 +695,8 @@ class NodeSelector:
             and fits_once_stopped(state.nodes[key], state.allocations_on(key))
         )
 
-    def _may_stay_on(self, key: NodeKey) -> bool:
+    def may_stay_on(self, key: NodeKey) -> bool:
+        """Say whether a replacement may be placed on its predecessor's node, if it fits there."""
         node = self._context.state.node(key)
         if node is None or node.is_silent:
             return False

@@ -592,17 +592,15 @@ class _PlanBuilder:
         failed = self._failed.get(request.group.name)
         is_withheld = self._returned.withheld_from(previous or request.lost_canary)
         if failed is not None and self._fails_likewise(request, is_withheld):
-            self._coalesce(request, failed)
+            if not (yield from self._update_on_own_node(selector, request)):
+                self._coalesce(request, failed)
             return
         if request.is_update and previous is not None:
             selector.stop(previous)
         selector = yield from self._selector_of(selector, request.old_job)
-        if outgoing := self._attempt.state.allocations.get(request.beside):
-            selector.pair(outgoing, outgoing.node_key)  # it is not in its copy's way
-        with selector.handing_over(previous):
-            choice = yield from _choose(selector, request, is_withheld)
-        if outgoing:
-            selector.pair(outgoing, choice.selected.key if choice.selected else None)
+        choice = yield from self._choose(
+            selector, request, request.node_key, is_withheld
+        )
         if choice.selected is not None:
             self._add(request, choice.selected, choice.metrics)
             return
@@ -625,6 +623,42 @@ class _PlanBuilder:
             self._coalesce(request, failed)
         else:
             self._failed[request.group.name] = choice.metrics
+
+    def _update_on_own_node(
+        self, selector: NodeSelector, request: PlacementRequest
+    ) -> Steps[bool]:
+        """Place an update in the room of its predecessor, which no other search has counted."""
+        previous = request.previous
+        if not request.is_update or previous is None:
+            return False
+        if not selector.may_stay_on(previous.node_key):
+            return False
+        selector.stop(previous)
+        choice = yield from self._choose(selector, request, previous.node_key)
+        if choice.selected is None:
+            selector.keep(previous)
+            return False
+        self._add(request, choice.selected, choice.metrics)
+        return True
+
+    def _choose(
+        self,
+        selector: NodeSelector,
+        request: PlacementRequest,
+        only_key: NodeKey | None,
+        is_withheld: IsWithheld | None = None,
+    ) -> Steps[Choice]:
+        """Choose a node for the request; with `only_key`, that node or none."""
+        if outgoing := self._attempt.state.allocations.get(request.beside):
+            selector.pair(outgoing, outgoing.node_key)  # it is not in its copy's way
+        with selector.handing_over(request.previous):
+            if only_key is None:
+                choice = yield from _search(selector, request, is_withheld)
+            else:
+                choice = yield from selector.choose_on(request.group, only_key)
+        if outgoing:
+            selector.pair(outgoing, choice.selected.key if choice.selected else None)
+        return choice
 
     def _fails_likewise(
         self, request: PlacementRequest, is_withheld: IsWithheld | None
@@ -779,11 +813,9 @@ class _PlanBuilder:
         )
 
 
-def _choose(
+def _search(
     selector: NodeSelector, request: PlacementRequest, is_withheld: IsWithheld | None
 ) -> Steps[Choice]:
-    if request.node_key is not None:
-        return (yield from selector.choose_on(request.group, request.node_key))
     previous = request.previous
     preferred = None
     penalised: frozenset[NodeKey] = frozenset()

@@ -11,8 +11,10 @@ import pytest
 from tests.planning.stories.scenes import SCENES
 from tests.planning.stories.search import Violation, distinct, replay, search
 
-LISTED = tomllib.loads((Path(__file__).parent / "stories/known.toml").read_text())
+STORIES = Path(__file__).parent / "stories"
+LISTED = tomllib.loads((STORIES / "known.toml").read_text())
 KNOWN = [Violation(**one) for one in LISTED.get("failure", ())]
+SETTLED = tomllib.loads((STORIES / "settled.toml").read_text())["story"]
 
 
 @pytest.mark.parametrize("name", SCENES)
@@ -30,6 +32,14 @@ def test_every_story_keeps_the_promises(name, extra_depth):
 
     if found:
         pytest.fail("\n".join(map(str, found)), pytrace=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settled", SETTLED, ids=lambda one: one["name"])
+def test_a_long_story_keeps_the_promises(settled):
+    _, found = replay(SCENES[settled["scene"]], settled["story"])
+
+    assert found is None, found
 
 
 @pytest.mark.slow
