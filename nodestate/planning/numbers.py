@@ -1,6 +1,8 @@
 """Which instances a group of a service or batch job has."""
 
 from collections.abc import Iterable
+from functools import cached_property
+from math import inf
 from operator import attrgetter
 
 from nodestate.fsm.ends import has_done_its_work
@@ -136,12 +138,13 @@ class Places:
             one.client_status == LOST
             and self._inputs.now_ns < self._inputs.stopped_at_ns(one)
         ):
-            if one.index >= _count_in(view.job_of(one), one):
+            if one.index >= _count_in(view.job_of(one), one.task_group):
                 return False  # this number had outlasted the scale-down
             if self._group.ephemeral_disk.sticky:
                 # A number that stayed without its update looks like one that was scaled away.
                 # To be safe, neither a stop nor a count of 0 ends the wait.
-                versions = [x for x in versions if not x.stop and _count_in(x, one)]
+                name = one.task_group
+                versions = [x for x in versions if not x.stop and _count_in(x, name)]
         return not _has_always_had(place, claim, versions)
 
     def _instance(self, claim: Allocation) -> Allocation:
@@ -153,13 +156,15 @@ class Places:
         one = self._instance(claim)
         if one.is_terminal or one.id in self._lost_ids:
             # An instance that ended before a scale-down must not take the place of one that
-            # has served since, whose disk and fence are what counts. The version alone does not
-            # tell while an update waits. The index of a stop is no help: a node's return raises it.
+            # has served since, whose disk and fence are what counts.
+            end_index = self._inputs.ran_until_index(one)
+            outlasted = [
+                x for x in self._scale_downs if x.job_modify_index <= end_index
+            ]
+            # A plan from before a scale-down may commit after it, so the version is surer.
+            is_behind = any(x.version > one.job_version for x in self._scale_downs)
             has_failed = one.client_status == FAILED and not one.is_server_terminal
-            has_just_ended = one.id in self._lost_ids or (
-                has_failed and one.modify_index > self._job.job_modify_index
-            )
-            return True, -one.job_version, not has_just_ended, has_failed
+            return True, is_behind, -len(outlasted), has_failed
         if not self._group.on_disconnect.replace:
             # A later scale-up would start a second copy of a stopped unknown instance.
             return False, one.is_migrating
@@ -170,6 +175,14 @@ class Places:
             one.is_unknown,
             one.is_migrating,
         )
+
+    @cached_property
+    def _scale_downs(self) -> list[Job]:
+        """Return the job versions that lowered the count, or whose predecessor is not kept."""
+        versions = self._inputs.view.versions_of(self._job.key)
+        own = [one for one in versions if one.create_index == self._job.create_index]
+        counts = {x.version: _count_in(x, self._group.name) for x in own}
+        return [x for x in own if counts[x.version] < counts.get(x.version - 1, inf)]
 
     def _winners_of_batch(
         self, claims: list[Allocation], taken: set[int], allocations: list[Allocation]
@@ -229,14 +242,14 @@ def _first_of_each_name(
 def _has_always_had(place: int, ended: Allocation, versions: Iterable[Job]) -> bool:
     """Say whether each version after the allocation's own has had this place, counted from 0."""
     return all(
-        not later.stop and place < _count_in(later, ended)
+        not later.stop and place < _count_in(later, ended.task_group)
         for later in versions
         if later.create_index == ended.job_create_index
         and later.version > ended.job_version
     )
 
 
-def _count_in(version: Job | None, one: Allocation) -> int:
-    """Return the count of the allocation's group in a version, 0 if there is no such group."""
-    group = version.group(one.task_group) if version else None
+def _count_in(version: Job | None, group_name: str) -> int:
+    """Return a group's count in a version, 0 if there is no such group."""
+    group = version.group(group_name) if version else None
     return group.count if group else 0

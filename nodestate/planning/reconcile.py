@@ -23,13 +23,13 @@ from nodestate.model.job import Job, TaskGroup
 from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.numbers import Places
 from nodestate.planning.reconciled import (
-    BY_CREATION,
     InPlace,
     PlacementRequest,
     Reconciled,
     ReconcilerInput,
     VersionComparer,
     by_number,
+    in_succession,
     lost_stop,
     stop,
     stop_all,
@@ -49,7 +49,7 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, orde
 
 def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     """Reconcile a service or batch job."""
-    allocations = yield from ordered(inputs.allocations, BY_CREATION)
+    allocations = yield from in_succession(inputs)
     found = Reconciled(stops=(yield from sweep_lost(inputs, allocations)))
     job = inputs.job
     if job is None or job.stop:

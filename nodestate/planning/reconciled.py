@@ -1,6 +1,7 @@
 """What goes into the reconciler, and what comes out: stops, updates and placements."""
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,9 +13,11 @@ from typing import Final, NamedTuple
 from nodestate.fsm.disconnects import (
     has_ended_early,
     is_in_doubt,
+    is_left_to_doubt,
     stopped_by_agent_at_ns,
 )
 from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
+from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     Allocation,
     StopReason,
@@ -76,7 +79,7 @@ class ReconcilerInput(NamedTuple):
     evaluation: Evaluation
     job: Job | None
     allocations: Sequence[Allocation]
-    view: WorkView
+    view: State
     now_ns: int
     reschedule_blocked_ids: frozenset[str] = frozenset()
     steady: Mapping[str, Steady] = MappingProxyType({})
@@ -116,6 +119,22 @@ class ReconcilerInput(NamedTuple):
     def stopped_at_ns(self, lost: Allocation) -> int:
         """Return when the agent must have stopped a lost allocation; 0 if it never will."""
         return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
+
+    def ran_until_index(self, one: Allocation) -> float:
+        """Return the last log index at which the allocation is known to have been an instance."""
+        if not (one.is_server_terminal or one.next_allocation):
+            return one.modify_index if one.is_terminal else math.inf
+        # A node's return writes its lost allocations again, and so hides when they were stopped.
+        silence = self.view.silences.get(one.node_key)
+        is_rewritten = (
+            silence is not None
+            and one.id not in silence.job_versions
+            and one.was_stopped_for(StopReason.NODE_DOWN)
+            and is_left_to_doubt(one, self.view.job_of(one))
+        )
+        if is_rewritten or not one.is_unreplaced:
+            return max(one.create_index, one.job_modify_index)
+        return one.alloc_modify_index
 
     def runs_beside_copy(self, marked: Allocation) -> bool:
         """Say whether the allocation is to keep running while its replacement starts.
@@ -229,7 +248,7 @@ class Reconciled:
     outgoing_ids: dict[str, str] = field(default_factory=dict)
     """Ids of outgoing allocations, by the id of the allocation whose replacement they await."""
     unreplaced: dict[str, Allocation] = field(default_factory=dict)
-    """By name, the newest allocation if it was moved or lost, and no node had room for it."""
+    """By name, the last allocation if it was moved or lost, and no node had room for it."""
 
     def tie_to_outgoing(self) -> Steps[None]:
         """Name in each request the outgoing allocation that is to wait for it."""
@@ -309,6 +328,22 @@ BY_CREATION: Final = attrgetter("create_index", "create_time", "id")
 def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
     """Return a few allocations in the order in which they were made."""
     return sorted(allocations, key=BY_CREATION)
+
+
+def in_succession(inputs: ReconcilerInput) -> Steps[list[Allocation]]:
+    """Order the allocations by creation, but the copies of a disconnected one by their ends.
+
+    The last of a name is then the instance, also if an original has outlasted its copy.
+    """
+    allocations = yield from ordered(inputs.allocations, BY_CREATION)
+    names = {
+        x.name for x in (yield from filtered(attrgetter("alloc_states"), allocations))
+    }
+
+    def turn(one: Allocation) -> float:
+        return inputs.ran_until_index(one) if one.name in names else one.create_index
+
+    return (yield from ordered(allocations, turn)) if names else allocations
 
 
 def sweep_lost(

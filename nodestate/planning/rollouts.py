@@ -64,6 +64,7 @@ from nodestate.planning.reconciled import (
     ReconcilerInput,
     Steadiness,
     VersionComparer,
+    in_succession,
     stop,
     stop_all,
 )
@@ -524,14 +525,14 @@ class Rollout:
                 not (is_canary(one) or one.has_given_way)
                 and one.job_create_index == self._job.create_index
             ),
-            (yield from ordered(self._inputs.allocations, BY_CREATION)),
+            (yield from in_succession(self._inputs)),
         )
-        newest = dict((yield from mapped(lambda one: (one.name, one), instances)))
+        last = dict((yield from mapped(lambda one: (one.name, one), instances)))
         repairs: list[PlacementRequest] = []
         for count, request in enumerate(placements, 1):
             if count % STEP_RECORDS == 0:
                 yield
-            previous = request.previous or newest.get(request.name)
+            previous = request.previous or last.get(request.name)
             if previous is None or (
                 previous.next_allocation and not previous.is_outgoing
             ):

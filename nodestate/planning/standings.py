@@ -37,7 +37,7 @@ class Classified:
 
     `kept` count as instances, including failed ones that are not rescheduled `now`. `ended`
     are stopped batch allocations that do not run again. `away` are unknown ones, which are
-    replaced without being stopped. `vacated` has, by name, the newest allocation if it
+    replaced without being stopped. `vacated` has, by name, the last allocation if it
     ended early or was left for its agent to stop. `retries_ns` are when the reschedule
     delays of unknown allocations end. Each of the `outgoing` has had a copy started first,
     which is the instance. `gaps` are the numbers of the instances that need a successor.
@@ -117,7 +117,7 @@ class Classified:
 
 
 def find_unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Allocation]]:
-    """Return the newest allocation of each name, if it was moved or lost and had no room."""
+    """Return the last allocation of each name, if it was moved or lost and had no room."""
     stopped = yield from filtered(attrgetter("desired_description"), allocations)
     if not (yield from filtered(attrgetter("is_unreplaced"), stopped)):
         return []
@@ -126,8 +126,8 @@ def find_unreplaced(job: Job, allocations: list[Allocation]) -> Steps[list[Alloc
         allocations,
     )
     own_names = yield from mapped(attrgetter("name"), own)
-    newest = dict(zip(own_names, own, strict=True))
-    return (yield from filtered(attrgetter("is_unreplaced"), list(newest.values())))
+    last = dict(zip(own_names, own, strict=True))
+    return (yield from filtered(attrgetter("is_unreplaced"), list(last.values())))
 
 
 def classify(

@@ -1,0 +1,155 @@
+"""Which of several allocations that have gone without a replacement is the instance."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.node import NodeStatus
+from nodestate.planning import roster
+from tests.planning.clusters import roomy
+from tests.planning.doubting import (
+    FENCED,
+    PATIENT,
+    STICKY,
+    job,
+    numbers,
+    running,
+    scale,
+    spread_over,
+)
+
+CANARY = {"Update": {"Canary": 1, "MaxParallel": 1}}
+
+
+@pytest.fixture(autouse=True, params=[0, 64], ids=["roster", "from scratch"])
+def _with_and_without_a_roster(request, monkeypatch):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", request.param)
+
+
+def drained(cluster, number):
+    return cluster.drain(number, -1).rest()
+
+
+def lost(cluster, number):
+    return cluster.lose(number).rest()
+
+
+def returned(cluster, number):
+    return cluster.set_status(number, NodeStatus.READY).hear(number).rest()
+
+
+def scale_down_and_update(cluster, **fields):
+    """No node has room, so the instance that is kept goes on in its old version."""
+    return cluster.register(job(user="new", **STICKY, **fields)).rest()
+
+
+def predecessors(cluster):
+    return [one.previous_allocation for one in cluster.instances()]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("second", [drained, lost])
+@pytest.mark.parametrize("first", [drained, lost])
+def test_a_number_that_still_ran_at_a_scale_down_wins(first, second):
+    cluster = spread_over(1, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    scale_down_and_update(first(cluster, 1))
+
+    second(cluster, 2).add(roomy(3)).rest()
+
+    assert predecessors(cluster) == [staying.id]
+
+
+@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+def test_of_numbers_that_ended_before_a_scale_down_the_lowest_wins(order):
+    cluster = spread_over(1, 1, **STICKY)
+    drained(cluster, order[0]).register(replace(cluster.job, priority=60)).rest()
+    drained(cluster, order[1])
+
+    scale(cluster, 1).add(roomy(3)).rest()
+
+    assert numbers(cluster) == [0]
+
+
+def test_a_number_that_was_scaled_away_does_not_come_back_with_its_node():
+    cluster = spread_over(1, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    drained(scale_down_and_update(lost(cluster, 1)), 2)
+
+    returned(cluster, 1).set_eligibility(1, "eligible").rest()
+
+    assert predecessors(cluster) == [staying.id]
+
+
+def test_the_loss_of_work_that_no_node_takes_back_is_dated_after_a_return_too():
+    cluster = spread_over(1, 1, **STICKY, Disconnect={"LostAfter": 0})
+    (staying,) = cluster.on(2)
+    scale_down_and_update(drained(cluster, 1), Disconnect={"LostAfter": 0})
+
+    returned(lost(cluster, 2), 2).set_eligibility(2, "eligible").rest()
+
+    assert predecessors(cluster) == [staying.id]
+
+
+def test_a_drain_after_a_return_is_dated():
+    cluster = returned(lost(spread_over(1, 1, **STICKY), 2), 2)
+    (staying,) = cluster.on(2)
+    scale_down_and_update(drained(cluster, 1))
+
+    drained(cluster, 2).add(roomy(3)).rest()
+
+    assert predecessors(cluster) == [staying.id]
+
+
+def test_a_number_that_was_lost_with_the_scale_down_does_not_end_the_fence_of_the_other():
+    cluster = spread_over(1, 1, **STICKY, **FENCED)
+    (staying,) = cluster.on(2)
+    scale(cluster.lose(1), 1).after(60)
+
+    lost(cluster, 2).add(roomy(3)).rest()
+
+    assert cluster.live() == []
+    assert predecessors(cluster.after(60)) == [staying.id]
+
+
+def test_a_scale_down_still_counts_when_its_version_is_no_longer_kept():
+    cluster = spread_over(1, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    scale_down_and_update(drained(cluster, 1))
+    for priority in range(51, 58):
+        cluster.register(replace(cluster.job, priority=priority)).rest()
+
+    drained(cluster, 2).add(roomy(3)).rest()
+
+    assert predecessors(cluster) == [staying.id]
+
+
+def original_and_copy(**fields):
+    """The original is unknown on node 1, and its copy runs on node 2."""
+    cluster = running(job(**STICKY, **PATIENT, **fields), 2)
+    (original,) = cluster.live()
+    (copy,) = lost(cluster, 1).after(60).on(2)
+    return cluster, original, copy
+
+
+@pytest.mark.parametrize("has_canary", [False, True])
+def test_a_returned_original_that_was_stopped_after_its_copy_is_the_instance(
+    has_canary,
+):
+    fields = CANARY if has_canary else {}
+    cluster, original, _ = original_and_copy(**fields)
+    returned(drained(cluster, 2), 1).report(original, client_status="running")
+    cluster.set_eligibility(1, "ineligible")
+    if has_canary:
+        cluster.register(job(user="new", **STICKY, **PATIENT, **fields)).rest()
+
+    drained(cluster, 1).set_eligibility(1, "eligible").rest()
+
+    assert predecessors(cluster) == [original.id]
+
+
+def test_an_original_that_never_returns_leaves_the_instance_to_its_copy():
+    cluster, _, copy = original_and_copy()
+
+    drained(cluster, 2).after(7200).set_eligibility(2, "eligible").rest()
+
+    assert predecessors(cluster) == [copy.id]
