@@ -117,7 +117,7 @@ def hurries_work_with_a_disconnect_block(real: Any, nodes: Any, old: Any) -> Any
 
 
 @flaw(WITH_ITS_DATA, SILENCE, 0)
-@instead_of(NodeSelector, "_may_stay_on")
+@instead_of(NodeSelector, "may_stay_on")
 def passes_over_an_initializing_node(real: Any, selector: Any, key: Any) -> Any:
     """Sticky work goes elsewhere while the node with its data is about to be ready."""
     nodes = selector._context.state.nodes
