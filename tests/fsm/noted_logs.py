@@ -10,7 +10,7 @@ from hashlib import sha256
 import msgspec
 import pytest
 
-from tests.fsm.recordings import Noting, body_of, pieces_of
+from tests.fsm.recordings import ApplyPlugin, body_of, pieces_of
 
 TEST_RECORDS_MAX = 200_000
 """A test's commands are noted until their states had this many records in all.
@@ -35,9 +35,10 @@ class NotedTest(msgspec.Struct, array_like=True):
     logs: list[NotedLog] = []
     over_limit: int = 0
     unwritable: int = 0
+    has_ended: bool = False
 
 
-class LogWriter(Noting):
+class LogWriter(ApplyPlugin):
     """A plugin of pytest that writes a `NotedTest` into a folder for each test.
 
     Files carry the logs, since the tests may run in the processes of `--workers`.
@@ -45,7 +46,7 @@ class LogWriter(Noting):
 
     def __init__(self, folder):
         self._folder = folder
-        self._begin("the import of the tests")
+        self._begin("before any test")
 
     def _begin(self, name):
         self._test = NotedTest(name)
@@ -91,9 +92,18 @@ class LogWriter(Noting):
     def noting(self, name):
         """Write down what is applied within the block, as the test with this name."""
         self._begin(name)
-        yield
         path = self._folder / sha256(name.encode()).hexdigest()
+        path.write_bytes(
+            msgspec.msgpack.encode(self._test)
+        )  # stays if the process crashes
+        yield
+        self._test.has_ended = True
         path.write_bytes(msgspec.msgpack.encode(self._test))
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection(self):
+        with self.noting("the import of the tests"):
+            return (yield)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item):

@@ -107,7 +107,7 @@ def record(bodies):
 # Noting what tests apply
 
 
-class Noting:
+class ApplyPlugin:
     """A plugin of pytest that passes each call of `machine.apply` through its own `apply`."""
 
     def pytest_configure(self, config):
@@ -138,7 +138,7 @@ def body_of(command, request):
 
 
 def run_tests(arguments, plugin):
-    """Run pytest in this process with a `Noting` plugin, and return its exit code."""
+    """Run pytest in this process with a `ApplyPlugin` plugin, and return its exit code."""
     options = ["-q", "--all"]
     options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
     return pytest.main([*options, *arguments], plugins=[plugin])
@@ -147,7 +147,7 @@ def run_tests(arguments, plugin):
 # Pinning a release
 
 
-class Collector(Noting):
+class Collector(ApplyPlugin):
     """Keeps the entries that each test applies to each state."""
 
     def __init__(self):

@@ -4,18 +4,20 @@ During an upgrade both apply one log, so a change without a version guard splits
 recordings cover only the branches that a release had; a new branch is reached by its author's
 test. So this program runs tests, and notes the commands that they apply. Both trees then apply
 each log at the last release's state version, and also at the test's own version if that is older.
-The outcome and the digests after each entry must be equal.
+The outcome and the digests after each entry must be equal. A test that fails is reported, but does
+not fail the comparison: `scripts/test` judges the tests.
 
-TESTS are arguments for pytest. By default they are `SOURCES` of `recordings.py`, with whole sweeps,
-but without the tests that use hypothesis or are marked `slow` or `release`.
+TESTS are arguments for pytest. By default they are `SOURCES` of `recordings.py`, each `sweep` test
+with all its inputs, but without the tests that use hypothesis or are marked `slow` or `release`.
 
 What it cannot see:
 
 - A branch that no chosen test reaches through `machine.apply` in the test's own process. A test
   that calls a `decide_*` function itself, or talks to a real server, gives no log.
 - A change to events alone, to watch keys, to `machine.check`, or to what only readers use.
-- A command that it leaves out, and counts. Once this tree has a newer state version than the
-  release, that includes the restore of a snapshot, unless the test saves it at the older version.
+- A command that it leaves out, and counts: in a very large or long test, on a state that no server
+  can have, or newer than the release. Once this tree has a newer state version than the release,
+  that includes the restore of a snapshot, unless the test saves it at the older version.
 - A branch that is reached only while the test has patched a constant or a function.
 """
 
@@ -60,8 +62,8 @@ IMPOSSIBLE = "with a state or a value that no server can have"
 TOO_NEW = "newer than the state version"
 
 
-class Sent(NamedTuple):
-    """A replay that the release was sent, and the test that it came from."""
+class LabelledReplay(NamedTuple):
+    """A replay for the release, with the test that it came from."""
 
     test: str
     replay: Replay
@@ -89,7 +91,7 @@ def at_version(pieces, version):
     return pieces_of(state)
 
 
-def as_proposed(state, body, version_max):
+def body_to_append(state, body, version_max):
     """Return the body that this tree's proposer would append, `None` if it refuses the command."""
     entry = decode_body(body)
     command = entry.command
@@ -112,10 +114,9 @@ def play(pieces, entries, version_max, left_out):
             left_out[IMPOSSIBLE] += 1
             continue
         try:
-            body = as_proposed(ours.state, noted, version_max)
-        except Exception:  # noqa: BLE001  a command that makes the dry run raise enters no log
-            left_out[IMPOSSIBLE] += 1
-            continue
+            body = body_to_append(ours.state, noted, version_max)
+        except Exception:  # noqa: BLE001  whatever this tree's dry run raises, an old leader appends
+            body = noted
         if body is None:
             left_out[TOO_NEW] += 1
             continue
@@ -125,7 +126,7 @@ def play(pieces, entries, version_max, left_out):
 
 
 def replays_of(tests, version_max, left_out):
-    """Yield a `Sent` for each distinct log and version; count in `left_out` what is in none."""
+    """Yield a `LabelledReplay` for each distinct log and version; count in `left_out` what is in none."""
     seen = set()
     for test in tests:
         left_out[OVER_LIMIT] += test.over_limit
@@ -141,13 +142,15 @@ def replays_of(tests, version_max, left_out):
                 left_out[IMPOSSIBLE] += len(log.entries)
                 continue
             for version in sorted({min(own, version_max) or version_max, version_max}):
-                is_as_noted = version == own == LATEST_VERSION
-                pieces = log.pieces if is_as_noted else at_version(log.pieces, version)
+                has_that_version = version == own == LATEST_VERSION
+                pieces = (
+                    log.pieces if has_that_version else at_version(log.pieces, version)
+                )
                 # Each command counts once: at the release's version.
                 counts = left_out if version == version_max else Counter()
                 replay = play(pieces, log.entries, version_max, counts)
                 if replay.entries:
-                    yield Sent(test.name, replay, version, own > version_max)
+                    yield LabelledReplay(test.name, replay, version, own > version_max)
 
 
 # The release's half
@@ -190,15 +193,21 @@ def describe(sent, difference, release):
         lines += [f"  the table `{name}` differs" for name in tables]
     if (ours.outcome, ours.error) != (theirs.outcome, theirs.error):
         for tree, effect in (("this tree", ours), (release.name, theirs)):
-            outcome = msgspec.msgpack.decode(effect.outcome) if effect.outcome else "ok"
-            told = f"raises {effect.error}" if effect.error else f"answers {outcome}"
+            if effect.error:
+                told = f"raises {effect.error}"
+            elif effect.outcome:
+                told = f"answers {msgspec.msgpack.decode(effect.outcome)}"
+            else:
+                told = "loads the snapshot"
             lines.append(f"  {tree} {told[:OUTCOME_CHARACTERS_MAX]}")
     return "\n".join(lines)
 
 
 def judge(tests, release, code):
     """Compare the tests' logs with the release's code; return whether all agree, and the report."""
-    left_out, failures = Counter(), {}
+    left_out = Counter()
+    failures = {}
+    unread = {}
     log_count = entry_count = 0
     replays = replays_of(tests, release.state_version, left_out)
     for sent, difference in compare(replays, code):
@@ -206,23 +215,27 @@ def judge(tests, release, code):
         if is_unread and sent.was_newer:
             # The newer rules may have stored a value that the release does not know.
             left_out[TOO_NEW] += len(sent.replay.entries)
+            unread[sent.test] = describe(sent, difference, release)
             continue
         log_count += 1
         entry_count += len(sent.replay.entries)
         if difference and sent.test not in failures:
             failures[sent.test] = describe(sent, difference, release)
+    if not log_count:
+        # No single value makes every snapshot unreadable: a table or a field lacks its `since`.
+        failures = unread
 
     lines = list(failures.values())[:FAILURES_SHOWN_MAX]
     lines.append(
-        f"Compared {log_count} logs with {entry_count} entries with {release.name}"
-        f" ({release.commit}), and left out {left_out.total()} commands."
+        f"Compared with {release.name} ({release.commit}). Logs: {log_count},"
+        f" entries: {entry_count}, commands left out: {left_out.total()}."
     )
     lines += [f"  {count} {reason}" for reason, count in left_out.items() if count]
     if failures:
         lines.append(
-            f"FAILED: the logs of {len(failures)} tests would split the replicas during an"
-            " upgrade. The change needs a guard: `state.version` around a new rule, or `since`"
-            ' on a new command or field. See "Keeping rolling upgrades safe" in'
+            f"FAILED: tests whose logs would split the replicas in an upgrade: {len(failures)}."
+            " The change needs a guard: `state.version` around a new rule, or `since` on a new"
+            ' command, field or table. See "Keeping rolling upgrades safe" in'
             " docs/CONTRIBUTING.md."
         )
     elif not log_count:
@@ -236,16 +249,21 @@ def check(arguments, scratch):
     if not unpack(release.commit, code):
         return False, (
             f"FAILED: nothing was compared, since this clone lacks the commit {release.commit}"
-            f" of {release.name}. Try `git fetch --unshallow`."
+            f" of {release.name}. Fetch the whole history, in a shallow clone with `--unshallow`."
         )
     notes.mkdir()
     options = ["--workers=2", "--tb=short", *(arguments or DEFAULT_TESTS)]
     ended = run_tests(options, LogWriter(notes))
     if ended not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         return False, "FAILED: no log was compared, since pytest did not run the tests."
-    is_same, report = judge(read_tests(notes), release, code)
+    tests = read_tests(notes)
+    if crashed := [one.name for one in tests if not one.has_ended]:
+        return (
+            False,
+            f"FAILED: the log of {crashed[0]} is lost, since its process ended.",
+        )
+    is_same, report = judge(tests, release, code)
     if ended == pytest.ExitCode.TESTS_FAILED:
-        # `scripts/test` judges the tests; this program judges the replicas.
         report = f"Tests failed: only what they applied until then counts.\n{report}"
     return is_same, report
 

@@ -47,7 +47,7 @@ class Fate(Enum):
     REPLACED = "replaces the stored value"  # by what a first write would store
     OTHER = "stores neither the old value nor that of a first write"
     REFUSED = "is refused if the value differs"
-    KEY = "finds the record by it"  # the only fate that is not tried
+    KEY = "finds the record by it"  # not tested: another key names another record
 
 
 KEPT, REPLACED, OTHER, REFUSED, KEY = Fate
@@ -166,8 +166,8 @@ def assert_owners(function, table, key, command, *, sent, exceptions, new_log=Lo
         fate = fate_of(name, sample)
         if fate is not wanted:
             faults.append(
-                f"{kind.__name__}.{name} must be {wanted.name}, because {reason}. "
-                f"But a second write {fate.value}. Change {function}; "
+                f"For {kind.__name__}.{name}, a second write {fate.value}. The rule is "
+                f"that it {wanted.value}, because {reason}. Change {function}; "
                 "or, if that is intended, this test's exceptions."
             )
     assert not faults, "\n".join(faults)

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from nodestate.fsm import machine
-from nodestate.model.command import RaiseVersion
+from nodestate.model.command import RaiseVersion, SetDrain
 from nodestate.model.versions import EXTERNAL_NODES_VERSION, LATEST_VERSION
 from tests.build import external_node, register_external
 from tests.fsm import replays
@@ -60,7 +60,7 @@ def test_equal_trees_pass_and_the_report_counts_their_logs(judge):
 
     assert is_same
     assert report == (
-        "Compared 2 logs with 3 entries with 9.9.9 (abc1234), and left out 0 commands."
+        "Compared with 9.9.9 (abc1234). Logs: 2, entries: 3, commands left out: 0."
     )
 
 
@@ -110,6 +110,35 @@ def test_an_exception_in_the_release_alone_is_a_difference(judge):
     assert "9.9.9 raises ZeroDivisionError" in report
 
 
+def test_an_exception_in_this_tree_at_the_releases_version_is_a_difference(
+    judge, monkeypatch
+):
+    def decide(state, *arguments, rule=machine.DECIDE[SetDrain]):
+        assert state.version == LATEST_VERSION
+        return rule(state, *arguments)
+
+    monkeypatch.setitem(machine.DECIDE, SetDrain, decide)
+
+    is_same, report = judge(
+        lambda: Log(register(), drain()), version=LATEST_VERSION - 1
+    )
+
+    assert not is_same
+    assert "this tree raises AssertionError" in report
+
+
+def test_a_release_that_loads_no_snapshot_asks_for_a_guard(judge):
+    changes = {"fsm/snapshot.py": "StateLoader.finish = lambda _: 1 / 0"}
+
+    is_same, report = judge(
+        lambda: Log(register()), changes=changes, version=LATEST_VERSION - 1
+    )
+
+    assert not is_same
+    assert "9.9.9 raises ZeroDivisionError" in report
+    assert "needs a guard" in report
+
+
 def test_a_guarded_rule_passes_and_a_newer_command_is_left_out(judge):
     version = EXTERNAL_NODES_VERSION - 1
 
@@ -123,7 +152,7 @@ def test_a_guarded_rule_passes_and_a_newer_command_is_left_out(judge):
     is_same, report = judge(story, changes=changes, version=version)
 
     assert is_same, report
-    assert "and left out 1 commands.\n  1 newer than the state version" in report
+    assert "commands left out: 1.\n  1 newer than the state version" in report
 
 
 def test_without_a_log_the_comparison_fails(judge):
@@ -142,16 +171,30 @@ def test_without_the_commit_the_comparison_fails(tmp_path, monkeypatch):
     assert "lacks the commit 0000000" in report
 
 
+IMPORTS = "import os\nfrom tests.fsm.entries import Log, register\n"
+
+
 @pytest.mark.parametrize(
-    ("tests", "code", "told"),
-    [("tests/fsm/test_purges.py", 0, "Compared"), ("tests/missing.py", 1, "no log")],
+    ("source", "code", "told"),
+    [
+        ("def test_it(): Log(register())", 0, "Logs: 1,"),
+        ("LOG = Log(register())\ndef test_it(): pass", 0, "Logs: 1,"),
+        ("def test_it(): Log(register())\ndef test_end(): os._exit(3)", 1, "is lost"),
+        (None, 1, "no log"),
+    ],
+    ids=["in a test", "at import", "a crashed test", "a missing file"],
 )
-def test_the_command_runs_the_named_tests(tmp_path, tests, code, told):
+def test_the_command_runs_the_named_tests(tmp_path, source, code, told):
     if not unpack(RELEASES[-1].commit, tmp_path / "release"):
         pytest.skip("needs a clone that has the last release")
+    path = tmp_path / "test_named.py"
+    options = []
+    if source is not None:
+        path.write_text(IMPORTS + source)
+        options = ["-c", ROOT / "pyproject.toml", "-p", "tests.conftest"]
 
     ran = subprocess.run(
-        [ROOT / ".ci/replays", tests],
+        [ROOT / ".ci/replays", *options, path],
         capture_output=True,
         text=True,
         check=False,
