@@ -110,8 +110,7 @@ class Places:
 
     def _needs_stop(self, loser: Allocation) -> bool:
         # A failed loser is stopped too, or it would take the next place that becomes free.
-        is_stopped = loser.is_server_terminal or loser.id in self._lost_ids
-        return not is_stopped and loser.client_status != COMPLETE
+        return not loser.is_server_terminal and loser.client_status != COMPLETE
 
     def _winners_of_service(self, claims: list[Allocation]) -> Steps[list[Allocation]]:
         first, second = yield from _first_of_each_name(claims)

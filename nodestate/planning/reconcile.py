@@ -18,7 +18,6 @@ from nodestate.model.allocation import (
     Allocation,
     StopReason,
 )
-from nodestate.model.evaluation import Stop
 from nodestate.model.job import Job, TaskGroup
 from nodestate.planning.disconnects import reconnect_losers
 from nodestate.planning.numbers import Places
@@ -31,7 +30,6 @@ from nodestate.planning.reconciled import (
     by_number,
     in_succession,
     lost_stop,
-    stop,
     stop_all,
     stop_or_lose,
     sweep_lost,
@@ -70,15 +68,14 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     for group in job.task_groups:
         sets = yield from classify(inputs, job, group, groups[group.name])
         yield from _follow_copies(inputs, sets, found, group)
-        found.stops += yield from mapped(lost_stop, sets.lost)
-        found.changes_of(group.name).stopped += len(sets.lost)
         yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
         left = yield from find_unreplaced(job, groups[group.name])
         found.unreplaced |= {one.name: one for one in left}
         places = Places(inputs, job, group, sets)
         losers = yield from places.assign(groups[group.name], left)
+        found.stops += yield from mapped(lost_stop, sets.lost)
         found.stops += yield from mapped(partial(stop_or_lose, inputs), losers)
-        found.changes_of(group.name).stopped += len(losers)
+        found.changes_of(group.name).stopped += len(sets.lost) + len(losers)
         alone = yield from sets.without_copy(inputs.view)
         yield from stop_all(inputs, alone, found)
         found.outgoing_ids |= {one.next_allocation: one.id for one in sets.outgoing}
@@ -118,16 +115,14 @@ def _stop_reconnect_losers(
     group: TaskGroup,
     versions: VersionComparer,
 ) -> Steps[None]:
-    def stopped(one: Allocation) -> Stop:
-        make_stop = lost_stop if not one.is_terminal and inputs.is_gone(one) else stop
-        return make_stop(one, StopReason.RECONNECTED)
-
     losers = yield from reconnect_losers(
         group, sets.counted(), versions.needs_replacement
     )
     if losers:
         yield from sets.drop(losers)
-        found.stops += yield from mapped(stopped, losers)
+        found.stops += yield from mapped(
+            lambda one: stop_or_lose(inputs, one, StopReason.RECONNECTED), losers
+        )
         found.changes_of(group.name).stopped += len(losers)
 
 
@@ -246,15 +241,14 @@ def _place(
         if count % STEP_RECORDS == 0:
             yield
         request = PlacementRequest(marked.name, group, marked)
-        is_gone = inputs.is_gone(marked)
         if inputs.runs_beside_copy(marked):
             found.outgoing_ids[marked.id] = marked.id
         elif inputs.needs_room_to_move(marked):
+            is_gone = inputs.is_gone(marked)
             reason = StopReason.NODE_DOWN if is_gone else StopReason.MIGRATING
             request = request._replace(stop_reason=reason, is_update=True)
         else:
-            make_stop = lost_stop if is_gone else stop
-            found.stops.append(make_stop(marked, StopReason.MIGRATING))
+            found.stops.append(stop_or_lose(inputs, marked, StopReason.MIGRATING))
         found.placements.append(request)
     changes.migrated += len(sets.migrating)
 

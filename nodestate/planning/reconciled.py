@@ -305,14 +305,12 @@ def previous_ids(requests: Sequence[PlacementRequest]) -> Steps[set[str]]:
     return set((yield from mapped(attrgetter("previous.id"), replacing)))
 
 
-def lost_stop(
-    allocation: Allocation, reason: StopReason = StopReason.NODE_DOWN
-) -> Stop:
+def lost_stop(allocation: Allocation, reason: str = "") -> Stop:
     """Return the stop of an allocation whose node will never report it."""
     return Stop(
         id=allocation.id,
         node_key=allocation.node_key,
-        description=str(reason),
+        description=str(reason or StopReason.NODE_DOWN),
         is_lost=True,
     )
 
@@ -351,23 +349,13 @@ def sweep_lost(
 ) -> Steps[list[Stop]]:
     """Mark allocations as lost that were still stopping when their node went down.
 
-    An allocation that a scale-down stopped keeps that reason. With the usual reason it would
-    count as still wanted, and come back in its old version if the count rises while there are
-    canaries. An allocation that was stopped in favour of another of its name keeps its reason
-    too, or the reconciler would mistake it for the instance.
+    Each keeps its reason. `NODE_DOWN` means that the instance is still wanted: work that was
+    called off would get a replacement, or be taken back when its node returns.
     """
-    is_job_wanted = inputs.job is not None and not inputs.job.stop
-
-    def lost(one: Allocation) -> Stop:
-        is_surplus = is_job_wanted and one.was_stopped_for(StopReason.NOT_NEEDED)
-        if is_surplus or one.has_given_way:
-            return lost_stop(one, StopReason(one.desired_description))
-        return lost_stop(one)
-
     swept = yield from filtered(
         lambda one: one.is_stopping and inputs.is_gone(one), allocations
     )
-    return (yield from mapped(lost, swept))
+    return (yield from mapped(lambda x: lost_stop(x, x.desired_description), swept))
 
 
 def stop_all(
@@ -422,9 +410,9 @@ def stop_or_lose(
     allocation: Allocation,
     reason: StopReason = StopReason.NOT_NEEDED,
 ) -> Stop:
-    """Return a stop without replacement; as lost if the node is gone."""
+    """Return a stop for this reason, which also marks the allocation lost if its node is gone."""
     is_lost = not allocation.is_terminal and inputs.is_gone(allocation)
-    return lost_stop(allocation) if is_lost else stop(allocation, reason)
+    return lost_stop(allocation, reason) if is_lost else stop(allocation, reason)
 
 
 def by_number(allocation: Allocation) -> tuple[int, int, str]:

@@ -104,7 +104,7 @@ class Classified:
 
     def drop(self, allocations: Sequence[Allocation]) -> Steps[None]:
         ids = set((yield from mapped(attrgetter("id"), allocations)))
-        for members in (self.kept, self.migrating, self.now, self.away):
+        for members in (self.kept, self.migrating, self.now, self.away, self.lost):
             members[:] = yield from filtered(lambda one: one.id not in ids, members)
         self.vacated = {x.name: x for x in self.vacated.values() if x.id not in ids}
         self.later = yield from filtered(

@@ -43,8 +43,8 @@ def test_a_long_story_keeps_the_promises(settled):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("known", KNOWN, ids=lambda one: one.scene)
-def test_a_known_failure_still_occurs(known):
-    _, found = replay(SCENES[known.scene], known.story)
+def test_each_known_failure_still_occurs():
+    for known in KNOWN:
+        _, found = replay(SCENES[known.scene], known.story)
 
-    assert str(found) == str(known), f"remove this from known.toml:\n{known}"
+        assert str(found) == str(known), f"remove this from known.toml:\n{known}"

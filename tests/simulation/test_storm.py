@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.instances import ALONE
-from cluster.checkers.liveness import CALLED_OFF
 from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
 from cluster.checkers.verdicts import Result
@@ -157,19 +155,21 @@ def test_what_once_failed_does_not_fail_again(path):
     assert storm.play(read_scenario(path)).violations == ()
 
 
-KNOWN_FAULTS = {
-    "a-canary-starts-beside-its-own-version-after-a-purge": ALONE,
-    "stopped-work-is-taken-back-after-a-rerun": CALLED_OFF,
-}
-"""The promise that each scenario still breaks. After a mend, move the file up one folder."""
+KNOWN_FAULTS = {}
+"""By the name of a scenario in `scenarios/known`, the promise that it still breaks.
+
+After a mend, move the file up one folder.
+"""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", KNOWN_FAULTS)
-def test_a_known_fault_breaks_only_its_promise(name):
-    played = storm.play(read_scenario(SCENARIO_FILES / "known" / f"{name}.toml"))
+def test_each_known_fault_breaks_only_its_promise():
+    broken = {
+        path.stem: {one.promise for one in storm.play(read_scenario(path)).violations}
+        for path in SCENARIO_FILES.glob("known/*.toml")
+    }
 
-    assert {one.promise for one in played.violations} == {KNOWN_FAULTS[name]}
+    assert broken == {name: {promise} for name, promise in KNOWN_FAULTS.items()}
 
 
 # A simulated run is a history like any other

@@ -1,0 +1,100 @@
+"""An allocation that is both stopped and lost keeps the reason for its stop."""
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm.state import State
+from nodestate.model.allocation import StopReason
+from nodestate.model.node import NodeStatus
+from tests.planning.clusters import roomy
+from tests.planning.doubting import (
+    BATCH,
+    PATIENT,
+    STATELESS,
+    STICKY,
+    SYSTEM,
+    job,
+    running,
+    scale,
+    spread_over,
+)
+
+
+def fate(cluster, allocation):
+    stored = cluster.state.allocations[allocation.id]
+    return stored.client_status, stored.desired_description
+
+
+@pytest.mark.parametrize("is_stop_planned", [False, True])
+@pytest.mark.parametrize("fields", [STATELESS, BATCH, SYSTEM])
+def test_the_work_of_a_stopped_job_is_not_taken_back_after_a_run(
+    fields, is_stop_planned
+):
+    cluster = running(job(**fields), 1)
+    (stopped,) = cluster.live()
+    cluster.deregister()
+    if is_stop_planned:
+        cluster.lead()
+    cluster.lose(1).rest().register(job(**fields)).rest()
+    assert fate(cluster, stopped) == ("lost", StopReason.NOT_NEEDED)
+
+    cluster.set_status(1, NodeStatus.READY).hear(1).rest()
+
+    assert stopped.id not in {one.id for one in cluster.live()}
+
+
+def test_the_work_of_a_job_that_was_stopped_just_after_a_silence_is_not_needed():
+    cluster = running(job(), 1)
+    (stopped,) = cluster.live()
+
+    cluster.lose(1).deregister().rest()
+
+    assert fate(cluster, stopped) == ("lost", StopReason.NOT_NEEDED)
+
+
+@pytest.mark.parametrize("fields", [STATELESS, PATIENT, BATCH])
+def test_an_instance_that_is_lost_as_it_is_scaled_away_is_not_needed(fields):
+    cluster = spread_over(1, 1, **fields)
+    (surplus,) = cluster.on(2)
+
+    scale(cluster.lose(2), 1)
+
+    assert fate(cluster, surplus) == ("lost", StopReason.NOT_NEEDED)
+
+
+def test_a_number_that_is_lost_as_it_is_scaled_away_does_not_come_back():
+    cluster = spread_over(1, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    cluster.register(job(user="new", **STICKY)).lose(1).rest()
+
+    cluster.drain(2, -1).rest().add(roomy(3)).rest()
+
+    assert [one.previous_allocation for one in cluster.live()] == [staying.id]
+
+
+@pytest.mark.parametrize(
+    ("stored", "told"),
+    [
+        (StopReason.MIGRATING, StopReason.MIGRATING),
+        ("a text of another scheduler", "a text of another scheduler"),
+        ("", StopReason.NODE_DOWN),
+    ],
+)
+def test_an_allocation_that_is_lost_while_it_stops_keeps_any_reason(stored, told):
+    cluster = running(job(), 1)
+    (one,) = cluster.live()
+    stopping = replace(one, desired_status="stop", desired_description=str(stored))
+    cluster.state.put(State.allocations, stopping)
+
+    cluster.lose(1).lead()
+
+    assert fate(cluster, one) == ("lost", told)
+
+
+def test_an_instance_that_is_still_wanted_is_lost_for_its_node():
+    cluster = running(job(), 1)
+    (one,) = cluster.live()
+
+    cluster.lose(1).rest()
+
+    assert fate(cluster, one) == ("lost", StopReason.NODE_DOWN)
