@@ -139,7 +139,10 @@ def _update(
         if count % STEP_RECORDS == 0:
             yield
         if (
-            versions.is_current(allocation)
+            (
+                versions.is_current(allocation)
+                and allocation.id not in inputs.joining_ids
+            )
             or allocation.is_unknown
             or stays(inputs.view, allocation)
         ):

@@ -72,8 +72,9 @@ class ReconcilerInput(NamedTuple):
     """The reconciler's input: an evaluation, its job, and the allocations of all versions.
 
     `job` is `None` once it is purged. `reschedule_blocked_ids` are failed allocations
-    that their deployment keeps from being rescheduled. `allocations` come in any order,
-    and lack those of the `steady` instances.
+    that their deployment keeps from being rescheduled. `joining_ids` need an update in place
+    even if they are current, to join their instance's deployment. `allocations` come in any
+    order, and lack those of the `steady` instances.
     """
 
     evaluation: Evaluation
@@ -82,6 +83,7 @@ class ReconcilerInput(NamedTuple):
     view: State
     now_ns: int
     reschedule_blocked_ids: frozenset[str] = frozenset()
+    joining_ids: frozenset[str] = frozenset()
     steady: Mapping[str, Steady] = MappingProxyType({})
 
     def steady_in(self, group: TaskGroup) -> Steady:

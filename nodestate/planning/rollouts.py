@@ -180,8 +180,10 @@ class Rollout:
         """Return what the job's instances need, and what its canaries need."""
         allocations = self._inputs.allocations
         blocked = yield from filtered(self._blocks_reschedule, allocations)
+        joining = yield from self._copies_of_members()
         inputs = self._inputs = self._inputs._replace(
-            reschedule_blocked_ids=frozenset(one.id for one in blocked)
+            reschedule_blocked_ids=frozenset(one.id for one in blocked),
+            joining_ids=frozenset(one.id for one in joining),
         )
         superseded = yield from self._superseded()
         instances = yield from filtered(
@@ -195,6 +197,27 @@ class Rollout:
         if canaries := (yield from filtered(is_canary, allocations)):
             yield from self._reconcile_canaries(canaries, found)
         return found
+
+    def _copies_of_members(self) -> Steps[list[Allocation]]:
+        """Return the allocations outside the active deployment whose instance takes part in it.
+
+        After a disconnect such a copy may be the one that goes on, and the deployment would
+        otherwise wait for the stopped member until its deadline.
+        """
+        deployment, allocations = self._stored, self._inputs.allocations
+        if deployment is None or not deployment.is_active:
+            return []
+        members = yield from filtered(
+            lambda one: one.deployment_id == deployment.id and not is_canary(one),
+            allocations,
+        )
+        names = {one.name for one in members}
+        return (
+            yield from filtered(
+                lambda one: one.deployment_id != deployment.id and one.name in names,
+                allocations,
+            )
+        )
 
     def _superseded(self) -> Steps[dict[str, Allocation]]:
         """Return by id what is left over where a promoted canary shares its name.

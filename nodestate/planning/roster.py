@@ -163,7 +163,8 @@ class Roster:
         found = Steadiness.OPEN
         if len(standing) == 1 and _is_instance(standing[0]):
             if versions.is_current(standing[0]):
-                found = _steadiness_of(state, standing[0])
+                if len(members) == 1 or not _has_to_join(state, standing[0], members):
+                    found = _steadiness_of(state, standing[0])
             elif (
                 group_name in self._paced
                 and versions.is_of_job(standing[0])  # a purged job's may all be stopped
@@ -302,6 +303,14 @@ def _is_instance(allocation: Allocation) -> bool:
         or allocation.next_allocation
         or is_canary(allocation)
         or allocation.job_type.runs_on_every_node
+    )
+
+
+def _has_to_join(state: State, one: Allocation, members: list[Allocation]) -> bool:
+    """Say whether another allocation of the slot is in an active deployment that lacks `one`."""
+    ids = {other.deployment_id for other in members} - {one.deployment_id}
+    return any(
+        state.deployments[id_].is_active for id_ in ids & state.deployments.keys()
     )
 
 

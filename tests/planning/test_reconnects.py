@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.model.command import PromoteDeployment
+from nodestate.planning import roster
 from tests.planning.clusters import roomy
 from tests.planning.doubting import PATIENT, STICKY, job, running, spread_over
 from tests.planning.rolling import home
@@ -54,3 +55,29 @@ def test_a_second_deployment_waits_only_for_outdated_instances():
 
     assert cluster.deployment.id != first.id
     assert cluster.deployment.status == "successful"
+
+
+@pytest.mark.parametrize("roster_min", [0, 64], ids=["roster", "from scratch"])
+@pytest.mark.parametrize("original", ["returns", "stays away", "is purged"])
+def test_an_instance_stays_in_its_deployment_if_its_copy_goes_on(
+    original, roster_min, monkeypatch
+):
+    monkeypatch.setattr(roster, "ROSTER_ALLOCATIONS_MIN", roster_min)
+    block = {**PATIENT["Disconnect"], "Reconcile": "keep_replacement"}
+    cluster = running(job(Disconnect=block), 2).lose(1).rest().after(60)
+    (copy,) = cluster.on(2)
+    cluster.set_eligibility(1, "ineligible").set_eligibility(2, "ineligible")
+    cluster.register(replace(cluster.job, priority=60)).rest().lose(2).after(120)
+    # The original returns, and is updated in place by a second deployment of this version.
+    second = cluster.back(1).lead().deployment
+    assert second.is_active
+    cluster.lose(1).lead()
+    if original == "returns":
+        cluster.back(1)
+    elif original == "is purged":
+        cluster.purge(1)
+
+    cluster.back(2).rest()
+
+    assert cluster.state.allocations[copy.id].deployment_id == second.id
+    assert cluster.state.deployments[second.id].status == "successful"
