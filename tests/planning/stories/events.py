@@ -83,6 +83,17 @@ def stop_and_run(world):
         yield "the job is stopped", methodcaller("deregister")
 
 
+def purge_and_run(_):
+    yield "the job is purged and run again", _purge_and_run
+
+
+def _purge_and_run(world):
+    count = world.count
+    revision = revision_of(world.job)
+    world.deregister(is_purge=True).submit(count=count, revision=revision, priority=50)
+    world.referee.instances.clear()
+
+
 # Nodes
 
 

@@ -7,9 +7,14 @@ rule of `planning/` or `fsm/`: a wrong rule would then judge itself.
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from nodestate.model.allocation import StopReason
 from nodestate.model.command import EvaluateJob
 from tests.planning.rolling import home
 from tests.planning.stories.world import Task, is_canary, label, revision_of
+from tests.planning.works import SECOND_NS
+
+RETURN_WAIT_S = 30
+"""For so long, a node that has returned gets no work of other silent nodes."""
 
 
 class Promise(StrEnum):
@@ -21,6 +26,7 @@ class Promise(StrEnum):
     STAYS_AWAY = "a number that was scaled away stays away"
     DISK = "a sticky instance finds its disk"
     AT_REST = "planning again at rest changes nothing"
+    PURGED = "a purged job's work ends"
     CANARY = "a promoted canary stays"
     DEPLOYED = "a deployment succeeds if all is healthy"
 
@@ -79,6 +85,8 @@ class Referee:
             # A new version of a batch job runs work that had ended again, with an empty disk.
             is_rerun = world.scene.is_batch and old.job_version < new.job_version
             if is_rerun and world.tasks[old.id] is Task.FAILED:
+                continue
+            if _was_scaled_away_and_back(world, old):
                 continue
             if home(old) == home(new) and old is not previous:
                 raise BrokenPromiseError(
@@ -161,6 +169,14 @@ class Referee:
                 raise BrokenPromiseError(Promise.CANARY, f"{label(one)} is stopped")
 
 
+def _was_scaled_away_and_back(world, old):
+    """An instance that was stopped for its low rank is a new one after a scale-up."""
+    versions = world.state.job_versions.values()
+    counts = [x.task_groups[0].count for x in versions if x.version > old.job_version]
+    is_scaled_up = min(counts, default=world.count) < world.count
+    return is_scaled_up and old.desired_description == StopReason.NOT_NEEDED
+
+
 def _may_overlap(world, old):
     """Nothing waits for a silent node, and a stateless service waits for no lost allocation.
 
@@ -177,13 +193,17 @@ def _may_overlap(world, old):
 
 def check_rest(world):
     """Judge a world at rest, and what becomes of a copy if nothing more goes wrong."""
+    _check_purged_work(world)
     _check_surplus(world)
     future = world.fork()
     future.ask(EvaluateJob)
     before, after = _orders(world), _orders(future.settle())
-    if changed := [
-        label(x) for x in future.allocations() if before.get(x.id) != after.get(x.id)
-    ]:
+    changed = [
+        label(one)
+        for one in future.allocations()
+        if before.get(one.id) != after.get(one.id) and not _comes_by_itself(world, one)
+    ]
+    if changed:
         raise BrokenPromiseError(
             Promise.AT_REST, f"job eval changes {', '.join(changed)}"
         )
@@ -196,10 +216,28 @@ def check_rest(world):
         _check_deployment(world)
 
 
+def _comes_by_itself(world, new):
+    """The purge of a silent node need not end its work's wait for a node that has just returned."""
+    lost = world.state.allocations.get(new.previous_allocation)
+    silence = world.state.silences.get(new.node_key)
+    is_placed = new.id in world.state.allocations
+    if is_placed or not (lost and silence) or world.node(home(lost)) is not None:
+        return False
+    wait_s = RETURN_WAIT_S - (world.now_ns - silence.returned_ns) // SECOND_NS
+    later = world.fork().pass_time(wait_s).rest()
+    return wait_s > 0 and later.state.allocations[lost.id].next_allocation != ""
+
+
 def _orders(world):
     return {
         one.id: (one.desired_status, one.job_version) for one in world.allocations()
     }
+
+
+def _check_purged_work(world):
+    for one in world.live():
+        if one.job_create_index != world.job.create_index:
+            raise BrokenPromiseError(Promise.PURGED, f"{label(one)} is still wanted")
 
 
 def _check_surplus(world):
@@ -239,7 +277,11 @@ def _awaits_operator(world):
     if world.deployment.status == "failed":
         return True
     present = _numbers(_serving(world)) | _excused_numbers(world)
-    lacks_only_new = world.referee.instances.keys() <= present
+    lacks_only_new = all(
+        _was_scaled_away_and_back(world, world.state.allocations[id_])
+        for number in world.referee.instances.keys() - present
+        for id_ in world.referee.instances[number]
+    )
     return group.desired_canaries > 0 and not group.promoted and lacks_only_new
 
 
@@ -266,7 +308,12 @@ def _excused_numbers(world):
 
 
 def _awaits_boot(world, one):
-    """Work with state waits for a node that has shut down, until the hold or a drain ends that."""
+    """Work with state waits for a node that has shut down, until the hold or a drain ends that.
+
+    Batch work that has failed does not wait.
+    """
+    if world.scene.is_batch and one.client_status == "failed":
+        return False
     node = world.node(home(one))
     is_awaited = node is not None and any(hold.wait for hold in node.holds or ())
     return world.scene.is_sticky and is_awaited and not one.is_migrating

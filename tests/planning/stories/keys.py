@@ -72,6 +72,7 @@ def _of_node(world, number, places):
 def _of_allocation(world, one, places, job_indexes):
     return (
         (one.name, one.node_name, one.job_version, world.tasks.get(one.id)),
+        one.job_create_index == world.job.create_index,
         (one.desired_status, one.desired_description, one.desired_transition),
         (one.client_status, one.is_healthy, is_canary(one)),
         (bool(one.waits_for), bool(one.followup_eval_id), bool(one.alloc_states)),

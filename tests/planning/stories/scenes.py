@@ -16,6 +16,7 @@ from tests.planning.stories.events import (
     minute,
     promote,
     purge,
+    purge_and_run,
     reboot,
     reopen,
     scale,
@@ -153,6 +154,13 @@ _SCENES = (
         rooms=(1, 1, 2),
         has_canary=True,
         may_disconnect=True,
+    ),
+    Scene(
+        "canary-purges",
+        (purge_and_run, update, promote, drain, silence, back),
+        depth=2,
+        has_canary=True,
+        has_races=True,
     ),
     Scene(
         "batch",
