@@ -139,7 +139,9 @@ def _job_type(sent: object) -> JobType:
 
 
 _NAME_SHOWN_MAX: Final = 64
-_TYPE_ERROR: Final = re.compile(r"Expected `(\w+)`, got `(\w+)` - at `\$(.*)`")
+_TYPE_ERROR: Final = re.compile(
+    r"Expected `(\w+)(?: \| null)?`, got `(\w+)` - at `\$(.*)`"
+)
 _KINDS: Final = {
     "array": "a list",
     "bool": "true or false",

@@ -14,6 +14,7 @@ from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
     Affinity,
     EphemeralDisk,
+    Job,
     JobType,
     LogConfig,
     MigrateStrategy,
@@ -25,6 +26,7 @@ from nodestate.model.job import (
     VolumeRequest,
 )
 from nodestate.model.node import NetworkResource
+from nodestate.model.text import IN_NANOSECONDS
 from nodestate.model.versions import without_newer_fields
 
 S = 1_000_000_000
@@ -263,6 +265,52 @@ def test_what_does_not_fit_is_named(fields, where):
         complete_job({**MINIMAL, **fields})
 
     assert where in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("group", "said"),
+    [
+        ({"ShutdownDelay": "5s"}, f"ShutdownDelay: found a string, expected an integer{IN_NANOSECONDS}"),
+        ({"MaxClientDisconnect": "5s"}, f"MaxClientDisconnect: found a string, expected an integer{IN_NANOSECONDS}"),
+        ({"Disconnect": {"StopOnClientAfter": "5s"}}, f"Disconnect.StopOnClientAfter: found a string, expected an integer{IN_NANOSECONDS}"),
+        ({"ShutdownDelay": 1.5}, "ShutdownDelay: found a number, expected an integer"),
+        ({"Migrate": True}, "Migrate: found true or false, expected an object"),
+        ({"Networks": [{"DNS": {"Servers": "a"}}]}, "Networks[0].DNS.Servers: found a string, expected a list"),
+    ],
+)  # fmt: skip
+def test_an_optional_field_of_the_wrong_type_gets_our_own_error(group, said):
+    with pytest.raises(RequestError) as caught:
+        complete_job({**MINIMAL, "TaskGroups": [group]})
+
+    assert str(caught.value) == f"Job.TaskGroups[0].{said}"
+
+
+def with_one_field(kind, value):
+    """Yield `value`, and for each field at any depth of `kind` a block with `value` there."""
+    yield value
+    for one in getattr(kind, "types", [kind]):
+        for field in getattr(one, "fields", ()):
+            for inner in with_one_field(field.type, value):
+                yield {field.encode_name: inner}
+        if hasattr(one, "item_type"):
+            yield from ([inner] for inner in with_one_field(one.item_type, value))
+        if hasattr(one, "value_type"):
+            yield from ({"a": inner} for inner in with_one_field(one.value_type, value))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value", ["5s", 5, 1.5, True, [None], {"a": 1}])
+def test_no_field_gets_the_type_error_of_msgspec(value):
+    _, *jobs = with_one_field(msgspec.inspect.type_info(Job), value)
+    errors = []
+    for job in jobs:
+        try:
+            complete_job(job)
+        except RequestError as error:
+            errors.append(str(error))
+
+    assert errors
+    assert [one for one in errors if "`" in one] == []
 
 
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
