@@ -27,7 +27,10 @@ def _run() -> int:
     gc.disable()  # imports make no garbage; `cli.main.loading` turns it on again
     try:
         from nodestate.cli.main import main as run  # noqa: PLC0415  Ctrl-C may come here
+        from nodestate.cli.streams import let_streams_wait  # noqa: PLC0415  as above
 
+        # Not in `run`: a program that calls it would lose what its own streams have buffered.
+        let_streams_wait()
         return run()
     except KeyboardInterrupt:
         return 130

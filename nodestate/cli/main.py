@@ -25,7 +25,6 @@ from nodestate.cli.session import (
     CommandError,
     Session,
 )
-from nodestate.cli.streams import let_streams_wait
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.resolving import ResolvingLoop
@@ -94,7 +93,6 @@ _UNQUOTED: Final = "…"
 def main(argv: Sequence[str] | None = None) -> int:
     if argv is None:
         restart_in_utf8()
-        let_streams_wait()
     arguments = list(sys.argv[1:] if argv is None else argv)
     open_streams()
     has_colour = sys.stdout.isatty() and wants_colour(os.environ, arguments)

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -165,11 +166,44 @@ async def test_a_full_disk_is_named_beside_another_error(api, run, monkeypatch):
 
 
 @pytest.mark.unforked
+def test_main_leaves_the_streams_of_its_caller_alone():
+    program = (
+        "import sys; from nodestate.cli.main import main\n"
+        "print(input()); before = sys.stdin, sys.stdout, sys.stderr\n"
+        "main(); print(input())\n"
+        "assert before == (sys.stdin, sys.stdout, sys.stderr)"
+    )
+
+    said = subprocess.check_output(
+        [sys.executable, "-c", program, "version"],
+        env=os.environ | {"PYTHONUNBUFFERED": ""},
+        input="first\nlast\n",
+        text=True,
+        timeout=DEADLINE_S,
+    )
+
+    assert said.startswith("first\nnodestate v")
+    assert said.endswith("\nlast\n")
+
+
+INSTALLED = Path(sys.executable).with_name("nodestate")
+
+
+@pytest.mark.unforked
+@pytest.mark.parametrize(
+    "start",
+    [f"run_path({str(INSTALLED)!r}", "run_module('nodestate'"],
+    ids=["installed", "module"],
+)
 @pytest.mark.parametrize("is_unbuffered", ["", "1"])
-def test_pipes_that_do_not_block_carry_everything(is_unbuffered):
+def test_pipes_that_do_not_block_carry_everything(is_unbuffered, start):
     """The program sets its streams up as each command does, and then copies its input."""
     content = b"x" * 900_000
-    program = "from nodestate.cli import main; import sys; main.main(); sys.stdout.buffer.write(sys.stdin.buffer.read(1 << 20)); sys.stdout.flush()"
+    program = (
+        "import contextlib, runpy, sys\n"
+        f"with contextlib.suppress(SystemExit): runpy.{start}, run_name='__main__')\n"
+        "sys.stdout.buffer.write(sys.stdin.buffer.read(1 << 20)); sys.stdout.flush()"
+    )
     (input_end, feeding), (draining, output_end) = os.pipe(), os.pipe()
     os.set_blocking(input_end, False)
     os.set_blocking(output_end, False)
