@@ -19,6 +19,8 @@ RUN python -m pip install --no-cache-dir -c constraints.txt --no-deps . \
  && mkdir -p /etc/nodestate /var/lib/nodestate \
  && chown 10001:10001 /etc/nodestate /var/lib/nodestate
 
+# With this, a server on loopback warns that nothing outside the container reaches it.
+ENV NODESTATE_IN_CONTAINER=1
 USER 10001:10001
 WORKDIR /tmp
 EXPOSE 4646 5646 6646

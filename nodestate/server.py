@@ -7,6 +7,7 @@ the data directory, replay, listen, serve until it is told to stop or a task fai
 import asyncio
 import errno
 import gc
+import os
 import signal
 import sys
 from collections.abc import Callable, Coroutine
@@ -25,7 +26,7 @@ from nodestate.calls.checkups import Checkups
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import Clock, IdSource, SystemClock, SystemIdSource
 from nodestate.config.backup_keys import warnings_about_backup_keys
-from nodestate.config.listening import warnings_about_loopback
+from nodestate.config.listening import warning_about_container, warnings_about_loopback
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import (
@@ -467,6 +468,8 @@ def run(
     _warn_if_open_to_all(config, logger)
     for warning in warnings_about_loopback(config):
         logger.warning("name resolves to loopback", advice=warning)
+    if warning := warning_about_container(config, os.environ):
+        logger.warning("out of reach in its container", advice=warning)
     for warning in warnings_about_backup_keys(config, settings):
         logger.warning("check the keys for backups", advice=warning)
     if settings is not None:

@@ -6,6 +6,7 @@ functions resolve names, and so block.
 """
 
 import socket
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
 from typing import Final
@@ -13,6 +14,12 @@ from typing import Final
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 
 DEBIANS_OWN_ADDRESS: Final = "127.0.1.1"
+CONTAINER_VARIABLE: Final = "NODESTATE_IN_CONTAINER"
+"""Set by the image. The process id cannot tell: under `docker run --init` it is not 1."""
+CLOSED_IN_CONTAINER: Final = (
+    "HTTP listens only on loopback, so nothing outside this container's network reaches it, "
+    "not even through a published port"
+)
 _CLOSED: Final = "which no other machine reaches: put its real address in /etc/hosts"
 _OPENED: Final = "so the server listens on all interfaces"
 
@@ -49,6 +56,22 @@ def warnings_about_loopback(config: ServerConfig) -> list[str]:
             text = f"{host} is {loopback} here, {result}"
             settings_by_text.setdefault(text, []).append(setting)
     return [f"{', '.join(names)}: {text}" for text, names in settings_by_text.items()]
+
+
+def warning_about_container(
+    config: ServerConfig, environment: Mapping[str, str]
+) -> str:
+    """Return a warning if HTTP listens on a container's loopback interface, else ""."""
+    if not environment.get(CONTAINER_VARIABLE):
+        return ""
+    host, port = listen_address(config, "http")
+    if not host or not resolves_to_loopback(host):
+        return ""
+    return f"{CLOSED_IN_CONTAINER}; to open it, give -http 0.0.0.0:{port}"
+
+
+def resolves_to_loopback(host: str) -> bool:
+    return is_loopback(host) or bool(_loopback_address(host))
 
 
 def _is_guarded(config: ServerConfig, setting: str) -> bool:

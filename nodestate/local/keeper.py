@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import aiohttp
 
 from nodestate.clock import SystemClock
+from nodestate.config.listening import CONTAINER_VARIABLE
 from nodestate.config.settings import split_address
 from nodestate.local.alarms import LogAlarms, with_plain_advice
 from nodestate.local.cluster import (
@@ -218,6 +219,8 @@ class Keeper:
 
 def _environment(files: ServerFiles, http_host: str | None) -> dict[str, str]:
     environment = {**os.environ, SWITCHES_VARIABLE: str(switches_path(files))}
+    # `up` warns for all servers. Each would advise `-http`, which `up` does not take.
+    environment.pop(CONTAINER_VARIABLE, None)
     # Not in the server's file: a directory that SIGKILL leaves behind must open no port.
     if http_host:
         environment[HTTP_VARIABLE] = f"{http_host}:{split_address(files.http)[1]}"

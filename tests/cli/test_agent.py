@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from itertools import takewhile
 from pathlib import Path
 
 import msgspec
@@ -60,6 +61,49 @@ def test_dev_says_that_it_ignores_the_address_in_the_environment(server):
     assert re.match(r"Warning: -dev ignores NODESTATE_HTTP.* -http", ran.err)
     assert agent_run("-dev", "-http=127.0.0.1:80", NODESTATE_HTTP="a:80").err == ""
     assert agent_run("-dev").err == ""
+
+
+@pytest.mark.parametrize("source", ["flag", "environment", "file"])
+@pytest.mark.parametrize(
+    ("host", "variable", "is_warned"),
+    [
+        ("127.0.0.1", "1", True),
+        ("localhost", "1", True),
+        ("[::1]", "1", True),
+        ("0.0.0.0", "1", False),
+        ("127.0.0.1", "", False),
+    ],
+)
+def test_a_check_says_that_a_container_hides_the_server(
+    tmp_path, source, host, variable, is_warned
+):
+    http, path = f"{host}:80", tmp_path / "s.toml"
+    path.write_text(f'http = "{http}"')
+    flags = {"flag": ["-dev", f"-http={http}"], "file": [f"-config={path}"]}
+    environment = {"NODESTATE_HTTP": http} if source == "environment" else {}
+
+    ran = agent_run(
+        "-check", *flags.get(source, []), NODESTATE_IN_CONTAINER=variable, **environment
+    )
+
+    assert (ran.code, "give -http 0.0.0.0:80" in ran.err) == (0, is_warned)
+
+
+@pytest.mark.slow
+def test_a_server_logs_that_its_container_hides_it():
+    with subprocess.Popen(
+        [sys.executable, "-m", "nodestate", "agent", "-dev", "-port", "0"],
+        env=os.environ | {"NODESTATE_IN_CONTAINER": "1"},
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=tied_group(),
+    ) as process:
+        try:
+            log = "".join(takewhile(lambda x: "http_address" not in x, process.stderr))
+        finally:
+            process.terminate()
+
+    assert re.search("nothing outside this container.* -http 0.0.0.0:", log)
 
 
 def test_file_environment_and_flags_in_that_order(server, tmp_path):

@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.config.sources import load_config
+from nodestate.local.cluster import write_configs
 from nodestate.local.keeper import Keeper
 from tests.cli.conftest import run_command
 
@@ -97,3 +98,62 @@ def test_without_the_flag_the_variable_holds_with_a_warning(up, started):
     assert [one.http for one in started] == ["0.0.0.0:4646"]
     assert "run commands on this machine" in ran.err
     assert "-bind" in ran.err
+
+
+CLOSED = "nothing outside this container"
+
+
+@pytest.mark.parametrize(
+    ("flags", "environment"),
+    [
+        ("-nodes=3", {}),
+        ("-bind 127.0.0.1", {}),
+        ("-servers=1", {"NODESTATE_HTTP": "[::1]:80"}),
+        ("-servers=1 -bind 127.0.0.1", {"NODESTATE_HTTP": "0.0.0.0:80"}),
+    ],
+)
+def test_servers_that_are_closed_in_a_container_say_so(up, flags, environment):
+    ran = up(flags, NODESTATE_IN_CONTAINER="1", **environment)
+
+    assert (ran.code, ran.err.count(CLOSED)) == (0, 1)
+    assert ran.err.endswith("give -bind 0.0.0.0\n")
+
+
+@pytest.mark.parametrize("flag", ["-node", "-data-dir=kept"])
+def test_the_advice_names_the_flag_that_keeps_the_ports_closed(up, flag):
+    ran = up(flag, NODESTATE_IN_CONTAINER="1")
+
+    assert f"-bind 0.0.0.0 in place of {flag.partition('=')[0]}\n" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("flags", "environment"),
+    [
+        ("-bind 0.0.0.0", {}),
+        ("-bind 0.0.0.0", {"NODESTATE_HTTP": "127.0.0.1:80"}),
+        ("-servers=1", {"NODESTATE_HTTP": "0.0.0.0:80"}),
+        ("", {"NODESTATE_IN_CONTAINER": ""}),
+    ],
+)
+def test_no_warning_if_reachable_or_in_no_container(up, flags, environment):
+    ran = up(flags, **{"NODESTATE_IN_CONTAINER": "1", **environment})
+
+    assert (ran.code, CLOSED in ran.err) == (0, False)
+
+
+def test_no_warning_if_a_file_opens_a_server(up, tmp_path):
+    *_, path = write_configs(tmp_path, 3, 4646, has_rpc=False)
+    path.write_text(f'http = "0.0.0.0:6646"\n{path.read_text()}')
+
+    ran = up("-data-dir=.", NODESTATE_IN_CONTAINER="1")
+
+    assert (ran.code, ran.err) == (0, "")
+
+
+def test_the_servers_of_up_do_not_advise_their_own_flag(up, monkeypatch):
+    processes = []
+    monkeypatch.setattr(Keeper, "run", lambda one: processes.extend(one._processes))
+
+    up("-servers=1", NODESTATE_IN_CONTAINER="1")
+
+    assert "NODESTATE_IN_CONTAINER" not in processes[0].environment

@@ -15,7 +15,7 @@ from nodestate.cli.flags import Flag, boolean, switch, under
 from nodestate.cli.main import loading
 from nodestate.cli.session import EXIT_OK, CommandError, Session, command
 from nodestate.config.backup_keys import warnings_about_backup_keys
-from nodestate.config.listening import warnings_about_loopback
+from nodestate.config.listening import warning_about_container, warnings_about_loopback
 from nodestate.config.settings import (
     SECRET_SETTINGS,
     SETTINGS,
@@ -130,6 +130,8 @@ def _check(session: Session, config: ServerConfig, path: Path | None = None) -> 
     contexts.http_context(config)
     contexts.rpc_context(config)
     warnings = contexts.warnings_about_names(config) + warnings_about_loopback(config)
+    if warning := warning_about_container(config, session.environment):
+        warnings.append(warning)
     if warning := warning_about_agents(config):
         warnings.append(warning)
     if advice := advice_if_open(config):

@@ -1,6 +1,7 @@
 """`up`: a cluster on this machine."""
 
 import tempfile
+import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -18,6 +19,11 @@ from nodestate.cli.session import (
     failing,
 )
 from nodestate.cli.terminal import bar, counted, shell_quoted
+from nodestate.config.listening import (
+    CLOSED_IN_CONTAINER,
+    CONTAINER_VARIABLE,
+    resolves_to_loopback,
+)
 from nodestate.local.cluster import (
     CONFIGS,
     PORT_STEP,
@@ -31,6 +37,7 @@ from nodestate.local.keeper import HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
+from nodestate.texts import read_text
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal
@@ -128,7 +135,7 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
         _check_same_cluster(session, cluster)
         if is_rehearsal(directory):
             guests = [adopted_nodes]
-        for warning in _warnings_about_listening(session):
+        for warning in _warnings_about_listening(session, cluster):
             outliving_reader(session.console.error)(f"Warning: {warning}")
         Keeper(cluster, guests, outlives_servers=True, http_host=args.bind).run()
 
@@ -171,7 +178,7 @@ def _check_bind(session: Session) -> None:
             )
 
 
-def _warnings_about_listening(session: Session) -> Iterator[str]:
+def _warnings_about_listening(session: Session, cluster: LocalCluster) -> Iterator[str]:
     args = session.args
     if args.bind == ALL_INTERFACES:
         yield (
@@ -187,6 +194,23 @@ def _warnings_about_listening(session: Session) -> Iterator[str]:
             f"{HTTP_VARIABLE} gives every server the address {address}. Without ACLs, whoever "
             f"reaches that address can {power}. Unset the variable, and use -port or -bind"
         )
+    if session.environment.get(CONTAINER_VARIABLE) and _is_closed(session, cluster):
+        unsafe = [f"-{x}" for x in _UNSAFE_FLAGS if vars(args)[x.replace("-", "_")]]
+        instead = f" in place of {' and '.join(unsafe)}" if unsafe else ""
+        yield f"{CLOSED_IN_CONTAINER}; to open it, give -bind {ALL_INTERFACES}{instead}"
+
+
+def _is_closed(session: Session, cluster: LocalCluster) -> bool:
+    """Say whether every server listens on loopback, by flag, environment or file."""
+    if session.args.bind:
+        return resolves_to_loopback(session.args.bind)
+    for files in cluster.servers:
+        in_file = tomllib.loads(read_text(files.config_path)).get("http", files.http)
+        address = session.environment.get(HTTP_VARIABLE) or str(in_file)
+        # Not `split_address`, which raises: the server says what is wrong with an address.
+        if not resolves_to_loopback(address.rpartition(":")[0].strip("[]")):
+            return False
+    return True
 
 
 def _check_rehearsal(session: Session, directory: Path) -> None:
