@@ -1,10 +1,10 @@
 """Joins the logs of a cluster's servers into rows, one for each index and term: `local log`."""
 
-import heapq
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
-from typing import Final
+from itertools import pairwise
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -35,6 +35,13 @@ _BY_WEIGHT: Final = (Word.APPLIED, Word.COMPACTED, Word.REPLACED, Word.STORED)
 """The first of these that any server has is the outcome of a row."""
 
 
+class LeftOut(NamedTuple):
+    """Rows that are not among the newest ones, but lie between two of them."""
+
+    row_count: int
+    first_index: int
+
+
 class Row(msgspec.Struct, frozen=True, kw_only=True):
     """One entry. `body` is `None` if it cannot be decoded; `subjects` name what it is about."""
 
@@ -45,6 +52,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     subjects: Sequence[str]
     events: Sequence[Event] = ()
     note: str = ""
+    left_out_before: LeftOut | None = None
 
 
 class _Committed:
@@ -96,6 +104,7 @@ class SideBySide:
         self._due: dict[EntryKey, StoredEntry] = {}
         self._due_at_s: dict[EntryKey, float] = {}
         self._open: dict[EntryKey, Row] = {}
+        self._left_out_before: dict[EntryKey, LeftOut] = {}
         # The committed entries up to here were taken, or are not wanted.
         self._done_index = 0
 
@@ -111,10 +120,7 @@ class SideBySide:
         """Read the logs, and choose the rows from `first_index` on, or else the newest ones."""
         found = self._read_logs()
         if first_index is None:
-            indexes = heapq.nlargest(newest_count, {one.index for one in found})
-            lowest = min(indexes, default=0)
-            newest = {one.key: one for one in found if one.index >= lowest}
-            self._due = dict(sorted(newest.items())[-newest_count:])
+            self._choose_newest({one.key: one for one in found}, newest_count)
         else:
             self._first_index = first_index
             self._due = {one.key: one for one in found if one.index >= first_index}
@@ -130,7 +136,7 @@ class SideBySide:
     def take_rows(self, now_s: float = math.inf) -> Iterator[Row]:
         """Yield the rows that are new, or have another outcome than when they were last taken."""
         for key in sorted(self._due):
-            words = {name: self._word(name, *key) for name in self._logs}
+            words = self._words(key)
             if self._due_at_s.get(key, now_s) > now_s and not _is_settled(words):
                 return  # the later rows wait too, to stay in the log's order
             entry = self._due.pop(key)
@@ -144,6 +150,41 @@ class SideBySide:
                 self._open[key] = row
             if shown is None or _outcome(shown.servers) != outcome:
                 yield row
+
+    def _choose_newest(self, found: dict[EntryKey, StoredEntry], count: int) -> None:
+        """Make `count` rows due: the newest applied ones, and the end of each term's tail.
+
+        A tail is what a leader wrote and nobody has applied. The highest indexes alone would not
+        do: a cut-off leader's tail may end thousands of entries beyond the log that counts.
+        """
+        keys = sorted(found)
+        applied_index = self._applied_index()
+        stored = {
+            entry.key
+            for log in self._logs.values()
+            for entry in log.entries
+            if not log.is_applied(entry)
+            and _outcome(self._words(entry.key)) is Word.STORED
+        }
+        applied = range(0)
+        tails: dict[int, range] = {}
+        for place, (index, term) in enumerate(keys):
+            if index > applied_index or (index, term) in stored:
+                first_place = tails[term].start if term in tails else place
+                tails[term] = range(first_place, place + 1)
+            else:
+                applied = range(place + 1)
+        # The spans take turns, each from its end, so a short span leaves its share to the others.
+        spans = [applied, *reversed(tails.values())]
+        turns = (one[-n] for n in range(1, count + 1) for one in spans if n <= len(one))
+        places = sorted(list(dict.fromkeys(turns))[:count])
+        self._due = {keys[place]: found[keys[place]] for place in places}
+        for place, next_place in pairwise(places):
+            if row_count := next_place - place - 1:
+                first_index, _ = keys[place + 1]
+                self._left_out_before[keys[next_place]] = LeftOut(
+                    row_count, first_index
+                )
 
     def _forget_done(self) -> None:
         """Free the applied entries before the first row that is still due."""
@@ -214,6 +255,9 @@ class SideBySide:
     def _applied_index(self) -> int:
         return max(log.applied_index for log in self._logs.values())
 
+    def _words(self, key: EntryKey) -> dict[str, Word]:
+        return {name: self._word(name, *key) for name in self._logs}
+
     def _word(self, name: str, index: int, term: int) -> Word:
         log = self._logs[name]
         entry = log.entry_at(index)
@@ -256,6 +300,7 @@ class SideBySide:
             subjects=subjects,
             events=replayed.events,
             note=replayed.note,
+            left_out_before=self._left_out_before.pop(entry.key, None),
         )
 
 

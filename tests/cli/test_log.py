@@ -119,6 +119,73 @@ async def test_the_newest_fifty_rows_are_shown(run_log):
     assert ran.err == ""
 
 
+async def with_a_lost_tail(count, last_lost, last_kept):
+    """Return servers of which the first has stored entries from 4 on that the others lack."""
+    servers = [Server(f"server{number}") for number in range(1, count + 1)]
+    for server in servers:
+        await server.apply(START)
+    await servers[0].store(logged(4, 2, *[LOST[0].body] * (last_lost - 3)))
+    for server in servers[1:]:
+        await server.apply(logged(4, 3, *[NOOP] * (last_kept - 3)))
+    return servers
+
+
+def places_of(ran):
+    return [(line["Index"], line["Term"]) for line in lines_of(ran)]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("is_healed", [False, True])
+@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.parametrize("last_lost", [200, 70, 3000])
+async def test_a_lost_tail_does_not_hide_the_newest_applied_entry(
+    run_log, count, last_lost, is_healed
+):
+    servers = await with_a_lost_tail(count, last_lost, 40)
+    if is_healed:
+        await servers[0].apply(logged(4, 3, *[NOOP] * 37))
+
+    table, as_json = run_log(servers), run_log(servers, "-json")
+
+    left_out = f"({last_lost - 65} rows are left out here; -from 41 shows them)"
+    places = places_of(as_json)
+    assert len(places) == 50
+    assert (places[24], places[-1]) == ((40, 3), (last_lost, 2))
+    assert (as_json.code, as_json.err) == (0, left_out + "\n")
+    assert (table.code, table.err, table.out.splitlines()[26]) == (0, "", left_out)
+
+
+async def test_a_stored_write_is_shown_though_the_others_are_far_ahead(run_log):
+    ran = run_log(await with_a_lost_tail(3, 5, 60), "-json")
+
+    assert places_of(ran)[:4] == [(4, 2), (4, 3), (5, 2), (14, 3)]
+    assert ran.err == "(9 rows are left out here; -from 5 shows them)\n"
+
+
+async def test_each_leaders_newest_stored_entry_is_shown(run_log):
+    servers = await with_a_lost_tail(3, 150, 10)
+    await servers[1].store(logged(11, 3, *[NOOP] * 70))
+    await servers[2].store(logged(11, 4, NOOP))
+
+    ran = run_log(servers, "-json")
+
+    assert {(10, 3), (11, 4), (80, 3), (150, 2)} < set(places_of(ran))
+    assert len(lines_of(ran)) == 50
+    assert "Warning" not in ran.err
+
+
+@pytest.mark.parametrize("applied_index", [0, 35, 59])
+async def test_a_short_tail_leaves_no_gap_in_the_newest_rows(run_log, applied_index):
+    server = Server()
+    await server.store(logged(1, 2, *[NOOP] * 60))
+    if applied_index:
+        server.mark(applied_index, 2)
+
+    ran = run_log([server], "-json")
+
+    assert (places_of(ran), ran.err) == ([(one, 2) for one in range(11, 61)], "")
+
+
 async def test_a_batch_is_one_row_and_a_note_stands_in_brackets(run_log):
     server = Server()
     await server.apply(START + logged(4, 2, register(2, 3, 4), close_node(9)))

@@ -201,7 +201,7 @@ async def test_without_a_first_index_the_newest_rows_are_shown():
 
     shown = {count: Watched(servers, None, count).rows for count in (2, 3)}
 
-    assert [(row.index, row.term) for row in shown[2]] == [(4, 3), (5, 3)]
+    assert [(row.index, row.term) for row in shown[2]] == [(4, 2), (5, 3)]
     assert [(row.index, row.term) for row in shown[3]] == [(4, 2), (4, 3), (5, 3)]
 
 
@@ -454,6 +454,21 @@ async def test_a_write_that_a_deposed_leader_stores_late_gets_its_row():
     await servers[0].store(LOST)
 
     assert watched.settled() == ["4/2 stored - - 00000000"]
+
+
+async def test_following_shows_new_writes_beneath_a_lost_tail_and_then_its_end():
+    servers = await cut_off()
+    await servers[0].store(logged(5, 2, *[NOOP] * 20))
+    watched = Watched(servers, None, 4)
+    for server in servers[1:]:
+        await server.apply(logged(6, 3, NOOP))
+    assert watched.settled() == ["6/3 - applied applied"]
+
+    await servers[0].apply(KEPT)
+
+    assert [row.split()[:2] for row in watched.settled()] == [
+        [f"{index}/2", "replaced"] for index in range(4, 25)
+    ]
 
 
 async def test_following_from_a_later_index_shows_nothing_before_it():

@@ -12,7 +12,7 @@ from nodestate.local.cluster import LocalCluster
 from nodestate.model.encoding import encode_json
 from nodestate.model.secrets import redacted
 from nodestate.replication.inspection import command_type, readable_command
-from nodestate.replication.log_rows import Row, SideBySide, Word
+from nodestate.replication.log_rows import LeftOut, Row, SideBySide, Word
 from nodestate.storage.read_only import ReadOnlyDirectory
 
 LINE_WIDTH: Final = 120
@@ -87,9 +87,11 @@ class _Printer:
         try:
             for row in rows:
                 is_behind_gap = row.index > (self._next_index or row.index)
-                if is_behind_gap or len(lines) == LINES_AT_ONCE:
+                if is_behind_gap or row.left_out_before or len(lines) == LINES_AT_ONCE:
                     self._write(lines)
-                if is_behind_gap:
+                if row.left_out_before:
+                    self._tell_left_out(row.left_out_before)
+                elif is_behind_gap:
                     self._console.error(
                         f"Warning: no server has the entries {self._next_index} to "
                         f"{row.index - 1} any more: they were compacted"
@@ -98,6 +100,17 @@ class _Printer:
                 lines.append(_as_json(row) if self._is_json else self._as_line(row))
         finally:
             self._write(lines)
+
+    def _tell_left_out(self, left_out: LeftOut) -> None:
+        count, index = left_out
+        if count == 1:
+            line = f"(1 row is left out here; -from {index} shows it)"
+        else:
+            line = f"({count} rows are left out here; -from {index} shows them)"
+        if self._is_json:
+            self._console.error(line)
+        else:
+            self._console.output(line)
 
     def _write(self, lines: list[str]) -> None:
         if text := "\n".join(lines):
