@@ -187,6 +187,11 @@ class StateLoader:
         self.saved_version = StateVersion()
         """The snapshot's record of its state version, with its indexes not capped."""
 
+    @property
+    def saved_index(self) -> int:
+        """Return the index of the state's last change, in the log of the cluster that saved it."""
+        return 0 if self._head is None else max(self._head.indexes.values(), default=0)
+
     def feed(self, piece: bytes, *, index_max: int | None = None) -> None:
         """Load the next piece; `SnapshotError` if it is invalid or out of order.
 

@@ -1,14 +1,18 @@
 """Replays stored entries through the state machine, to show which events they had."""
 
+import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm import machine
+from nodestate.fsm.restores import StagedRestore
 from nodestate.fsm.state import State
-from nodestate.model.event import Event
+from nodestate.model.event import Event, NodeRegistered, StateRestored
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.raft import entries
+from nodestate.replication.subjects import Names
 from nodestate.storage.snapshot_format import SnapshotMeta, parse_name
 from nodestate.storage.snapshots import collector_off, load_content
 from nodestate.storage.stored_log import StoredEntry, StoredLog
@@ -21,7 +25,7 @@ _REFUSALS_OF_REQUESTS: Final = (RefusalCode.STALE_REQUEST, RefusalCode.KEY_REUSE
 
 
 class Replayed(NamedTuple):
-    """An entry's events, and a note if they are not all that its command asked for."""
+    """An entry's events, and a note if they are not all that was asked for, or are of a restore."""
 
     events: Sequence[Event] = ()
     note: str = ""
@@ -51,6 +55,7 @@ class Replay:
         self._unusable: set[_Snapshot] = set()
         self.state = State()
         self.index = 0
+        self.names = Names(self._search_names)
 
     def forget_snapshots(self) -> None:
         """List the snapshots again when one is needed; call when the logs have moved on."""
@@ -60,9 +65,14 @@ class Replay:
         """Replay an applied entry; `body` saves decoding it. The log's order is cheapest."""
         if not self.move_to(entry.index - 1):
             return Replayed(note=TOO_OLD)
+        restore = self.state.restore  # its last entry removes it
         applied = self._apply(entry, body)
         if applied is None:
             return Replayed()
+        if isinstance(restore, StagedRestore) and any(
+            isinstance(event, StateRestored) for event in applied.events
+        ):
+            return Replayed(applied.events, f"as of index {restore.loader.saved_index}")
         return Replayed(applied.events, _note_on(applied))
 
     def move_to(self, index: int) -> bool:
@@ -78,6 +88,22 @@ class Replay:
         while self.index < index:
             self._apply(self._applied_entry(self.index + 1))
         return True
+
+    def learn_names_from_entries(self) -> None:
+        """Call before entries are freed that the replay has not passed."""
+        found = {
+            one.key: one for log in self._logs for one in (*log.dropped, *log.entries)
+        }
+        for key in sorted(found, reverse=True):  # the first name that is learnt stays
+            self.names.learn_from_entry(found[key].body)
+
+    def _search_names(self) -> None:
+        """Learn names from all files. No replay needs these snapshots, so no damage is told."""
+        snapshots = {one.at_index: one for one in self._usable(range(sys.maxsize))}
+        for snapshot in snapshots.values():
+            with suppress(JournalError, SnapshotError, FileNotFoundError):
+                self.names.learn_from_state(_state_in(snapshot))
+        self.learn_names_from_entries()
 
     def _oldest_start(self, index: int) -> int:
         """Return the oldest index from which applied entries lead to `index` without a gap."""
@@ -101,18 +127,26 @@ class Replay:
         self.index = entry.index
         if not isinstance(body, entries.Envelope):
             return None
-        return machine.apply(self.state, entry.index, body.command, body.request())
+        applied = machine.apply(self.state, entry.index, body.command, body.request())
+        for event in applied.events:
+            if isinstance(event, NodeRegistered):
+                self.names.learn_node(event.key, event.node.name)
+            elif isinstance(event, StateRestored):
+                self.names.learn_nodes(self.state)
+        return applied
 
     def _load_newest(self, indexes: range) -> bool:
         """Load the newest snapshot at one of these indexes; say whether there was one."""
         while snapshot := next(self._usable(indexes), None):
             try:
-                self._load(snapshot)
+                self.state = _state_in(snapshot)
             except (JournalError, SnapshotError) as error:
                 self._on_damage(f"{_describe(snapshot)} cannot be used: {error}")
             except FileNotFoundError:
                 self.forget_snapshots()  # newer ones have taken its place
             else:
+                self.index = snapshot.at_index
+                self.names.learn_nodes(self.state)
                 return True
             self._unusable.add(snapshot)
         return False
@@ -126,19 +160,19 @@ class Replay:
             if snapshot.at_index in indexes and snapshot not in self._unusable:
                 yield snapshot
 
-    def _load(self, snapshot: _Snapshot) -> None:
-        content = snapshot.log.directory.read_file(snapshot.name)
-        if content is None:
-            raise FileNotFoundError
-        identity = snapshot.log.identity
-        wanted = SnapshotMeta(
-            index=snapshot.at_index,
-            term=snapshot.term,
-            cluster_id=identity.cluster_id if identity else "",
-        )
-        with collector_off():
-            self.state = load_content(content, wanted).finish()
-        self.index = snapshot.at_index
+
+def _state_in(snapshot: _Snapshot) -> State:
+    content = snapshot.log.directory.read_file(snapshot.name)
+    if content is None:
+        raise FileNotFoundError
+    identity = snapshot.log.identity
+    wanted = SnapshotMeta(
+        index=snapshot.at_index,
+        term=snapshot.term,
+        cluster_id=identity.cluster_id if identity else "",
+    )
+    with collector_off():
+        return load_content(content, wanted).finish()
 
 
 def _snapshots_of(log: StoredLog) -> list[_Snapshot]:

@@ -1,15 +1,19 @@
 """Several servers' logs, joined into rows."""
 
+from hashlib import sha256
+
 import pytest
 
 from nodestate.errors import JournalError
 from nodestate.fsm import machine
-from nodestate.model.command import BeginRestore
+from nodestate.fsm.snapshot import encode_pieces
+from nodestate.model.command import AddRestorePiece, BeginRestore, FinishRestore
 from nodestate.model.outcome import IdempotencyKey
 from nodestate.replication.log_rows import SETTLING_S, UNKNOWN_FATE, SideBySide
 from nodestate.replication.replay import TOO_OLD
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.journal import segment_name
+from tests.build import new_state
 from tests.replication.written_logs import (
     NOOP,
     START,
@@ -144,7 +148,7 @@ async def test_a_discarded_entry_is_known_as_kept_only_by_its_term(term, note):
     await server.store(START + LOST)
     await server.install(START + LOST + logged(5, term, NOOP))
 
-    assert Watched([server], 4).first == [f"4/2 compacted 00000000 ({note})"]
+    assert Watched([server], 4).first == [f"4/2 compacted machine-1 ({note})"]
 
 
 async def test_a_truncated_entry_that_is_committed_later_is_not_replaced():
@@ -203,6 +207,74 @@ async def test_without_a_first_index_the_newest_rows_are_shown():
 
     assert [(row.index, row.term) for row in shown[2]] == [(4, 2), (5, 3)]
     assert [(row.index, row.term) for row in shown[3]] == [(4, 2), (4, 3), (5, 3)]
+
+
+# The names of nodes that the state lacks
+
+
+PURGED = START + logged(4, 2, purge(1), *[NOOP] * 60)
+LATE = logged(65, 2, close_node(1))
+
+
+@pytest.mark.parametrize("first_index", [1, 65])
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_a_purged_node_has_the_name_of_its_registration(
+    first_index, has_snapshot
+):
+    server = Server()
+    await server.apply(PURGED + LATE)
+    if has_snapshot:
+        server.save_snapshot(PURGED)
+
+    assert Watched([server], first_index).rows[-1].subjects == ["machine-1"]
+
+
+async def test_a_purged_node_has_the_name_that_an_older_snapshot_knows():
+    server = Server()
+    await server.apply(PURGED + LATE)
+    server.save_snapshot(START)
+    await server.compact(PURGED)
+
+    assert Watched([server], 65).rows[-1].subjects == ["machine-1"]
+
+
+async def test_an_entry_too_old_to_replay_has_the_name_that_a_later_snapshot_knows():
+    server = Server()
+    log = LONG + logged(31, 2, *[close_node(1)] * 3)
+    await server.apply(log)
+    await server.compact(log[:32])
+
+    (row, *_) = Watched([server], 31).rows
+
+    assert (row.note, row.subjects) == (TOO_OLD, ["machine-1"])
+
+
+async def test_a_node_whose_registration_was_lost_has_its_name():
+    servers = await cut_off()
+    await servers[0].store(logged(4, 2, register(7), close_node(7)))
+    await servers[0].apply(KEPT)
+
+    assert Watched(servers, 5).first[0] == "5/2 replaced - - machine-7"
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_following_knows_a_purged_node_after_its_files_are_gone(is_compacted):
+    server = Server()
+    await server.apply(LONG)
+    if is_compacted:
+        await server.compact(LONG[:29])
+    watched = Watched([server], 31)
+    log = LONG + logged(31, 2, purge(1)) + registrations(32, 50)
+    await server.apply(log[30:])
+    watched.settled()
+    for name in server.disk.names():
+        if name.endswith(".snap"):
+            server.disk.remove_file(name)
+    await server.compact(log)
+
+    await server.apply(logged(51, 2, close_node(1)))
+
+    assert watched.step() == ["51/2 applied machine-1 (refused: node not found)"]
 
 
 # Events and notes
@@ -340,6 +412,32 @@ async def test_a_note_says_why_an_entry_has_no_events():
     assert notes[4] == "refused: node not found"
 
 
+@pytest.mark.parametrize("saved_index", [3, 900])
+async def test_a_restore_says_as_of_which_index_the_state_is(saved_index):
+    saved = new_state()
+    machine.apply(saved, saved_index, register(1))
+    pieces = [piece for piece in encode_pieces(saved) if piece]
+    whole = b"".join(pieces)
+    same = {"at_ns": 0, "restore_id": "r"}
+    finish = body_of(FinishRestore(**same))
+    steps = [
+        BeginRestore(**same, byte_count=len(whole), sha256=sha256(whole).digest()),
+        FinishRestore(**same),
+        *(AddRestorePiece(**same, number=n, piece=x) for n, x in enumerate(pieces)),
+        finish,
+        finish,
+    ]
+    server = Server()
+    await server.apply(START + logged(4, 2, *steps))
+
+    begun, early, *added, finished, repeat = Watched([server], 4).rows
+
+    assert finished.note == f"as of index {saved_index}"
+    assert {row.note for row in (begun, *added)} == {""}
+    assert early.note.startswith("refused: ")
+    assert repeat.note == f"a repeat of index {finished.index}"
+
+
 async def test_a_note_counts_the_refused_part_of_a_batch():
     server = Server()
     taken_name = register(2, name="machine-1")
@@ -453,7 +551,7 @@ async def test_a_write_that_a_deposed_leader_stores_late_gets_its_row():
 
     await servers[0].store(LOST)
 
-    assert watched.settled() == ["4/2 stored - - 00000000"]
+    assert watched.settled() == ["4/2 stored - - machine-1"]
 
 
 async def test_following_shows_new_writes_beneath_a_lost_tail_and_then_its_end():
