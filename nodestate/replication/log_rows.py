@@ -12,7 +12,6 @@ from nodestate.errors import JournalError
 from nodestate.model.event import Event
 from nodestate.raft import entries
 from nodestate.replication.replay import TOO_OLD, Replay, Replayed
-from nodestate.replication.subjects import subjects_of
 from nodestate.storage.read_only import NoJournalError, ReadableDirectory
 from nodestate.storage.stored_log import EntryKey, Fate, StoredEntry, StoredLog
 
@@ -101,6 +100,7 @@ class SideBySide:
         self._committed = _Committed()
         self._dropped: dict[tuple[str, EntryKey], Fate] = {}
         self._first_index = 0
+        self._is_following = False
         self._due: dict[EntryKey, StoredEntry] = {}
         self._due_at_s: dict[EntryKey, float] = {}
         self._open: dict[EntryKey, Row] = {}
@@ -127,6 +127,9 @@ class SideBySide:
 
     def read_on(self, now_s: float) -> None:
         """Read what the servers have written and applied since the last reading."""
+        if not self._is_following:
+            self._is_following = True
+            self.replay.learn_names_from_entries()
         self._forget_done()
         for entry in self._read_logs():
             if self._is_news(entry):
@@ -286,7 +289,12 @@ class SideBySide:
             replayed = Replayed(note=str(error))
         # The names come from the state before the entry, which may purge its node.
         self._replay_up_to(entry.index - 1)
-        subjects = shown.subjects if shown else subjects_of(body, self.replay.state)
+        if shown is None:
+            subjects: Sequence[str] = self.replay.names.subjects_of(
+                body, self.replay.state
+            )
+        else:
+            subjects = shown.subjects
         if outcome is Word.APPLIED:
             replayed = self.replay.of(entry, body)
         elif outcome is Word.COMPACTED:

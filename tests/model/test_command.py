@@ -22,11 +22,15 @@ from nodestate.model.join_token import JoinToken
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeEvent, NodeKey, NodePool, NodeStatus
 from nodestate.model.node_rule import Budget, NodeRule, Standing, Step
+from nodestate.model.outcome import Origin
 from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import Timestamp
 from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.raft.entries import Envelope
+from nodestate.replication.subjects import Names
 from nodestate.secret import Secret
+from tests.build import new_state
 from tests.fsm.pooling import CURSOR
 from tests.rows import assert_rows
 
@@ -224,6 +228,21 @@ def test_a_command_reads_back_by_its_tag(tag):
 
     assert msgspec.msgpack.decode(content)["type"] == tag
     assert DECODER.decode(content) == COMMANDS[tag]
+
+
+@pytest.mark.parametrize("tag", COMMANDS)
+def test_the_log_has_subjects_for_a_command_and_each_of_its_nodes_among_them(tag):
+    """A new command may need a row in `_FURTHER` of replication/subjects.py."""
+    command = COMMANDS[tag]
+    has_none = tag.startswith(("restore.", "node_rule.budget", "acl.one_time.use"))
+    body = Envelope(Origin("server1", "boot", 1), command)
+
+    subjects = Names(lambda: None).subjects_of(body, new_state())
+
+    assert bool(subjects) != has_none
+    assert all(isinstance(one, str) for one in subjects)
+    if tag != "node.register":
+        assert (KEY[:8] in subjects) == (KEY.encode() in MSGPACK.encode(command))
 
 
 def test_every_command_is_here():

@@ -6,12 +6,14 @@ import pytest
 
 from nodestate.fsm.machine import apply
 from nodestate.model import command as commands
+from nodestate.model.allocation import AllocatedResources
+from nodestate.model.evaluation import Placement, Plan
 from nodestate.model.fields import fields_of
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.variable import VariableKey
 from nodestate.raft.entries import decode_body
-from nodestate.replication.subjects import subjects_of
+from nodestate.replication.subjects import Names
 from tests.build import job, key, new_state
 from tests.replication.written_logs import body_of, register
 
@@ -38,7 +40,38 @@ def test_a_command_names_its_subjects(kind, fields, names):
 
     body = decode_body(body_of(kind(at_ns=0, **fields)))
 
-    assert subjects_of(body, state) == names.split()
+    assert Names(pytest.fail).subjects_of(body, state) == names.split()
+
+
+def subjects_of(command, state):
+    return Names(lambda: None).subjects_of(decode_body(body_of(command)), state)
+
+
+def test_a_renaming_is_found_by_both_names():
+    state = new_state()
+    apply(state, 2, register(1))
+
+    assert subjects_of(register(1, name="new"), state) == ["new", "machine-1"]
+
+
+def test_an_allocation_is_named_by_its_job_and_node_even_if_its_plan_was_lost():
+    mark = commands.MarkAllocations(at_ns=0, ids=("a", "unknown-id"), seed=b"")
+    placement = Placement(
+        id="a", name="", task_group="", node_key=NODE, resources=AllocatedResources()
+    )
+    plan = Plan(
+        eval_id="",
+        eval_modify_index=0,
+        job_key=("default", "web"),
+        placements=(placement,),
+    )
+    names = Names(lambda: None)
+    for command in (register(1), commands.ApplyPlan(at_ns=0, plan=plan)):
+        names.learn_from_entry(body_of(command))
+
+    found = names.subjects_of(decode_body(body_of(mark)), new_state())
+
+    assert found == ["web", "machine-1", "unknown-"]
 
 
 def test_every_field_that_is_read_by_its_name_has_the_expected_type():
