@@ -7,14 +7,18 @@ from types import SimpleNamespace
 import pytest
 
 from nodestate.cli.terminal import _width
+from nodestate.model import command as commands
 from nodestate.model.acl import ACLToken
 from nodestate.model.command import TokenWrite, UpsertTokens
-from nodestate.raft.entries import encode_election
+from nodestate.model.node import DrainStrategy, NodeStatus
+from nodestate.model.outcome import Origin
+from nodestate.raft.entries import encode_barrier, encode_election
 from nodestate.replication.inspection import DISCARDED
 from nodestate.secret import Secret
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.identity import IDENTITY_FILE
 from nodestate.storage.journal import segment_name
+from tests.build import key
 from tests.cli.conftest import cells, run_command
 from tests.replication.written_logs import (
     NOOP,
@@ -76,7 +80,7 @@ async def test_the_table_has_a_row_for_each_index_and_term(run_log):
     assert ran.out.splitlines() == [
         "Index  Term  server1    server2    server3    Command                           Events",
         "3      2     applied    applied    applied    node.register machine-1           NodeRegistered",
-        "4      2     replaced   -          -          node.eligibility machine-1",
+        "4      2     replaced   -          -          node.eligibility machine-1 ineligible",
         "4      3     applied    applied    applied    noop",
         "5      3     applied    applied    applied    node.purge machine-1              NodePurged",
     ]
@@ -87,10 +91,12 @@ async def test_json_has_whole_commands_and_events(run_log):
 
     assert lost["Servers"] == {"server1": "replaced", "server2": "-", "server3": "-"}
     assert (lost["Command"]["eligibility"], lost["Events"]) == ("ineligible", [])
+    assert lost["Subjects"] == purged["Subjects"] == ["machine-1"]
     assert noop == {
         "Index": 4,
         "Term": 3,
         "Command": {"type": "noop"},
+        "Subjects": [],
         "Events": [],
         "Note": "",
         "Servers": {"server1": "applied", "server2": "applied", "server3": "applied"},
@@ -186,13 +192,61 @@ async def test_a_short_tail_leaves_no_gap_in_the_newest_rows(run_log, applied_in
     assert (places_of(ran), ran.err) == ([(one, 2) for one in range(11, 61)], "")
 
 
+ONE = {"at_ns": 0, "key": key(1), "seed": b"s"}
+BOTH = {"at_ns": 0, "keys": (key(1), key(2))}
+ASKED = {
+    "node.eligibility machine-1 eligible": commands.SetEligibility(**ONE, eligibility="eligible"),
+    "node.drain machine-1 start": commands.SetDrain(**ONE, strategy=DrainStrategy()),
+    "node.drain machine-1 cancel": commands.SetDrain(**ONE, strategy=None),
+    "node.hold machine-1": commands.SetHold(**ONE, owner="me"),
+    "node.hold machine-1 drain": commands.SetHold(**ONE, owner="me", drain=DrainStrategy()),
+    "node.status machine-1 down": commands.UpdateNodeStatus(**ONE, status=NodeStatus.DOWN, secret_sha256=b""),
+    "node.report_external machine-1 +1 ready": commands.ReportExternalNodes(**BOTH),
+    "node.report_external machine-1 +1 down": commands.ReportExternalNodes(**BOTH, is_down=True),
+    "node.suspect machine-1 +1": commands.SuspectNodes(**BOTH, seed=b"s"),
+    "node.suspect machine-1 heard": commands.SuspectNodes(at_ns=0, keys=(), heard=(key(1),), seed=b"s"),
+    "noop server2": encode_election("server2", 1),
+    "noop": encode_barrier(Origin("follower", "boot", 1)),
+}  # fmt: skip
+
+
+async def test_only_the_column_command_says_what_was_asked(run_log):
+    server = Server()
+    await server.apply(START)
+    await server.store(logged(4, 2, *ASKED.values()))
+
+    table = cells(run_log([server], "-from=4").out)[1:]
+    lines = lines_of(run_log([server], "-from=4", "-json"))
+
+    assert [row.split("|")[3] for row in table] == list(ASKED)
+    assert {one for line in lines for one in line["Subjects"]} == {
+        "machine-1",
+        "00000000",
+    }
+    assert {line["Note"] for line in lines} == {""}
+
+
+@pytest.mark.parametrize("count", [1, 3, 5])
+@pytest.mark.parametrize("name", ["simulated-00012", "n" * 200])
+async def test_what_was_asked_is_never_cut_nor_cuts_a_usual_name(run_log, count, name):
+    servers = [Server(f"server{number}") for number in range(1, count + 1)]
+    for server in servers:
+        await server.apply(START + logged(4, 2, register(2, name=name), close_node(2)))
+
+    _, line = run_log(servers, "-from=5").out.splitlines()
+
+    assert f"node.eligibility {name[:14]}" in line
+    assert f"{'…' if len(name) > 15 else name} ineligible  NodeEl" in line
+    assert len(line) <= 120
+
+
 async def test_a_batch_is_one_row_and_a_note_stands_in_brackets(run_log):
     server = Server()
     await server.apply(START + logged(4, 2, register(2, 3, 4), close_node(9)))
 
     assert cells(run_log([server], "-from=4").out)[1:] == [
         "4|2|applied|node.register machine-2 +2|3 NodeRegistered",
-        "5|2|applied|node.eligibility 00000000|(refused: node not found)",
+        "5|2|applied|node.eligibility 00000000 ineligible|(refused: node not found)",
     ]
 
 
@@ -281,7 +335,7 @@ async def test_following_prints_the_last_rows_and_ends_with_the_cluster(
     ran = run_log([server], "-follow", "-from=3", is_running=is_running)
 
     assert (ran.code, ran.err) == (0, "")
-    assert cells(ran.out)[2:] == ["4|2|stored|node.eligibility machine-1"]
+    assert cells(ran.out)[2:] == ["4|2|stored|node.eligibility machine-1 ineligible"]
 
 
 async def test_following_ends_quietly_at_ctrl_c(run_log):

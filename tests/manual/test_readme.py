@@ -99,10 +99,11 @@ def has_rows(printed, shown, server1="server1"):
     """Say whether `local log` has printed the shown rows, in their order.
 
     `server1` is the server that had the part of the page's server1. Numbers are not compared,
-    and other rows may stand between: a busy machine has more elections.
+    nor who has won an election. Other rows may stand between: a busy machine has more elections.
     """
 
     def rows_of(table, first):
+        table = re.sub(r"noop server\d", "noop WINNER", table)
         headings, *rows = map(str.split, re.sub(r"\b\d+\b", "N", table).splitlines())
         assert headings == shown.split()[:7], table
         column = headings.index(first)
@@ -345,6 +346,13 @@ def test_the_guide_to_the_log_is_short():
     assert len(text_of(LOG_GUIDE).split()) <= LOG_GUIDE_WORDS_MAX
 
 
+def search_for_the_node(reader):
+    search = reader.take("nodestate local log")
+    if shutil.which("jq"):
+        rows = [json.loads(line) for line in reader.run(search).stdout.splitlines()]
+        assert [row["Subjects"] for row in rows] == [["web1"]] * 5
+
+
 def test_the_guide_to_the_log(programs, tmp_path):
     reader = Reader(LOG_GUIDE, programs, tmp_path)
     reader.environment |= SLOW_ELECTIONS
@@ -384,6 +392,7 @@ def test_the_guide_to_the_log(programs, tmp_path):
         assert first == repeat
         answer = json.loads(first.removesuffix(" 200"))
         await_table()
+        search_for_the_node(reader)
 
         with running_projection(reader) as lines:
             reader.play("nodestate local kill")

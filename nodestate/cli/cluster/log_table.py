@@ -9,8 +9,11 @@ from typing import Final
 from nodestate.cli.session import EXIT_FAILED, EXIT_OK, Session
 from nodestate.cli.terminal import fitted, on_one_line, padded
 from nodestate.local.cluster import LocalCluster
+from nodestate.model import command as commands
 from nodestate.model.encoding import encode_json
+from nodestate.model.node import NodeStatus
 from nodestate.model.secrets import redacted
+from nodestate.raft.entries import ELECTION_BOOT_ID, Body, Envelope, Noop
 from nodestate.replication.inspection import command_type, readable_command
 from nodestate.replication.log_rows import LeftOut, Row, SideBySide, Word
 from nodestate.storage.read_only import ReadOnlyDirectory
@@ -130,12 +133,41 @@ class _Printer:
 
 
 def _command_cell(row: Row, width: int) -> str:
-    """Name the first subject, and count the others; a long name is cut, but not the count."""
+    """Name the first subject, count the others, and say what was asked; only a name is cut."""
     cell = "unknown" if row.body is None else command_type(row.body)
     if row.subjects:
         cell += f" {on_one_line(row.subjects[0])}"
     count = f" +{len(row.subjects) - 1}" if len(row.subjects) > 1 else ""
-    return fitted(cell, width - len(count)) + count
+    asked = f" {on_one_line(word)}" if (word := _asked(row.body)) else ""
+    # Beside five servers there is little room, and the events give way before a usual name does.
+    width = max(width - len(asked), min(width, COMMAND_WIDTH))
+    return fitted(cell, width - len(count)) + count + asked
+
+
+def _asked(body: Body | None) -> str:
+    """Return the word that tells opposite writes of one type apart, or an election's winner."""
+    if isinstance(body, Noop) and body.origin is not None:
+        # Any server may propose a barrier, so the origin of a barrier need not lead.
+        return body.origin.server_id if body.origin.boot_id == ELECTION_BOOT_ID else ""
+    if not isinstance(body, Envelope):
+        return ""
+    word = ""
+    match command := body.command:
+        case commands.SetEligibility():
+            word = command.eligibility
+        case commands.SetDrain():
+            word = "cancel" if command.strategy is None else "start"
+        case commands.SetHold() if command.drain is not None:
+            word = "drain"
+        case commands.UpdateNodeStatus():
+            word = command.status
+        case commands.ReportExternalNodes():
+            word = NodeStatus.DOWN if command.is_down else NodeStatus.READY
+        case commands.SuspectNodes() if not command.keys:
+            word = "heard"
+        case _:
+            pass
+    return word
 
 
 def _events_cell(row: Row) -> str:
@@ -154,6 +186,7 @@ def _as_json(row: Row) -> str:
         "Index": row.index,
         "Term": row.term,
         "Command": None if row.body is None else readable_command(row.body),
+        "Subjects": row.subjects,
         "Events": redacted(row.events),
         "Note": row.note,
         "Servers": row.servers,
