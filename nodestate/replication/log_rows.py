@@ -131,7 +131,10 @@ class SideBySide:
             self._is_following = True
             self.replay.learn_names_from_entries()
         self._forget_done()
-        for entry in self._read_logs():
+        changed = self._read_logs()
+        if self.last_index < self._done_index:
+            self._go_back()
+        for entry in changed:
             if self._is_news(entry):
                 self._due[entry.key] = entry
                 self._due_at_s.setdefault(entry.key, now_s + SETTLING_S)
@@ -189,6 +192,18 @@ class SideBySide:
                     row_count, first_index
                 )
 
+    def _go_back(self) -> None:
+        """Forget the undone entries: older copies have replaced the files of all servers."""
+        self.replay = Replay(list(self._logs.values()), self._tell)
+        self._is_following = False
+        self._done_index = self._applied_index()
+        self._due.clear()
+        self._open.clear()
+        self._committed = _Committed()
+        for log in self._logs.values():
+            if log.mark is not None:
+                self._committed.add(*log.mark)
+
     def _forget_done(self) -> None:
         """Free the applied entries before the first row that is still due."""
         due_index, _ = min(self._due, default=(self.last_index + 1, 0))
@@ -217,8 +232,15 @@ class SideBySide:
             except JournalError as error:
                 self._tell(f"{name}: {error}")
                 continue
+            # A copy's journal tells again of the entries that were dropped long ago.
+            changed += [
+                one
+                for one in found
+                if one.fate is Fate.IN_LOG
+                or one.key in self._open
+                or (name, one.key) not in self._dropped
+            ]
             self._learn_from(name, log, found)
-            changed += found
         self.replay.forget_snapshots()
         return changed
 

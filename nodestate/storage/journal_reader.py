@@ -83,7 +83,7 @@ class JournalReader:
         Raises `JournalError` if there is no journal, or a file cannot be read.
         """
         # Before the segments: a running server moves this position on while they are read.
-        durable = self._durable_position()
+        durable = self.durable_position()
         if self._place is not None:
             yield from _added_records(self._place)
             if durable is not None and durable <= self._place.position:
@@ -97,7 +97,7 @@ class JournalReader:
                 return
             suspected = fault.file, fault.offset
 
-    def _durable_position(self) -> int | None:
+    def durable_position(self) -> int | None:
         """Return `None` if the file with that position is missing or damaged."""
         durable = decode_durable(self._directory.read_file(DURABLE_FILE) or b"")
         return None if isinstance(durable, RecordFault) else durable

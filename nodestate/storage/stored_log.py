@@ -1,6 +1,7 @@
 """One server's log, as a reader of its data directory sees it: which entries stand, and how far."""
 
 from bisect import bisect_right
+from contextlib import closing
 from enum import Enum, auto
 from typing import Final
 
@@ -24,6 +25,8 @@ from nodestate.storage.records import (
 
 MARK_READS_MAX: Final = 3
 """The server writes its mark without a lock, so a read can get half of a new one."""
+READINGS_BETWEEN_CHECKS: Final = 40
+"""A server may go on writing behind damage. Its journal is then not checked at each reading."""
 
 EntryKey = tuple[int, int]
 """Index and term, which name one entry in the whole cluster."""
@@ -71,6 +74,9 @@ class StoredLog:
         self.applied_index = 0
         self._position = 0
         self._changed: list[StoredEntry] = []
+        self._durable = 0
+        self._is_outdated = False
+        self._readings_to_skip = 0
 
     def close(self) -> None:
         self._reader.close()
@@ -108,10 +114,9 @@ class StoredLog:
             return
         if self.identity and self.identity.incarnation != identity.incarnation:
             # The directory was emptied, and the server has begun another journal.
-            self._reader.close()
-            self._begin_anew()
+            self._start_over()
             self.mark = None
-            self.fault = None
+            self._durable = 0
         self.identity = identity
         for _ in range(MARK_READS_MAX):
             content = self.directory.read_file(APPLIED_FILE) or b""
@@ -122,16 +127,19 @@ class StoredLog:
     def read_journal(self) -> list[StoredEntry]:
         """Read the new records, and return the entries that were added, dropped or applied.
 
-        Nothing behind damage is ever read. Raises `JournalError` as `JournalReader.read` does.
+        Nothing behind damage is ever read. If a copy has replaced the files, all its entries are
+        returned. Raises `JournalError` as `JournalReader.read` does.
         """
-        if self.damage:
+        if not self._may_read_on():
             return []
-        self.fault = None
-        for found in self._reader.read():
-            if isinstance(found, FaultFound):
-                self.fault = found
-            else:
-                self._take(found)
+        was_read_before = self._position > 0
+        self._read_records()
+        if self.damage and was_read_before:
+            # The open segment may be a file that a copy has replaced: ask the present files.
+            self.fault = self._find_damage()
+            if self.fault is None:
+                self._start_over()
+                self._read_records()
         if self.mark is not None:
             self.apply_up_to(self._last_index_towards(self.mark))
         changed, self._changed = self._changed, []
@@ -149,6 +157,53 @@ class StoredLog:
         del self.entries[
             : max(min(index, self.applied_index) + 1 - self.first_index, 0)
         ]
+
+    def _may_read_on(self) -> bool:
+        """Say no while the files are damaged; start over once a sound copy has replaced them."""
+        durable = self._reader.durable_position()
+        if durable is None or durable == self._durable:
+            return not (self.damage or self._is_outdated)
+        has_gone_back = durable < self._durable
+        if not (self.damage or self._is_outdated or has_gone_back):
+            self._durable = durable
+            return True
+        if self._readings_to_skip:
+            self._readings_to_skip -= 1
+            return False
+        self._is_outdated = True
+        damage = self._find_damage()
+        self._durable = durable
+        if damage is None:
+            self._start_over()
+            return True
+        if self.damage:
+            self._readings_to_skip = READINGS_BETWEEN_CHECKS
+        elif not has_gone_back:  # else the copying may still be under way
+            self.fault = damage
+        return False
+
+    def _find_damage(self) -> FaultFound | None:
+        """Read the whole journal from files that are opened anew."""
+        with closing(JournalReader(self.directory)) as reader:
+            for found in reader.read():
+                if isinstance(found, FaultFound) and found.was_durable:
+                    return found
+        return None
+
+    def _start_over(self) -> None:
+        self._reader.close()
+        self._begin_anew()
+        self.fault = None
+        self._is_outdated = False
+        self._readings_to_skip = 0
+
+    def _read_records(self) -> None:
+        self.fault = None
+        for found in self._reader.read():
+            if isinstance(found, FaultFound):
+                self.fault = found
+            else:
+                self._take(found)
 
     def _last_index_towards(self, mark: LogBase) -> int:
         """Return the last index from which this log certainly leads to `mark`, 0 if none does.

@@ -1,6 +1,9 @@
 """Several servers' logs, joined into rows."""
 
+import shutil
+from contextlib import ExitStack
 from hashlib import sha256
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +16,7 @@ from nodestate.replication.log_rows import SETTLING_S, UNKNOWN_FATE, SideBySide
 from nodestate.replication.replay import TOO_OLD
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.storage.journal import segment_name
+from nodestate.storage.read_only import ReadOnlyDirectory
 from tests.build import new_state
 from tests.replication.written_logs import (
     NOOP,
@@ -621,3 +625,104 @@ async def test_a_lost_write_is_replaced_when_its_server_begins_empty():
 
     assert watched.settled() == ["4/2 replaced - - machine-1"]
     assert watched.damages == []
+
+
+# Following while a copy replaces a server's files
+
+
+def files_of(server):
+    return {name: server.disk.read_file(name) for name in server.disk.names()}
+
+
+def put_back(path, files, *, is_in_place=False):
+    if not is_in_place:
+        shutil.rmtree(path, ignore_errors=True)
+    path.mkdir(exist_ok=True)
+    for name, content in files.items():
+        (path / name).write_bytes(content)
+
+
+@pytest.fixture
+def watch(tmp_path):
+    """Follow real directories, in which an open file outlasts its name."""
+    with ExitStack() as stack:
+
+        def start(servers, *flags):
+            on_disk = [
+                SimpleNamespace(identity=one.identity, disk=ReadOnlyDirectory(path))
+                for one in servers
+                for path in [one.copy_to(tmp_path / one.identity.server_id)]
+            ]
+            watched = Watched(on_disk, *flags)
+            stack.callback(watched.logs.close)
+            return watched
+
+        yield start
+
+
+async def test_following_goes_on_in_a_copy_and_repeats_no_lost_row(watch, tmp_path):
+    servers = await cut_off()
+    await servers[0].apply(KEPT)
+    watched = watch(servers, None, 1)
+    put_back(tmp_path / "server1", files_of(servers[0]))
+    assert watched.settled() == []
+
+    for server in servers:
+        await server.apply(logged(6, 3, NOOP))
+        server.copy_to(tmp_path / server.identity.server_id)
+
+    assert (watched.settled(), watched.damages) == ([f"6/3 {APPLIED}"], [])
+
+
+@pytest.mark.parametrize("is_in_place", [False, True])
+@pytest.mark.parametrize("count", [1, 3])
+async def test_following_goes_on_in_older_copies_of_all_servers(
+    watch, tmp_path, count, is_in_place
+):
+    old = (await three_servers())[:count]
+    watched = watch((await three_servers(START + logged(4, 2, purge(1), NOOP)))[:count])
+    for server in old:
+        path = tmp_path / server.identity.server_id
+        put_back(path, files_of(server), is_in_place=is_in_place)
+        assert watched.settled() == []
+
+    for server in old:
+        await server.apply(logged(4, 3, close_node(1)))
+        server.copy_to(tmp_path / server.identity.server_id)
+
+    row = f"4/3 {'applied ' * count}machine-1 NodeEligibilityUpdated"
+    assert (watched.settled(), watched.damages) == ([row], [])
+
+
+async def test_a_copy_that_is_under_way_is_no_damage(watch, tmp_path):
+    old, *_ = await three_servers()
+    servers = await three_servers(START + KEPT)
+    watched = watch(servers)
+    put_back(tmp_path / "server1", files_of(old) | {segment_name(1): b""})
+    assert watched.settled() == []
+
+    await old.store(KEPT)
+    for server in (old, *servers[1:]):
+        await server.apply(logged(6, 3, NOOP))
+        server.copy_to(tmp_path / server.identity.server_id)
+
+    assert (watched.settled(), watched.damages) == ([f"6/3 {APPLIED}"], [])
+
+
+async def test_a_damaged_copy_is_told_and_a_sound_one_is_read_again(watch, tmp_path):
+    server = Server()
+    await server.apply(START)
+    watched = watch([server])
+    await server.apply(KEPT[:1])
+    files = files_of(server)
+    damaged = files[segment_name(1)].replace(b"machine-1", b"machine-2")
+    put_back(tmp_path / "server1", files | {segment_name(1): damaged})
+    assert watched.settled() == []
+    (damage,) = watched.damages
+    assert "the end is lost" not in damage
+
+    await server.apply(KEPT[1:])
+    put_back(tmp_path / "server1", files_of(server))
+
+    assert watched.settled() == ["4/3 applied", "5/3 applied machine-1 NodePurged"]
+    assert watched.damages == [damage]

@@ -72,6 +72,27 @@ async def test_a_write_under_way_is_forgotten_but_damage_ends_the_reading():
     assert log.damage.startswith(f"{FIRST}, byte ")
 
 
+async def test_a_damaged_journal_that_grows_is_not_read_anew_each_time(monkeypatch):
+    server = Server()
+    await server.store(entries(1, 2, body=b"first"))
+    server.disk.flip_bit(FIRST, server.disk.read_file(FIRST).index(b"first") * 8)
+    log = StoredLog(server.disk)
+    read(log)
+    listings = []
+    names = server.disk.names
+    monkeypatch.setattr(server.disk, "names", lambda: listings.append(1) or names())
+
+    counts = set()
+    for index in range(3, 13):
+        await server.store(entries(index, 1))
+        listings.clear()
+        assert read(log) == []
+        counts.add((index, bool(listings)))
+
+    assert {index for index, is_read in counts if is_read} == {3}
+    assert log.damage
+
+
 async def test_a_journal_of_a_newer_format_is_named(monkeypatch):
     server = Server()
     with monkeypatch.context() as newer:
