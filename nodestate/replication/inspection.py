@@ -88,7 +88,7 @@ def read_entries(
         if has_events and log.is_applied(entry):
             events, note = replay.of(entry)
             line = replace(line, events=redacted(events), note=note)
-        elif has_events and entry.fate is Fate.DISCARDED:
+        elif has_events and entry.fate is Fate.DISCARDED and not is_formation(entry):
             line = replace(line, note=DISCARDED)
         yield line
     if log.fault is not None:
@@ -123,17 +123,24 @@ def _tell_gaps(indexes: list[int], start: int, warn: Callable[[str], None]) -> N
 def _settle_applied(log: StoredLog, warn: Callable[[str], None]) -> None:
     """Say so if the file `applied` does not tell which entries are applied."""
     mark = log.mark
+    first_unapplied = max(log.applied_index + 1, log.first_index)
     if mark is None:
         log.apply_up_to(log.last_index)
         warn(
             "there is no valid file 'applied', so every kept entry is replayed: "
             "the last ones may not be committed"
         )
-    elif max(log.applied_index + 1, log.first_index) <= min(mark.index, log.last_index):
+    elif first_unapplied <= min(mark.index, log.last_index):
         warn(
             f"the journal does not lead to the last applied entry (index {mark.index}, "
-            f"term {mark.term}), so its last entries get no events"
+            f"term {mark.term}), so no entry from index {first_unapplied} on gets events; "
+            "to replay those too, read a copy of the directory without the file 'applied'"
         )
+
+
+def is_formation(entry: StoredEntry) -> bool:
+    """Say whether the entry founds the cluster; such an entry is never lost, and has no events."""
+    return entry.body[:1] == bytes([entries.FORMATION])
 
 
 def command_type(body: entries.Body) -> str:

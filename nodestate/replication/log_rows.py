@@ -11,6 +11,7 @@ import msgspec
 from nodestate.errors import JournalError
 from nodestate.model.event import Event
 from nodestate.raft import entries
+from nodestate.replication.inspection import is_formation
 from nodestate.replication.replay import TOO_OLD, Replay, Replayed
 from nodestate.storage.read_only import NoJournalError, ReadableDirectory
 from nodestate.storage.stored_log import EntryKey, Fate, StoredEntry, StoredLog
@@ -319,7 +320,7 @@ class SideBySide:
             subjects = shown.subjects
         if outcome is Word.APPLIED:
             replayed = self.replay.of(entry, body)
-        elif outcome is Word.COMPACTED:
+        elif outcome is Word.COMPACTED and not is_formation(entry):
             is_kept = self._committed.has(*entry.key)
             replayed = Replayed(note=TOO_OLD if is_kept else UNKNOWN_FATE)
         return Row(

@@ -12,7 +12,8 @@ from nodestate.model.acl import ACLToken
 from nodestate.model.command import TokenWrite, UpsertTokens
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import Origin
-from nodestate.raft.entries import encode_barrier, encode_election
+from nodestate.raft.entries import encode_barrier, encode_election, encode_formation
+from nodestate.raft.messages import Formation
 from nodestate.replication.inspection import DISCARDED
 from nodestate.secret import Secret
 from nodestate.storage.applied import APPLIED_FILE
@@ -427,6 +428,21 @@ async def test_a_journal_that_does_not_lead_to_the_mark_has_no_events(tmp_path):
 
     assert (ran.code, events_of(ran)) == (0, [(4, None)])
     assert "does not lead to the last applied entry (index 4, term 3)" in ran.err
+    assert "so no entry from index 1 on gets events" in ran.err
+    assert "a copy of the directory without the file 'applied'" in ran.err
+
+
+async def test_an_imported_clusters_formation_is_not_perhaps_lost(run_log, tmp_path):
+    server = Server()
+    formation = Formation("c", (("server1", "first"),))
+    await server.store(logged(1, 1, encode_formation(formation)))
+    await server.install(START)
+
+    (row,) = lines_of(run_log([server], "-json"))
+    (line,) = lines_of(run_journal(server, tmp_path, "-events"))
+
+    assert (row["Servers"], row["Note"]) == ({"server1": "compacted"}, "")
+    assert "Note" not in line
 
 
 @pytest.mark.parametrize("name", [APPLIED_FILE, IDENTITY_FILE])
