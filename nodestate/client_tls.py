@@ -12,6 +12,7 @@ from typing import Final
 
 from nodestate.errors import ConfigError
 from nodestate.portable import CA_FOLDER
+from nodestate.texts import PIPE_READ_ONCE, is_pipe
 
 CA_VARIABLES: Final = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
@@ -38,7 +39,8 @@ def client_context(
         if ca_der and not (ca_cert or ca_path):
             context.load_verify_locations(cadata=ca_der)
     except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"CA {ca_cert or ca_path}: {reason_of(error)}") from error
+        reason = _reason_with_pipes(error, ca_cert)
+        raise ConfigError(f"CA {ca_cert or ca_path}: {reason}") from error
     if ca_path:
         _trust_folder(context, ca_path)
     elif not ca_cert:
@@ -56,10 +58,18 @@ def client_context(
         try:
             context.load_cert_chain(client_cert, client_key, no_password)
         except (OSError, ssl.SSLError) as error:
+            reason = _reason_with_pipes(error, client_cert, client_key)
             raise ConfigError(
-                f"certificate {client_cert} with key {client_key}: {reason_of(error)}"
+                f"certificate {client_cert} with key {client_key}: {reason}"
             ) from error
     return context
+
+
+def _reason_with_pipes(error: OSError, *names: str) -> str:
+    # A command may make several clients, of which only the first finds a pipe filled.
+    if any(is_pipe(Path(name)) for name in names):
+        return f"{reason_of(error)}; perhaps because {PIPE_READ_ONCE}"
+    return reason_of(error)
 
 
 def _trust_folder(context: ssl.SSLContext, folder: str, loaded: str = "") -> None:

@@ -4,6 +4,7 @@ A byte-order mark is skipped. Only UTF-8 is accepted, but for keys. Errors give 
 """
 
 import json
+import stat
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
@@ -16,6 +17,9 @@ FILE_BYTES_MAX: Final = 1 << 20
 """The same as a server's default limit for a request body."""
 BYTE_ORDER_MARK: Final = "\ufeff"
 SAVED_AS_UTF16: Final = "is in UTF-16: save it as UTF-8"
+PIPE_READ_ONCE: Final = (
+    "a pipe can be read only once, and that is not enough: save it to a file first"
+)
 NO_COMMENTS: Final = "a comment, which JSON does not have"
 
 _WHITE_SPACE: Final = " \t\n\r"
@@ -51,6 +55,15 @@ def read_text(
     if may_be_empty and not content.removeprefix(BYTE_ORDER_MARK.encode()).strip():
         return ""
     return decode_text(content, str(path), bytes_max=bytes_max)
+
+
+def is_pipe(path: Path) -> bool:
+    """Say whether `path` is a pipe or a socket, without opening it: that would wait for a writer."""
+    try:
+        mode = path.stat().st_mode
+    except OSError:
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
 def decode_text(content: bytes, name: str, *, bytes_max: int = FILE_BYTES_MAX) -> str:

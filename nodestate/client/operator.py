@@ -1,6 +1,7 @@
 """Operator and status endpoints, search, namespaces and node pools."""
 
 import base64
+import errno
 import hashlib
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
@@ -17,6 +18,7 @@ from nodestate.errors import ResponseError
 from nodestate.metrics import ServerMetrics
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool, Record
+from nodestate.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.wire.doctor import Diagnosis
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.operator import (
@@ -281,9 +283,11 @@ class Operator(Part):
         the snapshot, or the keys in that file. With `same_cluster`, a snapshot of another
         cluster raises `ResponseError` with status 412.
 
-        The snapshot's file is read twice, first for its digest. Raises `OSError` if it cannot be
-        read, and `TextError` if the keyring's file cannot be read or is no keyring.
+        The snapshot's file is read twice, first for its digest. Raises `OSError` if it is a pipe
+        or cannot be read, and `TextError` if the keyring's file cannot be read or is no keyring.
         """
+        if is_pipe(path):
+            raise OSError(errno.ESPIPE, PIPE_READ_ONCE, str(path))
         keys = files.read_keyring(keyring) if isinstance(keyring, Path) else keyring
         parameters = written_out(force=force, same_cluster=same_cluster)
         if keys is not None:

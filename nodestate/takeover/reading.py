@@ -30,6 +30,7 @@ from nodestate.takeover.archive import Archive, Progress
 from nodestate.takeover.conversion import Conversion
 from nodestate.takeover.keystore import read_keyring, read_nomad_keys
 from nodestate.takeover.report import NODESTATE, NOMAD, Report, Review
+from nodestate.texts import PIPE_READ_ONCE
 
 INDEX_MARGIN: Final = 1_000_000
 """How far above the snapshot the new log begins: the old cluster wrote on after saving it."""
@@ -61,6 +62,8 @@ def read_snapshot(
     With `now_ns`, agents obey a cluster from our own snapshot however old that is.
     Without `opens_variables` they stay as the file has them, and count as no loss.
     """
+    if path == Path("-") and not os.path.lexists(path):  # meant as standard input
+        raise SnapshotError(PIPE_READ_ONCE)
     try:
         # Not blocking: opening a named pipe would wait for its writer.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)

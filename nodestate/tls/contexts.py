@@ -27,7 +27,7 @@ from nodestate.config.settings import (
 from nodestate.errors import ConfigError, PeerRefusedError
 from nodestate.portable import readable_file
 from nodestate.secret import parse_cluster_keys
-from nodestate.texts import SAVED_AS_UTF16, is_utf16
+from nodestate.texts import PIPE_READ_ONCE, SAVED_AS_UTF16, is_utf16
 
 PEM_BYTES_MAX: Final = 1 << 20
 _NAMES_SHOWN: Final = 3
@@ -360,6 +360,8 @@ def _read_file(
         raise _complaint(
             settings, setting, f"cannot be read: {error.strerror}"
         ) from error
+    if not content and stat.S_ISFIFO(status.st_mode):
+        raise _complaint(settings, setting, f"is empty: {PIPE_READ_ONCE}")
     if len(content) > PEM_BYTES_MAX:
         raise _complaint(settings, setting, f"is larger than {PEM_BYTES_MAX} bytes")
     if is_utf16(content):

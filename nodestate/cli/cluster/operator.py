@@ -15,6 +15,7 @@ from nodestate.cli.flags import Flag, boolean, duration, repeated, switch
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
+    STANDARD_INPUT,
     CommandError,
     Session,
     as_json,
@@ -26,6 +27,7 @@ from nodestate.client import Client, files
 from nodestate.errors import NodestateError, ResponseError, system_reason
 from nodestate.model.encoding import encode_json
 from nodestate.sealing import is_public_key, seal, unseal
+from nodestate.texts import PIPE_READ_ONCE, is_pipe
 from nodestate.wire.operator import Member
 
 # `server members`: the servers of the cluster, and which of them leads.
@@ -326,6 +328,7 @@ def _hand_back(session: Session, imported: str, copy: str) -> None:
     args, console = session.args, session.console
     if os.path.lexists(copy):
         raise CommandError(f"{copy} exists: the copy must be a new file")
+    _refuse_pipe(imported)
     with failing(f"Error reading {args.latest}"):
         latest = reading.read_snapshot(Path(args.latest)) if args.latest else None
     try:
@@ -681,6 +684,7 @@ def _unsealed(path: Path, identity: Path) -> bytes:
 async def _restore(session: Session, client: Client, file: str) -> None:
     """Replace the cluster's state with a snapshot."""
     path, keyring, console = Path(file), keyring_file(session, file), session.console
+    _refuse_pipe(file)
     with failing("Error reading the keyring"):
         keys = None if keyring is None else files.read_keyring(keyring)
     if identity := identity_file(session):
@@ -857,6 +861,12 @@ def _state(session: Session, file: str) -> None:
         line = encode_json({"Table": table, "Key": key, "Record": record})
         session.console.output(line.decode())
         session.console.count(count, "records")
+
+
+def _refuse_pipe(file: str) -> None:
+    """Check a snapshot that is read twice: the second time, a pipe would seem damaged, or hang."""
+    if is_pipe(Path(file)) or (file == STANDARD_INPUT and not os.path.lexists(file)):
+        raise CommandError(f"Error reading {file}: {PIPE_READ_ONCE}")
 
 
 def _read(path: Path) -> "SnapshotFile":

@@ -37,7 +37,7 @@ from nodestate.local.keeper import HTTP_VARIABLE, Guest, Keeper
 from nodestate.local.node import NAME, local_node
 from nodestate.local.rehearsal import adopted_nodes, is_rehearsal, write_secret
 from nodestate.local.simulated import simulated_nodes
-from nodestate.texts import read_text
+from nodestate.texts import PIPE_READ_ONCE, is_pipe, read_text
 
 if TYPE_CHECKING:
     from nodestate.takeover.rehearsal import Rehearsal
@@ -155,6 +155,8 @@ def chosen_guests(
         given = all_commands("node")["node agent"].parser().parse(flags)
         if given.arguments:
             raise ClusterError(f'"{given.arguments[0]}" is no flag of `node agent`')
+        if given.config and is_pipe(Path(given.config)):  # the agent reads it again
+            raise ClusterError(f"{given.config}: {PIPE_READ_ONCE}")
         guests.append(partial(local_node, flags=flags, name=given.name or NAME))
     if nodes:
         guests.append(partial(simulated_nodes, count=nodes))
