@@ -26,6 +26,9 @@ services:
   # Runs before the servers, and makes the key by which they know each other, unless it exists.
   key:
     build: .
+    # Else `up --exit-code-from` stops everything when this service ends. Needs Compose 2.20.
+    # If this service fails, `docker compose logs key` says why.
+    attach: false
     entrypoint: [sh, -ec]
     command:
       - |

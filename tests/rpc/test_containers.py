@@ -28,6 +28,7 @@ pytestmark = pytest.mark.release
 GUIDE = ROOT / "docs/integrate/containers.md"
 URLS = [f"http://127.0.0.1:{port}" for port in (4646, 5646, 6646)]
 WRITES_PER_STEP = 5
+CLOSED = "nothing outside this container"
 
 
 class Reader:
@@ -81,7 +82,9 @@ def the_guide(directory):
     reader.play("docker build")
     check_image(reader)
     use_one_container(reader)
+    check_closed_servers(reader)
     use_compose(reader)
+    use_test_container(reader)
     assert reader.left == []
 
 
@@ -146,6 +149,18 @@ def use_one_container(reader):
     assert reader.run("docker logs bare").endswith("stopped\n")
 
 
+def check_closed_servers(reader):
+    assert CLOSED not in reader.run("docker logs bare")
+    for options, words, flag in (
+        ("--init", "up -servers 1", "-bind 0.0.0.0"),
+        ("", "agent -dev", "-http 0.0.0.0:4646"),
+    ):
+        reader.run(f"docker run -d --name closed {options} nodestate {words}")
+        reader.until_healthy("closed")
+        assert re.search(f"{CLOSED}.*{flag}", reader.run("docker logs closed"))
+        reader.run("docker rm -f closed")
+
+
 def use_compose(reader):
     reader.play("docker compose up --wait")
     for url in URLS:
@@ -165,6 +180,9 @@ def use_compose(reader):
     assert (status, b"real_agents_refused" in text) == (400, True), text
     read_key = "docker compose exec server1 cat /etc/nodestate/cluster.key"
     key = reader.run(read_key)
+    assert CLOSED not in reader.run("docker compose logs")
+    (wait,) = (one for one in reader.left if one.startswith("for "))
+    reader.left.remove(wait)
 
     with writing() as acknowledged:
         go_on = partial(await_writes, acknowledged)
@@ -175,6 +193,7 @@ def use_compose(reader):
             reader.play(f"docker {fault}")
             go_on()
             reader.play("docker")
+            reader.run(wait)
             check_all_have(acknowledged)
         assert '"node.registered"' in reader.play("docker compose exec server1")
         reader.play("docker compose down")
@@ -188,6 +207,26 @@ def use_compose(reader):
     reader.run("docker compose up --wait")
     assert ask(URLS[0], "/v1/nodes?consistent") == (200, b"[]")
     assert reader.run(read_key) != key
+
+
+def use_test_container(reader):
+    reader.run("docker compose down -v")
+    (service,) = re.findall(r"(?ms)^```yaml\n(.*?)^```", GUIDE.read_text())
+    path = reader.checkout / "tests.yaml"
+    path.write_text(service)
+    command = reader.left[0]
+    assert "leader" in reader.play("docker compose -f")
+
+    failing = 'entrypoint: [sh, -c, "exit 7"]'
+    path.write_text(re.sub("command: .*", failing, service))
+    assert reader.run(f"{command}; echo $?").endswith("\n7\n")
+
+    reader.run("docker compose down -v --remove-orphans")
+    path.write_text('services: {key: {user: "12345"}}')
+    starting = "docker compose -f compose.yaml -f tests.yaml up --wait; echo $?"
+    assert reader.run(starting).endswith("\n1\n")
+    assert "`docker compose logs key`" in GUIDE.read_text()
+    assert "Permission denied" in reader.run("docker compose logs key")
 
 
 REAL_AGENT = {"nomad.version": "1.6.3+nodestate", "nodestate.version": "1"}
