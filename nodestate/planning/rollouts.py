@@ -253,7 +253,9 @@ class Rollout:
             canary = canaries.get(one.name, one)
             # For a canary that was disconnected, the group's `disconnect` block decides.
             if canary is not one and not canary.alloc_states:
-                takes_over = one.is_terminal or is_deployed(self._state, canary)
+                serves = is_deployed(self._state, canary)
+                serves |= self._inputs.runs_beside_copy(canary)
+                takes_over = one.is_terminal or serves
                 loser = one if takes_over else canary
                 superseded[loser.id] = loser
         return superseded

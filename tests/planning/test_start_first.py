@@ -344,6 +344,23 @@ def test_scaling_down_counts_an_old_allocation_for_its_ended_copy(
     assert (len(cluster.rest().live()), len(cluster.state.draining_keys)) == (1, 0)
 
 
+def test_a_canary_that_is_drained_before_its_promotion_is_planned_serves_on():
+    cluster = Moving(web(wish=False), others=0)
+    wanted = web("new", at_once=2, update={"canary": 1})
+    (canary,) = cluster.register(wanted).rest().canaries()
+    cluster.add(roomy(1)).ask(PromoteDeployment, is_all=True)
+    marks = (cluster.old_id, canary.id)
+    cluster.drain(0, start_first=True).do(
+        MarkAllocations, ids=marks, is_drain=True, is_paced=True
+    )
+    assert cluster.state.allocations[canary.id].is_outgoing
+
+    cluster.settle()
+
+    assert cluster.old.is_server_terminal
+    assert cluster.healthy_count() == 1
+
+
 def test_a_promoted_canary_takes_the_place_of_both():
     cluster = Moving().begin()
     cluster.register(web("new", count=2, update={"canary": 1})).lead()

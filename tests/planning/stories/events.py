@@ -69,7 +69,7 @@ def update_in_place(world):
 
 
 def promote(world):
-    if any(map(is_canary, world.live())):
+    if world.state.deployments and any(map(is_canary, world.live())):
         yield (
             "the canary is promoted",
             methodcaller("ask", PromoteDeployment, is_all=True),
