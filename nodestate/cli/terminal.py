@@ -56,6 +56,7 @@ _STATUS: Final = re.compile(
 """Matches a status only as a whole table cell, not inside prose or JSON."""
 _ESCAPE: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 _UNUSUAL: Final = re.compile(r"[^\t\n\x20-\x7e]")
+_USUAL: Final = b"\t\n" + bytes(range(0x20, 0x7F))
 _ESCAPING: Final = "nodestate.escaped"
 
 
@@ -98,6 +99,8 @@ def _escaped(text: str) -> str:
 
 def printable(text: str) -> str:
     """Escape control characters in users' text; JSON keeps its meaning."""
+    if text.isascii() and not text.encode().translate(None, _USUAL):
+        return text  # much faster than the expression
     return _UNUSUAL.sub(
         lambda found: found[0] if found[0].isprintable() else _escaped(found[0]),
         text.replace("\r\n", "\n"),

@@ -100,12 +100,17 @@ def format_rfc3339(ns: int) -> str | None:
     if ns == 0:
         return None
     seconds, fraction = divmod(ns, NANOSECONDS)
+    digits = f".{fraction:09d}".rstrip("0") if fraction else ""
+    return f"{_format_second(seconds)}{digits}Z"
+
+
+@lru_cache(maxsize=4096)  # a busy log has many times within one second
+def _format_second(seconds: int) -> str:
     days, second_of_day = divmod(seconds, 86_400)
     year, month, day = _civil_from_days(days)
     hour, rest = divmod(second_of_day, 3600)
     minute, second = divmod(rest, 60)
-    digits = f".{fraction:09d}".rstrip("0") if fraction else ""
-    return f"{year:04d}-{month:02d}-{day:02d}T{hour:02d}:{minute:02d}:{second:02d}{digits}Z"
+    return f"{year:04d}-{month:02d}-{day:02d}T{hour:02d}:{minute:02d}:{second:02d}"
 
 
 def parse_rfc3339(text: str) -> int:
