@@ -73,6 +73,8 @@ class Names:
                         self._allocations[one.id] = _placed(
                             plan.job_key[1], one.node_key
                         )
+                case _:
+                    pass
 
     def subjects_of(self, body: entries.Body | None, state: State) -> list[str]:
         """Return a name for each subject, the chief one first; else the start of its id."""
