@@ -16,6 +16,7 @@ from nodestate.testing.waits import Waits
 Sentences = dict[object, str]
 _EXIT: Final = ("exit",)
 _ENDS_EARLY: Final = "the command ends while work runs on {}"
+_PURGED_EARLY: Final = "node {} is purged while work runs on it"
 
 
 class Harms(NamedTuple):
@@ -53,11 +54,12 @@ def harms_of(
 
 
 def interrupted_drains(run: Run) -> Sentences:
-    """Return the calls that end a machine during a slow drain, whatever the clean runs do."""
+    """Return the purges and reboots during a slow drain, whatever the clean runs do."""
     if run.seen.trial.fault != SLOW_DRAIN.fault:
         return {}
     calls = [one for one in reversed(run.calls) if one.interrupted_node]
-    return {one.shape: _too_early(one, [one.interrupted_node]) for one in calls}
+    harms: Sentences = {x.shape: _too_early(x, [x.interrupted_node]) for x in calls}
+    return harms | {("purge", x): _PURGED_EARLY.format(x) for x in run.purged_in_drain}
 
 
 def early_shutdown(run: Run, clean: Sequence[Run], node_name: str) -> Sentences:
@@ -75,7 +77,7 @@ def early_purges(run: Run, clean: Iterable[Run]) -> list[str]:
     if any(one.busy_purges is None or one.busy_purges for one in clean):
         return []
     names = dict.fromkeys(run.busy_purges or ())
-    return [f"node {one} is purged while work runs on it" for one in names]
+    return [_PURGED_EARLY.format(one) for one in names]
 
 
 def _too_early(call: Call, node_names: Iterable[str]) -> str:

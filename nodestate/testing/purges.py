@@ -6,12 +6,24 @@ repeated does not show, and no look at a node races with its purge.
 
 import asyncio
 from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from nodestate.client import Client
 from nodestate.model.allocation import CLIENT_TERMINAL, SERVER_TERMINAL
-from nodestate.model.node import Node, NodeStatus
+from nodestate.model.node import DrainStrategy, Node, NodeStatus
 from nodestate.testing.end_states import Json
 from nodestate.testing.states import CONSISTENT, STREAM_S_MAX
+
+
+class BusyPurge(NamedTuple):
+    """The purge of a node on which work ran."""
+
+    id: str
+    name: str
+    is_busy: bool
+    """Whether the work is of a kind that any tool should have waited for (`is_busy`)."""
+    cuts_drain_short: bool
+    """Whether the node's drain would have waited for the work (`cuts_drain_short`)."""
 
 
 async def busy_purges_since(
@@ -20,18 +32,19 @@ async def busy_purges_since(
     system_ids: Collection[str],
     urls: Sequence[str],
     token: str,
-) -> list[Node] | None:
-    """Return the nodes that were purged under work since `index`; `None` if events are missing.
+) -> list[BusyPurge] | None:
+    """Return the purges under work since `index`; `None` if events are missing.
 
     `first` has the allocations at `index`. Events do not tell a job's type, so `system_ids` names
     the allocations of system and sysbatch jobs.
     """
     allocations = {one["ID"]: one for one in first}
-    busy = []
+    drains: dict[str, DrainStrategy] = {}
+    purges = []
     async with Client(urls, token=token) as client, asyncio.timeout(STREAM_S_MAX):
         last_index = (await client.nodes.list(CONSISTENT, per_page=1).answer()).index
         stream = client.events.stream(
-            "Node", "Allocation", index=index + 1, namespace="*"
+            "Node", "Allocation", index=index + 1, namespace="*", details=True
         )
         try:
             while stream.next_index <= last_index:
@@ -41,16 +54,26 @@ async def busy_purges_since(
                 for event in entry.events:
                     if event.topic == "Allocation":
                         allocations[event.key] = event.record(dict)
-                    elif event.type == "NodeDeregistration":
-                        node = event.record(Node)
-                        work = (
-                            x for x in allocations.values() if x["ID"] not in system_ids
-                        )
-                        if is_busy(node, work):
-                            busy.append(node)
+                        continue
+                    node = event.record(Node)
+                    if node.drain_strategy is not None:
+                        drains[node.id] = node.drain_strategy
+                    if event.type != "NodeDeregistration":
+                        continue
+                    assert entry.details is not None
+                    work = [
+                        x for x in allocations.values() if x["ID"] not in system_ids
+                    ]
+                    drain = drains.get(node.id)
+                    is_early = cuts_drain_short(
+                        node, work, drain, entry.details.time.ns
+                    )
+                    purges.append(
+                        BusyPurge(node.id, node.name, is_busy(node, work), is_early)
+                    )
         finally:
             await stream.close()
-    return busy
+    return [one for one in purges if one.is_busy or one.cuts_drain_short]
 
 
 def is_busy(node: Node, allocations: Iterable[Json]) -> bool:
@@ -59,13 +82,33 @@ def is_busy(node: Node, allocations: Iterable[Json]) -> bool:
     A forced drain ends while its tasks are still stopping, and its end is all that a tool waits
     for. So work that was told to stop counts only while the node drains.
     """
-    if node.status != NodeStatus.READY:
+    work = _work_on(node, allocations)
+    return any(node.drain or not _is_told_to_stop(one) for one in work)
+
+
+def cuts_drain_short(
+    node: Node, allocations: Iterable[Json], drain: DrainStrategy | None, at_ns: int
+) -> bool:
+    """Say whether a purge at this time would hit work that the node's latest `drain` waits for.
+
+    A cancelled drain has not ended either: its node looks idle, while its tasks still stop. A
+    forced drain waits for nothing, and neither does a drain after its deadline.
+    """
+    if drain is None or node.last_drain is None or node.last_drain.status == "complete":
         return False
-    return any(
-        node.drain or not _is_told_to_stop(one)
+    is_forced = drain.deadline < 0 or 0 < drain.force_deadline.ns <= at_ns
+    return not is_forced and bool(_work_on(node, allocations))
+
+
+def _work_on(node: Node, allocations: Iterable[Json]) -> list[Json]:
+    """Return the allocations that have not ended; none if the node is not ready."""
+    if node.status != NodeStatus.READY:
+        return []
+    return [
+        one
         for one in allocations
         if one["NodeID"] == node.id and one["ClientStatus"] not in CLIENT_TERMINAL
-    )
+    ]
 
 
 def _is_told_to_stop(allocation: Json) -> bool:

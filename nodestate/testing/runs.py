@@ -9,6 +9,7 @@ from typing import Final, Literal, NamedTuple
 
 from nodestate.testing.end_states import EndState
 from nodestate.testing.programs import Program, Ran, now_s
+from nodestate.testing.purges import BusyPurge
 from nodestate.testing.stubs import Call, as_records
 from nodestate.testing.testbed import CLEAN_S_MAX, Maintenance, Scene, Testbed
 from nodestate.testing.trials import Injector, Trial, injector_for
@@ -91,6 +92,13 @@ class Run(NamedTuple):
 
     They are no `calls`: those are counted, and a purge may rightly be repeated.
     """
+    purged_in_drain: Sequence[str] = ()
+    """The names of the nodes that the tool has purged before the end of their drain."""
+
+    @property
+    def has_drained_work(self) -> bool:
+        """Say whether a drained node had work; a purge may come before any of it is moved."""
+        return self.maintenance.has_moved_work or bool(self.purged_in_drain)
 
 
 def observed_run(
@@ -125,7 +133,8 @@ def observed_run(
     calls = [*testbed.stubs.calls]
     state = testbed.states.at_rest() | as_records(calls)
     maintenance = testbed.maintenance()
-    busy_purges = _busy_purges(testbed, seen)
+    purges = _busy_purges(testbed, seen)
+    busy_purges = None if purges is None else [x.name for x in purges if x.is_busy]
     checked = None
     has_usual_nodes = not (seen.purged or seen.closed)
     if tool.check and has_usual_nodes and played.ran.exit_code is not None:
@@ -142,19 +151,20 @@ def observed_run(
         exit_call,
         killed_work,
         busy_purges,
+        [one.name for one in purges or () if one.cuts_drain_short],
     )
 
 
-def _busy_purges(testbed: Testbed, seen: Injector) -> list[str] | None:
+def _busy_purges(testbed: Testbed, seen: Injector) -> list[BusyPurge] | None:
     """Leave out the purges of `-meanwhile`, and that of the fault `purge`."""
     if not seen.purges:
         return []
-    nodes = testbed.busy_purges()
-    if nodes is None:
+    purges = testbed.busy_purges()
+    if purges is None:
         return None
     return [
-        one.name
-        for one in nodes
+        one
+        for one in purges
         if one.name != seen.purged and seen.may_have_purged(one.id, one.name)
     ]
 

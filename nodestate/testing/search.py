@@ -2,8 +2,8 @@
 
 The search may give a drained node work, and let the stub of `sleep` wait. Release 0.7.0 did neither,
 and a command line that it passed must still pass. So without `-strict` and `-self`, a finding
-counts only if it also shows in the plain scene. The exception is a purge under running work, which
-is a finding in every scene.
+counts only if it also shows in the plain scene. The exception is a purge under running work that
+only a fault causes, which is a finding in every scene.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -102,6 +102,7 @@ class Search:
         """The harms of the findings that have come twice."""
         self._early_shapes: set[object] = set()
         """Calls that were too early, whatever the runs without faults do."""
+        self._has_purged_in_drain = False
         self._has_hit = False
         self._has_other_failed = False
         self._unjudged: set[str] = set()
@@ -160,7 +161,7 @@ class Search:
             reason = str(error).splitlines()[0]
             self._unjudged.add(f"runs with a task on the drained node, where {reason}")
             return
-        if busy.has_moved_work:
+        if any(one.has_drained_work for one in busy.clean["alone"]):
             busy.changed_files = idle.changed_files
             self._idle = idle
             self._baseline = busy
@@ -287,9 +288,9 @@ class Search:
         excused = {one.shape for one in aimed if one.may_meet_work}
         for shape in sorted(excused - self._early_shapes):
             yield f"whether `{shape}` comes too early: work may run there even without faults"
-        if any(one.drained and not one.has_moved_work for one in done):
+        if any(one.maintenance.drained and not one.has_drained_work for one in runs):
             yield "waiting for a drain: no drained node had work, so add some in -setup"
-        if any(one.busy_purges for one in runs):
+        if any(one.busy_purges for one in runs) and not self._has_purged_in_drain:
             yield "whether a purge comes too early: work runs on the node even without faults"
         if any(one.busy_purges is None for one in runs):
             yield "whether a purge meets work: the servers kept too few events"
@@ -363,8 +364,10 @@ class Search:
             )
         harms = Harms({}, {}, {}) if played.is_hung else baseline.harms(run)
         self._early_shapes |= harms.inferred.keys() & interrupted_drains(run)
+        if trial.fault == SLOW_DRAIN.fault and not played.is_hung:
+            self._has_purged_in_drain |= bool(run.purged_in_drain)
         purges = baseline.early_purges(run)
-        sentences = [*purges, *harms.gravest_first(run.calls)]
+        sentences = [*dict.fromkeys([*purges, *harms.gravest_first(run.calls)])]
         text += _told(sentences)
         found = harms.at_the_end
         if found and run.seen.runs_meanwhile and baseline.is_lost_closing(run):

@@ -10,7 +10,6 @@ from typing import Any, Final, NamedTuple
 
 from nodestate.client.environment import TEST_FOLDER_VARIABLE, TEST_NODE_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
-from nodestate.model.node import Node
 from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.end_states import Json, StateReader
@@ -18,7 +17,7 @@ from nodestate.testing.faults import FaultProxy
 from nodestate.testing.fixed_port import FixedPort
 from nodestate.testing.own_node import OwnNode
 from nodestate.testing.programs import CannotJudgeError, Program, Ran, at_the_end
-from nodestate.testing.purges import busy_purges_since
+from nodestate.testing.purges import BusyPurge, busy_purges_since
 from nodestate.testing.snapshots import Snapshot
 from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.stubs import Stubs
@@ -221,8 +220,8 @@ class Testbed:
             first_drained_id=next(iter(drained), ""),
         )
 
-    def busy_purges(self) -> list[Node] | None:
-        """Return the nodes that anybody has purged under work; `None` if the events do not tell."""
+    def busy_purges(self) -> list[BusyPurge] | None:
+        """Return anybody's purges under work; `None` if the events do not tell."""
         cluster = self.cluster
         index, _ = self._first_closed
         first = self._first_allocations

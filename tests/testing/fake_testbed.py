@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from nodestate.testing.power_commands import machine_ended_by
 from nodestate.testing.programs import Ran
 from nodestate.testing.proxy import Exchange
+from nodestate.testing.purges import BusyPurge
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Search
 from nodestate.testing.stubs import Call, effect_of
@@ -233,11 +234,11 @@ class Bed:
 
         return self.write(f"/v1/node/{node}/drain", change)
 
-    def purge(self, node, *, busy=False):
+    def purge(self, node, *, busy=False, in_drain=False):
         def change():
             has_work = self.has_work or node == self.scene.busy_node_id
-            if self.records.pop(("node", node), None) and busy and has_work:
-                self.purged_busy.append(SimpleNamespace(id=node, name=node))
+            if self.records.pop(("node", node), None) and has_work:
+                self.purged_busy.append(BusyPurge(node, node, busy, in_drain))
 
         return self.write(f"/v1/node/{node}/purge", change)
 

@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.testing import testbed
 from nodestate.testing.proxy import Exchange
+from nodestate.testing.purges import BusyPurge
 from nodestate.testing.runs import Tool
 from nodestate.testing.search import Rigour, Search
 from nodestate.testing.trials import Injector, Trial
@@ -70,6 +71,65 @@ def test_a_tool_that_purges_under_work_without_faults_too_has_no_finding(search)
     assert (ran.code, "whether a purge comes too early" in ran.out) == (0, True), ran
 
 
+def purges_at_once(bed):
+    return int(not (bed.drain("n1") and bed.purge("n1", busy=True, in_drain=True)))
+
+
+def purges_after_a_cancel(bed):
+    return int(not (bed.drain("n1") and bed.purge("n1", in_drain=True)))
+
+
+@pytest.mark.parametrize("program", [purges_at_once, purges_after_a_cancel])
+@pytest.mark.parametrize(("flag", "code"), [("", 0), ("-strict", 1), ("-self", 1)])
+def test_a_purge_that_never_waits_is_a_warning_unless_asked(
+    search, program, flag, code
+):
+    ran = search(program, f"-faults slow_drain {flag}")
+
+    assert (ran.code, ran.out.count(PURGED)) == (code, 1), ran
+    assert "whether a purge comes too early" not in ran.out
+    assert ("With -strict, 1 warning" in ran.err) is (code == 0)
+
+
+def test_a_purge_that_never_waits_is_judged_only_under_a_slow_drain(search):
+    ran = search(purges_at_once, "-faults 504 -strict")
+
+    assert (ran.code, PURGED in ran.out) == (0, False), ran
+    assert "whether a purge comes too early" in ran.out
+
+
+def test_a_purge_of_a_node_whose_drain_was_forced_is_not_judged(search):
+    def forces(bed):
+        return int(not (bed.drain("n1") and bed.purge("n1", busy=True)))
+
+    ran = search(forces, "-faults slow_drain -strict")
+
+    assert (ran.code, "whether a purge comes too early" in ran.out) == (0, True), ran
+
+
+def test_a_purge_that_only_a_slow_drain_makes_early_stays_a_finding(search):
+    def waits_briefly(bed):
+        bed.drain("n1")
+        is_early = bed.stop_delay_s > 0
+        return int(not bed.purge("n1", busy=is_early, in_drain=is_early))
+
+    ran = search(waits_briefly, "-faults slow_drain")
+
+    assert (ran.code, ran.out.count(PURGED)) == (1, 1), ran
+
+
+def test_the_added_task_stays_for_a_tool_that_purges_before_the_task_moves(
+    bed, search, monkeypatch
+):
+    bed.has_work = False
+    monkeypatch.setattr(bed, "has_moved_work", lambda: False)
+
+    ran = search(purges_at_once, "-faults slow_drain -strict")
+
+    assert (ran.code, PURGED in ran.out) == (1, True), ran
+    assert "no drained node had work" not in ran.out
+
+
 def test_one_more_run_without_faults_is_asked_before_a_finding(bed, search):
     def by_chance(bed):
         return int(not bed.purge("n1", busy=bed.run_count > 2))
@@ -88,7 +148,7 @@ def test_a_purge_is_not_judged_if_events_are_missing(bed, search):
 def test_a_purge_by_somebody_else_is_not_the_tools(bed, search):
     def beside_another(bed):
         if not bed.purge("n1"):
-            bed.purged_busy.append(bed.client.nodes.read("n2", None))
+            bed.purged_busy.append(BusyPurge("n2", "n2", True, True))
             return 1
         return 0
 

@@ -20,6 +20,7 @@ from nodestate.testing.cluster import Cluster
 from nodestate.testing.control import Control
 from nodestate.testing.states import states_since
 from nodestate.testing.testbed import running_testbed
+from nodestate.wire.nodes import DrainSpec
 from tests.build import group_body, job_body
 from tests.local.fleets import OF_NOMAD, save_fleet
 from tests.waiting import until
@@ -131,6 +132,24 @@ def test_only_an_applied_purge_of_a_node_with_work_is_busy(testbed):
     nodes.purge(second)  # with only the system job
 
     assert [one.id for one in testbed.busy_purges()] == [first]
+
+
+@pytest.mark.slow
+def test_a_purge_cuts_a_drain_short_unless_the_drain_is_forced(testbed):
+    cluster = testbed.cluster
+    nodes = cluster.client.nodes
+    forced, patient, cancelled = sorted(addresses(cluster))
+
+    with cluster.slow_drain(60):
+        nodes.drain(forced, DrainSpec(deadline=-1))
+        nodes.drain(patient, DrainSpec())
+        nodes.drain(cancelled, DrainSpec())
+        nodes.drain(cancelled, None)
+        for node_id in forced, patient, cancelled:
+            nodes.purge(node_id)
+
+    early = [one.id for one in testbed.busy_purges() if one.cuts_drain_short]
+    assert early == [patient, cancelled]
 
 
 def test_each_node_of_a_fixture_has_its_own_reserved_address():
