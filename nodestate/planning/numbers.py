@@ -155,15 +155,14 @@ class Places:
         one = self._instance(claim)
         if one.is_terminal or one.id in self._lost_ids:
             # An instance that ended before a scale-down must not take the place of one that
-            # has served since, whose disk and fence are what counts.
+            # has served since, whose disk and fence are what counts. The version alone does not
+            # tell while an update waits.
             end_index = self._inputs.ran_until_index(one)
             outlasted = [
                 x for x in self._scale_downs if x.job_modify_index <= end_index
             ]
-            # A plan from before a scale-down may commit after it, so the version is surer.
-            is_behind = any(x.version > one.job_version for x in self._scale_downs)
             has_failed = one.client_status == FAILED and not one.is_server_terminal
-            return True, is_behind, -len(outlasted), has_failed
+            return True, -len(outlasted), -one.job_version, has_failed
         if not self._group.on_disconnect.replace:
             # A later scale-up would start a second copy of a stopped unknown instance.
             return False, one.is_migrating

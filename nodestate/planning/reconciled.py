@@ -16,6 +16,7 @@ from nodestate.fsm.disconnects import (
     is_left_to_doubt,
     stopped_by_agent_at_ns,
 )
+from nodestate.fsm.nodes import HEARTBEAT_MISSED
 from nodestate.fsm.shutdowns import WorkView, is_awaited, stays
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -126,17 +127,24 @@ class ReconcilerInput(NamedTuple):
         """Return the last log index at which the allocation is known to have been an instance."""
         if not (one.is_server_terminal or one.next_allocation):
             return one.modify_index if one.is_terminal else math.inf
-        # A node's return writes its lost allocations again, and so hides when they were stopped.
+        began_index = max(one.create_index, one.job_modify_index)
+        if not one.is_unreplaced:
+            return began_index
+        if not self._is_rewritten(one):
+            return one.alloc_modify_index
+        events = self.view.nodes[one.node_key].events or ()
+        missed = [x.create_index for x in events if x.message == HEARTBEAT_MISSED]
+        return max([began_index, *(x for x in missed if x <= one.alloc_modify_index)])
+
+    def _is_rewritten(self, one: Allocation) -> bool:
+        """Say whether its node's return has written a lost allocation again, at a later index."""
         silence = self.view.silences.get(one.node_key)
-        is_rewritten = (
+        return (
             silence is not None
             and one.id not in silence.job_versions
             and one.was_stopped_for(StopReason.NODE_DOWN)
             and is_left_to_doubt(one, self.view.job_of(one))
         )
-        if is_rewritten or not one.is_unreplaced:
-            return max(one.create_index, one.job_modify_index)
-        return one.alloc_modify_index
 
     def runs_beside_copy(self, marked: Allocation) -> bool:
         """Say whether the allocation is to keep running while its replacement starts.

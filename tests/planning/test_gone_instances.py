@@ -62,12 +62,45 @@ def test_a_number_that_still_ran_at_a_scale_down_wins(first, second):
 @pytest.mark.parametrize("order", [(1, 2), (2, 1)])
 def test_of_numbers_that_ended_before_a_scale_down_the_lowest_wins(order):
     cluster = spread_over(1, 1, **STICKY)
+    cluster.register(job(Count=2, user="new", **STICKY))
     drained(cluster, order[0]).register(replace(cluster.job, priority=60)).rest()
     drained(cluster, order[1])
 
     scale(cluster, 1).add(roomy(3)).rest()
 
     assert numbers(cluster) == [0]
+
+
+def test_of_numbers_that_ended_before_a_scale_down_a_later_version_wins():
+    cluster = spread_over(1, 1, **STICKY)
+    (updated,) = cluster.on(2)
+    drained(cluster, 1).register(replace(cluster.job, priority=60)).rest()
+    drained(cluster, 2)
+
+    scale(cluster, 1).set_eligibility(2, "eligible").rest()
+
+    assert predecessors(cluster) == [updated.id]
+
+
+def test_a_number_that_was_lost_after_a_scale_down_wins_when_its_node_returns():
+    cluster = spread_over(1, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    lost(scale_down_and_update(drained(cluster, 1)), 2)
+    cluster.register(job(user="newer", **STICKY)).rest()
+
+    returned(cluster, 2).set_eligibility(2, "eligible").rest()
+
+    assert predecessors(cluster) == [staying.id]
+
+
+def test_a_later_silence_of_its_node_does_not_bring_back_a_number_that_was_scaled_away():
+    cluster = spread_over(1, 1, **STICKY)
+    (staying,) = cluster.on(2)
+    drained(scale_down_and_update(lost(cluster, 1)), 2)
+
+    lost(returned(cluster, 1), 1).add(roomy(3)).rest()
+
+    assert predecessors(cluster) == [staying.id]
 
 
 def test_a_number_that_was_scaled_away_does_not_come_back_with_its_node():

@@ -6,6 +6,7 @@ rule of `planning/` or `fsm/`: a wrong rule would then judge itself.
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import pairwise
 
 from nodestate.model.allocation import StopReason
 from nodestate.model.command import EvaluateJob
@@ -128,7 +129,7 @@ class Referee:
                 )
             # Any new version runs finished work again. So may the silence of the work's node.
             is_done = task is Task.FINISHED and old.client_status == "complete"
-            if world.scene.is_batch and is_done and old.job_version == new.job_version:
+            if world.scene.is_batch and is_done and old.version_key == new.version_key:
                 raise BrokenPromiseError(
                     Promise.STAYS_FINISHED,
                     f"{label(new)} starts, but {label(old)} has finished",
@@ -171,10 +172,13 @@ class Referee:
 
 def _was_scaled_away_and_back(world, old):
     """An instance that was stopped for its low rank is a new one after a scale-up."""
-    versions = world.state.job_versions.values()
-    counts = [x.task_groups[0].count for x in versions if x.version > old.job_version]
-    is_scaled_up = min(counts, default=world.count) < world.count
-    return is_scaled_up and old.desired_description == StopReason.NOT_NEEDED
+    versions = sorted(world.state.job_versions.values(), key=lambda one: one.version)
+    return old.desired_description == StopReason.NOT_NEEDED and any(
+        after.version > old.job_version
+        and after.job_modify_index < old.alloc_modify_index
+        and after.task_groups[0].count < min(before.task_groups[0].count, world.count)
+        for before, after in pairwise(versions)
+    )
 
 
 def _may_overlap(world, old):
