@@ -74,7 +74,7 @@ WORDS_NOT_OFFERED: Final = {
     # `nodestate test` and the fixtures pass these; they may change with its faults.
     "nodestate.testing.running_cluster": {"hides_addresses=", "purged_nodes_rejoin="},
     "nodestate.testing.FaultProxy": {".own_node"},
-    "test_cluster": {".is_whole", ".own_node"},
+    "test_cluster": {".is_whole", ".own_node", ".retire_absent_agents"},
     "nodestate.agents.fates.Behaviour": {
         *(".delays_drain", "delays_drain="),
         *(".rejoins", "rejoins="),

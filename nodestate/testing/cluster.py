@@ -24,7 +24,7 @@ from nodestate.clock import Clock, SystemClock
 from nodestate.errors import ResponseError
 from nodestate.local.probe import until_all_vote
 from nodestate.local.processes import ServerProcess, stop_all
-from nodestate.model.node import Node
+from nodestate.model.node import Node, NodeStatus
 from nodestate.model.outcome import NOT_LOCKED
 from nodestate.portable import allow_open_files
 from nodestate.testing.agents import Agents
@@ -103,6 +103,7 @@ class Cluster(HttpFaults):
         self._fleets: list[_Fleet] = []
         """In the order of their addresses."""
         self._purged_nodes_rejoin = purged_nodes_rejoin
+        self._agentless_ids: set[str] = set()
         self._stop_delay_s = 0.0
         self._first_stops_ns: dict[str, int] = {}
 
@@ -372,7 +373,24 @@ class Cluster(HttpFaults):
             meta=dict(meta or {}),
             links=dict(links or {}),
         )
+        if self._agentless_ids:
+            kept = [x for x in identities(spec) if x.node_id not in self._agentless_ids]
+            spec = msgspec.structs.replace(
+                spec, node_count=len(kept), nodes=tuple(kept)
+            )
         return self._start_agents(spec, speed)
+
+    def retire_absent_agents(self) -> None:
+        """Keep the nodes that are purged or silent now from getting an agent again."""
+        listed = self.client.nodes.list(CONSISTENT)
+        silent = (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
+        heard_ids = {one.id for one in listed if one.status not in silent}
+        for agents in self._agents:
+            absent_ids = set(agents.node_ids) - heard_ids
+            agents.silence(
+                absent_ids
+            )  # or the next heartbeat would make the node ready
+            self._agentless_ids |= absent_ids
 
     @fault_block
     def silence(self, filter: str) -> Iterator[list[str]]:  # noqa: A002  as in the client

@@ -3,11 +3,13 @@
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from nodestate.agents.fleet import POLL_S
 from nodestate.client.environment import TEST_FOLDER_VARIABLE, TEST_NODE_VARIABLE
 from nodestate.local.switches import IN_ORDER_NAME
 from nodestate.testing import running_cluster
@@ -132,7 +134,11 @@ class Testbed:
             self._choose_own_node()
         if words:
             self.run(words, CLEAN_S_MAX).expect_success("the set-up")
+            self.cluster.retire_absent_agents()
+            # If the set-up has just ended a node's TTL, that node goes down at the next tick.
+            time.sleep(POLL_S)
             self.states.at_rest()
+            self.cluster.retire_absent_agents()
         self.cluster.checkpoint()
 
     def _choose_own_node(self) -> None:
@@ -254,7 +260,10 @@ class Testbed:
         return variables | ({"NOMAD_TOKEN": cluster.token} if cluster.token else {})
 
     def _add_nodes(self) -> None:
-        """After a rewind the same agents take up their nodes, and what runs there."""
+        """After a rewind the same agents take up their nodes, and what runs there.
+
+        A node that the set-up has purged or left silent gets no agent.
+        """
         if self._node_count:
             agents = self.cluster.run_agents(
                 self._node_count, speed=SPEED, meta=NODE_MARK, links=NODE_MARK

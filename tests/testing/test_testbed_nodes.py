@@ -12,13 +12,15 @@ from subprocess import PIPE, Popen
 import pytest
 from msgspec.structs import replace
 
+from nodestate.agents.identities import FleetSpec, identities
 from nodestate.errors import ResponseError
 from nodestate.fsm.state import State
 from nodestate.takeover.rehearsal import read_rehearsal, reserve_addresses
 from nodestate.testing import simulated_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.control import Control
-from nodestate.testing.states import states_since
+from nodestate.testing.programs import Ran
+from nodestate.testing.states import CONSISTENT, states_since
 from nodestate.testing.testbed import running_testbed
 from nodestate.wire.nodes import DrainSpec
 from tests.build import group_body, job_body
@@ -150,6 +152,37 @@ def test_a_purge_cuts_a_drain_short_unless_the_drain_is_forced(testbed):
 
     early = [one.id for one in testbed.busy_purges() if one.cuts_drain_short]
     assert early == [patient, cancelled]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fates", "left"),
+    [
+        (["purged"], []),
+        (["purged", "down", "disconnected", "ready"], ["down", "down", "ready"]),
+    ],
+)
+def test_each_run_begins_with_the_nodes_that_the_set_up_left(fates, left, monkeypatch):
+    def set_up(*_):
+        spec = FleetSpec(node_count=len(fates), seed="agents 0")
+        for node, fate in zip(identities(spec), fates, strict=True):
+            if fate == "purged":
+                client.nodes.purge(node.node_id)
+            else:
+                client.agents.heartbeat(node.node_id, node.secret_id, fate)
+        down = partial(client.nodes.list, CONSISTENT, filter='Status == "down"')
+        until(lambda: len(down()) == left.count("down"))
+        return Ran(0, "", 0)
+
+    with running_testbed(len(fates), None, os.environ) as testbed:
+        client = testbed.cluster.client
+        monkeypatch.setattr(testbed, "run", set_up)
+        testbed.set_up(["set-up"])
+
+        for _ in range(2):
+            testbed.reset()
+            listed = sorted(client.nodes.list(CONSISTENT), key=lambda one: one.name)
+            assert [one.status for one in listed] == left
 
 
 def test_each_node_of_a_fixture_has_its_own_reserved_address():
