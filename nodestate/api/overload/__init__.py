@@ -1,12 +1,18 @@
-"""What waits where in a busy server, so that the server works only for callers who are still there.
+"""Overload control: the queues in which a busy server makes connections and requests wait.
+
+The aim is that the server works only for callers who are still waiting for their answer.
 
 - A new connection waits in `arrivals` as a bare socket, before TLS and aiohttp.
-- A request waits at one of the `gates` before its handler runs; `request_kinds` says at which.
+- A request waits at a *gate* (`gates`) before its handler runs. A gate is a queue with a number of
+  *places*, which limits how many of its requests work at once. Each kind of request has its own
+  gate, and `request_kinds` defines the kinds.
 - A filtered list may bypass its gate, and waits there only if it turns out to need a scan.
-- A large body from a caller without a credential waits in `strangers`.
+- A large body from a *stranger*, a caller without a credential, waits in `strangers`.
 
-`queues` has the order that arrivals and gates share. `absence` gives a request's age, which decides
-whether a caller who has sent a FIN has left.
+`queues` has the fair queue that arrivals and gates both use. `absence` computes a request's age,
+which decides whether a caller who has sent a TCP FIN counts as having left. The age allows for the
+server's *absences*: times in which it was cut off from its cluster, or in a *standstill*, when its
+event loop did not run.
 
 What must stay true:
 

@@ -1,7 +1,8 @@
-"""How old a request is, allowing for the time in which this server was frozen or cut off.
+"""Computes a request's age, allowing for the time in which this server was frozen or cut off.
 
-A request that is read just after such an absence may have been sent at its beginning. If its
-sender has left meanwhile, the request must not count as new: an old report would undo newer ones.
+A request that is read just after such an absence may have been sent when the absence began. If its
+sender has left meanwhile, the request must not count as new: an old report would undo newer
+reports.
 """
 
 from collections.abc import Callable
@@ -13,15 +14,19 @@ from nodestate.clock import Clock, Timer
 YOUNG_S: Final = 1.0
 """Up to this age, a request is served although its caller has sent a FIN.
 
-A caller who gives up sends the same FIN as one who has only finished sending, as `nc -N` does.
+A caller who gives up sends the same FIN as a caller who has only finished sending, as `nc -N` does.
 """
 TICK_S: Final = 0.1
 LATENESS_S_MAX: Final = 0.25
-"""A tick that is later than this shows a standstill, and not only a busy event loop."""
+"""A tick that is later than this shows that the process was frozen, and not merely busy."""
 
 
 class Absence:
-    """Adds up the server's standstills, and the time in which `is_cut_off` is true."""
+    """Measures for how long the server was absent: frozen, or cut off from its cluster.
+
+    A timer ticks every `TICK_S`. A very late tick reveals a standstill, in which the event loop did
+    not run. The time in which `is_cut_off` returns true is added to the standstills.
+    """
 
     def __init__(self, clock: Clock, is_cut_off: Callable[[], bool]) -> None:
         self.clock = clock
@@ -30,7 +35,7 @@ class Absence:
         self._due_s = inf
         self._total_s = 0.0
         self._last_standstill_s = 0.0
-        """The standstill that the latest tick has ended, or 0."""
+        """The length of the standstill that ended with the latest tick, or 0."""
 
     def start(self) -> None:
         self._due_s = self.clock.monotonic_s() + TICK_S
@@ -50,7 +55,10 @@ class Absence:
         return self._last_standstill_s + self._unnoted_standstill_s(now_s)
 
     def _unnoted_standstill_s(self, now_s: float) -> float:
-        """After a standstill, the event loop may read its sockets before it runs the tick."""
+        """Return the length of a standstill that no tick has counted yet, or 0.
+
+        After a standstill, the event loop may read its sockets before it runs the tick.
+        """
         lateness_s = now_s - self._due_s
         return lateness_s if lateness_s > LATENESS_S_MAX else 0.0
 
@@ -63,8 +71,9 @@ class Absence:
 
 
 class RequestAge:
-    """The age of a connection's latest request, from the earliest time of its last byte.
+    """Tracks the age of a connection's latest request.
 
+    The age counts from the earliest time at which the request's last byte may have arrived.
     `connected_s` is when the client connected; the first request may have waited since then.
     """
 

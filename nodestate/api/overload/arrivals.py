@@ -1,7 +1,8 @@
-"""New connections wait in a queue as bare sockets, before TLS and aiohttp spend anything on them.
+"""Queues new connections as bare sockets, before TLS and aiohttp spend any time on them.
 
-Each time-out of a client brings a new connection, which costs more than most requests. In the
-kernel's backlog, those connections would be set up in order, and after their callers have left.
+A client that times out opens a new connection, and setting a connection up costs more than most
+requests. If connections waited in the kernel's backlog instead, they would be set up in the order
+of arrival, after their callers have left.
 """
 
 import asyncio
@@ -19,35 +20,40 @@ from nodestate.clock import Clock
 
 SET_UP_PER_ITERATION_MAX: Final = 32
 SET_UP_PER_BUSY_ITERATION_MAX: Final = 2
-"""While a queue is too long, more connections would only make it longer."""
+"""The limit while any queue is too long: more connections would only make that queue longer."""
 URGENT_PER_SWEEP_MAX: Final = 128
-"""Heartbeats that skip the queue: a proxy brings more of them than a busy server has iterations."""
+"""How many connections with a heartbeat may skip the queue in one sweep. A proxy can open more such
+connections than a busy server's event loop has iterations."""
 SWEEPS_APART_S: Final = 0.4
 OVERDUE_S: Final = 2.0
-"""After this wait a connection lets newer ones pass: a proxy may hide that its caller has left."""
+"""After this wait, newer connections go first: a proxy may hide that the caller has left."""
 WAIT_S_MAX: Final = 30.0
 BLIND_WAIT_S_MAX: Final = 3.0
-"""The same without `POLLRDHUP`, where a hang-up cannot be seen behind an unread request."""
+"""Replaces `WAIT_S_MAX` on systems without `POLLRDHUP`, where an unread request hides a hang-up."""
 OVER_LIMIT_MAX: Final = 1024
-"""Connections that wait only for their refusal; further ones are closed."""
+"""How many connections over a limit may wait to be refused; further connections are closed."""
 PEEKED_BYTES: Final = 4096
 POLLRDHUP: Final[int] = getattr(select, "POLLRDHUP", 0)
 
 _PEEK: Final = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)
 _RESET: Final = select.POLLHUP | select.POLLERR
 _OVER_LIMIT: Final = "over the limit"
-"""Stands for the address of a connection that counts towards no limit, and will be refused."""
+"""Used as the address of a connection that is over a limit, and so counts towards no limit."""
 
 
 class PeekedKind(Hashable, Protocol):
-    """A `request_kinds.RequestKind`, which cannot be imported below the routes."""
+    """The kind of a request, as judged from its first bytes.
+
+    This stands in for `request_kinds.RequestKind`. Importing that module here would make an import
+    cycle through the routes.
+    """
 
     @property
     def is_urgent(self) -> bool: ...
 
 
 class RequestGates(Protocol):
-    """What the requests' gates tell the queue of connections."""
+    """What `Arrivals` asks the middleware: whether requests are piling up, and a request's kind."""
 
     def is_overloaded(self) -> bool: ...
 
@@ -66,7 +72,10 @@ class _Arrival:
 
 
 class Arrivals:
-    """Sets connections up by the rule of `queues`. `busy_answer` is for one that waits too long."""
+    """Holds accepted sockets in a `FairQueue`, and sets a few up in each event loop iteration.
+
+    `busy_answer` is the HTTP response for a connection that has waited too long.
+    """
 
     def __init__(self, clock: Clock, gates: RequestGates, busy_answer: bytes) -> None:
         self._now_s = clock.monotonic_s
@@ -75,7 +84,7 @@ class Arrivals:
         self._busy_answer = busy_answer
         self._queue: FairQueue[_Arrival] = FairQueue(self._now_s)
         self.counts: Counter[str] = Counter()
-        """The waiting connections of each address."""
+        """The number of waiting connections from each address."""
         self._setting_up: set[asyncio.Task[None]] = set()
         self._next_iteration: asyncio.Handle | None = None
         self._swept_s = 0.0
@@ -98,7 +107,7 @@ class Arrivals:
         new_protocol: Callable[[], asyncio.Protocol],
         connected_s: float,
     ) -> None:
-        """Take a connection over; without `address`, it is over a limit."""
+        """Queue an accepted socket. `address` is `None` if the connection is over a limit."""
         if address is None:
             address = _OVER_LIMIT
             if self.counts[address] >= OVER_LIMIT_MAX:
@@ -153,7 +162,11 @@ class Arrivals:
             )
 
     def _sweep(self) -> None:
-        """Drop the connections whose callers have left, and sort the others."""
+        """Go through the waiting connections, and drop those whose callers have left.
+
+        A connection that has waited too long is turned away. The others are queued by their kind of
+        request, and urgent requests skip the queue.
+        """
         now_s = self._swept_s = self._now_s()
         oldest_s = now_s - (WAIT_S_MAX if POLLRDHUP else BLIND_WAIT_S_MAX)
         poll = select.poll()
@@ -179,7 +192,11 @@ class Arrivals:
             self._begin(arrival)
 
     def _sort(self, arrival: _Arrival) -> PeekedKind | None:
-        """Let each kind of request have its own turns: behind a proxy, all have one address."""
+        """Peek at the request, queue the connection by address and kind, and return the kind.
+
+        Each kind of request needs its own turns, because behind a proxy all clients have one
+        address. Returns `None` if nothing can be read yet.
+        """
         try:
             start = arrival.socket.recv(PEEKED_BYTES, _PEEK)
         except OSError:  # mostly: the request has not arrived yet
@@ -191,7 +208,10 @@ class Arrivals:
         return kind
 
     def _turn_away(self, arrival: _Arrival) -> None:
-        """Tell the client that nothing was done. With TLS, the client has sent no request yet."""
+        """Close a waiting connection, after answering that nothing was done.
+
+        A TLS client gets no answer, and needs none: it has sent no request yet.
+        """
         if not arrival.tls:
             with suppress(OSError):
                 arrival.socket.send(self._busy_answer, socket.MSG_DONTWAIT)

@@ -1,4 +1,6 @@
-"""Where requests wait before they begin: a queue, and a number of places behind it.
+"""Gates make requests wait before their handlers run, so that a burst is worked off gradually.
+
+A gate is a queue with a number of places, which limits how many of its requests work at once.
 
 Raft's messages and the pings of agents are read once in each iteration of the event loop. If an
 iteration began every request that has arrived, a burst would cost the leader its majority.
@@ -20,29 +22,30 @@ from nodestate.clock import TIMER_GRAIN_S, Timer
 from nodestate.errors import NoLeaderError, TooBusyError
 
 ITERATION_S_MAX: Final = 0.02
-"""For how long one iteration begins the requests that arrive in it."""
+"""For how long a gate lets new requests begin at once, in one iteration of the event loop."""
 ADMITTED_PER_ITERATION_MAX: Final = 32
 WAIT_S_MAX: Final = 60.0
-"""How long a request waits that has no deadline of its own."""
+"""How long a request may wait at a gate if it has no deadline of its own."""
 WRITE_WAIT_S_MAX: Final = 25.0
-"""How long a write waits behind writes that succeed. With the write itself, that stays below the
-30 s after which many proxies give up."""
+"""How long a write may wait while the writes ahead of it succeed. Together with the write itself,
+this stays below the 30 s after which many proxies give up."""
 DEADLINE_PART_MIN: Final = 1 / 8
-"""With less of its time left, a write is refused: begun, it would likely end as "outcome unknown"."""
+"""A write with less than this fraction of its time left is refused. If it began, it would likely
+end as "outcome unknown"."""
 OVERDUE_CHECK_S: Final = NEWEST_FIRST_S / 2
 WAITED_TOO_LONG: Final = (
     "the server is overloaded or stalled, and has not begun this request"
 )
 
 IsPatient = Callable[[], bool]
-"""Says whether a write may stay in its queue once it is overdue: older than its deadline."""
+"""Says whether a write may stay in its queue after its deadline has passed."""
 
 
 class Gate:
-    """The queue of one kind of request.
+    """Queues the requests of one kind, and limits how many of them work at once.
 
-    A request begins at once if no other waits, fewer than `places` are running, and the event
-    loop's iteration has not yet used `ITERATION_S_MAX`.
+    A request begins at once if no other request waits, fewer than `places` are running, and the
+    event loop's iteration has not yet used `ITERATION_S_MAX`.
     """
 
     def __init__(
@@ -57,7 +60,7 @@ class Gate:
         )
         self._timers: dict[asyncio.Future[bool], Timer] = {}
         self._iteration_ends_s: float | None = None
-        """`None` until this iteration's first request."""
+        """When the gate closes for this iteration; `None` until the iteration's first request."""
         self._is_admitting = False
 
     def __enter__(self) -> None:
@@ -81,7 +84,7 @@ class Gate:
         self._iteration_ends_s = None
 
     async def wait(self, call: Caller, is_patient: IsPatient) -> None:
-        """Return at the request's turn. After any error, nothing of the request was done."""
+        """Wait until the request may begin. If this raises, nothing of the request was done."""
         services = self._services
         is_admitted = not call.is_gone() and await self._wait_in_queue(call, is_patient)
         if call.is_gone():
@@ -89,8 +92,9 @@ class Gate:
         if services.is_stopping:
             raise NoLeaderError(NO_LEADER)  # which sends the client to another server
         if self._has_deadline:
-            # A wait behind a stalled disk counts, so that the error comes in time. A wait behind
-            # writes that succeed does not, or it would turn this write's outcome into unknown.
+            # Time spent waiting for a stalled disk counts towards the deadline, so that the error
+            # comes in time. Time spent behind writes that succeed does not count, or this write
+            # would run out of time and its outcome would be unknown.
             call.started_at_s = max(call.started_at_s, services.last_outcome_s)
         else:
             call.restart_clock()
@@ -158,11 +162,11 @@ class Gate:
             admitted = self.queue.take()
             if not admitted.cancelled():
                 admitted.set_result(True)
-        # Those requests run before the next call, and have taken their places by then.
+        # The admitted requests run before the next `_admit`, and have taken their places by then.
         if count > 0 and self.queue.waiting:
             self.admit_soon()
 
 
 def _client_of(call: Caller) -> tuple[str, str]:
-    """Tell clients apart by their tokens too: behind a proxy, all have one address."""
+    """Identify a client by address and token: behind a proxy, all clients have one address."""
     return call.address(), caller_of(call)

@@ -1,11 +1,11 @@
-"""The one rule of a busy server, for connections and for requests.
+"""The fair queue in which a busy server keeps both new connections and requests.
 
-Work waits before it begins, and clients take turns. If the queue takes longer than its callers
-wait, the newest work goes first. In the order of arrival, each piece of work would begin just as
-its caller gives up, and the retries would keep the queue that long for ever.
+Clients take turns. If work waits longer than its callers are willing to, the newest work goes
+first. In the order of arrival, each piece of work would begin just as its caller gives up, and the
+retries would keep the queue that long for ever.
 
-A caller who leaves shows how long callers wait. A proxy may hide that, so work that is overdue
-counts in the same way.
+The queue learns that it is too long from callers who leave. A proxy may hide that a caller has
+left, so overdue work counts in the same way.
 """
 
 from collections import OrderedDict
@@ -20,21 +20,28 @@ T = TypeVar("T", bound=Hashable)
 
 
 class _OfClient(OrderedDict[T, int]):
-    """One client's waiting work, the oldest first, with `FairQueue._taken_count` at its arrival."""
+    """One client's waiting work, the oldest first.
+
+    Each piece of work maps to the value that `FairQueue._taken_count` had when the work arrived.
+    """
 
     newest_first_until_s = -inf
-    """Each client has its own, so that a patient client keeps its order beside a hasty one."""
+    """Until when this client's newest work goes first. The time is kept for each client, so that a
+    patient client's work stays in order while another client keeps giving up."""
 
 
 class FairQueue(Generic[T]):
-    """Waiting work, by client."""
+    """A queue of work in which clients take turns (round robin).
+
+    A client's oldest work goes first, or its newest while the queue is too long for that client.
+    """
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._clients: OrderedDict[Hashable, _OfClient[T]] = OrderedDict()
-        """In the order of their next turns."""
+        """Each client's work. The client whose turn is next comes first."""
         self.waiting: dict[T, Hashable] = {}
-        """The client of each piece of work; only to be read."""
+        """Maps each piece of waiting work to its client. Other classes must only read it."""
         self._taken_count = 0
         self._too_long_until_s = -inf
         self._newcomers_first_until_s = -inf
@@ -62,7 +69,7 @@ class FairQueue(Generic[T]):
         return work
 
     def give_up(self, work: T) -> None:
-        """Remove work whose caller waits no longer."""
+        """Remove work whose caller has stopped waiting, and note if the queue is too long."""
         client = self.waiting[work]
         taken_meanwhile = self._taken_count - self._clients[client][work]
         self.remove(work)
@@ -71,13 +78,17 @@ class FairQueue(Generic[T]):
         self._note_round(taken_meanwhile)
 
     def note_overdue(self, work: T) -> None:
-        """Let newer work pass work that stays in the queue, although its caller may have left."""
+        """Let newer work go before `work`, which stays queued although its caller may have left."""
         client = self.waiting[work]
         self.note_too_long(client)
         self._note_round(self._taken_count - self._clients[client][work])
 
     def _note_round(self, taken_meanwhile: int) -> None:
-        """Put new clients first if even one turn for each takes too long, as when a fleet returns."""
+        """Put new clients first if even one turn for each client takes too long.
+
+        That happens when a whole fleet reconnects. `taken_meanwhile` is how many turns there were
+        while the abandoned or overdue work waited.
+        """
         if len(self._clients) > taken_meanwhile:
             self._newcomers_first_until_s = self._too_long_until_s
 

@@ -1,8 +1,9 @@
 """Limits on large bodies from strangers: callers without token, certificate or node secret.
 
-Some routes find their credential in the body, and so parse the body for anybody. A stranger's
-large body cannot simply be refused: it may have a join token, or known nodes further on. Such
-bodies share a budget of memory, and are handled one at a time, for at most half of the time.
+Some routes find their credential in the body, and so parse the body for anybody. A stranger's large
+body cannot simply be refused: a join token, or nodes that the server knows, may come later in the
+body. Such bodies share a budget of memory, and are handled one at a time, for at most half of the
+time.
 """
 
 import asyncio
@@ -25,18 +26,19 @@ from nodestate.errors import NoLeaderError
 from nodestate.model.command import ANONYMOUS
 
 SMALL_BODY_BYTES_MAX: Final = 64 << 10
-"""A body up to this size never waits here; a real node has 5 to 50 KiB."""
+"""A body up to this size never waits here. A real node's registration has 5 to 50 KiB."""
 STRANGERS_BYTES_MAX: Final = 32 << 20
-"""What has arrived of all large bodies of strangers that are not answered yet."""
+"""The limit on the bytes received of all strangers' large bodies that are not answered yet."""
 TURN_WAIT_S_MAX: Final = 10.0
 REST_S_MAX: Final = 1.0
-"""The longest pause after a body, whose time may have been a wait for the leader."""
+"""After each large body, the server pauses for as long as handling it took, but at most this long:
+that time may have been spent waiting for the leader."""
 
 _SECRET_ID: Final = re.compile(rb'"SecretID"\s*:\s*"([-0-9A-Fa-f]{36})"')
 
 
 class _LargeBodies:
-    """The large bodies of strangers on one server."""
+    """Limits the memory and time that one server spends on large bodies without a credential."""
 
     def __init__(self) -> None:
         self._byte_count = 0
@@ -44,7 +46,7 @@ class _LargeBodies:
         self._rest_until_s = float("-inf")
 
     async def answer(self, call: HttpCall, route: Route) -> Reply:
-        """Read the body, and run the handler: at once, unless the body is large and a stranger's.
+        """Read the body and run the handler; a stranger's large body first waits for its turn.
 
         Only bytes that have arrived count, so a slow body keeps no other body waiting.
         """
@@ -79,7 +81,11 @@ class _LargeBodies:
             self._byte_count -= counted_bytes
 
     async def _answer_in_turn(self, call: HttpCall, route: Route) -> Reply:
-        """Keep the turn until the answer: a parsed body takes ten times its size or more."""
+        """Run the handler once no other large body of a stranger is being handled.
+
+        The lock is held until the handler returns, because a parsed body takes ten times its size
+        in memory, or more.
+        """
         clock = call.services.clock
         await call.wait_for_leader()
         try:
@@ -132,9 +138,10 @@ def _is_exempt(call: HttpCall) -> bool:
 
 
 def _begins_with_node_secret(call: HttpCall, body: bytearray) -> bool:
-    """Recognise an agent without parsing, so that its reports never wait behind strangers.
+    """Say whether the start of the body has the secret of a known node, without parsing the body.
 
-    This grants no permission. No node's id is looked up, so a wait reveals no node.
+    This keeps an agent's reports from waiting behind strangers, and grants no permission. No node
+    id is looked up, so a caller cannot tell from a wait whether a node exists.
     """
     found = _SECRET_ID.search(body, 0, SMALL_BODY_BYTES_MAX)
     state = call.services.view.state()
