@@ -1,9 +1,9 @@
-"""The cheapest stand-in for a fleet of agents, alike for nodestate and for Nomad.
+"""A cheap stand-in for a fleet of agents, which works with both nodestate and Nomad.
 
-Tasks start, are healthy and end at once. Each node reports with `Node.UpdateAlloc`, as
-Nomad's agent does. But the nodes share their connections, send no heartbeats, and learn of
-their work from one event stream: a blocking query for each node would cost the machine
-more than the scheduling that is measured.
+Tasks start, become healthy and end without any delay. Each node reports with `Node.UpdateAlloc`, as
+Nomad's agent does. But the nodes share their connections, send no heartbeats, and learn of their
+work from one event stream: a blocking query for each node would cost the machine more than the
+scheduling that is measured.
 """
 
 import asyncio
@@ -23,13 +23,14 @@ from nodestate.model.text import Timestamp
 from nodestate.rpc.client import RpcClient
 
 CALLS_MAX: Final = 256
-"""Calls under way at once. Servers hold a report for 50 ms, to batch it with others."""
+"""The most RPC calls in flight at once. Servers hold a report for 50 ms, to batch it with
+others."""
 REGISTRATIONS_MAX: Final = 64
 TASK: Final = "app"
 
 
 class Allocation(msgspec.Struct, gc=False):
-    """What is read of an allocation, in a list or in an event."""
+    """The fields of an allocation that the benchmarks read, from a list or from an event."""
 
     id: str = msgspec.field(name="ID")
     node_id: str = msgspec.field(name="NodeID")
@@ -64,7 +65,7 @@ async def register_nodes(address: str, numbers: range) -> None:
 
 
 class Agents:
-    """Reports for the nodes of `workload.fleet`, through the servers in turn.
+    """Reports allocation statuses for the nodes of `workload.fleet`, to the servers in turn.
 
     With `do_tasks_end`, the first report of an allocation says that it is complete.
     """
@@ -76,14 +77,14 @@ class Agents:
         self._clients = itertools.cycle(clients)
         self._secrets = {node_id(one): secret_id(one) for one in range(node_count)}
         self._reported: dict[str, str] = {}
-        """By allocation, the client status that was last sent."""
+        """The client status that was last sent, by allocation id."""
 
     @property
     def reported_count(self) -> int:
         return len(self._reported)
 
     def _reports_of(self, allocations: Iterable[Allocation]) -> Iterable[list[Any]]:
-        """Return, node by node, the reports that these allocations still need."""
+        """Return the status reports that these allocations still need, grouped by node."""
         by_node, now = defaultdict(list), Timestamp(time.time_ns())
         for one in allocations:
             is_run = one.desired_status == "run" and not self._do_tasks_end
@@ -113,7 +114,7 @@ class Agents:
 
     @asynccontextmanager
     async def following(self, address: str, index: int) -> AsyncIterator[None]:
-        """Report on all that is placed or stopped after `index`, while the block lasts."""
+        """During the block, report on each allocation that is placed or stopped after `index`."""
         # Without an index Nomad sends old events too, and ended tasks would run again.
         stream = Request("GET", f"/v1/event/stream?topic=Allocation&index={index + 1}")
         reader, writer = await asyncio.open_connection(*split_address(address))

@@ -1,4 +1,4 @@
-"""The cluster that is measured, and the requests that the parts share."""
+"""Starts and controls the cluster that is measured, and builds requests that benchmarks share."""
 
 import asyncio
 import http.client
@@ -38,11 +38,15 @@ SETTINGS: Final = {
     **dict.fromkeys(TTLS, 86_400.0),
     "rpc_connections_per_address_max": 1_000_000,
 }
-"""Most nodes here send no heartbeats, and all have one address; the rest are defaults."""
+"""The server settings that differ from the defaults: most nodes in the benchmarks send no
+heartbeats, and all connect from one address."""
 
 
 class BenchCluster:
-    """Servers, usually three; `leader` is the leader as of the last `find_leader`."""
+    """The server processes that a benchmark measures, usually three, and ways to send them load.
+
+    `leader` is the server that led at the last call of `find_leader`.
+    """
 
     def __init__(self, processes: Sequence[ServerProcess]) -> None:
         self.processes = processes
@@ -50,9 +54,10 @@ class BenchCluster:
         self.leader = processes[0]
         self.token = ""
         self.rpc: dict[str, str] = {}
-        """The addresses for agents by server name, after `open_rpc`."""
+        """Each server's RPC address for agents, by server name. Filled by `open_rpc`."""
         self.turn_paths: dict[str, Path] = {}
-        """Where each server notes the long turns of its event loop, after `note_turns`."""
+        """The file in which each server records the long iterations of its event loop, by server
+        name. Filled by `note_turns`."""
 
     @property
     def followers(self) -> list[ServerProcess]:
@@ -74,15 +79,16 @@ class BenchCluster:
         }
 
     def note_turns(self) -> None:
-        """Let the servers time the turns of their event loops, from their next start on."""
+        """Make the servers record long iterations of their event loops, from their next start."""
         self.turn_paths = {
             one.name: one.directory / f"{one.name}.turns" for one in self.servers
         }
 
     def use_default_ttls(self) -> None:
-        """Let the servers expect heartbeats, from their next start on.
+        """Give the servers their default heartbeat TTLs, from their next start on.
 
-        The settings are taken out: written ones, even at their defaults, keep the long TTLs.
+        The TTL settings are removed from the files. Writing their default values would not do: a
+        written TTL setting turns `short_heartbeat_ttls` off.
         """
         for path in (one.config_path for one in self.servers):
             lines = path.read_text("utf-8").splitlines(keepends=True)
@@ -91,7 +97,10 @@ class BenchCluster:
             )
 
     def use_patient_raft(self) -> None:
-        """Only Nomad needs it, to keep its leader while a large fleet joins with work."""
+        """Do nothing here; `NomadCluster` lengthens its Raft timeouts.
+
+        Only Nomad needs that, to keep its leader while a large fleet joins and is given work.
+        """
 
     def start_processes(self) -> None:
         for process in self.processes:
@@ -117,7 +126,7 @@ class BenchCluster:
         return time.monotonic() - began_s
 
     async def find_leader(self) -> None:
-        """Wait until every server serves."""
+        """Wait until every server serves requests, and set `leader` to the current leader."""
 
         def check() -> None:
             assert all(one.is_running for one in self.processes), "a server has ended"
@@ -138,7 +147,7 @@ class BenchCluster:
         return load
 
     def register(self, numbers: range) -> float:
-        """Register nodes batch by batch, and return how many a second."""
+        """Register nodes in batches, and return the rate in nodes per second."""
         load = self.load(LoadPlan(registrations(numbers, BATCH_NODES)))
         assert not load.failed, "not every node was registered"
         self.index(role="follower")  # wait for the follower, which may be read next
@@ -156,7 +165,7 @@ class BenchCluster:
         return int(stats["raft"]["term"])
 
     def index(self, path: str = "/v1/nodes", role: str = "leader") -> int:
-        """Return the index of a path, once that server has every acknowledged write."""
+        """Return the `X-Nomad-Index` of a path, once the server has every acknowledged write."""
         read = Request("GET", f"{path}?consistent&per_page=1")
         with answer_to(read, self.address(role), self.token) as answer:
             answer.read()
@@ -165,7 +174,7 @@ class BenchCluster:
 
 @contextmanager
 def laid_out_cluster(count: int = 3, /, **environment: str) -> Iterator[BenchCluster]:
-    """Give a cluster that is not started yet."""
+    """Yield a cluster that is configured in a temporary directory, but not started yet."""
     with tempfile.TemporaryDirectory(prefix="nodestate-bench-") as directory:
         servers = lay_out(Path(directory), count=count, settings=SETTINGS)
         processes = [ServerProcess(one, os.environ | environment) for one in servers]
@@ -175,7 +184,7 @@ def laid_out_cluster(count: int = 3, /, **environment: str) -> Iterator[BenchClu
 
 @contextmanager
 def stopped_at_end(processes: Sequence[ServerProcess]) -> Iterator[None]:
-    """Kill the servers after the block; print their logs if it fails."""
+    """Kill the servers after the block; if the block raises, print the end of their logs first."""
     try:
         yield
     except Exception:
@@ -187,12 +196,12 @@ def stopped_at_end(processes: Sequence[ServerProcess]) -> Iterator[None]:
 
 
 Sides = Mapping[str, Callable[..., AbstractContextManager[BenchCluster]]]
-"""What is compared, by name: each lays out a cluster."""
+"""The systems that are compared, by name. Each value makes a cluster that is not started yet."""
 
 
 @contextmanager
 def running_python(*arguments: str, **options: Any) -> Iterator[tuple[int, IO[str]]]:
-    """Run Python while the block lasts; give its process id and its output.
+    """Run a Python subprocess during the block; yield its process id and its standard output.
 
     `options` go to `Popen`.
     """
@@ -218,7 +227,10 @@ def running_python(*arguments: str, **options: Any) -> Iterator[tuple[int, IO[st
 def answer_to(
     request: Request, address: str, token: str = ""
 ) -> Iterator[http.client.HTTPResponse]:
-    """Give an answer whose body is still unread; raises `OSError` unless it is a 200."""
+    """Send a request, and yield the response with its body unread.
+
+    Raises `OSError` unless the status is 200.
+    """
     with closing(http.client.HTTPConnection(address, timeout=SERVING_S)) as connection:
         headers = {"X-Nomad-Token": token} if token else {}
         connection.request(request.method, request.path, request.body or None, headers)
@@ -250,7 +262,7 @@ def registrations(numbers: range, batch: int = 1) -> list[Request]:
 
 
 def eligibility_writes(first: int, count: int = 1) -> list[Request]:
-    """Return writes that make nodes ineligible, then eligible: each is a change."""
+    """Return writes that make nodes ineligible, then eligible, so that each changes its node."""
     return [
         put(f"{node_path(number)}/eligibility", Eligibility=word)
         for word in ("ineligible", "eligible")

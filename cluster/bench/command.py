@@ -1,4 +1,4 @@
-"""The flags of `scripts/bench`, and the parts that it can measure."""
+"""The command line of `scripts/bench`: its flags, and the table of its benchmarks ("parts")."""
 
 import argparse
 import textwrap
@@ -78,7 +78,7 @@ PARTS_WITH_FLAGS: Final = ("scheduling", "agent", "liveness", "handovers", "over
 ALL_PARTS: Final = (*PARTS, *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS, "inventory")
 INVENTORY_STEPS: Final = (*inventory_commands.STEPS, inventory.STEP)
 BOXED_PARTS: Final = ("names", "moves", "inventory")
-"""The parts that need Consul, and root for the box."""
+"""The parts that need Consul. They also need root, to create the namespaces that Consul runs in."""
 DEFAULT_PARTS: Final = tuple(one for one in ALL_PARTS if one not in BOXED_PARTS)
 COMPARABLE: Final = ("loads", *PARTS_WITH_FLAGS, *PARTS_IN_ROUNDS)
 TEMPLATES: Final = "templates"

@@ -1,9 +1,9 @@
-"""Clusters that take the same loads in turn: `--against`, `--versus` and the part `acls`.
+"""Compares clusters by sending them the same loads in turn: `--against`, `--versus` and `acls`.
 
-All run at once, and take turns to go first. Two clusters of the same code differ by 5
-to 10 percent for as long as they run, so all are replaced every few rounds. A ratio is
-the median of the rounds' ratios. A busy machine distorts processor time less than
-rates.
+All clusters run at the same time, and take turns to get a load first. Two clusters of the same code
+differ by 5 to 10 percent for as long as they run, so all clusters are replaced every few rounds. A
+reported ratio is the median of the rounds' ratios. A busy machine distorts processor time less than
+it distorts rates.
 """
 
 import asyncio
@@ -38,7 +38,8 @@ AGAINST_CLIENTS: Final = (1, 64, 256)
 AGAINST_ROUNDS: Final = 2
 AGAINST_LOAD_S: Final = 1.5
 AGAINST_NODES_PER_LOAD: Final = 512
-"""A multiple of the clients, or two of them share a node, and some writes change nothing."""
+"""Must be a multiple of each number of clients. Otherwise two clients share a node, and some writes
+change nothing."""
 REGISTRATIONS: Final = 1500
 WATCHERS: Final = 1000
 ACL_NODES: Final = 1000
@@ -54,7 +55,7 @@ POLICIES: Final = {
 
 
 class Trial:
-    """One kind of load: a plan for each round, and the results of each side."""
+    """One kind of load in a comparison: its plan for each round, and each cluster's results."""
 
     def __init__(self, name: str, title: str, role: str = "leader") -> None:
         self.name, self.title, self.role = name, title, role
@@ -79,7 +80,10 @@ def _take_turns(
     starts: int,
     prepare: Callable[[str, BenchCluster], None],
 ) -> None:
-    """Run the trials; `prepare` is given each cluster once it serves."""
+    """Run the trials on the sides' clusters in turn, with new clusters for each of the `starts`.
+
+    `prepare` is called with each cluster once it serves requests.
+    """
     order = list(sides)
     for start in range(starts):
         print(f"  start {start + 1} of {starts}", flush=True)
@@ -201,7 +205,10 @@ def measure_acls(report: Report, *, is_quick: bool) -> None:
 
 
 def _use_client_token(cluster: BenchCluster) -> None:
-    """Make a token with policies of the usual size; a management token needs none."""
+    """Give `cluster` a client token with policies of a usual size.
+
+    A management token would need no policies, and so would hide their cost.
+    """
     cluster.token = json.loads(cluster.send(put("/v1/acl/bootstrap")))["SecretID"]
     for name, rules in POLICIES.items():
         cluster.send(put(f"/v1/acl/policy/{name}", Name=name, Rules=rules))

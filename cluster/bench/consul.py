@@ -1,4 +1,7 @@
-"""A real Consul 1.7.3, for stories and benchmarks. It runs only in the box."""
+"""Runs a real Consul 1.7.3, for end-to-end tests and benchmarks.
+
+Consul is started only in a network namespace that has nothing but loopback (see `nomad.BOX`).
+"""
 
 import json
 import socket
@@ -22,7 +25,7 @@ WAIT_S_MAX: Final = 120
 
 @dataclass(frozen=True)
 class Consul:
-    """One agent of the datacenter `dc1`, on 127.0.0.1."""
+    """A running Consul agent of the datacenter `dc1`, on 127.0.0.1."""
 
     url: str
     dns_port: int
@@ -39,7 +42,7 @@ class Consul:
     def register(
         self, name: str, address: str, port: int, status: str = "passing", **more: Any
     ) -> None:
-        """Put an instance with one check in the catalog; `more` is `ID`, `Tags` or `Meta`."""
+        """Register a service instance with one check; `more` may be `ID`, `Tags` or `Meta`."""
         service = {"ID": f"{name}-{address}-{port}", "Name": name, "Address": address}
         service |= more
         check = {"TTL": "24h", "Status": status}
@@ -52,7 +55,7 @@ class Consul:
 def running_consul(
     directory: Path, node_name: str = "node1", server: Consul | None = None
 ) -> Iterator[Consul]:
-    """Run a server, or else a client agent that joins `server`."""
+    """Run a Consul server during the block or, if `server` is given, a client that joins it."""
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
         raise ClusterError(
             "Consul runs only in a network that has nothing but loopback"

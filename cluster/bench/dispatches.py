@@ -1,14 +1,15 @@
-"""The parts `queue`, `children` and `metrics`: dispatched jobs, each of which ends at once.
+"""The benchmarks `queue`, `children` and `metrics`, which dispatch many jobs that end at once.
 
-In `queue` they wait for room. In the others they need not, and what is measured is what
-they leave behind: memory, and series in `/v1/metrics`.
+In `queue` the jobs wait for room on the nodes. In the other two there is room for all, and the
+benchmark measures what the jobs leave behind: memory, and series in `/v1/metrics`.
 
-`queue` first dispatches and plans all jobs, while no task ends. Its rate runs from the agents'
-first report until all children are dead, or until the time limit. A short queue is played
-and collected before the long one.
+`queue` first dispatches and plans all jobs, while no task ends. Its rate is measured from the
+agents' first report until all child jobs are dead, or until the time limit. A short queue is run
+and garbage-collected before the long queue.
 
-`children` forces a garbage collection after each wave, and measures the idle leader before any
-job, after the warm-up and at the end. `metrics` collects nothing, and gives the median read.
+`children` forces a garbage collection after each wave of jobs. It measures the idle leader's memory
+before any job, after the warm-up and at the end. `metrics` collects no garbage, and reports the
+median time to read `/v1/metrics`.
 """
 
 import json
@@ -35,7 +36,10 @@ from cluster.checkers.growth import memory_mib
 
 
 class Sizes(NamedTuple):
-    """Numbers of jobs; `wave` is how many `children` and `metrics` dispatch at a time."""
+    """The numbers of jobs that the benchmarks dispatch.
+
+    `wave` is how many jobs the benchmarks `children` and `metrics` dispatch at a time.
+    """
 
     short_queue: int
     long_queue: int
@@ -75,7 +79,10 @@ def measure_metrics(report: Report, rounds: Rounds) -> None:
 
 
 class _Dispatcher(Run):
-    """Dispatches, and waits for the children; a step ends after `limit_s` at the latest."""
+    """Dispatches a parameterized job, and waits for its child jobs.
+
+    Each step ends after `limit_s` at the latest.
+    """
 
     def __init__(self, cluster: BenchCluster, nodes: int, limit_s: float) -> None:
         super().__init__(cluster, nodes)
@@ -89,7 +96,7 @@ class _Dispatcher(Run):
         return time.monotonic() - self.began_s < self._limit_s
 
     async def until_or_limit(self, is_so: Callable[[], Awaitable[bool]]) -> bool:
-        """Wait for a condition, and say whether it came within the step's limit."""
+        """Wait for a condition, and return whether it held before the step's time limit."""
         has_come = False
 
         async def is_over() -> bool:
@@ -101,7 +108,7 @@ class _Dispatcher(Run):
         return has_come
 
     async def dispatch(self, count: int) -> bool:
-        """Say whether all were dispatched and planned within the limit."""
+        """Dispatch `count` jobs; return whether all were dispatched and planned in time."""
         wanted_count = self.dispatched_count + count
 
         async def send(request: Request) -> None:
@@ -114,7 +121,7 @@ class _Dispatcher(Run):
         return is_idle and self.dispatched_count == wanted_count
 
     async def children(self, status: str) -> int:
-        """Return how many children have a status; collected ones still count as dead."""
+        """Return how many child jobs have a status; garbage-collected ones count as dead."""
         return int((await self.get(f"/v1/job/{PARENT}/summary"))["Children"][status])
 
     async def are_all_dead(self) -> bool:
@@ -126,7 +133,10 @@ class _Dispatcher(Run):
         return msgspec.json.decode(listed, type=list[Allocation])
 
     async def collect(self) -> bool:
-        """Say whether all children's records were collected within the limit."""
+        """Force garbage collections until no record of a child job is left.
+
+        Returns whether that happened within the time limit.
+        """
 
         async def is_collected() -> bool:
             await self.leader.send(put("/v1/system/gc"))
@@ -202,9 +212,9 @@ def _play_queues(sizes: Sizes, limit_s: float, cluster: BenchCluster) -> Round:
 
 
 async def _play_queue(run: _Dispatcher, agents: Agents, length: int) -> Round:
-    """Fill the queue while no task ends, and then let every task end at once.
+    """Fill the queue while no task ends, and then let each task end as soon as it is placed.
 
-    If the limit cuts the filling short, the shorter queue is played all the same.
+    If the time limit cuts the filling short, the jobs dispatched so far are still run and measured.
     """
     cluster, earlier_count = run.cluster, run.dispatched_count
     before_s = cluster.cpu_s()
@@ -272,7 +282,7 @@ def _play_children(sizes: Sizes, limit_s: float, cluster: BenchCluster) -> Round
 
 def _play_metrics(sizes: Sizes, limit_s: float, cluster: BenchCluster) -> Round:
     if isinstance(cluster, NomadCluster):
-        return {}  # it counts on a timer, so a read shows little of the cost
+        return {}  # Nomad counts on a timer, so a read shows little of the cost
     nodes = -(-sizes.wave // PLACES_PER_NODE)
     _prepare(cluster, nodes)
 
@@ -291,10 +301,13 @@ def _play_metrics(sizes: Sizes, limit_s: float, cluster: BenchCluster) -> Round:
 async def _run_in_waves(
     run: _Dispatcher, agents: Agents, wave: int, count: int, *, is_collected: bool
 ) -> bool:
-    """Run children, each allocation read over HTTP; say whether the limit was kept."""
+    """Run `count` child jobs, `wave` at a time; return whether they ended within the time limit.
+
+    Each allocation is read over HTTP before it ends.
+    """
 
     async def end_placed() -> bool:
-        # Again and again: after plan conflicts, a job may be placed only once others end.
+        # Called repeatedly: after plan conflicts, a job may be placed only once others end.
         placed = await run.pending_allocations()
         reads = (Request("GET", f"/v1/allocation/{one.id}") for one in placed)
         await in_parallel(map(run.leader.send, reads), CLIENTS)

@@ -1,10 +1,11 @@
-"""The part `dispatch`: what one more child costs a real agent that has run many.
+"""The benchmark `dispatch`: what one more dispatched job costs a real agent that has run many.
 
-Each side's own agent joins its own three servers, and really runs every child.
+Each compared system has its own agent and three servers. The agent really runs every child job.
 
-Bytes are those that the agent's connections receive, with headers and heartbeats. Processor
-time is that of the agent's own process, without its helpers, and that of all servers. Both
-include what is needed at rest meanwhile. The part needs Linux and `ss`.
+The bytes are those that the agent's connections receive, including headers and heartbeats.
+Processor time is measured for the agent's own process, without its helper processes, and for all
+servers. Both times include what the processes would have used at rest anyway. The benchmark needs
+Linux and `ss`.
 """
 
 import json
@@ -27,9 +28,11 @@ from nodestate.local.ending import ClusterError
 
 
 class Sizes(NamedTuple):
-    """`sample_count` children are measured after `few` have finished, and after `many`.
+    """The numbers of child jobs that the benchmark runs.
 
-    In the `settle_s` before that, an agent removes the directories of the earlier ones.
+    `sample_count` children are measured after `few` have finished, and again after `many`. Each
+    measurement follows a pause of `settle_s`, in which the agent removes the earlier children's
+    directories.
     """
 
     few: int
@@ -41,9 +44,9 @@ class Sizes(NamedTuple):
 FULL: Final = Sizes(few=300, many=3000, sample_count=40, settle_s=20.0)
 QUICK: Final = Sizes(few=1, many=10, sample_count=1, settle_s=0.5)
 AT_ONCE_MAX: Final = 20
-"""Unfinished children while the node is filled."""
+"""The most unfinished child jobs at a time, while the node runs those that are not measured."""
 QUIET_S: Final = 0.5
-"""Long enough for an agent to read what it has just reported."""
+"""The pause after each measured child: long enough for the agent to read back its own report."""
 JOB: Final = "child"
 FIGURES: Final = {
     "bytes": ("sent to the agent", "kB"),
@@ -74,7 +77,7 @@ def _play(sizes: Sizes, limit_s: float, cluster: BenchCluster) -> Round:
             try:
                 node.run_until(count, AT_ONCE_MAX, began_s + limit_s)
                 filled = Measured(title, time.monotonic() - began_s, "s")
-                time.sleep(sizes.settle_s)  # their clean-up is not measured
+                time.sleep(sizes.settle_s)  # the children's clean-up is not measured
                 costs = node.costs(sizes.sample_count, time.monotonic() + limit_s)
             except TimeoutError:
                 over = Measured(title, limit_s, "s", "over")
@@ -93,9 +96,10 @@ def _play(sizes: Sizes, limit_s: float, cluster: BenchCluster) -> Round:
 
 
 def received_by(agent: psutil.Process) -> dict[tuple[int, int], int]:
-    """Return each connection's bytes, by both ports: others may share the local one.
+    """Return the bytes received on each of the agent's connections, by local and remote port.
 
-    They are the kernel's count, since Nomad's agent would go around a relay.
+    Both ports are needed because other connections may share the local port. The counts come from
+    the kernel, since Nomad's agent would bypass a counting relay.
     """
     connections = agent.net_connections("tcp")
     own = {
@@ -112,7 +116,11 @@ def received_by(agent: psutil.Process) -> dict[tuple[int, int], int]:
 
 
 class _Node:
-    """A ready node, and a parameterized job whose children each add a byte to `runs`."""
+    """Runs child jobs on the node of one real agent, and measures their cost.
+
+    The constructor waits until the node is ready, and registers the parameterized job. Each child
+    appends one byte to the file `runs`.
+    """
 
     def __init__(
         self, cluster: BenchCluster, agent: psutil.Process, runs: Path
@@ -135,7 +143,7 @@ class _Node:
         cluster.send(put("/v1/jobs", Job=job | {"ParameterizedJob": {}}))
 
     def run_until(self, count: int, at_once: int, deadline_s: float) -> None:
-        """Dispatch until so many children are dead in all; `TimeoutError` at the deadline."""
+        """Dispatch until `count` children are dead in all; raise `TimeoutError` at the deadline."""
         index = 0
         while time.monotonic() < deadline_s:
             summary = self._read(f"/v1/job/{JOB}/summary?index={index}&wait=1s")
@@ -149,7 +157,7 @@ class _Node:
         raise TimeoutError
 
     def costs(self, count: int, deadline_s: float) -> dict[str, float]:
-        """Run more children, one at a time, and return what each has cost."""
+        """Run `count` more children, one at a time, and return the mean costs of a child."""
         before, seconds = self._totals(), 0.0
         after = before
         for _ in range(count):
@@ -157,7 +165,7 @@ class _Node:
             self.run_until(self._count + 1, 1, deadline_s)
             seconds += time.monotonic() - began_s
             time.sleep(QUIET_S)  # the agent reads its own last report
-            # Each time: a closed connection takes its count along.
+            # Read after every child: a connection's byte count is lost when it closes.
             after = self._totals()
         spent = {name: after[name] - before[name] for name in after}
         return {name: x / count for name, x in (spent | {"seconds": seconds}).items()}

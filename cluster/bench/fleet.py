@@ -1,12 +1,14 @@
-"""Part `fleet`: what connected agents cost at rest, and whether they survive three upsets.
+"""The benchmark `fleet`: what connected agents cost at rest, and whether they survive disruptions.
 
-Both systems have their default TTLs, so a server that is too slow marks nodes down.
+The disruptions are a failover, a reconnect of all agents, and a restart of all agents. nodestate
+and Nomad both have their default heartbeat TTLs, so a server that is too slow marks nodes down.
 
-After each of the `STEPS` the nodes' missed heartbeats are counted; the count after `rest`
-includes `join`. An allocation is lost if the leader no longer lists it as wanted and running.
-Processor time is that of all living servers, and memory their mean at the end of the rest.
+After each of the `STEPS` the nodes' missed heartbeats are counted; the count after `rest` includes
+`join`. An allocation is lost if the leader no longer lists it as wanted and running. Processor time
+is the sum over all living servers. Memory is their mean at the end of the step `rest`.
 
-The part needs Linux, and two open files for each agent. A round takes over ten minutes a side.
+The benchmark needs Linux, and two open files for each agent. A round takes over ten minutes for
+each compared system.
 """
 
 import asyncio
@@ -71,7 +73,10 @@ FIGURES: Final = {
 
 
 class FleetSizes(NamedTuple):
-    """`settle_s` is the pause before the `rest_s` that are measured."""
+    """The number of agents, and the durations of the step `rest`.
+
+    The step pauses for `settle_s`, and then measures for `rest_s`.
+    """
 
     nodes: int
     settle_s: float
@@ -79,7 +84,8 @@ class FleetSizes(NamedTuple):
 
 
 FULL: Final = FleetSizes(nodes=5000, settle_s=5.0, rest_s=320.0)
-"""At rest for so long that each blocking query ends once, and each TTL at least once."""
+"""`rest_s` is long enough for each blocking query to time out once, and for each TTL to pass at
+least once."""
 QUICK: Final = FleetSizes(nodes=500, settle_s=2.0, rest_s=15.0)
 
 
@@ -106,7 +112,7 @@ class _OverLimitError(Exception):
 
 
 class Fleet:
-    """One round on a cluster that has been started."""
+    """Runs one round of the benchmark on a started cluster, and collects its `figures`."""
 
     def __init__(
         self, cluster: BenchCluster, sizes: FleetSizes, limit_s: float
@@ -121,13 +127,13 @@ class Fleet:
             FleetAgent(n, addresses, self.errors) for n in range(sizes.nodes)
         ]
         self.placed: set[str] = set()
-        """The allocations that ran when the rest began."""
+        """The ids of the allocations that were running when the step `rest` began."""
         self._group = asyncio.TaskGroup()
         self._runs: list[asyncio.Task[None]] = []
         self._harm = Harm(0, 0)
 
     async def play(self) -> None:
-        """Play the steps, until one is over its limit."""
+        """Run the steps in order, and stop after the first step that exceeds its time limit."""
         async with self._group:
             with suppress(_OverLimitError):
                 await self.measure("join", self.join())
@@ -149,8 +155,8 @@ class Fleet:
         self.figures[f"fleet_{step}_{what}"] = Measured(title, value, unit, bound)
 
     async def measure(self, name: str, step: Awaitable[None]) -> None:
-        """Add the time that a step takes, and the processor time of its survivors."""
-        # An agent may not call the new leader before its TTL is over.
+        """Run a step, and record its duration and the processor time of the surviving servers."""
+        # An agent might not call the new leader until its TTL is over, so allow for that time.
         waiting_s = max(one.ttl_s for one in self.agents) if name == "failover" else 0
         began_s, playing = time.monotonic(), asyncio.ensure_future(step)
         before_s = {one.pid: cpu_s_of(one.pid) for one in self.cluster.processes}
@@ -176,7 +182,7 @@ class Fleet:
         self.errors.clear()
 
     async def count_harm(self, step: str) -> None:
-        """Add what has happened since the last count."""
+        """Record how many nodes went down and allocations were lost since the last count."""
         await self.cluster.find_leader()
         # If the limit has cut `join` short, the servers do not know the other nodes.
         joined = [number for number, one in enumerate(self.agents) if one.heard_at_s]
@@ -190,8 +196,8 @@ class Fleet:
     async def join(self) -> None:
         """Register all agents, place all jobs, and only then let the agents ask for work.
 
-        Nomad answers the queries of nodes without work after nearly every plan, which
-        would make this take many times as long there.
+        Nomad answers the blocking queries of nodes without work after nearly every plan. If the
+        agents asked earlier, this step would take many times as long on Nomad.
         """
 
         async def register(agent: FleetAgent) -> None:
@@ -223,7 +229,7 @@ class Fleet:
         self.placed = {id_ for one in self.agents for id_ in one.running}
 
     async def insist(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request that fails, as one does during an election."""
+        """Retry a request that fails, as requests do during an election."""
         for _ in range(ATTEMPTS_MAX - 1):
             try:
                 return await request()
@@ -244,7 +250,7 @@ class Fleet:
         self.add_errors("rest")
 
     async def failover(self) -> None:
-        """Kill the leader, and wait until the next one has heard each node."""
+        """Kill the leader, and wait until the new leader has had a heartbeat from each node."""
         self.cluster.lose_leader()
         await self.until_heard(time.monotonic())
 
@@ -271,7 +277,7 @@ class Fleet:
 
 
 class Harm(NamedTuple):
-    """How often a node was marked down, and how many allocations no longer run."""
+    """The damage to a fleet: how often nodes were marked down, and how many allocations it lost."""
 
     downs: int
     lost: int
@@ -288,7 +294,10 @@ class _Node(msgspec.Struct, rename="pascal"):
 async def find_harm(
     address: str, numbers: Iterable[int], placed: Iterable[str]
 ) -> Harm:
-    """Ask a server; a node's events also tell of a node that is ready again by now."""
+    """Count the missed heartbeats of these nodes, and the `placed` allocations that no longer run.
+
+    Missed heartbeats are read from the node events, so they count even if the node is ready again.
+    """
     downs = 0
 
     async def count(number: int) -> None:

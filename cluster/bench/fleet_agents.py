@@ -1,7 +1,7 @@
-"""Stand-ins that call the servers as Nomad's agent does, each over its own connection.
+"""Simulated agents that call the servers as Nomad's agent does, each over its own connection.
 
-They keep its timers and its ways to retry, which decide whether a node is marked down.
-Their tasks start and end at once. They never move to another server without an error.
+They have the timers and retry rules of Nomad's agent, which decide whether a node is marked down.
+Their tasks start and end without delay. An agent moves to another server only after an error.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from nodestate.rpc.codec import Message
 
 PING_S: Final = 30.0
 HOLD_S: Final = 5.0
-"""How long a call that is safe to repeat goes from server to server."""
+"""How long a call that is safe to repeat is retried quickly, at one server after another."""
 HOLD_PAUSE_S_MAX: Final = HOLD_S / 16
 RETRY_S: Final = {
     "Node.Register": 15.0,
@@ -31,7 +31,8 @@ RETRY_S: Final = {
     "Alloc.GetAllocs": 30.0,
     "Node.UpdateAlloc": 5.0,
 }
-"""After that, the pause is from this to twice this, or until another call succeeds."""
+"""The pause after a failed call that is not retried quickly, by method. The real pause is between
+this time and twice as long, and ends early if another call succeeds."""
 READS: Final = frozenset({"Node.GetClientAllocs", "Alloc.GetAllocs"})
 EVENTS: Final = {
     "Received": "Task received by client",
@@ -53,10 +54,11 @@ EMPTY_EVENT: Final = {
 
 
 class FleetAgent:
-    """The agent of one node of `workload.fleet`; `errors` counts failed calls by their text.
+    """The simulated agent of one node of `workload.fleet`.
 
-    `heard_at_s` is when the last heartbeat that was answered had been sent. `is_level` says
-    whether it has read its allocations since `run` began, and has reported on all.
+    `errors` counts failed calls by their error text. `heard_at_s` is the time at which the agent
+    sent its last answered heartbeat. `is_level` is true if the agent has read its allocations since
+    `run` began, and has reported the status of all of them.
     """
 
     def __init__(
@@ -65,9 +67,9 @@ class FleetAgent:
         self.heard_at_s = self.ttl_s = 0.0
         self.is_level = False
         self.running: dict[str, int] = {}
-        """By allocation, the Unix time in ns at which its task started."""
+        """The Unix time in ns at which each running task started, by allocation id."""
         self.may_watch = asyncio.Event()
-        """Cleared, it keeps the agent from asking for its allocations."""
+        """The agent does not begin to ask for its allocations until this event is set."""
         self.may_watch.set()
         self._number = number
         self._id, self._secret = node_id(number), secret_id(number)
@@ -81,7 +83,11 @@ class FleetAgent:
         self._indexes: dict[str, int] = {}
 
     async def run(self, *, is_start: bool) -> None:
-        """Connect, and work until cancelled; after a start, register and report anew."""
+        """Connect, and work until cancelled.
+
+        With `is_start`, act as an agent that has just started: register the node, and report all
+        running allocations again.
+        """
         self.is_level = False
         try:
             async with asyncio.TaskGroup() as group:
@@ -139,7 +145,7 @@ class FleetAgent:
             index, unreported, self.is_level = reply["Index"], set(), True
 
     async def _follow(self, listed: dict[str, int]) -> set[str]:
-        """Start and stop tasks as the servers' list says; return their allocations."""
+        """Start and stop tasks as the servers' list says; return the affected allocations' ids."""
         before = set(self.running)
         for id_ in before - listed.keys():
             del self.running[id_]
@@ -176,7 +182,7 @@ class FleetAgent:
         }
 
     async def _pause(self, seconds: float) -> None:
-        """Wait that long, or until any call succeeds."""
+        """Wait for `seconds`, or until any call of this agent succeeds."""
         self._succeeded.clear()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -210,6 +216,6 @@ class FleetAgent:
         async with self._connecting:
             client = self._clients.get(address)
             if client is None or client.connection.closed.is_set():
-                # No time-out: it would measure how far this one process lags behind.
+                # No timeout: it would only measure the lag of the process that runs all agents.
                 client = self._clients[address] = await RpcClient.connect(address)
             return client

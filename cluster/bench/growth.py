@@ -1,10 +1,10 @@
-"""Part `growth`: the leader's processor time for each request, with 3, 5 and 7 servers.
+"""The benchmark `growth`: the leader's processor time for each request, with 3, 5 and 7 servers.
 
-A server uses one core, so on machines of their own that time bounds what a cluster can serve. Here
-all servers share the cores, which makes batches larger than they would be there.
+A server uses one core, so when each server has its own machine, that time limits what a cluster can
+serve. Here all servers share the cores, which makes batches larger than on separate machines.
 
-A figure includes what the leader spends meanwhile on its own work, such as Raft's heartbeats.
-Only this checkout is measured with more than three servers.
+A figure includes what the leader spends meanwhile on its own work, such as Raft's heartbeats. Only
+this checkout is measured with more than three servers.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from nodestate.local.probe import until_all_vote
 
 MORE_SERVERS: Final = (5, 7)
 FOUNDERS: Final = 3
-"""Seven servers cannot form a cluster at once, so all further servers join."""
+"""How many servers form the cluster. Seven cannot form one at once, so the others join later."""
 NODES: Final = 1024
 CLIENTS: Final = 64
 MANY_CLIENTS: Final = 256
@@ -36,7 +36,8 @@ READS_PER_NODE: Final = 10
 WATCHERS: Final = 1000
 WATCHED_CHANGES: Final = 4
 SETTLE_S: Final = 0.5
-"""Time for the watchers' queries to arrive; no metric of both systems says that they wait."""
+"""The time allowed for the watchers' blocking queries to arrive. nodestate and Nomad have no common
+metric that shows when the queries are waiting."""
 
 
 def measure_growth(report: Report, rounds: Rounds) -> None:
@@ -47,7 +48,7 @@ def measure_growth(report: Report, rounds: Rounds) -> None:
 
 
 async def start_by_joining(cluster: BenchCluster) -> None:
-    """Start the founders, and add each further server until all of them vote."""
+    """Form a cluster of the first `FOUNDERS` servers, and add the others as voters, one by one."""
     joining = cluster.servers[FOUNDERS:]
     for server in cluster.servers:
         own, *entries = server.config_path.read_text("utf-8").split("[[servers]]")

@@ -1,16 +1,20 @@
-"""Part `handovers`: whether a large fleet keeps its leader on a busy machine.
+"""The benchmark `handovers`: whether a cluster with many nodes keeps its leader on a busy machine.
 
-The nodes register first, with patient settings, and each server writes a snapshot of them. Then
-the servers are stopped, busy loops begin, and the servers start again with default settings.
-After the restart, the nodes send heartbeats in turn.
+A handover is a transfer of leadership. The nodes register first, while the servers have long
+timeouts, and each server writes a snapshot of the nodes. Then the servers are stopped, busy loops
+begin, and the servers start again with default settings. After the restart, the nodes send
+heartbeats in turn.
 
 - The restart lasts until every server has answered a stale read of the last node. Its processor
-  time is the servers' mean at their answers, and depends less on the machine's other work.
-- The leader is then asked three times to hand over. A leader counts once it has started its
-  services, so a cluster that keeps its leaders has four. Terms also count failed elections.
-- A turn of the event loop is timed in processor time (`slices`), from the first handover on.
+  time is the mean of what each server had used when it answered, and depends less on the machine's
+  other work than the duration does.
+- The leader is then asked three times to hand over. A leader is counted once it has started its
+  services, so a cluster that loses no leader by accident counts four. The number of terms also
+  includes failed elections.
+- Iterations of the event loop are timed in processor time (see `slices`), from the first handover
+  on.
 
-A cluster that finds no leader within a step's limit is still measured.
+A cluster that finds no leader within a step's time limit is still measured.
 """
 
 import asyncio
@@ -46,9 +50,10 @@ from nodestate.local.processes import ServerProcess, stop_all
 
 HANDOVERS: Final = 3
 HANDOVER_S_MAX: Final = 30.0
-"""How long a handover is asked for again, while there is no leader or the handover fails."""
+"""How long the request for a handover is retried, while there is no leader or the handover
+fails."""
 HEARTBEATS_PER_S: Final = 50
-"""What a large fleet sends with default settings."""
+"""The rate of heartbeats that a large fleet sends with default settings."""
 POLL_S: Final = 0.1
 BATCHES_MIN: Final = 10
 """The lowest `snapshot_entries` that a server accepts."""
@@ -57,7 +62,10 @@ _NO_ANSWER: Final = (aiohttp.ClientError, TimeoutError)
 
 
 class Sizes(NamedTuple):
-    """`term_s` is how long each leader is left alone: enough for its services' first passes."""
+    """The fleet sizes to measure, the number of busy loops, and the time between handovers.
+
+    `term_s` is how long each leader is left alone: enough for its services to run once.
+    """
 
     nodes: Sequence[int]
     busy_loops: int
@@ -105,9 +113,9 @@ async def _register(
 ) -> None:
     """Start the servers, register the nodes, and wait until each server has a snapshot.
 
-    The only snapshot is due with the last few batches. With default settings, the share of the
-    nodes that a restart replays from the journal would differ from run to run. The journal
-    would also keep all registrations, as that of a fleet at rest does not.
+    The settings make each server write a single snapshot, during the last few batches. With default
+    settings, the share of the nodes that a restart replays from the journal would differ from run
+    to run. The journal would also keep all registrations, unlike the journal of a fleet at rest.
     """
     settings = PATIENT_SETTINGS | {
         "NODESTATE_SNAPSHOT_ENTRIES": str(len(batches)),
@@ -120,13 +128,13 @@ async def _register(
     await register_through_followers(cluster, batches)
     async with asyncio.timeout(limit_s):
         for server in cluster.servers:
-            while not any(server.data_dir.rglob("snapshot-*.snap")):  # noqa: ASYNC110  nothing tells of another process's file
+            while not any(server.data_dir.rglob("snapshot-*.snap")):  # noqa: ASYNC110  no event announces the file
                 await asyncio.sleep(POLL_S)
     await cluster.find_leader()
 
 
 class _Trial:
-    """A restart and the handovers, on a cluster that has its nodes and is stopped."""
+    """Measures a restart and the handovers, on a stopped cluster whose nodes are registered."""
 
     def __init__(self, cluster: BenchCluster, nodes: int, limit_s: float) -> None:
         self._cluster = cluster
@@ -205,7 +213,7 @@ class _Trial:
             await asyncio.sleep(1 / HEARTBEATS_PER_S)
 
     async def _hand_over(self, session: aiohttp.ClientSession) -> bool:
-        """Ask the leader to hand over, until a leader has; say whether that was in time."""
+        """Ask the leader to transfer leadership, with retries; return whether it did in time."""
         end_s = time.monotonic() + HANDOVER_S_MAX
         # A request that is given up and repeated would hand over twice.
         timeout = aiohttp.ClientTimeout(total=HANDOVER_S_MAX)
@@ -233,7 +241,7 @@ class _Trial:
                 await asyncio.sleep(POLL_S)
 
     def _leader_counts(self) -> dict[str, int]:
-        """Return by server how often it has started the leader's services."""
+        """Return how often each server has started the leader's services, by server name."""
         return {
             one.files.name: one.log_text().count(SERVICES_STARTED)
             for one in self._cluster.processes

@@ -1,6 +1,7 @@
-"""A client that sends at a fixed rate, hangs up on a slow answer, and tries again.
+"""An impatient client that sends at a fixed rate, hangs up on a slow answer, and tries again.
 
-It uses a bare selector: with a task for each call, the tool took a whole core from the servers.
+It uses a bare selector, because an asyncio task for each call would take a whole core from the
+servers.
 """
 
 import selectors
@@ -17,7 +18,7 @@ from nodestate.config.settings import split_address
 PATIENCE_S: Final = 2.0
 TICK_S: Final = 0.005
 ANSWER_BYTES_MAX: Final = 1 << 14
-"""The answers of these loads are small, and arrive in one piece."""
+"""The size of the one read that takes an answer. The answers are small, and arrive in one piece."""
 
 
 class _Try(NamedTuple):
@@ -28,7 +29,11 @@ class _Try(NamedTuple):
 
 
 class HastyTool:
-    """With a `source` address, each request has a new connection. Times count from `run`."""
+    """Sends requests at given rates, gives up on slow answers, and records the successful calls.
+
+    With a `source` address, each request has a new connection from that address. Recorded times are
+    seconds since `run` began.
+    """
 
     def __init__(
         self,
@@ -57,7 +62,7 @@ class HastyTool:
         return time.monotonic() - self._began_s
 
     def run(self, phases: Sequence[tuple[float, float]]) -> None:
-        """Send at each rate for its seconds, and wait for the tries that are under way."""
+        """Send the `phases`, each a rate and its seconds; then wait for the requests in flight."""
         self._began_s = time.monotonic()
         for rate, seconds in phases:
             start_s = self._now_s()

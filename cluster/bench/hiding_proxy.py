@@ -1,8 +1,9 @@
-"""nginx as a proxy that hides hang-ups: a request stays open at the server when its caller leaves.
+"""Runs nginx as a proxy that hides from the server that a caller has hung up.
 
-As in the manual's configuration, each request has a new connection to the server. All callers have
-the proxy's address, so the server takes them for one client. Unlike the manual's configuration, this
-one also hides the hang-ups of writes and filtered lists, to measure the worst case.
+A request stays open at the server when its caller leaves. As in the manual's configuration, each
+request has a new connection to the server. All callers have the proxy's address, so the server
+takes them for one client. Unlike the manual's configuration, this one also hides the hang-ups of
+writes and filtered lists, to measure the worst case.
 """
 
 import socket
@@ -48,7 +49,7 @@ http {{
 
 @contextmanager
 def hiding_proxy(server: ServerFiles) -> Iterator[str]:
-    """Run the proxy in front of one server, and give the proxy's address."""
+    """Run the proxy in front of one server during the block, and yield the proxy's address."""
     if not NGINX.exists():
         raise ClusterError("this step needs nginx, which .ci/programs fetches")
     (port,) = take_free_ports(1)

@@ -1,9 +1,9 @@
-"""Part `history`: reading a history of a million changes, and the disk that it takes.
+"""The benchmark `history`: the time to read a history of a million changes, and its size on disk.
 
-A comparison has fewer changes, so that it has time for several rounds.
+A comparison of several systems uses fewer changes, so that it has time for several rounds.
 
-A page's time is the median over nodes that are each read once. Every entry of such a page
-lies in another chunk, which is the worst case.
+The time for a page of one node's history is the median over nodes that are each read once. Every
+entry of such a page lies in a different chunk of the history file, which is the worst case.
 """
 
 import json
@@ -21,7 +21,10 @@ from cluster.checkers.growth import MIB
 
 
 class HistorySizes(NamedTuple):
-    """`changes` are those of each node: an even number, and enough for a whole page."""
+    """The size of the history: the number of nodes, and the changes of each node.
+
+    `changes` must be even, and enough to fill a page of the node's history.
+    """
 
     nodes: int
     changes: int
@@ -37,7 +40,7 @@ LISTS: Final = 3
 
 
 def measure_history(report: Report, rounds: Rounds) -> None:
-    """Close and open all nodes again and again, and then read from the leader."""
+    """Toggle the eligibility of all nodes many times, and then read the leader's history."""
     sizes = COMPARED
     if len(rounds.sides) == 1:
         sizes, rounds = FULL, rounds._replace(starts=1)
@@ -51,10 +54,10 @@ def _play(sizes: HistorySizes, cluster: BenchCluster) -> Round:
     cluster.register(range(sizes.nodes))
     first_index = cluster.index()
     writes = eligibility_writes(0, sizes.nodes)
-    # All are closed before any is opened, or a late write would change nothing.
+    # All nodes become ineligible before any becomes eligible, or a late write would change nothing.
     for half in [writes[: sizes.nodes], writes[sizes.nodes :]] * (sizes.changes // 2):
         assert not cluster.load(LoadPlan(half, CLIENTS)).failed, "a write failed"
-    cluster.get("/v1/operator/snapshot")  # the history is written first
+    cluster.get("/v1/operator/snapshot")  # a snapshot writes the history first
     memory_at_rest_mib(cluster)
 
     title = f"{sizes.nodes * sizes.changes:,} changes of {sizes.nodes:,} nodes"

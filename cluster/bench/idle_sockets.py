@@ -1,7 +1,8 @@
-"""Holds the WebSocket of a real agent for each node of a `simulate-agents` that holds none.
+"""Keeps a WebSocket open for each simulated node, as a real agent does.
 
-It is run by its path, with the code of the checkout that is measured, and so uses only what
-0.4.0 has. Arguments: the seed, the number of nodes, and the servers' URLs with commas.
+It completes the `simulate-agents` of a checkout that opens no such sockets itself. The script is
+run by its path, with the code of the measured checkout, and so may use only what release 0.4.0 has.
+Its arguments are the seed, the number of nodes, and the servers' URLs, separated by commas.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""The part `agent`: what a real agent costs with idle tasks, ours and Nomad's.
+"""The benchmark `agent`: what a real agent with idle tasks costs, for nodestate and for Nomad.
 
-Each agent runs alone and gets the same job. It joins a new server of its own checkout;
-Nomad's agent joins one of this checkout.
-An agent is counted with all its descendants, except the tasks.
+Each agent runs alone and gets the same job. It joins a new server of its own checkout; Nomad's
+agent joins a server of this checkout. An agent's costs include all its descendant processes, except
+the tasks.
 """
 
 import json
@@ -30,7 +30,11 @@ from nodestate.model.text import NANOSECONDS
 
 
 class Sizes(NamedTuple):
-    """`settle_s` is the pause before each of the two measurements."""
+    """The size of the job, and the durations of the benchmark.
+
+    `settle_s` is the pause before each of the two measurements: the tasks' start, and `rest_s` at
+    rest.
+    """
 
     task_count: int
     check_interval_s: int
@@ -48,7 +52,8 @@ SERVER_SETTINGS: Final = {
     "NODESTATE_PROPOSE_TIMEOUT_S": "40",
     "NODESTATE_READ_STALENESS_MAX_S": "40",
 }
-"""Heartbeats are as frequent as by default, but a busy machine loses no task and no request."""
+"""With these settings heartbeats are as frequent as by default, but the timeouts are so long that a
+busy machine loses no task and no request."""
 FIGURES: Final = {
     "running": ("from submission until all run", "s"),
     "start_cpu": ("processor time until all run", "s"),
@@ -58,7 +63,7 @@ FIGURES: Final = {
     "rest_cpu": ("processor time at rest", "% of a core"),
 }
 JOB: Final = "idle"
-# A kept task outlives a benchmark that is killed, so it ends when no check comes any more.
+# With `-keep-tasks` a task outlives a killed benchmark, so the task exits when checks stop coming.
 TASK: Final = f"""
 import os, socket
 answer = b"HTTP/1.0 " + os.environb[b"STATUS"] + b" OK\\r\\nContent-Length: 0\\r\\n\\r\\n"
@@ -69,7 +74,7 @@ while True:
         connection.recv(4096)
         connection.sendall(answer)
 """
-"""Passes its check only if the variable has come through the template."""
+"""The task's program. It passes its health check only if `TEMPLATE` has set `STATUS`."""
 TEMPLATE: Final = 'STATUS={{ with nomadVar "nomad/jobs/idle" }}{{ .status }}{{ end }}'
 
 
@@ -127,7 +132,7 @@ def _costs(
     start_cpu_s = _cpu_s(counted) - empty_cpu_s
 
     wait_for(is_all_healthy, agent, "passing checks")
-    time.sleep(sizes.settle_s)  # the last starts are not rest
+    time.sleep(sizes.settle_s)  # the last task starts must not count as rest
     counted, tasks = _processes(agent)
     busy_cpu_s, began_s = _cpu_s(counted), time.monotonic()
     time.sleep(sizes.rest_s)  # the span that is measured
@@ -181,9 +186,10 @@ def _job(sizes: Sizes) -> dict[str, object]:
 def running_agent(
     cluster: BenchCluster, *flags: str, is_nomad: bool, consul_url: str = ""
 ) -> Iterator[psutil.Process]:
-    """Run Nomad's agent, or that of the servers' checkout with more `flags`.
+    """Run Nomad's agent during the block, or the agent of the servers' checkout with `flags`.
 
-    Kill the agent and its descendants after the block; print its log if that fails.
+    The agent and its descendants are killed afterwards. If the block raises, the end of the agent's
+    log is printed.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-bench-agent-") as text:
         directory, leader = Path(text), cluster.leader.files
@@ -256,7 +262,7 @@ def _processes(agent: psutil.Process) -> tuple[list[psutil.Process], set[int]]:
 
 
 def _cpu_s(processes: Sequence[psutil.Process]) -> float:
-    """Return their processor time, with that of their children that have ended."""
+    """Return the processor time of these processes, including their children that have ended."""
     return sum(
         times.user + times.system + times.children_user + times.children_system
         for times in (one.cpu_times() for one in processes)

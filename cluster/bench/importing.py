@@ -1,6 +1,6 @@
-"""Part `import`: `operator import` of a generated snapshot of Nomad.
+"""The benchmark `import`: the time and memory of `operator import` for a large Nomad snapshot.
 
-Its records are those of a real snapshot, repeated with ids and ports of their own.
+The snapshot is generated: the records of a real snapshot are repeated with new ids and ports.
 """
 
 import io
@@ -27,12 +27,14 @@ from nodestate.takeover.archive import META, STATE, SUMS, Archive
 RECORDED: Final = Path(__file__).parents[2] / "tests/takeover/recorded/cluster.snap"
 NODE_COUNTS: Final = (1_000, 10_000)
 ALLOCATIONS_PER_JOB: Final = 20
-"""There are as many jobs as nodes, each with three versions, evaluations and deployments."""
+"""The snapshot has as many jobs as nodes. Besides these allocations, each job has three versions,
+evaluations and deployments."""
 NODE, JOB, EVALUATION, ALLOCATION, SUMMARY, VERSION, DEPLOYMENT = 0, 1, 3, 4, 7, 9, 10
 RSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 
 NomadRecord = tuple[int, Any]
-"""A record's type, and its value; bytes that are no UTF-8 are escaped as surrogates."""
+"""A record of a Nomad snapshot: its type and its value. Bytes that are not valid UTF-8 are escaped
+as surrogates."""
 
 
 def measure_import(report: Report, *, is_quick: bool) -> None:
@@ -62,7 +64,7 @@ def measure_import(report: Report, *, is_quick: bool) -> None:
 
 
 def fleet(node_count: int) -> Iterator[NomadRecord]:
-    """Yield nodes like the recorded one, and for each a job like its `web`."""
+    """Yield the records of a fleet: copies of the recorded node, and as many of the job `web`."""
     draw = random.Random(node_count)  # noqa: S311  no secrets
 
     def new_id() -> str:
@@ -139,7 +141,7 @@ def encoded(record: NomadRecord) -> bytes:
 
 
 def write_snapshot(path: Path, records: Iterable[bytes], index: int = 1_000) -> None:
-    """Write encoded records as Nomad does."""
+    """Write encoded records to `path`, as a snapshot archive in Nomad's format."""
     with (
         tempfile.TemporaryFile() as state,
         tarfile.open(path, "w:gz", compresslevel=6) as archive,

@@ -1,14 +1,17 @@
-"""The step `fleet` of the part `inventory`: many external nodes with a TTL, on default settings.
+"""The step `fleet` of the benchmark `inventory`: what many external nodes with a TTL cost.
 
-- Two new clusters register a tenth of the nodes, and all of them. One client sends the batches to
-  the leader, one after the other. Memory is the servers' median, once they rest.
+The servers have their default settings.
+
+- One new cluster registers a tenth of the nodes, and another registers all of them. One client
+  sends the batches to the leader, one after the other. Memory is the servers' median, once they are
+  idle.
 - A prober sends each node's heartbeat three times in a TTL, to the servers in turn. "At rest"
   includes these heartbeats.
-- For an election, the leader is killed and started again. Log entries are counted over the rest
-  and all elections, less the one entry with which each leader begins.
-- After the last election, the prober leaves out one node.
-- Consul registers the tenth in transactions of the largest size that it takes. It is one process
-  in `-dev` mode, so it neither replicates nor writes to a disk.
+- To force an election, the leader is killed and started again. Log entries are counted over the
+  time at rest and all elections, less the one entry with which each leader begins.
+- After the last election, the prober stops sending the heartbeats of one node.
+- For comparison, Consul registers a tenth of the nodes, in the largest transactions that it
+  accepts. It is one process in `-dev` mode, so it neither replicates nor writes to a disk.
 """
 
 import asyncio
@@ -43,14 +46,17 @@ from nodestate.planning.drains import in_batches
 STEP: Final = "fleet"
 HEARTBEATS_PER_TTL: Final = 3
 HEARTBEAT_NODES: Final = 5000
-"""In one request, as `node heartbeat -external` sends them."""
+"""The nodes in one heartbeat request, as many as `node heartbeat -external` sends."""
 CONSUL_BATCH_NODES: Final = 64
 LISTS: Final = 5
 POLL_S: Final = 0.1
 
 
 class Sizes(NamedTuple):
-    """`term_s` is the time between two elections, and the time at rest before the first."""
+    """The number of nodes, their heartbeat TTL, and the number of forced elections.
+
+    `term_s` is the time between two elections, and the time at rest before the first.
+    """
 
     nodes: int
     ttl_s: int
@@ -84,7 +90,7 @@ def _name(number: int) -> str:
 
 
 def _machine(number: int) -> dict[str, Any]:
-    """Return the fields that both systems have under the same names."""
+    """Return the fields of a machine that have the same names in nodestate and Consul."""
     meta = {"rack": f"r{number // 40}", "role": f"role{number % 7}"}
     return {"Address": str(IPv4Address("10.0.0.1") + number), "Meta": meta}
 
@@ -98,7 +104,7 @@ def _seconds_for(requests: Sequence[Request], address: str) -> float:
 
 
 def _list_times_s(address: str, path: str, count: int) -> dict[str, float]:
-    """Time the first list apart from later ones, which a cache may answer."""
+    """Time the first read of a list separately from later reads, which a cache may answer."""
     read = Request("GET", path)
     first_s, *later_s = (_seconds_for([read], address) for _ in range(1 + LISTS))
     with answer_to(read, address) as answer:
@@ -133,7 +139,7 @@ def _compare_with_consul(report: Report, own_s: dict[str, float], count: int) ->
 
 
 class _Trial:
-    """One cluster with its nodes, and their prober."""
+    """Measures one cluster: registers its external nodes, and keeps sending their heartbeats."""
 
     def __init__(self, report: Report, cluster: BenchCluster, sizes: Sizes) -> None:
         self._report = report
@@ -223,7 +229,11 @@ class _Trial:
         return sum(log.count(SERVICES_STARTED) for log in logs)
 
     async def _lose_node(self) -> None:
-        """Time one node's fall. This leader outlasts a TTL, so it also judges all the others."""
+        """Stop one node's heartbeats, and measure how long after its TTL the node is marked down.
+
+        The current leader thus stays for longer than a TTL, so it would also mark any other node
+        down whose heartbeats it had missed.
+        """
         (node,) = await self._send(Request("GET", "/v1/nodes?per_page=1&consistent"))
         async with self._probing:
             self._living.remove(node["Name"])
@@ -237,7 +247,11 @@ class _Trial:
         self._add("late", "a silent node is down after its TTL and", late_s, "s")
 
     def _count_wronged(self) -> None:
-        """Count the living nodes that were ever written again: only a status does that here."""
+        """Report how many living nodes were ever marked down.
+
+        These are the nodes written after their registration: here, only a change of status does
+        that.
+        """
         stubs = json.loads(self._cluster.get("/v1/nodes?consistent"))
         assert len(stubs) == self._sizes.nodes, "not every node is there"
         written = {x["Name"] for x in stubs if x["ModifyIndex"] != x["CreateIndex"]}

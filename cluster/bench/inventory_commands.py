@@ -1,13 +1,14 @@
-"""The steps `lists`, `probe` and `outages` of the part `inventory`: its commands, on three servers.
+"""The steps of the benchmark `inventory` that measure its commands, against three servers.
 
-- `lists` imports a sheet into a new cluster, imports it again, and exports it. Time and memory are
-  those of the whole command, and so include Python's start.
-- `probe` makes two passes over a tenth of the nodes, with 1,024 file descriptors. The machines are
-  two ports of this process. Every tenth has the port whose queue is full, so it is silent.
-  A third pass pings as many loopback addresses, of which every tenth is silent too.
-- `outages` lets a hundredth of the nodes fail and return, ten times and then up to a hundred times,
-  and reads all outages from a follower. It then reads the summary of a tenth of the nodes, with ten
-  outages each, and that of a cluster which has a tenth of those nodes.
+- `lists` imports a CSV sheet into a new cluster, imports it again, and exports it. Time and memory
+  are those of the whole command, and so include Python's start.
+- `probe` runs `node probe` twice over a tenth of the nodes, with 1,024 file descriptors. Two ports
+  of this process stand in for the machines. Every tenth machine has the port whose accept queue is
+  full, so it does not answer. A third run pings as many loopback addresses, of which every tenth
+  does not answer either.
+- `outages` lets a hundredth of the nodes fail and return a hundred times. After the tenth and the
+  last time, it reads all outages from a follower. It then reads the outage summary of two clusters,
+  with a hundredth and with a tenth of the nodes, in which each node has had ten outages.
 """
 
 import asyncio
@@ -122,7 +123,7 @@ def _import_and_export(count: int) -> dict[str, _Ran]:
 
 @contextmanager
 def _ports() -> Iterator[tuple[int, int]]:
-    """Give a port that accepts connections, and a port that is silent."""
+    """Yield two ports: one that accepts connections, and one that never answers."""
     with (
         socket.create_server((LOOPBACK, 0), backlog=4096) as living,
         socket.create_server((LOOPBACK, 0), backlog=0) as silent,
@@ -221,7 +222,10 @@ def measure_outages(report: Report, nodes: int) -> None:
 
 
 def _summary_s(count: int) -> float:
-    """Time the route alone: the command's start would hide the growth."""
+    """Return the median time to read the outage summary of `count` nodes.
+
+    Only the HTTP request is timed: the command's start-up would hide how the time grows.
+    """
     names = [f"machine-{number}" for number in range(count)]
     times_s = []
     with laid_out_cluster() as cluster:

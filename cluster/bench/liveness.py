@@ -1,18 +1,21 @@
-"""Part `liveness`: how soon a dead machine is known, what that costs, and who is wronged.
+"""The benchmark `liveness`: how soon a dead machine is noticed, and what noticing it costs.
 
-Both systems have their default settings. The steps:
+It also counts the living nodes that are wrongly suspected or marked down. nodestate and Nomad both
+have their default settings. The steps:
 
-- `rest`: log entries and processor time of the largest fleet. This is the only step of another
-  checkout. If its simulated agents hold no socket, `idle_sockets` holds one for each node.
-- `frozen`: victims, each one node in its own process, get SIGSTOP one after the other. Their
-  sockets stay open. A time ends when the last living server says so.
-- `frozen_leader`: the same, but all victims are frozen together with the leader. Nomad plays this
-  only with the smallest fleet: its five minutes do not depend on the size.
-- `busy`: busy loops run, and each minute the leader is lost for a third of it: frozen or killed,
-  in turn. A service is without an instance when any server gives an empty answer.
+- `rest`: counts the log entries and processor time of the largest fleet. This is the only step that
+  another checkout (`--against`) runs. If that checkout's simulated agents hold no socket,
+  `idle_sockets` holds one for each node.
+- `frozen`: the victims, each a single node in its own process, get SIGSTOP one after the other.
+  Their sockets stay open. A measured time ends when the last living server shows the change.
+- `frozen_leader`: the same, but all victims are frozen together with the leader. Nomad runs this
+  step only with the smallest fleet: the five minutes that it needs do not depend on the size.
+- `busy`: busy loops run, and for a third of each minute the leader is frozen or killed, in turn. A
+  service counts as having no instance when any server gives an empty answer for it.
 
-Larger fleets have the machine to themselves, but for Nomad's smallest, which only waits. In `busy`
-the sides run together, which makes it harder for both. The part needs Linux.
+Each fleet has the machine to itself, except that larger fleets may run beside Nomad's smallest,
+which only waits. In `busy` the compared systems run together, which makes it harder for both. The
+benchmark needs Linux.
 """
 
 import asyncio
@@ -61,17 +64,24 @@ STEPS: Final = {
 }
 LIVING: Final = "living"
 VICTIMS: Final = "victims"
-"""The two datacenters."""
+"""The names of the two datacenters: of the nodes that stay alive, and of the nodes that are
+frozen."""
 SERVICE: Final = "web"
 PHASES_S: Final = 2.5
-"""The victims of `frozen` are spread over this time, which is longer than between two pings."""
+"""The step `frozen` spreads its freezes over this time, which is longer than the interval between
+two pings."""
 RELEASED_WAIT_S: Final = 310.0
-"""What Nomad may wait after an election; it is added to the limit of a step."""
+"""How long Nomad may wait for heartbeats after an election. It is added to a step's time limit if
+the agents give no signs of life."""
 BUSY_LOOP: Final = ("-c", "while True: pass")
 
 
 class Sizes(NamedTuple):
-    """`settle_s` is the pause before a step is measured, and before verdicts are counted."""
+    """The fleet sizes and the durations of the benchmark; the defaults are those of a full run.
+
+    `settle_s` is the pause before a step is measured, and before wrongly suspected or down nodes
+    are counted.
+    """
 
     nodes: Sequence[int] = (20, 5000)
     victims: int = 6
@@ -90,7 +100,7 @@ QUICK: Final = Sizes(nodes=(20,), rest_s=10.0, busy_nodes=20, busy_s=60.0)
 
 
 class Plan(NamedTuple):
-    """What to measure; `limit_s` is for each wait."""
+    """The steps and sizes to measure, and the number of rounds; `limit_s` bounds each wait."""
 
     steps: Collection[str]
     sizes: Sizes
@@ -99,7 +109,8 @@ class Plan(NamedTuple):
 
 
 def measure_liveness(report: Report, sides: Sides, plan: Plan) -> None:
-    # With fewer, most nodes would fall silent together, and their work be waited for.
+    # With fewer nodes, the victims would be at least half of the fleet. When most nodes fall silent
+    # together, the servers suspect the network, and wait before they give up the nodes' work.
     if min(plan.sizes.nodes) < (least := 2 * plan.sizes.victims + 1):
         raise ClusterError(f"the part liveness needs at least {least} nodes")
     played: dict[str, list[dict[str, Measured]]] = {side: [] for side in sides}
@@ -121,7 +132,7 @@ def measure_liveness(report: Report, sides: Sides, plan: Plan) -> None:
 
 
 def steps_of(side: str, nodes: int, plan: Plan) -> list[str]:
-    """Return what a side plays on its one cluster of that size."""
+    """Return the steps that a compared system runs on its cluster of `nodes` nodes."""
     is_played = {
         "rest": nodes == max(plan.sizes.nodes),
         "frozen": side != AGAINST,
@@ -138,7 +149,7 @@ def median_and_worst(times: Sequence[Measured]) -> tuple[Measured, Measured]:
 
 
 class _Round:
-    """All steps once, on all sides."""
+    """Runs every step once on each compared system, and collects the `figures` of each."""
 
     def __init__(self, report: Report, sides: Sides, plan: Plan) -> None:
         self.report = report
@@ -169,7 +180,7 @@ class _Round:
                 await trial.play(steps)
 
     async def play_busy(self, sides: Sequence[str]) -> None:
-        """Let the fleets join on a quiet machine, and begin together."""
+        """Run the step `busy`: the fleets join on a quiet machine, and then all begin together."""
         sizes, joined = self.plan.sizes, {side: asyncio.Event() for side in sides}
 
         async def play(side: str) -> None:
@@ -213,7 +224,7 @@ class _Round:
 
 
 class _Figures(NamedTuple):
-    """Where one cluster's figures go."""
+    """Records and prints the figures of one cluster, labelled with its side and its size."""
 
     by_name: dict[str, Measured]
     side: str
@@ -227,7 +238,7 @@ class _Figures(NamedTuple):
 
 
 class Trial:
-    """Steps on one cluster that has been started."""
+    """Runs the benchmark's steps on one started cluster, and records their figures."""
 
     def __init__(
         self,
@@ -251,7 +262,7 @@ class Trial:
     async def play(self, steps: Sequence[str]) -> None:
         count = self.figures.nodes - self.sizes.victims
         self.living = await self.simulators.join(count, LIVING, self.limit_s)
-        # A service keeps its instances if all are suspected, so one has to live.
+        # A service keeps its instances if all their nodes are suspected, so one must stay alive.
         await self.register("living", SERVICE, LIVING, count=1)
         await self.register("victims", SERVICE, VICTIMS)
         await self.start_victims()
@@ -289,7 +300,10 @@ class Trial:
             )
 
     async def start_victims(self) -> None:
-        """Start them on each server in turn, and wait until each has an instance."""
+        """Start the nodes that will be frozen, and wait until each runs a service instance.
+
+        Their agents connect to the servers in turn.
+        """
         self.victims = [
             self.simulators.start(1, VICTIMS, number % len(self.cluster.processes))
             for number in range(self.sizes.victims)
@@ -298,7 +312,7 @@ class Trial:
         self._victims_started_s = time.monotonic()
 
     async def count_verdicts(self, step: str, servers: Sequence[ServerProcess]) -> None:
-        """Add what was said of living nodes since the last count."""
+        """Record how many living nodes were marked down or suspected since the last count."""
         await asyncio.sleep(self.sizes.settle_s)
         leader = await wait_for_leader(
             self.session, [one.files for one in servers], within_s=SERVING_S
@@ -337,9 +351,9 @@ class Trial:
         return standing.last_index
 
     async def freeze(self, step: str) -> None:
-        """Freeze the victims, and with them the leader if the step says so."""
+        """Freeze the victims, in `frozen_leader` also the leader, and time the reaction."""
         with_leader = step == "frozen_leader"
-        # Before the pause: among ten thousand sockets, this takes a core for seconds.
+        # Do this before the pause: among ten thousand sockets, it takes a core for seconds.
         connected = [
             self.simulators.servers_of(one.process)
             for one in self.victims
@@ -375,10 +389,10 @@ class Trial:
         await self.count_verdicts(step, servers)
 
     def mixing_s(self) -> float:
-        """Return how long after their start the victims are at any phase of their heartbeats.
+        """Return how long the victims must run until they may be anywhere between two heartbeats.
 
-        Without signs of life that is the mean time between two. Frozen sooner, all would have
-        most of their TTL before them.
+        For agents that give no signs of life, that is the mean time between two heartbeats. If they
+        were frozen sooner, all of them would still have most of their TTL left.
         """
         if self.simulators.shows_life:
             return self.sizes.settle_s
@@ -387,7 +401,7 @@ class Trial:
     async def time_victim(
         self, victim: Simulator, servers: Sequence[ServerProcess], after_s: float
     ) -> list[Measured]:
-        """Return the times until its instance is gone, and until its node is down."""
+        """Freeze a victim; return the times until its instance is unlisted and its node is down."""
         await asyncio.sleep(after_s)
         (node_id,) = victim.node_ids
         victim.process.freeze()
@@ -462,7 +476,7 @@ class Trial:
         self.figures.add("busy", "elections", Measured(title, election_count, ""))
 
     async def lose_leaders(self) -> int:
-        """Lose a leader at the start of each period, and return how many."""
+        """Freeze or kill the leader at the start of each period; return how often that was done."""
         period_s, began_s = self.sizes.election_every_s, time.monotonic()
         count = max(1, round(self.sizes.busy_s / period_s))
         for number in range(count):

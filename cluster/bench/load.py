@@ -1,7 +1,7 @@
-"""Load on one server: connections that ask in a loop, or that all wait for one change.
+"""Generates HTTP load on one server: clients that send in a loop, or that all wait for one change.
 
-Timed loads use `wrk` where it is installed. Everything else uses plain sockets: with an
-HTTP library, the client would be the slowest part.
+Loads of a fixed duration use `wrk` where it is installed. Everything else uses plain sockets: with
+an HTTP library, the client would be the slowest part.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ end
 
 
 class Request(msgspec.Struct, frozen=True, gc=False):
-    """One request; an empty body is none."""
+    """An HTTP request to send; if `body` is empty, the request has no body."""
 
     method: str
     path: str
@@ -76,7 +76,10 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
 
 class Load(msgspec.Struct, kw_only=True):
-    """The result of a load: `refused` answers were not 2xx, `broken` ones never came."""
+    """The result of a load: its counts of answers, its duration and its latencies.
+
+    `refused` counts the answers that were not 2xx, and `broken` the requests that got no answer.
+    """
 
     answers: int = 0
     refused: int = 0
@@ -85,7 +88,7 @@ class Load(msgspec.Struct, kw_only=True):
     p50_ms: float = 0.0
     p99_ms: float = 0.0
     longest_ms: float = 0.0
-    """Not known with wrk."""
+    """The longest latency. It stays 0 if `wrk` sent the load."""
     cpu_s: float = 0.0
     """The processor time of all servers, filled in by `BenchCluster.load`."""
 
@@ -109,7 +112,7 @@ class Load(msgspec.Struct, kw_only=True):
 
 
 class LoadPlan(msgspec.Struct, frozen=True):
-    """A load to send: the requests repeat for `seconds`, or are each sent once."""
+    """A load to send: the requests repeat for `seconds` or, if that is 0, are each sent once."""
 
     requests: Sequence[Request]
     connections: int = 1
@@ -125,7 +128,10 @@ class LoadPlan(msgspec.Struct, frozen=True):
         return load
 
     async def run_sockets(self, address: str, token: str = "") -> Load:
-        """Give each connection every n-th request; one that breaks is not replaced."""
+        """Send the load over plain sockets, where each of n connections sends every n-th request.
+
+        A connection that breaks is not replaced.
+        """
         prepared = [request.to_bytes(address, token) for request in self.requests]
         took_s: list[float] = []
         load, began_s = Load(), time.monotonic()
@@ -176,7 +182,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
 
 
 def header_of(head: bytes, name: bytes) -> str:
-    """Return a header of an answer by its name in lower case; empty if there is none."""
+    """Return the value of a response header, or "" if it is absent; `name` is in lower case."""
     at = head.lower().find(b"\r\n%b:" % name)
     if at < 0:
         return ""
@@ -203,14 +209,14 @@ async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 class Connections:
-    """Connections to one server, as many as there are requests at once."""
+    """A pool of HTTP connections to one server, which grows to one for each concurrent request."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
 
     async def send(self, request: Request) -> bytes:
-        """Return the body of the answer; raises `OSError` unless it is a 200."""
+        """Send a request, and return the response body; raises `OSError` unless it is a 200."""
         while self._idle and self._idle[-1][0].at_eof():  # it was idle for too long
             self._idle.pop()[1].close()
         reader, writer = (
@@ -256,7 +262,7 @@ class Watcher:
     def __init__(self, address: str) -> None:
         self.socket = socket.create_connection(split_address(address), ANSWER_S_MAX)
         self.head = b""
-        """Of the last answer."""
+        """The status line and headers of the last response."""
         self._address = address
         self._is_stream = False
         self._received = b""
@@ -295,7 +301,7 @@ class Watcher:
         self.head = head
         if head[9:12] != b"200":
             raise ConnectionError(f"a watcher was answered {head[:80]!r}")
-        if CHUNKED in head.lower():  # as Nomad sends what is over 2 KB
+        if CHUNKED in head.lower():  # Nomad sends bodies over 2 KB in chunks
             is_whole, end = body.endswith(LAST_CHUNK), body[-len(LAST_CHUNK) :]
             self._received = b"" if is_whole else head + found + end
             return is_whole
@@ -304,7 +310,7 @@ class Watcher:
 
 
 def fan_out(watchers: Sequence[Watcher], address: str, write: Request) -> list[float]:
-    """Send a write, and return each watcher's seconds until its full answer."""
+    """Send a write, and return the seconds until each watcher had its complete answer."""
     buffer = memoryview(bytearray(BUFFER_BYTES))
     took_s: dict[Watcher, float] = {}
     with selectors.DefaultSelector() as selector, closing(Watcher(address)) as writer:

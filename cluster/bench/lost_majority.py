@@ -1,8 +1,11 @@
-"""How soon a large fleet is back after two of three servers were frozen, and who is wronged.
+"""Measures how soon a large fleet is back after two of three servers were frozen.
 
-The servers have their default settings. The fleet is *back* when all nodes are ready and
-reachable, nine in ten agents have a blocking query waiting, and a write takes under 2 s. Nomad
-does not play: the step reads nodestate's gauges. The step needs Linux.
+This step of the benchmark `overload` also counts the living nodes that were wrongly suspected or
+marked down.
+
+The servers have their default settings. The fleet is *back* when all nodes are ready and reachable,
+nine in ten agents have a blocking query waiting, and a write takes under 2 s. Nomad is not
+measured, because the step reads nodestate's gauges. The step needs Linux.
 """
 
 import asyncio
@@ -35,7 +38,7 @@ STEADY_S: Final = 5.0
 FRESH_PERIOD_S: Final = 25.0
 """How long a new leader waits for a node whose agent answers pings."""
 VERDICTS_S: Final = 5.0
-"""The time that the leader gets to write the verdicts that are due."""
+"""The time that the leader gets to mark overdue nodes as suspected or down."""
 WAITING: Final = "nodestate_api_waiters"
 READY: Final = 'nodestate_nodes{status="ready"}'
 UNREACHABLE: Final = 'nodestate_nodes_unreachable{status="ready"}'
@@ -95,7 +98,7 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
 
 
 class _FleetProbe:
-    """Asks the servers about the fleet, and tells from its writes when an outage has ended."""
+    """Polls the servers for the fleet's state, and sends writes to learn when an outage ended."""
 
     def __init__(
         self, cluster: BenchCluster, session: aiohttp.ClientSession, nodes: int
@@ -112,7 +115,10 @@ class _FleetProbe:
         return max(one.term for one in await asyncio.gather(*asked))
 
     async def when_back(self, steady_s: float) -> float:
-        """Return the monotonic time from which the fleet was back for `steady_s`."""
+        """Wait until the fleet has been back for `steady_s`, and return when it came back.
+
+        The result is a time of `time.monotonic`.
+        """
         since_s = math.inf
         while True:
             is_back = await self._write() and await self._are_agents_connected()
@@ -123,7 +129,7 @@ class _FleetProbe:
             await asyncio.sleep(POLL_S)
 
     async def outlast_leaders_wait(self, limit_s: float) -> None:
-        """Wait until the leader has judged each node that has not returned."""
+        """Wait until the leader has had time to give up on each node that has not returned."""
         wait_s = self._nodes / ServerConfig().heartbeats_per_second_max
         # An election just before the fleet was back gave each node a fresh period.
         fresh_until_s = time.monotonic() - STEADY_S + FRESH_PERIOD_S

@@ -1,8 +1,8 @@
-"""Part `moves`: how long a plain drain leaves a service of one instance without an answer.
+"""The benchmark `moves`: how long a plain drain leaves a single-instance service unavailable.
 
-Two real agents are drained in turn. A caller looks the service up in their DNS, and asks the
-first target. A move's figure is the time from the old instance's last answer to the new
-instance's first. Nomad has its own agents, and an agent of Consul beside each.
+Two real agents are drained in turn. A caller looks the service up in the agents' DNS, and sends a
+request to the first target. The figure for a move is the time from the old instance's last answer
+to the new instance's first. Nomad is measured with its own agents, and a Consul agent beside each.
 """
 
 import itertools
@@ -34,7 +34,10 @@ from nodestate.model.text import NANOSECONDS
 
 
 class Sizes(NamedTuple):
-    """The task listens `start_s` after its start, and serves for `settle_s` before a move."""
+    """The number of moves, their timing, and the intervals of the health check to measure with.
+
+    The task begins to listen `start_s` after its start, and serves for `settle_s` before a move.
+    """
 
     move_count: int
     start_s: float
@@ -85,7 +88,7 @@ def _play(
             for _ in _polls(limit_s, "a healthy instance"):
                 if _is_settled(read(f"/v1/job/{JOB}/allocations")):
                     break
-            time.sleep(sizes.settle_s)  # the last move's timers are not this one's
+            time.sleep(sizes.settle_s)  # let the previous move's timers run out
             gaps_s[str(number)] = _move(cluster, dns_ports, limit_s)
     gaps_s["median"] = median(gaps_s.values())
     title = f"a check every {interval_s} s: without service in a move"
@@ -97,7 +100,7 @@ def _play(
 
 @contextmanager
 def _running_nodes(cluster: BenchCluster) -> Iterator[list[int]]:
-    """Run the agents, and give each node's DNS port."""
+    """Run the agents during the block, and yield each node's DNS port."""
     with ExitStack() as stack:
         dns_ports = []
         server = None
@@ -125,14 +128,14 @@ def _is_settled(allocations: Sequence[dict[str, Any]]) -> bool:
 
 
 def _move(cluster: BenchCluster, dns_ports: Sequence[int], limit_s: float) -> float:
-    """Drain the instance's node and open it again; return the seconds without service."""
+    """Drain the instance's node, then make it eligible; return the seconds without service."""
     ports = itertools.cycle(dns_ports)
     answers = (_visit(next(ports)) for _ in _polls(limit_s, "the service's answer"))
     node_ids = filter(None, answers)
     old_id = next(node_ids)
     answered_s = time.monotonic()
     path = f"/v1/node/{old_id}/drain"
-    # The caller goes on meanwhile, or the drain's request would count as a part of the gap.
+    # Keep calling the service meanwhile, or the drain request would count as part of the gap.
     with ThreadPoolExecutor(1) as pool:
         drain = put(path, DrainSpec={"Deadline": 3600 * NANOSECONDS})
         draining = pool.submit(cluster.send, drain)
@@ -145,7 +148,7 @@ def _move(cluster: BenchCluster, dns_ports: Sequence[int], limit_s: float) -> fl
 
 
 def _visit(dns_port: int) -> str:
-    """Return the id of the node whose instance answers; empty if the request fails."""
+    """Look the service up and call it; return the answering node's id, or "" after a failure."""
     question = message.make_query(f"{JOB}.service.consul", "SRV")
     try:
         records = query.udp(question, "127.0.0.1", LOOKUP_S_MAX, dns_port).answer

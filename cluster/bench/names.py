@@ -1,13 +1,15 @@
-"""Part `names`: DNS beside a real Consul, and what nodes that watch names cost the servers.
+"""The benchmark `names`: DNS latency beside a real Consul, and the cost of watching service names.
 
-One real agent offers all services. The part runs only in the box, without ACLs and TLS.
+One real agent offers all services. The benchmark runs only in a network namespace of its own (see
+`nomad.BOX`), without ACLs and TLS.
 
-Consul is one process in `-dev` mode, which answers from its own memory. One client asks the
-two sides in turns, over UDP and one question at a time; the figure is the median.
+Consul is one process in `-dev` mode, which answers from its own memory. One client queries our
+agent and Consul in turns, over UDP and one question at a time; the figure is the median.
 
-Then nodes without tasks run the agent's own heartbeats, query for allocations and catalog. The
-servers' processor time is taken before the nodes ask for any name, and again afterwards. Last,
-one instance is removed, and the queries that this wakes are counted.
+Then many nodes without tasks run the real agent's code for heartbeats, for the query of
+allocations, and for the catalog of services. The servers' processor time is measured before the
+nodes ask for any name, and again afterwards. Last, one instance is removed, and the queries that
+this wakes are counted.
 """
 
 import asyncio
@@ -53,7 +55,10 @@ from nodestate.wire.services import NamesFound
 
 
 class Sizes(NamedTuple):
-    """`settle_s` is the pause before each rest, and after the change."""
+    """The numbers of nodes, services and turns of DNS questions, and the benchmark's durations.
+
+    `settle_s` is the pause before each measurement at rest, and after the instance is removed.
+    """
 
     node_count: int
     service_count: int
@@ -66,7 +71,7 @@ FULL: Final = Sizes(1000, 100, turn_count=100, settle_s=20.0, rest_s=120.0)
 QUICK: Final = Sizes(6, 20, turn_count=2, settle_s=0.2, rest_s=0.2)
 NAMES_PER_NODE: Final = 10
 INSTANCES: Final = 3
-"""Of each service: as many as Consul puts into an answer over UDP."""
+"""The instances of each service: as many as Consul puts into an answer over UDP."""
 QUESTIONS_PER_TURN: Final = 50
 JOINS_AT_ONCE: Final = 16
 KNOWN: Final = "service-0"
@@ -137,7 +142,7 @@ def _measure_dns(
 
 
 def _time_questions(kind: str, port: int) -> list[float] | None:
-    """Return the milliseconds of each question; `None` if an answer lacks an instance."""
+    """Send DNS questions, and return their latencies in ms; `None` if an instance is missing."""
     questions = [
         dns.message.make_query(f"{KNOWN}.service.consul", kind).to_wire()
         for _ in range(QUESTIONS_PER_TURN)
@@ -156,7 +161,10 @@ def _time_questions(kind: str, port: int) -> list[float] | None:
 
 
 class _CountingLink(HttpLink):
-    """Counts the lookups that fail, and those that bring news or end before their time."""
+    """An agent's link to a server that counts the service lookups that fail or are woken.
+
+    A lookup was woken if it returns changed names, or ends before its wait is over.
+    """
 
     woken_count = failed_count = 0
 
@@ -175,7 +183,7 @@ class _CountingLink(HttpLink):
 
 
 class _Node:
-    """An agent without work, with its own connections and a real catalog."""
+    """An agent without tasks, which has its own connections and a real catalog of services."""
 
     def __init__(
         self, node: Identity, client: Client, names: Sequence[str], directory: Path

@@ -1,16 +1,19 @@
-"""Part `watchers`, its steps about nodes: what a watcher of a large list costs.
+"""The steps of the benchmark `watchers` that measure what watching a large list of nodes costs.
 
-Each side gets a new cluster for each size, and all requests go to its leader. The steps:
+Each compared system gets a new cluster for each size, and the measured requests go to its leader.
+The steps:
 
-- `unwatched`: as many writes as a server remembers, and then its memory. Then nodes register
-  again with a new kernel: the records that they replace share little with the new ones.
+- `unwatched`: sends as many writes as a server keeps in its log of recent changes, and then
+  measures the server's memory. Then nodes register again with a new kernel version, so that the
+  replaced records share little with the new ones.
 - `lookups`: the median time of one read, each after a write.
-- `filters`: processor time while one node changes, without watchers and with watchers whose
-  answer stays empty. A server that cannot keep up gives fewer answers, so its cost is capped.
-- `followers`: the time from sending a write until a follower has read a whole answer with that
+- `filters`: processor time while one node changes, without watchers and with watchers whose answer
+  stays empty. A server that cannot keep up gives fewer answers, so its cost is capped.
+- `followers`: here a follower is a client that follows the list, not a Raft follower. The step
+  measures the time from sending a write until a follower has read a whole answer with that write's
   index or a later one. Writes do not wait for each other. A follower uses `since` if the server
-  gives a cursor, and else the blocking list. A change that has not arrived at the end counts
-  with its age, and makes the percentiles lower bounds.
+  gives a cursor, and a blocking query otherwise. A change that has not arrived by the end is
+  counted with its age at that time, which makes the percentiles lower bounds.
 
 The load shares the cores with the servers, so watchers only count the bytes of a body.
 """
@@ -62,23 +65,25 @@ from nodestate.calls.changes import FLEET_NODES, WRITES_MAX
 from nodestate.local.ending import ClusterError
 
 SMALL_FLEET_MAX: Final = 10_000
-"""Nomad, and followers without a cursor, get no larger fleet: their lists would fill the memory."""
+"""The largest fleet for Nomad, and for followers without a cursor. Whole lists of more nodes would
+fill the memory."""
 LARGE_ROUNDS_PART: Final = 3
-"""A larger fleet gets a third of the rounds, since it takes long to register."""
+"""A fleet above `SMALL_FLEET_MAX` gets a third of the rounds, since it takes long to register."""
 PATIENT_SETTINGS: Final = {
     "NODESTATE_ELECTION_TIMEOUT_S_MIN": "5",
     "NODESTATE_ELECTION_TIMEOUT_S_MAX": "7",
     "NODESTATE_PROPOSE_TIMEOUT_S": "60",
 }
-"""On a busy machine a batch can take seconds, and so can an earlier release's start of a term."""
+"""Longer timeouts for the servers. On a busy machine a batch of registrations can take seconds, and
+so can the start of a term in an earlier release."""
 KERNELS: Final = ("6.1.0-18-amd64", "6.1.0-21-amd64")
-"""That of the fleet's nodes, and a newer one."""
+"""The kernel version that the fleet's nodes have, and a newer version."""
 FILTER_CHANGES_PER_S: Final = 5
 FOLLOWED_CHANGES_PER_S: Final = 50
 WRITE_CLIENTS: Final = 64
 LOOKED_UP_NODE: Final = 0
 UNFILTERED_NODE: Final = 39
-"""It is in the last rack, for which no filter asks."""
+"""The node that changes in the step `filters`. It is in the last rack, which no filter asks for."""
 FIRST_WRITTEN_NODE: Final = 40
 LOOKUPS_MIN: Final = 3
 WAIT: Final = "&wait=300s"
@@ -91,7 +96,11 @@ GROWING: Final = ("repeated", "since", "new_name", "followers_p99")
 
 
 class Sizes(NamedTuple):
-    """`write_share` is of the writes that a server remembers: 1 fills that memory."""
+    """The fleet sizes, and the numbers of requests and clients in each step.
+
+    `write_share` scales the writes of the step `unwatched`: 1 fills a server's log of recent
+    changes.
+    """
 
     nodes: Sequence[int] = (10_000, 100_000)
     written_nodes: int = 1024
@@ -143,7 +152,7 @@ def measure_node_watchers(
 
 
 def report_growth(report: Report, least: int, most: int) -> None:
-    """Add how many times as long this checkout took with the largest fleet."""
+    """Report how many times slower this checkout was with `most` nodes than with `least`."""
     found = {one.name: one for one in report.figures}
     for name in GROWING:
         small, large = (found.get(f"watchers_{n}_{name}_{THIS}") for n in (least, most))
@@ -188,7 +197,7 @@ def _batches(nodes: int) -> list[Request]:
 async def register_through_followers(
     cluster: BenchCluster, batches: Sequence[Request]
 ) -> None:
-    """Send through both followers, which then share the parsing and spare the leader."""
+    """Send the batches through both followers, which share the parsing and so spare the leader."""
     left = iter(batches)
 
     async def send_to(address: str) -> None:
@@ -212,7 +221,10 @@ def _filtered(expression: str) -> str:
 
 
 class Follower:
-    """Asks for a list again and again, from the answer whose head is given."""
+    """A client that follows a list: builds each next request, and records when answers arrive.
+
+    `head` is the status line and headers of the answer to continue from.
+    """
 
     def __init__(self, path: str, head: bytes) -> None:
         self.arrivals: list[tuple[int, float]] = []
@@ -237,14 +249,17 @@ class Follower:
 
 
 class Change(NamedTuple):
-    """A write; its index is infinite until it is acknowledged."""
+    """A write that was sent; its `log_index` is infinite until the write is acknowledged."""
 
     sent_s: float
     log_index: float = math.inf
 
 
 class Traffic:
-    """Followers and writes on one server, each on a connection of its own."""
+    """Drives the followers of a list and the writes to one server, in a single selector loop.
+
+    Each follower, and each write in flight, has a connection of its own.
+    """
 
     def __init__(self, address: str, followers: Sequence[Follower]) -> None:
         self.changes: list[Change] = []
@@ -278,7 +293,7 @@ class Traffic:
                 self._read(left_s)
 
     def catch_up(self, within_s: float) -> None:
-        """Go on until every follower has every change, or the time is over."""
+        """Read answers until every follower has seen every change, or `within_s` has passed."""
         end_s = time.monotonic() + within_s
         while (left_s := end_s - time.monotonic()) > 0:
             last_index = max(one.log_index for one in self.changes)
@@ -309,7 +324,7 @@ class Traffic:
 def delays_of(
     changes: Sequence[Change], followers: Sequence[Follower], end_s: float
 ) -> tuple[list[float], int]:
-    """Return the seconds of each change to each follower, and how many have not arrived."""
+    """Return the delay in seconds of each change at each follower, and how many never arrived."""
     delays_s, missed_count = [], 0
     for follower, change in itertools.product(followers, changes):
         at = bisect_left(follower.arrivals, (change.log_index,))
@@ -375,7 +390,10 @@ def _lookups(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
 
 
 class _Lookups:
-    """Reads on one connection whose answer is one node; each returns its seconds."""
+    """Times reads that return a single node, all on one connection.
+
+    `by_name` and `since` each make one read, and return its duration in seconds.
+    """
 
     def __init__(self, cluster: BenchCluster, sizes: Sizes) -> None:
         self.cursor = ""
@@ -388,7 +406,10 @@ class _Lookups:
         self._connection.close()
 
     def median_ms(self, look_up: Callable[[], float]) -> float:
-        """Write and read in turn. The first read may fill a cache, and is left out."""
+        """Write and call `look_up` in turn, and return the median time of the reads.
+
+        The first read may fill a cache, and is left out.
+        """
         took_s: list[float] = []
         end_s = time.monotonic() + self._sizes.lookups_s_max
         while len(took_s) <= LOOKUPS_MIN or (
@@ -450,7 +471,7 @@ def _followers(cluster: BenchCluster, sizes: Sizes, nodes: int) -> Figures:
     if nodes > SMALL_FLEET_MAX and not header_of(head, CURSOR):
         return
     followers = [Follower("/v1/nodes?", head) for _ in range(sizes.followers)]
-    # Each write closes another node: writes may overtake each other.
+    # Each write makes a different node ineligible, because writes may overtake each other.
     count = sizes.followed_changes
     writes = eligibility_writes(FIRST_WRITTEN_NODE, count)[:count]
     with closing(Traffic(cluster.address(), followers)) as traffic:
@@ -482,4 +503,5 @@ STEPS: Final[Mapping[str, Callable[[BenchCluster, Sizes, int], Figures]]] = {
     "filters": _filters,
     "followers": _followers,
 }
-"""In this order: memory comes before any list is cached, and followers leave nodes closed."""
+"""The steps run in this order: memory must be measured before any list is cached, and `followers`
+leaves nodes ineligible."""

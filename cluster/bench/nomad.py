@@ -1,7 +1,8 @@
-"""Nomad 1.6.3: three servers as a `BenchCluster`, an agent, and the box that they run in.
+"""Runs Nomad 1.6.3 for comparisons: three servers as a `BenchCluster`, and an agent.
 
-The box has only loopback and no cgroups, and no process survives it. Nomad keeps its
-defaults, except as "How Nomad is measured" in docs/internals/performance.md says.
+Nomad runs only in the "box", a set of Linux namespaces that `BOX` creates. The box has no network
+interface but loopback and no cgroups, and no process survives it. Nomad keeps its defaults, except
+as "How Nomad is measured" in docs/internals/performance.md says.
 """
 
 import asyncio
@@ -41,7 +42,8 @@ ENVIRONMENT: Final = {
     "DOCKER_HOST": "unix:///nonexistent",
 }
 FIRST_TASK_PORT: Final = 61_000
-"""Above the ports of servers, of our agent's tasks, and of outgoing connections."""
+"""The lowest port for the tasks of Nomad's agent. It is above the ports of servers, of our agent's
+tasks, and of outgoing connections."""
 IN_BOX: Final = "BENCH_IS_IN_BOX"
 LONG_TTLS: Final = 'min_heartbeat_ttl = "24h"\n  failover_heartbeat_ttl = "24h"'
 PATIENT_RAFT: Final = "raft_multiplier = 5"
@@ -127,7 +129,7 @@ plugin "raw_exec" {{
 
 
 def missing_for_box(*, needs_nomad: bool = True) -> str:
-    """Say why the box, or Nomad in it, cannot be run here; empty if it can."""
+    """Return why the namespaces of `BOX`, or Nomad, cannot be run here; "" if they can."""
     if needs_nomad and not NOMAD.exists():
         return f"needs Nomad 1.6.3: {INSTALL}"
     tried = ["env", *BOX, "true"]
@@ -141,7 +143,7 @@ def is_in_box() -> bool:
 
 
 def run_again_in_box(*, needs_nomad: bool) -> int:
-    """Run this process's command line in the box, and return its exit code."""
+    """Run this process's command line in the namespaces of `BOX`, and return its exit code."""
     if IN_BOX in os.environ:
         raise ClusterError("the box has a network interface besides loopback")
     if missing := missing_for_box(needs_nomad=needs_nomad):
@@ -155,9 +157,9 @@ def run_again_in_box(*, needs_nomad: bool) -> int:
 
 
 def with_consul(configuration: str, address: str) -> str:
-    """Return an `AGENT_CONFIGURATION` that uses the agent of Consul at `address`."""
+    """Change a filled-in `AGENT_CONFIGURATION` to use the Consul agent at `address`."""
     text = configuration.replace('address = "127.0.0.1:1"', f'address = "{address}"')
-    return text.replace(",consul,", ",")  # among the denied fingerprints
+    return text.replace(",consul,", ",")  # take Consul off the fingerprint denylist
 
 
 def agent_command(directory: Path, server: str, consul_url: str = "") -> list[str]:
@@ -197,7 +199,10 @@ class _NomadProcess(ServerProcess):
 
 
 class NomadCluster(BenchCluster):
-    """Nomad's servers take nodes only over RPC, at the port that their peers use too."""
+    """A `BenchCluster` of Nomad's servers.
+
+    They accept the registration of nodes only over RPC, at the port that their peers use too.
+    """
 
     @override
     def open_rpc(self) -> None:
@@ -205,7 +210,7 @@ class NomadCluster(BenchCluster):
 
     @override
     def note_turns(self) -> None:
-        """Nomad has no event loop."""
+        """Do nothing: Nomad has no event loop to time."""
 
     @override
     def use_default_ttls(self) -> None:

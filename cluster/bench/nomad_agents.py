@@ -1,7 +1,7 @@
-"""`nodestate simulate-agents` for Nomad's servers; it is run by its path.
+"""A script that adapts `nodestate simulate-agents` to Nomad's servers; it is run by its path.
 
-Nomad refuses a service instance that names no node or job. nodestate's servers take both from the
-allocation, so the simulated agents leave them out.
+Nomad refuses a service instance that names no node or job, so this script fills in both. The
+simulated agents leave them out, because nodestate's servers take them from the allocation.
 """
 
 from collections.abc import Sequence

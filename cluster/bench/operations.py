@@ -1,4 +1,4 @@
-"""Parts `start`, `rolling` and `scale`: starts, restarts and snapshots."""
+"""The benchmarks `start`, `rolling` and `scale`, which measure starts, restarts and snapshots."""
 
 import asyncio
 import itertools
@@ -51,14 +51,18 @@ SCALE_NODES: Final = 100_000
 SCALE_POLL_S: Final = 0.02
 REST_S: Final = 5.0
 WATCHED_S: Final = 12.0
-"""A server sums up its metrics over intervals of ten seconds or more."""
+"""How long a server is watched for stalls. It sums up its metrics over intervals of ten seconds or
+more."""
 SNAPSHOT: Final = Request("GET", "/v1/operator/snapshot?stale")
 LOOP_LAG: Final = "nodestate_process_loop_lag_seconds"
 GC_PAUSE: Final = "nodestate_process_gc_pause_seconds"
 
 
 def measure_start(report: Report, rounds: Rounds) -> None:
-    """Time a command, a server alone and a test's server: mostly Python's imports."""
+    """Time the start of a command, of `agent -dev`, and of a server for a test.
+
+    Most of that time goes to Python's imports.
+    """
     measure_in_rounds(report, rounds, partial(_play_start, 2 if rounds.is_quick else 5))
 
 
@@ -132,7 +136,11 @@ def measure_rolling(report: Report, *, is_quick: bool) -> None:
 
 
 class _RollingRestart:
-    """Records the times of write outcomes, and the longest pauses by restarted role."""
+    """Restarts the servers one by one while clients write, and records what the clients notice.
+
+    `moments_s` has the times at which writes ended, by outcome. `gaps_s` has the longest pause of
+    writes during each restart, by the role of the restarted server.
+    """
 
     def __init__(self, cluster: BenchCluster) -> None:
         self.cluster = cluster
@@ -223,8 +231,9 @@ class _Scale(NamedTuple):
     def snapshots(self, role: str) -> None:
         """Measure the longest stalls at rest, and while snapshots are written.
 
-        The server samples its event loop only now and then. A client that asks all the
-        time sees every stall, plus what the machine adds; at rest it shows only that.
+        The server samples the lag of its event loop only now and then. A client that sends requests
+        all the time sees every stall, plus the delays that the machine adds. The measurement at
+        rest shows those delays alone.
         """
         address = self.cluster.address(role)
         count, size, seconds = 0, 0, 0.0

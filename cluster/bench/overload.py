@@ -1,13 +1,14 @@
-"""Part `overload`: what a cluster still does for a greedy tool, and for a second client.
+"""The benchmark `overload`: how well an overloaded cluster serves a greedy tool and another client.
 
 The tool sends to the leader at a fixed rate, gives up after 2 s, and retries twice. At most 7,000
-of its calls are under way. A write sets a variable. A list filters 3,000 nodes by a value that
+of its calls are in flight. A write sets a variable. A list filters 3,000 nodes by a value that
 nobody has asked for before. The second client has another address, opens a connection for each of
 its four requests a second, and gives up after 2 s too; half of its requests are writes.
 
-The capacity is what 64 patient clients get. A burst is 3 times the capacity for 4 s, and then 0.6
-times. Figures are from the second half of a run. The tool shares the servers' cores, so it is
-written for little cost. Nomad's limit of connections for one address is off, as in all parts.
+The capacity is the rate that 64 clients reach when they wait for each answer. A burst is 3 times
+the capacity for 4 s, and then 0.6 times. Figures are from the second half of a run. The tool shares
+the servers' cores, so it is written to use little processor time. Nomad's limit of connections for
+one address is off, as in all benchmarks.
 
 The steps `proxied-…` send the same loads, and measure the capacity, through `hiding_proxy`.
 """
@@ -39,7 +40,8 @@ SECOND_ADDRESS: Final = "127.0.0.2"
 SECOND_RATE: Final = 4
 CAPACITY_S: Final = 3.0
 PROXIED_S: Final = 30.0
-"""The last phase behind the proxy: longer than a write may wait after its caller has left."""
+"""The length of a load's last phase behind the proxy. It is longer than a write may wait after its
+caller has left."""
 QUICK_SCALE: Final = 0.1
 
 
@@ -60,7 +62,11 @@ def _of_second_client() -> Iterator[Request]:
 
 
 class _Load(NamedTuple):
-    """`phases` has multiples of the capacity, each with its seconds."""
+    """A load that the greedy tool sends: its requests, and how its rate changes over time.
+
+    Each of the `phases` is a rate, as a multiple of the cluster's capacity, and a duration in
+    seconds.
+    """
 
     title: str
     requests: Callable[[], Iterator[Request]]
@@ -88,7 +94,7 @@ def _play_load(name: str, scale: float, cluster: BenchCluster) -> Round:
     load = LOADS[name]
     cluster.start()
     cluster.register(range(round(NODES * scale) if load.requests is _lists else 1))
-    cluster.send(next(_writes()))  # which makes the cluster's key
+    cluster.send(next(_writes()))  # the first variable creates the cluster's key
     if not load.is_proxied:
         return _send_load(name, scale, cluster, cluster.address())
     with hiding_proxy(cluster.leader.files) as address:

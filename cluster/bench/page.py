@@ -1,7 +1,7 @@
-"""Part `page`: what the web page costs with 5,000 nodes that change 200 times a second.
+"""The benchmark `page`: what the web page costs with 5,000 nodes and 200 changes a second.
 
-The page reads from one follower and one detailed event stream from the other, so that
-their costs can be compared. Frames are timed by the clock, and by the processor time of
+The page reads from one follower, and a client reads a detailed event stream from the other, so that
+the costs of the two can be compared. Frames are timed by the clock, and by the processor time of
 the page's main thread, which other programs on the machine do not inflate.
 """
 
@@ -118,7 +118,7 @@ async def _change(cluster: BenchCluster, writes: list[Request]) -> float:
 
 
 def _add_frames(report: Report, trace: bytes) -> None:
-    """Add the time from one frame to the next; a trace counts in microseconds."""
+    """Report the times between the page's frames, from a browser trace in microseconds."""
     events = json.loads(trace)["traceEvents"]
     frames = [one for one in events if one["name"] == "FireAnimationFrame"]
     for key, name, kind in (("tts", "cpu", "processor time"), ("ts", "wall", "clock")):

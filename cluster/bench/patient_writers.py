@@ -1,9 +1,12 @@
-"""A burst of patient writers on slow disks: who is served, and whether living agents are spared.
+"""Measures a burst of writers that wait for their answers, on servers with slow disks.
 
-Each writer registers one external node, all at once, and begins at the leader. A raw writer has a
-connection of its own, and never retries. The others use this checkout's `Client` with its defaults
-and all servers' addresses: one `Client` each, or one for all. The servers have their default
-settings. Nomad does not play: it has no external nodes. The steps need Linux.
+These steps of the benchmark `overload` count the writers that are served, and the living nodes that
+are wrongly suspected or marked down.
+
+All writers begin at once, at the leader, and each registers one external node. A raw writer has a
+connection of its own, and never retries. The other writers use this checkout's `Client` with its
+defaults and all servers' addresses: one `Client` each, or one for all. The servers have their
+default settings. Nomad is not measured, because it has no external nodes. The steps need Linux.
 """
 
 import asyncio
@@ -37,8 +40,8 @@ AGENTS: Final = 100
 AFTERMATH_S: Final = 30.0
 """A node whose agent lost the servers during the burst is down within this time."""
 STARTS_PER_ITERATION: Final = 500
-"""If all writers began in one iteration of the event loop, that iteration could outlast their time
-for connecting. Real writers have processors of their own."""
+"""How many writers begin in one iteration of the event loop. If all began together, that iteration
+could outlast their connect timeout. Real writers have processors of their own."""
 QUICK_SCALE: Final = 0.05
 
 _Machine = Mapping[str, object]
@@ -83,7 +86,10 @@ async def _write_through(client: Client, machine: _Machine) -> _WriteResult:
 
 
 class _Burst(NamedTuple):
-    """`client_count` is how many `Client`s the writers share; raw writers have none."""
+    """One variant of the burst, in which the writers share `client_count` instances of `Client`.
+
+    With a count of 0, each writer sends its request on a raw connection.
+    """
 
     title: str
     client_count: int
@@ -135,7 +141,7 @@ async def _play(
             partial(_write_through, await stack.enter_async_context(Client(urls)))
             for _ in range(min(count, burst.client_count))
         ] or [partial(_write_raw, cluster.address())]
-        gc.disable()  # a collection among 3,000 clients would hold up all writers
+        gc.disable()  # a garbage collection of 3,000 clients would stall all writers
         stack.callback(gc.enable)
         first_term = cluster.term()
         began_at = datetime.now(UTC)

@@ -1,4 +1,4 @@
-"""Benchmark figures as a table and as JSON."""
+"""Collects the figures of a benchmark run, and formats them as a table and as JSON."""
 
 import os
 import platform
@@ -17,7 +17,7 @@ IS_OPTIMISED: Final = "--enable-optimizations" in (
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """One thing that was measured; `where` is the server or side that was loaded."""
+    """One measured number in the report; `where` names the server or system that had the load."""
 
     name: str
     title: str
@@ -35,7 +35,7 @@ class Figure(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, kw_only=True):
-    """The figures of one run, and where it ran."""
+    """The figures and failures of one benchmark run, and the machine that it ran on."""
 
     machine: str = f"{platform.system()} {platform.release()} {platform.machine()}"
     cores: int = os.cpu_count() or 0
@@ -58,7 +58,7 @@ class Report(msgspec.Struct, kw_only=True):
         *ms: float,
         bound: str = "",
     ) -> None:
-        """Add a figure and print it at once; `ms` are its p50 and p99."""
+        """Add a figure and print it at once; `ms` are its p50 and p99 latencies, if it has any."""
         p50_ms, p99_ms = ms or (None, None)
         figure = Figure(name, title, value, unit, where, p50_ms, p99_ms, bound)
         self.figures.append(figure)

@@ -1,4 +1,4 @@
-"""Parts `loads` and `events`: rates of requests, and the delay until watchers are told."""
+"""The benchmarks `loads` and `events`: request rates, and the delay until watchers see a change."""
 
 import itertools
 import json
@@ -28,7 +28,7 @@ NODE_COUNT: Final = 5000
 NODES_PER_LOAD: Final = 512
 """Each load of writes has nodes of its own, so that every write changes something."""
 READ_PATH: Final = node_path(NODE_COUNT - 1)
-"""No write reaches this node."""
+"""The path of the node that is read. No load writes to this node."""
 WATCHED_NODE: Final = 7
 WRITE_CLIENTS: Final = (1, 64, 256)
 READ_CLIENTS: Final = 64
@@ -40,7 +40,7 @@ EVENT_CLIENTS: Final = 1000
 
 
 def measure_loads(report: Report, *, is_quick: bool) -> None:
-    """Run loads of writes, reads and watchers, and bare aiohttp in between."""
+    """Measure writes, reads and watchers, and a bare aiohttp server in between as a baseline."""
     with laid_out_cluster() as cluster:
         report.add(
             "start_empty", "start to serving, empty", cluster.start(), "s", "all"
@@ -159,7 +159,7 @@ def wake_watchers(
 
 
 def measure_events(report: Report, *, is_quick: bool) -> None:
-    """Let a thousand event consumers and as many watchers see one node change."""
+    """Measure how soon 1,000 event consumers and 1,000 blocking queries see one node change."""
     path, count = node_path(WATCHED_NODE), EVENT_CLIENTS
     stream = f"/v1/event/stream?topic=Node:{node_id(WATCHED_NODE)}"
     writes = itertools.cycle(eligibility_writes(WATCHED_NODE))
@@ -205,4 +205,4 @@ def _connect(stack: ExitStack, address: str, count: int) -> list[Watcher]:
 def _park(watchers: Sequence[Watcher], path: str, index: int, settle_s: float) -> None:
     for watcher in watchers:
         watcher.ask(Request("GET", f"{path}?index={index}&wait=120s"))
-    time.sleep(settle_s)  # so that parking them is not part of what is timed
+    time.sleep(settle_s)  # so that the arrival of the queries is not timed

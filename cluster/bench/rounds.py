@@ -1,7 +1,7 @@
-"""Parts that are measured in rounds, each side alone on a new cluster.
+"""Runs a benchmark in rounds, and reports the medians.
 
-The sides take turns to go first. A figure is the median of its rounds, and a ratio the
-median of the rounds' ratios.
+In each round, every compared system ("side") runs alone on a new cluster. The sides take turns to
+go first. A figure is the median of its rounds, and a ratio is the median of the rounds' ratios.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +13,11 @@ from cluster.bench.report import Report
 
 
 class Rounds(NamedTuple):
-    """What the flags ask of a part; `limit_s` is for each of its steps."""
+    """The command-line options for a benchmark that runs in rounds.
+
+    `sides` are the systems to compare, `starts` is the number of rounds, and `limit_s` is the time
+    limit for each step.
+    """
 
     sides: Sides
     starts: int
@@ -22,7 +26,10 @@ class Rounds(NamedTuple):
 
 
 class Measured(NamedTuple):
-    """A figure of one round; `bound` is `over` or `under` if a time limit cut it short."""
+    """A number that was measured in one round.
+
+    `bound` is `over` or `under` if the value is only a bound, as when a time limit was reached.
+    """
 
     title: str
     value: float
@@ -37,9 +44,10 @@ Round = Mapping[str, Measured]
 def measure_in_rounds(
     report: Report, rounds: Rounds, play: Callable[[BenchCluster], Round]
 ) -> None:
-    """Give `play` a cluster that is not started yet, for each side in each round.
+    """Call `play` for each side in each round, and report the medians of the figures it returns.
 
-    A round that raises is reported as a failure, and has no figures.
+    Each call gets a new cluster that is not started yet. A call that raises is reported as a
+    failure, and has no figures.
     """
     played: dict[str, list[Round]] = {side: [] for side in rounds.sides}
     for start in range(rounds.starts):
@@ -57,7 +65,10 @@ def measure_in_rounds(
 
 
 def report_rounds(report: Report, played: Mapping[str, Sequence[Round]]) -> None:
-    """Add `NAME_SIDE` for each figure and side, and `NAME_ratio_SIDE` for the other sides."""
+    """Report the median of each figure over the rounds, as `NAME_SIDE`.
+
+    The median ratio of this checkout to each other side is reported as `NAME_ratio_SIDE`.
+    """
     names = (name for of_side in played.values() for one in of_side for name in one)
     for name in dict.fromkeys(names):
         for side, of_side in played.items():

@@ -1,4 +1,7 @@
-"""Part `rules`: what closing many nodes costs, what rules cost at rest, and how soon they act."""
+"""The benchmark `rules`: what node rules cost, and how soon they act.
+
+The cost is measured while a rule closes many nodes to new work, and at rest.
+"""
 
 import json
 import time
@@ -23,7 +26,8 @@ QUICK_NODES: Final = 1000
 SERVERS: Final = 3
 RULES: Final = 10
 HOLDS_PER_RULE: Final = 2
-"""The first one makes the leader try the rule's filter on every node."""
+"""How many nodes each rule closes. A rule's first hold makes the leader try the rule's filter on
+every node."""
 CLIENTS: Final = 64
 FOR_S: Final = 0.25
 SETTLE_S: Final = 10.0
@@ -37,7 +41,8 @@ CLOSINGS: Final = {
     "filter": {"Filter": FILTER},
     "drain": {"Action": "drain"},
 }
-"""What each measured rule has beside its condition and its budget."""
+"""The variants of the rule that are measured: the fields that each has besides its condition and
+its budget."""
 CLOSING_S_MAX: Final = 150.0
 LOOK_S: Final = 0.2
 
@@ -56,7 +61,10 @@ def measure_rules(report: Report, *, is_quick: bool) -> None:
 
 
 def _closing_costs_s(count: int) -> dict[str, float]:
-    """Return the servers' processor time for closing two in five nodes, and for the release."""
+    """Return the servers' processor time for each of the `CLOSINGS`, and for releasing the nodes.
+
+    Each rule closes `count` nodes, which are two in five of the fleet.
+    """
     path, costs_s = "/v1/node-rule/many", {}
     rule = {"Budget": {"Percent": 45}, "Relapses": {"Count": 100}}
     with laid_out_cluster(SERVERS) as cluster:
@@ -77,7 +85,11 @@ def _closing_costs_s(count: int) -> dict[str, float]:
 
 
 def _cost_s(cluster: BenchCluster, request: Request, step_count: int) -> float:
-    """Return the processor time until a request's steps are written, and the log stands still."""
+    """Send a change of a rule, and return the servers' processor time for carrying it out.
+
+    The work is done when `step_count` log entries have followed the request's own, and the log has
+    stopped growing.
+    """
     index, before_s = _applied_index(cluster), cluster.cpu_s()
     end_index, end_s = index + step_count, time.monotonic() + CLOSING_S_MAX
     cluster.send(request)
@@ -90,7 +102,10 @@ def _cost_s(cluster: BenchCluster, request: Request, step_count: int) -> float:
 
 
 def _measure_rest(report: Report, *, is_quick: bool) -> None:
-    """Let two clusters with the same conditions rest side by side; one has the rules."""
+    """Measure how soon rules act, and what they cost at rest.
+
+    Two clusters with the same node conditions run side by side, and only one has the rules.
+    """
     node_count, rest_s = (QUICK_NODES, QUICK_REST_S) if is_quick else (NODES, REST_S)
     title = f"{node_count:,} nodes, {RULES} rules"
     healthy = [_report(number, is_healthy=True) for number in range(node_count)]
@@ -112,7 +127,7 @@ def _measure_rest(report: Report, *, is_quick: bool) -> None:
             text = f"{title}: from a report to its hold beyond For, {name}"
             report.add(f"rules_hold_{name}", text, value, "ms")
 
-        time.sleep(SETTLE_S)  # the last holds are not rest
+        time.sleep(SETTLE_S)  # the last holds must not count as rest
         index, before_s = _applied_index(ruled), (ruled.cpu_s(), plain.cpu_s())
         time.sleep(rest_s)  # the span that is measured
         with_s, without_s = ruled.cpu_s() - before_s[0], plain.cpu_s() - before_s[1]

@@ -1,7 +1,7 @@
-"""Part `scheduling`: times the `steps` at each scale and on each side, and their growth.
+"""The benchmark `scheduling`: times the `steps` at each scale and on each compared system.
 
-A step that is over its time limit leaves its cluster busy, so the next one gets a new
-cluster, on which the steps that it needs are played again.
+It also reports how the times grow with the scale. A step that exceeds its time limit leaves its
+cluster busy. So the next step gets a new cluster, on which the steps that it needs are run again.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from cluster.checkers.growth import memory_mib
 from nodestate.local.processes import ServerProcess, stop_all
 
 NODES: Final = 1000
-"""N at scale 1; the stage `million` has half as many."""
+"""The number of nodes, N, at scale 1. The stage `million` has half as many."""
 NODES_MIN: Final = 10
 DEFAULT_STEPS: Final = tuple(
     name for name in STEPS if name not in {"start_first_drain", "million"}
@@ -48,11 +48,11 @@ SLICE_MS_MAX: Final = 20
 KIB: Final = 1024
 CPU_USERS: Final = ("leader", "servers", "clients")
 COMPARED: Final = (*STEPS, "_cpu_leader", "_cpu_servers", "_memory", "_read_p99")
-"""The figures whose names end so are compared between scales and between sides."""
+"""The figures whose names have one of these endings are compared between scales and sides."""
 
 
 class Plan(NamedTuple):
-    """What to measure; `limit_s` is for each step."""
+    """The scales and steps to measure, and the number of rounds; `limit_s` bounds each step."""
 
     scales: Sequence[float]
     steps: Collection[str]
@@ -62,7 +62,11 @@ class Plan(NamedTuple):
 
 
 def measure_scheduling(report: Report, sides: Sides, plan: Plan) -> None:
-    """Measure in rounds; a ratio or a growth is a figure of each round, like any other."""
+    """Run the plan's rounds, and report the median of each figure.
+
+    Ratios and growth factors are computed within each round, and then treated like any other
+    figure.
+    """
     if plan.starts == 1:
         _measure_round(report, sides, plan)
         return
@@ -128,7 +132,7 @@ def _add_ratio(report: Report, name: str, title: str, a: Figure, b: Figure) -> N
 
 
 class _Stage:
-    """The steps of one stage, on one side and at one scale."""
+    """Runs and measures the steps of one of the `STAGES`, on one compared system at one scale."""
 
     def __init__(
         self, report: Report, sides: Sides, side: str, nodes: int, plan: Plan
@@ -140,7 +144,8 @@ class _Stage:
         self.limit_s = plan.limit_s
         self.has_slices = plan.has_slices
         self.compared: dict[tuple[str, str], Figure] = {}
-        """The figures of which ratios are made, by name and title without the size."""
+        """The figures that are used in ratios, by their name and title without the number of
+        nodes."""
         self._added: set[str] = set()
         self._playing = ""
         self._other_steps: set[str] = set()
@@ -164,7 +169,7 @@ class _Stage:
         return f"{self._title(STEPS[name].title)} [{self.side}]: {text}"
 
     def _run_on(self, cluster: BenchCluster, left: list[str]) -> None:
-        """Play steps and take them off `left`, until one is over its limit."""
+        """Run steps on a cluster and remove them from `left`, until a step exceeds its limit."""
         cluster.open_rpc()
         if self.has_slices:
             cluster.note_turns()
@@ -195,7 +200,7 @@ class _Stage:
                 self._add(f"{name}_memory", title, mib, "MB")
 
     async def _play(self, cluster: BenchCluster, name: str) -> bool:
-        """Play a step and add its figures; say whether it finished."""
+        """Run a step and report its figures; return whether it finished within the time limit."""
         step, reads_s = STEPS[name], list[float]()
         before_s: Sequence[float] = ()
         with ExitStack() as stack:
@@ -269,7 +274,7 @@ class _Stage:
         *,
         bound: str = "",
     ) -> None:
-        """Add a figure, unless its step is only played again for another one."""
+        """Report a figure, unless its step is only being repeated to prepare for another step."""
         if name not in self._added and self._playing not in self._other_steps:
             self._added.add(name)
             sized = f"scheduling_{name}_{self.nodes}", self._title(title)
@@ -279,7 +284,10 @@ class _Stage:
 
 
 async def _probe(address: str, took_s: list[float]) -> None:
-    """Read one node again and again; a refusal counts as a wait for the next answer."""
+    """Read one node again and again, and append each latency to `took_s`.
+
+    The time spent on failed reads is added to the latency of the next successful read.
+    """
     with closing(Connections(address)) as server:
         asked_s = time.monotonic()
         while True:
@@ -299,9 +307,9 @@ def _cpu_s(cluster: BenchCluster) -> tuple[float, float, float]:
 
 
 def memory_at_rest_mib(cluster: BenchCluster) -> float:
-    """Wait for the servers to rest, and return the median of their memory.
+    """Wait until the servers are idle, at most `REST_S_MAX`, and return their median memory.
 
-    Mapped files are left out: Nomad maps its log.
+    Mapped files are left out, because Nomad maps its log.
     """
     end_s = time.monotonic() + REST_S_MAX
     while time.monotonic() < end_s:

@@ -1,7 +1,8 @@
-"""Simulated agents in processes of their own, and what the servers say of their nodes.
+"""Runs simulated agents in processes of their own, and reads how the servers judge their nodes.
 
-Against nodestate they show life as the real agent does, if the checkout's simulator can. Against
-Nomad they speak its RPC, and send a heartbeat after three quarters of their TTL.
+Against nodestate the agents keep a socket for signs of life, as the real agent does, if the
+measured checkout's simulator can do that. Against Nomad they speak Nomad's RPC, and send a
+heartbeat after three quarters of their TTL.
 """
 
 import asyncio
@@ -42,9 +43,10 @@ SIMULATE_FOR_NOMAD: Final = (
 )
 HOLD_SOCKETS: Final = (sys.executable, "-P", f"{HERE}/idle_sockets.py")
 NODES_PER_PROCESS_MAX: Final = 250
-"""With more, a turn of the event loop can outlast the agents' probes, and all of them reconnect."""
+"""With more nodes in a process, one iteration of its event loop can outlast the agents' probes, and
+all its agents reconnect."""
 WEIGHT_MAX: Final = 4
-"""A fleet gets at most the processor time of this many processes, if the machine is full. Real
+"""On a fully loaded machine, a fleet gets at most the processor time of this many processes. Real
 agents have machines of their own, and cannot starve the servers into an election."""
 NICE_STEP: Final = 1.25
 """The factor by which one step of `nice` lowers a process's weight on Linux."""
@@ -55,14 +57,14 @@ WAIT_S: Final = 20
 
 
 class Simulator(NamedTuple):
-    """One process, and its nodes."""
+    """One `simulate-agents` process, and the ids of the nodes that it simulates."""
 
     process: ServerProcess
     node_ids: list[str]
 
 
 class Simulators:
-    """The simulated agents of one cluster."""
+    """Starts, watches and ends the processes that simulate the agents of one cluster."""
 
     def __init__(self, cluster: BenchCluster) -> None:
         self._cluster = cluster
@@ -81,10 +83,10 @@ class Simulators:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Fail the block if a process ends by itself, and kill all of them after it."""
+        """Fail the block if a simulator process ends by itself; kill all of them afterwards."""
 
         async def check() -> None:
-            while not (ended := [x for x in self._processes if not x.is_running]):  # noqa: ASYNC110  they are no children of the loop
+            while not (ended := [x for x in self._processes if not x.is_running]):  # noqa: ASYNC110  the loop is not told of exits
                 await asyncio.sleep(POLL_S)
             raise ClusterError(f"{ended[0].files.name} ended: {ended[0].log_tail()}")
 
@@ -105,7 +107,7 @@ class Simulators:
         return sum(cpu_s_of(process.pid) for process in self._processes)
 
     def start(self, count: int, datacenter: str, first_server: int = 0) -> Simulator:
-        """Start a process whose first node asks that server first."""
+        """Start a process of `count` nodes; its first node contacts `first_server` first."""
         servers = self._cluster.servers
         servers = [*servers[first_server:], *servers[:first_server]]
         seed = f"simulator{self._started_count}"
@@ -124,7 +126,7 @@ class Simulators:
         return Simulator(process, [one.node_id for one in nodes])
 
     async def join(self, count: int, datacenter: str, limit_s: float) -> list[str]:
-        """Start a fleet, process by process; return its nodes once they are connected."""
+        """Start `count` nodes, process by process; return their ids once they are connected."""
         node_ids, weight = [], count / NODES_PER_PROCESS_MAX / WEIGHT_MAX
         nice = psutil.Process().nice() + round(math.log(max(1, weight), NICE_STEP))
         for first in range(0, count, NODES_PER_PROCESS_MAX):
@@ -184,7 +186,10 @@ async def within(limit_s: float, what: str) -> AsyncIterator[None]:
 
 
 async def _until_connected(process: ServerProcess, count: int) -> None:
-    """Wait until it has that many connections, and time to spare."""
+    """Wait until the process has over `count` open descriptors and is idle.
+
+    The descriptors stand for its connections.
+    """
     known = psutil.Process(process.pid)
     while known.num_fds() <= count or known.status() != psutil.STATUS_SLEEPING:  # noqa: ASYNC110  no event tells it
         await asyncio.sleep(POLL_S)
@@ -193,9 +198,9 @@ async def _until_connected(process: ServerProcess, count: int) -> None:
 async def answers(
     session: aiohttp.ClientSession, url: str, **query: str
 ) -> AsyncIterator[Any]:
-    """Yield each answer of a blocking query, which outlasts the server's stop or restart.
+    """Yield each answer of a repeated blocking query, retrying while the server is unavailable.
 
-    It is `stale`, as those of DNS and templates are: one server is asked, and no other.
+    The query is `stale`, like those of DNS and templates, so only the server at `url` is involved.
     """
     index, timeout = "0", aiohttp.ClientTimeout(total=2 * WAIT_S)
     while True:
@@ -217,7 +222,10 @@ async def when_all_say(
     is_so: Callable[[Any], bool],
     **query: str,
 ) -> float:
-    """Return the monotonic time at which the last of the servers first gave such an answer."""
+    """Wait until each server has given an answer that satisfies `is_so`.
+
+    Returns the monotonic time at which the last server did.
+    """
 
     async def wait(server: ServerProcess) -> None:
         async for found in answers(session, server.files.url + path, **query):
@@ -229,7 +237,7 @@ async def when_all_say(
 
 
 class Verdicts(NamedTuple):
-    """How many nodes were suspected, and how many were down, at least once."""
+    """The numbers of nodes that were suspected (`unreachable`), and marked down, at least once."""
 
     suspected: int
     down: int
@@ -247,7 +255,11 @@ class _Node(msgspec.Struct, rename="pascal"):
 async def find_verdicts(
     address: str, node_ids: Collection[str], since: datetime
 ) -> Verdicts:
-    """Read the nodes' events afterwards: that costs nothing meanwhile, and misses no moment."""
+    """Count the nodes that were suspected or marked down at any time from `since` on.
+
+    The counts come from the node events, read afterwards. Unlike polling, that costs nothing during
+    the measurement, and misses no short-lived status.
+    """
     said: list[set[str]] = []
 
     async def read(node_id: str) -> None:

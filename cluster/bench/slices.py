@@ -1,10 +1,11 @@
-"""Runs a server, and notes each long turn of its event loop by its processor time.
+"""A script that runs a server, and records the processor time of long turns of its event loop.
 
-`python -P slices.py FILE ARGUMENT…` is `python -m nodestate ARGUMENT…`, of whichever checkout
-is on the path, so it imports nothing of this one. A timer runs once in each turn of a busy
-loop. What the thread computes between two timers is one turn, and no slice is longer than that.
+`python -P slices.py FILE ARGUMENT…` acts as `python -m nodestate ARGUMENT…`. It runs whichever
+checkout is on the path, so it must import nothing from this checkout. A turn is one iteration of
+the loop. A timer fires once in each turn of a busy loop, so what the thread computes between two
+timers is one turn. No slice of uninterrupted work can be longer than that.
 
-The timer itself costs processor time, so leave it out of comparisons.
+The timer itself costs processor time, so do not use this script in comparisons.
 """
 
 import asyncio
@@ -22,19 +23,22 @@ NOTED_MS_MIN: Final = 5.0
 
 
 def command_of(path: Path, plain: list[str]) -> list[str]:
-    """Return `python -m nodestate …` with its turns noted in a file."""
+    """Return the command `plain` (`python -m nodestate …`), changed to record turns in `path`."""
     return [plain[0], "-P", __file__, str(path), *plain[3:]]
 
 
 def turns_ms(path: Path, since_s: float) -> list[float]:
-    """Return the noted turns that ended after a time of `time.monotonic`."""
+    """Return the durations of the recorded turns that ended after the monotonic time `since_s`."""
     whole, _, _ = path.read_text(encoding="ascii").rpartition("\n")
     rows = (map(float, line.split()) for line in whole.splitlines())
     return [took_ms for ended_s, took_ms in rows if ended_s >= since_s]
 
 
 def note_turns(file: IO[str], used_s: float) -> None:
-    """Go on for as long as the loop runs; `used_s` is the thread's time at the last turn."""
+    """Record the loop's last iteration if it was long, and schedule the next call of this function.
+
+    `used_s` is the thread's processor time at the previous call.
+    """
     now_s = time.thread_time()
     if (took_ms := (now_s - used_s) * 1e3) >= NOTED_MS_MIN:
         print(time.monotonic(), took_ms, file=file, flush=True)

@@ -1,7 +1,8 @@
-"""Runs a server on a disk that takes `SYNC_S` longer for each sync.
+"""A script that runs a server as if its disk took `SYNC_S` longer for each sync.
 
-`python -P slow_disk.py ARGUMENT…` is `python -m nodestate ARGUMENT…`, of whichever checkout is on
-the path, so it imports nothing of this one. It needs Linux: macOS syncs with another call.
+`python -P slow_disk.py ARGUMENT…` acts as `python -m nodestate ARGUMENT…`. It runs whichever
+checkout is on the path, so it must import nothing from this checkout. It needs Linux: macOS syncs
+with another call.
 """
 
 import os
@@ -15,7 +16,7 @@ SYNC_S: Final = 0.2
 
 
 def command_of(plain: list[str]) -> list[str]:
-    """Return `python -m nodestate …` on a slow disk."""
+    """Return the command `plain` (`python -m nodestate …`), changed to run with slow syncs."""
     return [plain[0], "-P", __file__, *plain[3:]]
 
 

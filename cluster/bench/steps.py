@@ -1,4 +1,4 @@
-"""The steps of the part `scheduling`: work for a fleet of N nodes, and when it is done.
+"""The steps of the benchmark `scheduling`: each gives N nodes work, and waits until it is done.
 
 The default steps use only what nodestate and Nomad have in common. Only the stages `agents` and
 `start_first` have agents; elsewhere allocations stay pending, and jobs have no deployments.
@@ -22,8 +22,8 @@ from nodestate.model.text import NANOSECONDS
 CLIENTS: Final = 16
 PAUSE_S_MIN: Final = 0.01
 PAUSE_SHARE: Final = 0.02
-"""The pause between two looks, as a share of the time that the step has taken so far. It
-bounds both the error of a figure and the number of looks."""
+"""The pause between two polls, as a share of the time that the step has taken so far. It bounds
+both the error of a figure and the number of polls."""
 ATTEMPT_S_MAX: Final = 0.25
 HOUR_NS: Final = 3600 * NANOSECONDS
 UPDATE_PARALLEL: Final = 200
@@ -36,7 +36,10 @@ HEALTH: Final = {
 
 
 class Run:
-    """One step on one cluster. Its time is from `began_s` to `ended_s`."""
+    """One execution of a step on a cluster, with the requests and waits that steps share.
+
+    The step's measured time is from `began_s` to `ended_s`.
+    """
 
     def __init__(self, cluster: BenchCluster, nodes: int) -> None:
         self.cluster = cluster
@@ -48,8 +51,8 @@ class Run:
         return msgspec.json.decode(await self.leader.send(Request("GET", path)))
 
     async def until(self, is_so: Callable[[], Awaitable[bool]]) -> None:
-        """Wait for a condition; the step has lasted until now."""
-        while not await is_so():  # a blocking query wakes far more often
+        """Poll until a condition holds, and set `ended_s` to that moment."""
+        while not await is_so():  # a blocking query would wake far more often
             pause_s = PAUSE_SHARE * (time.monotonic() - self.began_s)
             await asyncio.sleep(max(PAUSE_S_MIN, pause_s))
         self.ended_s = time.monotonic()
@@ -58,7 +61,7 @@ class Run:
         return not await self.get("/v1/evaluations?status=pending&per_page=1")
 
     async def place(self, jobs: Mapping[str, int], **more: Any) -> None:
-        """Register jobs of these counts, and wait until all is placed."""
+        """Register jobs, given as counts by name, and wait until all allocations are placed."""
 
         async def check(name: str, count: int) -> None:
             # Not part of the step's time, unless something is still missing.
@@ -107,7 +110,7 @@ class Run:
 
     @asynccontextmanager
     async def with_agents(self) -> AsyncIterator[None]:
-        """Let agents report while the block lasts; the step's time begins with it."""
+        """Let simulated agents report during the block; the step's time starts at its beginning."""
         index = self.cluster.index("/v1/allocations")
         async with (
             connected_agents(self.cluster.rpc.values(), self.nodes) as agents,
@@ -128,12 +131,12 @@ async def has_placed(
 def job(
     name: str, count: int, *, kind: str = "service", version: int = 0, **more: object
 ) -> Request:
-    """Return the registration of a job; `more` are fields of its one group."""
+    """Return the request that registers a job; `more` are further fields of its one task group."""
     task = {
         "Name": TASK,
         "Driver": "exec",
         "Config": {"command": "/bin/sleep", "args": [str(version)]},
-        # A node that is full of services, at 315, still has room for the system job.
+        # A node is full with 315 service tasks, and then still has room for the system job.
         "Resources": {"CPU": 120 if kind == "service" else 100, "MemoryMB": 128},
     }
     group: dict[str, object] = {"Name": "app", "Tasks": [task]}
@@ -241,7 +244,10 @@ async def million(run: Run) -> None:
 
 
 class Step(NamedTuple):
-    """`needs` are the steps that must have run on the same cluster before."""
+    """One timed step of the benchmark: its title, and the coroutine function that runs it.
+
+    `needs` names the steps that must have run on the same cluster before.
+    """
 
     title: str
     play: Callable[[Run], Awaitable[None]]
@@ -276,5 +282,5 @@ STAGES: Final[dict[str, dict[str, Step]]] = {
         "million": Step("N/5 jobs of 1,000", million),
     },
 }
-"""Each stage has a new cluster."""
+"""The steps, grouped into stages. Each stage runs on a new cluster."""
 STEPS: Final = {name: step for one in STAGES.values() for name, step in one.items()}

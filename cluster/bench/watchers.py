@@ -1,12 +1,13 @@
-"""Part `watchers`: templates wait on services and variables, during a rolling update.
+"""The benchmark `watchers`: what templates that watch services and variables cost the servers.
 
-Each node has one task and one connection. Its templates call as those of Nomad's agent do:
-`ACL.WhoAmI` and then a stale blocking query, with the task's token, at most ten times a second.
+The cost is measured during a rolling update. Each node has one task and one connection. The task's
+templates make the same calls as those of Nomad's agent: `ACL.WhoAmI` and then a stale blocking
+query, with the task's token, at most ten times a second.
 
-ACLs are off, and the nodes send no heartbeats. The update makes only the agents' calls, so that
-scheduling is no part of the figure. Processor time is that of all servers, from the first write
-until no template has had an answer for `SETTLE_S`. An answer brings nothing new if it equals
-the template's last one, and came before the wait was over.
+ACLs are off, and the nodes send no heartbeats. The update makes only the calls that agents would
+make, so that scheduling is not part of the figure. Processor time is that of all servers, from the
+first write until no template has had an answer for `SETTLE_S`. An answer "brings nothing new" if it
+equals the template's previous answer, and came before the query's wait was over.
 """
 
 import asyncio
@@ -47,7 +48,8 @@ MIX: Final = {
 }
 """How many of 50 templates make each kind of query."""
 INSTANCES: Final = 4
-"""Of each service. There are half as many services as nodes, and as many variables."""
+"""The instances of each service. There are half as many services as nodes, and as many variables as
+services."""
 SERVICES_AT_ONCE: Final = 10
 REPLACEMENTS_PER_S: Final = 50
 CHANGED_VARIABLES_PART: Final = 5
@@ -74,7 +76,7 @@ Write = Callable[[], Awaitable[None]]
 
 
 class Task(NamedTuple):
-    """A node's one task, and the node's connection."""
+    """The single task of a simulated node, with its token and the node's RPC connection."""
 
     number: int
     client: RpcClient
@@ -87,7 +89,7 @@ class Task(NamedTuple):
 
 
 class Template:
-    """One blocking query, made again and again; `shown` is its last answer."""
+    """A simulated template: one blocking query that is repeated; `shown` is its last answer."""
 
     def __init__(self, task: Task, method: str, **fields: str) -> None:
         self.method = method
@@ -117,7 +119,7 @@ class Template:
 
 
 def _content(method: str, reply: Message) -> object:
-    """Return what an answer says, in an order of our own: Nomad's list has none."""
+    """Return the content of a reply in a comparable form, since Nomad's lists are unordered."""
     if method == "ServiceRegistration.List":
         listed = (one for part in reply["Services"] or () for one in part["Services"])
         return {one["ServiceName"]: sorted(one["Tags"] or ()) for one in listed}
@@ -208,7 +210,7 @@ class _Work:
                 await self.run.until(partial(has_mark, server))
 
     def _steps(self) -> Iterator[list[Write]]:
-        """Yield each replacement, with the writes of variables that go with it."""
+        """Yield the writes that replace each instance, with any variable write that goes along."""
         for first in range(0, self.count, SERVICES_AT_ONCE):
             services = range(first, min(first + SERVICES_AT_ONCE, self.count))
             for slot, number in itertools.product(range(INSTANCES), services):
@@ -262,7 +264,7 @@ async def _play(cluster: BenchCluster, nodes: int, limit_s: float) -> Round:
 
 
 async def _start_tasks(run: Run, stack: ExitStack) -> list[Task]:
-    """Place a task on each node, and wait until the node's server knows its token."""
+    """Place a task on each node, and wait until the node's server knows the task's token."""
     addresses = list(run.cluster.rpc.values())
     await register_nodes(addresses[0], range(run.nodes))
     # Nomad signs tokens with the key of its variables, which its first leader has to make.
@@ -295,7 +297,7 @@ async def _succeeds(call: Callable[[Any], Awaitable[object]], argument: Any) -> 
 
 
 async def _true_answers(templates: Sequence[Template]) -> dict[Template, object]:
-    """Ask each template's question anew, without blocking."""
+    """Return the current answer to each template's query, read without blocking."""
     answers: dict[Template, object] = {}
 
     async def ask(template: Template) -> None:
@@ -342,7 +344,7 @@ async def _until_quiet(counts: Counter[str], *, at_least: int = 0) -> None:
 
 
 async def _check(work: _Work, templates: Sequence[Template]) -> None:
-    """Raise unless the update is whole, and every template has seen its end."""
+    """Raise unless every instance was replaced, and every template shows the final state."""
     await work.until_replicated()
     answers = await _true_answers(templates)
     instances: set[str] = set()
@@ -358,7 +360,7 @@ async def _check(work: _Work, templates: Sequence[Template]) -> None:
     async def is_shown() -> bool:
         return all(one.shown == answer for one, answer in answers.items())
 
-    # Well before a blocking query ends by itself, and shows what it had missed.
+    # Give up well before a blocking query times out, since it would then show what it had missed.
     with suppress(TimeoutError):
         async with asyncio.timeout(CATCH_UP_S_MAX):
             await work.run.until(is_shown)

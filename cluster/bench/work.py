@@ -1,4 +1,4 @@
-"""Parts `work` and `agents`: what jobs, drains and connected agents cost the servers.
+"""The benchmarks `work` and `agents`: what jobs, drains and connected agents cost the servers.
 
 The agents are simulated, and share the machine with the servers.
 """
@@ -44,7 +44,7 @@ INSTANT_AGENTS: Final = (
 AGENT_COUNT: Final = 500
 SYSTEM_JOBS: Final = ("first", "second")
 AGENTS_REST_S: Final = 65.0
-"""Long enough for each watch to end once, and each connection to be pinged twice."""
+"""Long enough for each blocking query to end once, and each connection to be pinged twice."""
 AGENTS_REST_S_QUICK: Final = 15.0
 AGENTS_SETTLE_S: Final = 1.0
 AGENTS_POLL_S: Final = 0.2
@@ -58,7 +58,10 @@ AGENT_COSTS: Final = {
 
 
 class WorkSizes(NamedTuple):
-    """`jobs` have `per_job` allocations each, `small_jobs` one."""
+    """The numbers of nodes, jobs and rounds in the benchmark `work`.
+
+    Each of the `jobs` has `per_job` allocations, and each of the `small_jobs` has one.
+    """
 
     nodes: int
     jobs: int
@@ -203,7 +206,7 @@ class _Work:
 
     @asynccontextmanager
     async def timed(self) -> AsyncIterator[_Cost]:
-        """Give the cost of the block, which is filled in when it ends."""
+        """Measure the block; the yielded `_Cost` is filled in when the block ends."""
         await self.cluster.find_leader()
         pids = [one.pid for one in (self.cluster.leader, *self.cluster.followers)]
         before = {pid: cpu_s_of(pid) for pid in (*pids, self.agents_pid)}
@@ -216,7 +219,10 @@ class _Work:
     async def until_placed(
         self, job: str, count: int, *, is_running: bool = False
     ) -> None:
-        """Wait with blocking queries, which cost the servers nothing meanwhile."""
+        """Wait until `count` allocations of a job are placed or, with `is_running`, are running.
+
+        It uses blocking queries, which cost the servers nothing while they wait.
+        """
         index = placed = 0
         async with asyncio.timeout(STEP_S_MAX):
             while placed < count:

@@ -1,9 +1,10 @@
-"""Part `writes`: the rate and the latency of writes from one client and from many.
+"""The benchmark `writes`: the rate and the latency of writes from one client and from many.
 
-Its loads are long enough to contain the history's transactions, which the short rounds of
-`loads` may miss. Then 64 clients send each kind of write to the same 3,072 empty nodes: a fixed
-number of writes, so that all sides reach the next kind with the same state. Last, they evaluate
-new nodes that have work: only there does Nomad write an evaluation to its log.
+Its timed loads are long enough to include the history's database transactions, which the short
+rounds of the benchmark `loads` may miss. Then 64 clients send each kind of write to the same 3,072
+empty nodes. The number of these writes is fixed, so that all compared systems begin the next kind
+with the same state. Last, the clients evaluate new nodes that have work: only for such nodes does
+Nomad write an evaluation to its log.
 
 With `--versus no-history`, the ratio of the p99 shows what the history costs.
 """
@@ -66,7 +67,10 @@ def _play(load_s: float, cluster: BenchCluster) -> Round:
 
 
 def _evaluate_busy_nodes(cluster: BenchCluster, numbers: range) -> Load:
-    """Give each new node a job of its own, so that each request creates one evaluation."""
+    """Register new nodes, place work on them, and measure requests to evaluate them.
+
+    Each node gets a job of its own, so that each request creates one evaluation.
+    """
 
     async def place(run: Run, number: int) -> None:
         pin = {
@@ -90,9 +94,10 @@ def _evaluate_busy_nodes(cluster: BenchCluster, numbers: range) -> Load:
 
 
 def writes_by_kind(node_count: int) -> dict[str, tuple[list[Request], str]]:
-    """Return each kind's writes in the order of measuring, and the list that they change.
+    """Return the writes of each kind, with the path of the list that they change.
 
-    Evaluating an empty node changes no list, and Nomad answers that without its log.
+    The kinds are in the order in which they are measured. Evaluating an empty node changes no list,
+    and Nomad answers such a request without writing to its log.
     """
     paths = [node_path(number) for number in range(node_count)]
     variables = [
@@ -111,7 +116,10 @@ def writes_by_kind(node_count: int) -> dict[str, tuple[list[Request], str]]:
 
 
 def _run(cluster: BenchCluster, plan: LoadPlan, list_path: str) -> Load:
-    """Send writes to servers at rest; each must raise the index of `list_path`, if given."""
+    """Wait until the servers are idle, and then send the plan's writes and measure them.
+
+    If `list_path` is given, each write must raise the index of that list.
+    """
     memory_at_rest_mib(cluster)
     before_index = cluster.index()
     before_s = cluster.cpu_s()
@@ -120,7 +128,7 @@ def _run(cluster: BenchCluster, plan: LoadPlan, list_path: str) -> Load:
     load.cpu_s = cluster.cpu_s() - before_s
     assert not load.failed, f"{load.failed} writes failed"
     if list_path:
-        # Nomad answers a write that changes nothing without its log.
+        # If a write changes nothing, Nomad answers it without writing to its log.
         entry_count = cluster.index(list_path) - before_index
         assert entry_count >= load.answers, "a write changed nothing"
     return load
@@ -139,7 +147,7 @@ def _figures(prefix: str, title: str, load: Load) -> dict[str, Measured]:
 
 
 def check_history(cluster: BenchCluster) -> None:
-    """Fail if the history has lost changes: that would pass for speed."""
+    """Fail if the history has lost changes: a server that drops them would merely look faster."""
     try:
         page = json.loads(cluster.get(HISTORY_PATH))
     except OSError as error:
