@@ -1,4 +1,7 @@
-"""`agent` and `version`. The only CLI module that imports the server."""
+"""The commands `agent`, which runs a server, and `version`.
+
+This is the only CLI module that imports the server.
+"""
 
 import os
 import sys
@@ -101,7 +104,7 @@ def _agent(session: Session) -> int:
             if args.check:
                 return _check(session, config, path)
             return _run_server(config, settings=path)
-        # The variable may be meant for a server with ACLs, and must not open this one.
+        # NODESTATE_HTTP may be meant for a server with ACLs, and must not expose the dev server.
         if session.environment.get("NODESTATE_HTTP") and "http" not in overrides:
             session.console.error(
                 "Warning: -dev ignores NODESTATE_HTTP; to listen at another address, give -http"
@@ -109,7 +112,8 @@ def _agent(session: Session) -> int:
         with tempfile.TemporaryDirectory(prefix="nodestate-dev-") as directory:
             port = DEV_PORT_DEFAULT if args.port is None else args.port
             environment, greet = session.environment, None
-            # Only for a person: programs read the address from the log.
+            # The greeting replaces the log only on a terminal: programs read the address from the
+            # log.
             if sys.stderr.isatty():
                 environment = {"NODESTATE_LOG_LEVEL": "warning", **environment}
                 greet = partial(_greet, session)
@@ -122,7 +126,10 @@ def _agent(session: Session) -> int:
 
 
 def _check(session: Session, config: ServerConfig, path: Path | None = None) -> int:
-    """Validate keys and certificates too, without writing or connecting."""
+    """Check a loaded configuration for `-check`, and print its warnings.
+
+    Keys and certificates are validated too. No file is written, and no connection is made.
+    """
     from nodestate.tls import contexts  # noqa: PLC0415  large, and only needed here
 
     if config.has_peer_tls:
@@ -139,9 +146,9 @@ def _check(session: Session, config: ServerConfig, path: Path | None = None) -> 
     warnings += warnings_about_backup_keys(config, path)
     if config.backup_dir:
         parent = Path(config.backup_dir).resolve().parent
-        # The server makes the parents of its data directory, but not those of this one.
+        # The server creates the parents of its data directory, but not those of `backup_dir`.
         is_made = parent in Path(config.data_dir).resolve().parents
-        if not (is_made or os.path.isdir(parent)):  # noqa: PTH112  this one never raises
+        if not (is_made or os.path.isdir(parent)):  # noqa: PTH112  isdir never raises
             warnings.append(
                 f"backups would fail: backup_dir needs the directory {parent}"
             )

@@ -21,7 +21,7 @@ _NOUNS: Final = {
     "evals": "eval",
     "namespaces": "namespace",
 }
-"""The contexts of a search whose records have a status command, and its noun."""
+"""Maps each search context to the noun of its status command, as `allocs` to `alloc status`."""
 
 
 @command(
@@ -52,11 +52,15 @@ async def _status(
 
 
 async def _identify(client: Client, text: str) -> tuple[str, str]:
-    """Return the noun and id of the one record that has this id, or else this prefix."""
+    """Return the noun and id of the only record whose id is `text`, or else begins with `text`.
+
+    If `text` names a node, and no other kind of record matches, `text` itself is returned as the
+    id.
+    """
     if not text:
         raise CommandError("The id is empty")
     found = await client.search.by_prefix(text)
-    # Servers match ids by whole bytes, so they pass over an odd last digit.
+    # Servers match ids by whole bytes and ignore an odd last digit, so check the prefix again.
     in_any_case = [
         (noun, id_)
         for context, noun in _NOUNS.items()
@@ -69,7 +73,7 @@ async def _identify(client: Client, text: str) -> tuple[str, str]:
         with suppress(ResponseError):  # the token may not list nodes
             if await nodes_called(client, text):
                 return "node", text
-    # Last, because a name such as DB1 is also the start of an id in another case.
+    # Matches that ignore case come last: a node's name such as DB1 may also begin an id (db1…).
     matches = matches or in_any_case
     if not matches:
         raise CommandError(

@@ -1,4 +1,7 @@
-"""`doctor`: show the servers' findings, and judge what only a client can see."""
+"""`doctor`: ask the servers for their diagnosis of the cluster, and print the findings.
+
+The command adds findings that only a client can make, such as an address that does not answer.
+"""
 
 import asyncio
 import difflib
@@ -28,9 +31,13 @@ from nodestate.wire.doctor import (
 )
 
 ANSWER_S_MAX: Final = 8.0
-"""Twice what a server may wait for others, and less than a monitor's usual 10 s."""
+"""How long a server gets to answer.
+
+This is twice as long as a server may wait for its peers, and less than the 10 s that monitoring
+systems usually allow.
+"""
 EXIT_CODES: Final = {NOTE: 0, WARNING: 1, CRITICAL: 2, UNKNOWN: 3}
-"""As Nagios' plugins have them."""
+"""The exit code for each severity, by the convention of Nagios plugins."""
 LINE_WIDTH: Final = 80
 INDENT: Final = "  "
 _OF_SYSTEMD: Final = ("systemctl", "journalctl")
@@ -60,7 +67,8 @@ async def _doctor(session: Session) -> int:
     findings = [
         one
         for one in diagnosis.findings
-        # A monitor must not be told "OK" of a cluster that nobody has looked at.
+        # If no server has answered, `-ignore` does not apply: a monitor must not be told "OK" about
+        # a cluster that was never examined.
         if one.check not in session.args.ignore or not diagnosis.server
     ]
     if any(one.command.startswith(_OF_SYSTEMD) for one in findings) and (
@@ -91,10 +99,13 @@ async def _ask(session: Session, address: str) -> Diagnosis | NodestateError:
 
 
 def _combined(answers: dict[str, Diagnosis | NodestateError]) -> Diagnosis:
-    """Take one server's findings, and add those about the addresses.
+    """Merge the answers of all addresses into one diagnosis.
 
-    A server that is cut off reaches none of the others, so one with a leader is believed first.
-    A server that is removed or empty may not know the members, so it is believed last.
+    The result has one server's findings, a finding for each address that failed, and the findings
+    of other servers that say they are outside the cluster.
+
+    A server that has a leader is preferred, because a partitioned server sees all its peers as
+    unreachable. A removed or empty server comes last, because it may not know the members.
     """
     told = [one for one in answers.values() if isinstance(one, Diagnosis)]
     chosen = min(
@@ -112,7 +123,7 @@ def _combined(answers: dict[str, Diagnosis | NodestateError]) -> Diagnosis:
         for address, answer in answers.items()
         if isinstance(answer, NodestateError)
     ]
-    # The other members know nothing of a server that is none of them.
+    # Members know nothing of a server outside the cluster, so keep what it says about itself.
     strangers = [
         finding for one in told if one is not chosen for finding in _as_stranger(one)
     ]
@@ -120,7 +131,7 @@ def _combined(answers: dict[str, Diagnosis | NodestateError]) -> Diagnosis:
 
 
 def _as_stranger(diagnosis: Diagnosis) -> list[Finding]:
-    """Return the findings by which the asked server says that it has no part in the cluster."""
+    """Return the findings in which the asked server says that it is not part of the cluster."""
     return [
         one
         for one in diagnosis.findings
@@ -129,7 +140,10 @@ def _as_stranger(diagnosis: Diagnosis) -> list[Finding]:
 
 
 def _about_address(address: str, error: NodestateError, severity: str) -> Finding:
-    """Judge an error; `severity` is that of an address at which nothing answers."""
+    """Turn the error from asking an address into a finding.
+
+    `severity` is used only if nothing answers at the address.
+    """
     if "certificate has expired" in str(error):
         return Finding(
             check="certificate-expiry",
@@ -157,7 +171,7 @@ def _about_address(address: str, error: NodestateError, severity: str) -> Findin
             advice="It runs an earlier release, or is no server of nodestate. Try:",
             command="nodestate operator autopilot health",
         )
-    # Something is there, and the fault may well be in this command's flags.
+    # The cause may well be this command's own flags, so the cluster's health is unknown.
     return Finding(
         check="address",
         severity=UNKNOWN,
@@ -167,9 +181,10 @@ def _about_address(address: str, error: NodestateError, severity: str) -> Findin
 
 
 def _without_systemd(finding: Finding, cluster: LocalCluster, leader: str) -> Finding:
-    """Give the command that fits a cluster of `nodestate up`, where no server can.
+    """Replace a finding's systemd command with one that suits a cluster of `nodestate up`.
 
-    A silent address gives no advice, and the servers' open route tells no paths.
+    The servers cannot do this in two cases. A finding about an address that does not answer comes
+    from no server. And the servers' endpoint is open, so it does not reveal the paths of log files.
     """
     by_name = {one.name: one for one in cluster.servers}
     server = by_name.get(finding.server or leader, cluster.servers[0])
@@ -188,7 +203,7 @@ def _without_systemd(finding: Finding, cluster: LocalCluster, leader: str) -> Fi
 
 
 def _severity(finding: Finding) -> str:
-    """Return `UNKNOWN` for a severity of a later release."""
+    """Return the finding's severity, or `UNKNOWN` for a severity that a later release has added."""
     return finding.severity if finding.severity in SEVERITIES else UNKNOWN
 
 
@@ -197,7 +212,7 @@ def _rank(finding: Finding) -> int:
 
 
 def _report(diagnosis: Diagnosis) -> str:
-    """Begin with the one line that a monitor shows."""
+    """Return the report as text. Its first line is the verdict, which a monitoring system shows."""
     alarms = [one for one in diagnosis.findings if one.severity != NOTE]
     lines = [f"OK: {diagnosis.summary}"]
     if alarms:

@@ -1,4 +1,7 @@
-"""The report of `test`: as text, as JSON and as JUnit XML, each with the lines for replays."""
+"""Writes the report of `nodestate test`, as text, as JSON or as JUnit XML.
+
+Each format includes the command lines that replay the reported runs.
+"""
 
 import re
 import shlex
@@ -43,7 +46,7 @@ def write_report(
     session: Session, search: "Search", results: Sequence["Result"], untried: int
 ) -> int:
     verdicts = Counter(one.verdict for one in results)
-    # Under -shutdown, a command without a write has a finding, which shows its output.
+    # With -shutdown, a command that sends no write gets a finding, which shows its output.
     is_explained = search.needs_own_node or session.args.shutdown
     notes = [] if search.write_count or is_explained else [NO_WRITE]
     notes += [f"Warning: {one}" for one in search.doubts()]
@@ -73,7 +76,7 @@ def write_report(
         lines = [*_lines(session, search, results), *(f"\n{one}" for one in notes)]
         session.console.output("\n".join([*lines, summary]))
     if verdicts["warning"]:
-        # Not in the output, whose last line scripts take for the summary.
+        # This goes to stderr, because scripts take the last line of stdout for the summary.
         session.console.error(_with_strict(results))
     if verdicts["unreached"] == len(results):
         raise CommandError("No fault hit a write, so nothing was tested")
@@ -102,7 +105,10 @@ def _heading(result: "Result") -> str:
 
 
 def _blocks(session: Session, results: Sequence["Result"]) -> Iterator[str]:
-    """Tell the first of the runs that have the same harms, and only name the others."""
+    """Yield the text of each reported run.
+
+    Of several runs that did the same harm, only the first is described; the others are just named.
+    """
     alike: dict[object, list[Result]] = {}
     for one in results:
         if one.verdict in ("finding", "warning", "unrepeated") or session.args.replay:
@@ -149,7 +155,7 @@ def _details(session: Session, result: "Result") -> str:
         lines, output = [], output[-OUTPUT_LINES_MAX:]
     lines += [f"output: {one}" for one in output]
     lines.append(f"replay: {_replay_line(session, result)}")
-    # Only the first line of a command of several lines may be indented.
+    # A replay command may span several lines. Only its first line may be indented.
     return "\n".join(f"  {one}" for one in lines)
 
 
@@ -185,7 +191,11 @@ def _as_json(session: Session, result: "Result") -> dict[str, object]:
 def write_junit(
     session: Session, results: Sequence["Result"], notes: Sequence[str] = ()
 ) -> None:
-    """Without results, write an error: the file stays so if the search cannot judge."""
+    """Write the results to the file of `-junit`, if that flag is given.
+
+    Without results, the file reports an error. `test` writes that form before the search, so the
+    error remains if the search ends without a verdict.
+    """
     if session.args.junit is None:
         return
     name = shlex.join(session.args.program)

@@ -116,13 +116,14 @@ def _test(session: Session) -> int:
     named = args.faults.split(",") if args.faults else []
     faults = _faults(session, [only.fault] if only else named)
     asked = [*named, only.fault] if only else named
-    write_junit(session, [])  # a bad path should not show only after the search
+    write_junit(session, [])  # report a bad -junit path before the search, not after it
     port = None if args.port is None else fixed_port.FixedPort(args.port)
     if args.self:
         _tell_of_stubs(session)
     nodes_default = 0 if args.snapshot else NODES_DEFAULT
     node_count = nodes_default if args.nodes is None else args.nodes
-    # The servers' warnings to the testbed, such as of its checkpoint, are not for the user.
+    # Hide the warnings that servers send to the testbed's own client, such as about its checkpoint.
+    # They are not meant for the user.
     logging.getLogger("nodestate.client").addHandler(logging.NullHandler())
     console.progress("Starting three servers")
     with (
@@ -136,7 +137,8 @@ def _test(session: Session) -> int:
             console.progress("")
             asyncio.run(control.serve(bed, parent_pid, console.output))
             return EXIT_OK
-        # A check or another writer may not expect the task, but -shutdown tests nothing without.
+        # The search may add a task to a node. The commands of -check and -meanwhile may not expect
+        # that task, but -shutdown tests nothing without it.
         bears_task = tool.shutdown or not (tool.check or tool.meanwhile)
         searching = search.Search(
             bed,
@@ -164,7 +166,11 @@ def _test(session: Session) -> int:
 
 
 def _rigour(session: Session, faults: Sequence[str]) -> "Rigour":
-    """Go by the newest flag or fault, so that a released command line keeps its exit code."""
+    """Return how strictly the runs are judged.
+
+    The most recently introduced flag or fault in use decides, so that a command line that was
+    written for an earlier release keeps its exit code.
+    """
     from nodestate.testing.search import Rigour  # noqa: PLC0415  keeps help quick
     from nodestate.testing.trials import BASIC_FAULTS  # noqa: PLC0415  keeps help quick
 
@@ -224,7 +230,11 @@ def _is_named(address: str, text: str) -> bool:
 
 
 def _words(session: Session, flag: str) -> list[str]:
-    """Split a command as a shell would, which then does nothing else."""
+    """Split a flag's command into words as a shell would; no shell runs the command.
+
+    Pipes, redirections and the address variables are therefore refused, unless the words include
+    `-c`, as in `sh -c`.
+    """
     try:
         words = shlex.split(getattr(session.args, flag) or "")
     except ValueError as error:
@@ -257,7 +267,10 @@ def _faults(session: Session, named: Sequence[str]) -> list[str]:
 
 
 def _replayed(session: Session) -> "Trial | None":
-    """Return the trial that `-replay` names, if any; its fault may still be unknown."""
+    """Return the trial that `-replay` names, if any.
+
+    The name of its fault may be invalid: `_faults` checks that afterwards.
+    """
     from nodestate.testing.trials import FAULTS, Trial  # noqa: PLC0415  keeps help quick
 
     if session.args.replay is None:
@@ -279,7 +292,11 @@ def _replayed(session: Session) -> "Trial | None":
 
 @contextmanager
 def _orderly_end() -> Iterator[None]:
-    """Stop the command and the servers on a signal too, and never crash with exit code 1."""
+    """Make SIGTERM and SIGHUP act as Ctrl-C, so that the command and the servers are stopped.
+
+    A `RuntimeError` or `OSError` becomes a `CommandError`. A crash would exit with code 1, which
+    means that a bug was found.
+    """
     ending = (signal.SIGTERM, signal.SIGHUP)
     before = [signal.signal(one, signal.default_int_handler) for one in ending]
     try:

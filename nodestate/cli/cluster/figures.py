@@ -1,4 +1,4 @@
-"""`server info` and `operator metrics`: the figures of the one server that is asked."""
+"""`server info` and `operator metrics`: print the statistics and metrics of a single server."""
 
 from nodestate.cli.flags import one_of, switch
 from nodestate.cli.session import Session, as_json, command

@@ -1,8 +1,9 @@
 """`cluster`: write a folder for each machine of a secure cluster, and renew the certificates.
 
-The cluster's folder has the CA, `admin.env`, the key for backups, the unit of nodestate's
-agent, and a folder for each server and each of Nomad's agents. The servers' settings are the
-only record of the cluster. No server is asked.
+All files are kept in one directory, the cluster's folder. It holds the CA, `admin.env`, the key for
+backups, the systemd unit of nodestate's agent, and a subfolder for each server and each Nomad
+agent. These commands contact no server: the servers' settings files are their only record of the
+cluster.
 """
 
 import json
@@ -66,7 +67,11 @@ BACKUP_KEY: Final = "backup.key"
 SERVER_HOME: Final = "/var/lib/nodestate"
 """Where the systemd unit expects a server's folder."""
 AGENT_HOME: Final = "/etc/nomad.d"
-"""Where an agent's folder belongs: Nomad reads relative paths from the current directory."""
+"""Where a Nomad agent's folder is installed.
+
+The agent's settings need absolute paths, because Nomad resolves relative paths against its working
+directory.
+"""
 OWN_DATA_DIR: Final = "data"
 OWN_BACKUP_DIR: Final = "backups"
 HTTP_PORT_DEFAULT: Final = 4646
@@ -398,7 +403,7 @@ def _renew(session: Session) -> None:
 
     Covers all servers and agents.
     """
-    # Keep the keys: then a machine needs one new file, which is no secret.
+    # The private keys are kept, so each machine needs only a new certificate, which is no secret.
     folder, authority = _open_cluster(session)
     validity = certificates.validity_of(session.clock.now_ns(), checked_days(session))
     chains = {
@@ -424,7 +429,7 @@ def _renew(session: Session) -> None:
     )
 
 
-# What the flags say
+# Parsing and checking the flags
 
 
 def _parse_server(name: str, address: str) -> _Server:
@@ -469,7 +474,10 @@ def _check_name(flag: str, name: str) -> None:
 
 
 def _check_apart(servers: Sequence[tuple[str, Sequence[str]]]) -> None:
-    """Refuse names and addresses that two servers share, or that not all could reach."""
+    """Raise `CommandError` if two servers share a name or an address.
+
+    Also raise it if only some servers are on loopback, where other machines cannot reach them.
+    """
     names: set[str] = set()
     owners: dict[str, str] = {}
     for name, addresses in servers:
@@ -493,13 +501,16 @@ def _check_apart(servers: Sequence[tuple[str, Sequence[str]]]) -> None:
         )
 
 
-# What is written
+# The contents of the files
 
 
 def _server_files(
     session: Session, authority: Authority, server: _Server, cluster: ServerConfig
 ) -> _Files:
-    """Return a server's folder; `cluster` has the settings that say how it finds the others."""
+    """Return the files of one server's folder, by their paths within the cluster's folder.
+
+    `cluster` holds the settings that are not the server's own, such as the list of its peers.
+    """
     args = session.args
     data_dir = args.data_dir or OWN_DATA_DIR
     if args.data_dir and not (data_dir.startswith("/") and data_dir.isprintable()):
@@ -524,7 +535,8 @@ def _server_files(
     files = {
         SETTINGS_FILE: _settings_file(server, cluster, data_dir),
         CA_CERTIFICATE: ca_pem,
-        # With the CA: an agent that joins by a token knows only the CA's fingerprint.
+        # The CA's certificate is appended, because an agent that joins with a token knows only the
+        # CA's fingerprint.
         SERVER_CERTIFICATE: pair.certificate_pem + ca_pem,
         SERVER_KEY: pair.key_pem,
         "nodestate.service": _UNIT.encode(),
@@ -593,7 +605,10 @@ def _quoted(path: Path) -> str:
 
 
 def _open_cluster(session: Session) -> tuple[Path, Authority]:
-    """Return `-dir` and its CA, which must outlive a certificate that is issued now."""
+    """Return the folder that `-dir` names, and its CA.
+
+    Raises `CommandError` if the CA would expire before a certificate that is issued now.
+    """
     if not session.args.dir:
         raise session.refuse("-dir is needed")
     folder = Path(session.args.dir)
@@ -616,7 +631,7 @@ def _open_cluster(session: Session) -> tuple[Path, Authority]:
 
 
 def _backup_keys_of(session: Session, servers: members.Servers) -> tuple[str, ...]:
-    """Return the public keys of all servers, also of those whose backups are turned off."""
+    """Return all servers' public keys for backups, even of servers whose backups are turned off."""
     keys: list[str] = []
     for path, server in servers.items():
         found = read_key_file(path)

@@ -44,11 +44,11 @@ from nodestate.wire.history import FieldChange, HistoryEntry, HistoryPage, Recor
 ENTRIES_DEFAULT: Final = 50
 PER_PAGE_MAX: Final = 200
 RECORDS_MAX: Final = 5
-"""Records that are shown of one entry, without `-verbose`; so are the next two limits."""
+"""The most records that are shown for one entry. `-verbose` lifts this limit and the next two."""
 FIELDS_MAX: Final = 8
 VALUE_LENGTH_MAX: Final = 120
 CONTEXT_LENGTH: Final = 30
-"""What is kept of the common beginning of two long texts."""
+"""When a long text has changed: how many characters are shown before the first difference."""
 
 _READING: Final = "Error reading history"
 _FILTERED: Final = "Only changes of what the token may read are shown"
@@ -82,7 +82,7 @@ _KIND_OF_WORD: Final = {
 _OF_AGENTS: Final = frozenset(
     {"allocation.report", "node.events", "node.status", "service.update"}
 )
-"""Operations that need a node's secret and no token, so that their actor says nothing."""
+"""Operations that agents send with the node's secret and no token, so the actor is meaningless."""
 _ASKED: Final = {
     "add": "is to be added",
     "remove": "is to be removed",
@@ -98,7 +98,11 @@ _ROUTINE: Final = re.compile(
     r"|Holds\[.*\]\.Meta\.(drivers|process|program|reached|ready_index|run)=.*"
     r"|Holds\[.*\]\.Meta\.(reached_count|total)=.*"
 )
-"""Fields, as `name=after`, that repeat another, come with every start, or are a roll's notes."""
+"""Matches routine field changes, written as `name=new value`, which are hidden by default.
+
+These fields repeat another field, change at every start of a task, or are the bookkeeping of `node
+roll`.
+"""
 _KINDS_WITH_UUID: Final = frozenset(
     {"node", "allocation", "evaluation", "deployment", "acl_token", "acl_role"}
 )
@@ -110,7 +114,7 @@ _DURATION_NAME: Final = re.compile(
 )
 
 Ask = Callable[..., Reading[HistoryPage]]
-"""Asks for a page of the wanted entries; it takes `query` and `HistoryOptions`."""
+"""A function that requests one page of history entries; it takes `query` and `HistoryOptions`."""
 
 # Commands
 
@@ -229,7 +233,7 @@ async def _show_record(session: Session, client: Client, kind: str, named: str) 
     with failing(_READING):
         id_ = await _find_id(client, kind, named)
     ask: Ask = partial(client.history.of, kind, id_)
-    if kind == "service" and not named.startswith("_"):  # as an instance's id does
+    if kind == "service" and not named.startswith("_"):  # instance ids begin with "_"
         ask = partial(client.history.list, kind, name=named)
     if not await _show(session, ask) and kind in {"job", "variable"}:
         namespace = client.namespace or DEFAULT_NAMESPACE
@@ -239,14 +243,19 @@ async def _show_record(session: Session, client: Client, kind: str, named: str) 
 
 
 async def _find_id(client: Client, kind: str, named: str) -> str:
-    """Resolve an id's prefix or a name: among today's nodes, or else in the history."""
+    """Return the id of the record that the user named by an id, an id prefix or a name.
+
+    A node is looked up among the existing nodes first, and then in the history. Other records with
+    UUIDs are looked up only in the history. For the remaining kinds, `named` is the id.
+    """
     if kind == "job":
         await enter_job_namespace(client, named)
     if kind == "variable":
         await enter_variable_namespace(client, named)
     if kind == "node" and _UUID.fullmatch(named):
         # A node's name may have the form of an id.
-        with suppress(ResponseError):  # a full id takes no right to list nodes
+        # A full id must work without the right to list nodes.
+        with suppress(ResponseError):
             stubs = await nodes_called(client, named)
             return stubs[0].id if len(stubs) == 1 else named
     if kind not in _KINDS_WITH_UUID or _UUID.fullmatch(named):
@@ -271,9 +280,10 @@ async def _find_id(client: Client, kind: str, named: str) -> str:
 
 
 async def node_ids_since(client: Client, named: str, since: Timestamp) -> list[str]:
-    """Return all nodes that have had a name since then, or else the node that `history` finds.
+    """Return the ids of all nodes that have had the name `named` since `since`.
 
-    A machine that was purged and registered again is two nodes of one name.
+    There may be several: a machine that was purged and registered again is two nodes of one name.
+    If there is none, `named` is resolved as `node history` does it.
     """
     ids = {one.id for one in await nodes_called(client, named)}
     if named not in ids:
@@ -286,7 +296,11 @@ async def node_ids_since(client: Client, named: str, since: Timestamp) -> list[s
 
 
 async def _node_ids(client: Client, named: str) -> list[str]:
-    """Follow the order of `find_node`; a purged `db1` also wins over ids that begin so."""
+    """Return the ids of the nodes that `named` matches by full id or name, or else by id prefix.
+
+    This is the order of `find_node`, with one addition: a purged node with a name such as `db1`
+    wins over existing nodes whose ids begin with `db1`.
+    """
     if stubs := await nodes_called(client, named):
         return [one.id for one in stubs]
     is_ambiguous = typed_digits(named) and could_be_name(named)
@@ -316,7 +330,7 @@ async def _newest(ask: Ask) -> list[RecordChange]:
 async def _pages(
     ask: Ask, query: Query = NOW
 ) -> AsyncGenerator[Read[HistoryPage], None]:
-    """Yield page after page; one that took long to search may be empty."""
+    """Yield all pages of a query. A page may be empty if the server's search took long."""
     page = await ask(query=query).answer()
     yield page
     while page.next_token:
@@ -325,7 +339,7 @@ async def _pages(
 
 
 async def _show(session: Session, ask: Ask) -> bool:
-    """Write the entries that the flags pick, and say whether there are any."""
+    """Print the entries that the flags select, and return whether there were any."""
     args = session.args
     if args.n < 0:
         raise session.refuse("-n must not be negative")
@@ -376,7 +390,8 @@ def _telling(session: Session, page: HistoryPage) -> list[HistoryEntry]:
     for entry in page.entries:
         changes = tuple(filter(None, map(_without_routine, entry.changes)))
         if len(entry.changes) < sum((entry.counts or {}).values()):
-            entries.append(entry)  # the records that were not sent may be no routine
+            # The changes that the server left out may not be routine.
+            entries.append(entry)
         elif changes:
             counts = Counter(one.kind for one in changes)
             entries.append(replace(entry, changes=changes, counts=counts))
@@ -398,7 +413,7 @@ def _without_routine(change: RecordChange) -> RecordChange | None:
 async def _follow(
     session: Session, ask: Ask, entries: list[HistoryEntry], index: int
 ) -> None:
-    """Write the entries, then each one after `index`; ends only by an error."""
+    """Print `entries`, then each new entry after `index`; only an error ends this."""
     is_failing = False
     while True:
         for entry in reversed(entries):
@@ -422,7 +437,8 @@ async def _follow(
         entries = [entry for page in pages for entry in _telling(session, page.value)]
         newest = (entry.index for page in pages for entry in page.value.entries)
         index, is_failing = max(index, pages[0].index, *newest), False
-        if not entries:  # a busy cluster changes much that is not wanted
+        # In a busy cluster, unrelated changes end the wait all the time.
+        if not entries:
             await asyncio.sleep(LOOKS_APART_S)
 
 
@@ -547,5 +563,5 @@ def _value(name: str, value: Any) -> str:
 
 
 def _word(text: str) -> str:
-    """Quote what is more than a word, so that a user's text cannot pass for a line of ours."""
+    """Quote a text unless it is a single word, so that users' text cannot imitate our output."""
     return text if _WORD.fullmatch(text) else json.dumps(text, ensure_ascii=False)

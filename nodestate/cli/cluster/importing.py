@@ -1,4 +1,4 @@
-"""`operator import`: found a new cluster on a snapshot of Nomad or of nodestate."""
+"""`operator import`: create a new cluster's data from a snapshot of Nomad or of nodestate."""
 
 import asyncio
 from collections.abc import Sequence
@@ -61,7 +61,8 @@ def _import(session: Session, file: str) -> None:
             entries = tuple(map(members.entry_of, servers.values()))
             config = replace(config, servers=entries)
             updated = members.updated_files(servers, list(servers.values()))
-        # The others too: two servers with data would lead two clusters.
+        # Check the other servers' data directories too: two servers with data would lead two
+        # separate clusters.
         with failing("Nothing was imported"):
             for one in (config, *servers.values()):
                 seeding.check_target(replace(config, data_dir=one.data_dir))

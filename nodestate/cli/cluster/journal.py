@@ -1,4 +1,4 @@
-"""`operator journal`: the entries of one server's log, as lines of JSON."""
+"""`operator journal`: print the entries of one server's log, as lines of JSON."""
 
 from pathlib import Path
 from typing import Annotated

@@ -1,4 +1,4 @@
-"""`local …`: what a second terminal does to the cluster of `up`."""
+"""`local …`: inspect, break and heal the cluster that `nodestate up` runs in another terminal."""
 
 import asyncio
 import sys
@@ -62,7 +62,10 @@ def cluster_errors() -> Iterator[None]:
 
 @contextmanager
 def _running(session: Session, advice: str = "") -> Iterator[LocalCluster]:
-    """Give the cluster that a `local` command is for. Without one, the error adds `advice`."""
+    """Yield the running local cluster that `-address` or the environment names.
+
+    If there is none, raise `CommandError` with `advice` appended to its message.
+    """
     address = session.setting("address", "ADDR", DEFAULT_ADDRESS)
     if "@" in address:  # the error below must not quote a password
         with failing("Error"):
@@ -109,7 +112,7 @@ def to_table(
         progress = [one.term, one.commit_index, one.applied_index, lag, digest]
         cells = [str(cell) if one.applied_index else "-" for cell in progress]
         memory = "-"
-        with suppress(KeyError, psutil.Error):  # it may have just ended
+        with suppress(KeyError, psutil.Error):  # the server may have just ended
             memory = f"{psutil.Process(pids[files.name]).memory_info().rss >> 20} MiB"
         rows.append([files.name, role, *cells, memory, files.url])
     return columns(rows)

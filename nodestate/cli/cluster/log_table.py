@@ -1,4 +1,4 @@
-"""`local log`: the logs of the local cluster's servers, side by side."""
+"""`local log`: print the Raft logs of the local cluster's servers side by side, as a table."""
 
 import time
 from collections import Counter
@@ -21,9 +21,12 @@ from nodestate.storage.read_only import ReadOnlyDirectory
 LINE_WIDTH: Final = 120
 COMMAND_WIDTH: Final = 32
 EVENTS_WIDTH_MIN: Final = 18
-"""A command with long names moves its events to the right, but leaves them so much room."""
+"""The width that is reserved for the events when a long command pushes them to the right."""
 STEP_S: Final = 0.05
-"""The pause between two reads of `-follow`. Busy servers remove small segments within a second."""
+"""The pause between two reads of `-follow`.
+
+It is short because a busy server removes small log segments within a second.
+"""
 LINES_AT_ONCE: Final = 500
 _GAP: Final = "  "
 
@@ -69,7 +72,10 @@ def _follow(
 
 
 class _Printer:
-    """Prints rows as they come, so the table's widths cannot depend on the rows."""
+    """Prints log rows as they arrive, as a table or as lines of JSON.
+
+    Later rows are not known yet, so the column widths are fixed at the start.
+    """
 
     def __init__(self, session: Session, names: Sequence[str], last_index: int) -> None:
         self._console = session.console
@@ -85,7 +91,7 @@ class _Printer:
             self._console.output(self._line(headings, "Command", "Events"))
 
     def print(self, rows: Iterable[Row]) -> None:
-        """Write many lines at once: a write for each would double the time of a long log."""
+        """Print the rows in batches: one write per line would double the time for a long log."""
         lines: list[str] = []
         try:
             for row in rows:
@@ -133,21 +139,30 @@ class _Printer:
 
 
 def _command_cell(row: Row, width: int) -> str:
-    """Name the first subject, count the others, and say what was asked; only a name is cut."""
+    """Return the cell of the Command column.
+
+    It has the command's type, the first record that the command is about, the number of further
+    records, and the word from `_asked`. Only the type and the record's name are cut to fit.
+    """
     cell = "unknown" if row.body is None else command_type(row.body)
     if row.subjects:
         cell += f" {on_one_line(row.subjects[0])}"
     count = f" +{len(row.subjects) - 1}" if len(row.subjects) > 1 else ""
     asked = f" {on_one_line(word)}" if (word := _asked(row.body)) else ""
-    # Beside five servers there is little room, and the events give way before a usual name does.
+    # With five servers there is little room. Then the events are cut, rather than a name of
+    # ordinary length.
     width = max(width - len(asked), min(width, COMMAND_WIDTH))
     return fitted(cell, width - len(count)) + count + asked
 
 
 def _asked(body: Body | None) -> str:
-    """Return the word that tells opposite writes of one type apart, or an election's winner."""
+    """Return a word that tells opposite commands of one type apart, such as `start` or `cancel`.
+
+    For the entry that a new leader appends, return the leader's id. Otherwise return "".
+    """
     if isinstance(body, Noop) and body.origin is not None:
-        # Any server may propose a barrier, so the origin of a barrier need not lead.
+        # Any server may propose a barrier, which is a `Noop` too, so its origin need not be the
+        # leader.
         return body.origin.server_id if body.origin.boot_id == ELECTION_BOOT_ID else ""
     if not isinstance(body, Envelope):
         return ""
@@ -171,7 +186,10 @@ def _asked(body: Body | None) -> str:
 
 
 def _events_cell(row: Row) -> str:
-    """Name each kind of event once. The note comes first, because a long line is cut."""
+    """Return the cell of the Events column: the row's note, then each kind of event once.
+
+    The note comes first, because the end of a long line is cut.
+    """
     kinds = [type(event).__name__ for event in row.events]
     if len(kinds) > 1:
         kinds = [

@@ -1,8 +1,12 @@
-"""The servers of a cluster's folder, and the edits that keep its files true to them.
+"""Reads which servers a cluster's folder has, and updates its files when that set changes.
 
-The members are the servers that have a folder. An added server's table has `join = true`, so
-the first servers form the cluster as before. After any other change of its list, the whole
-file has `join = true`: the list may be ahead of the running cluster, and must form no other.
+The cluster's folder is the one that `cluster init` wrote. Each subfolder with a `server.toml`
+counts as a member.
+
+When a server is added, its `[[servers]]` table in the others' settings gets `join = true`, so the
+original servers form the cluster as before. After any other change to a file's list of servers, the
+whole file gets `join = true`: the list may be ahead of the running cluster, and must not form a
+second one.
 """
 
 import json
@@ -57,7 +61,10 @@ def read_servers(folder: Path) -> Servers:
 
 
 def servers_around(settings: Path) -> Servers:
-    """Return the servers of the cluster's folder that a file lies in; none for a lone copy."""
+    """Return the servers of the cluster's folder that contains the file `settings`.
+
+    The result is empty if the file is in no such folder, as when a server's folder was copied out.
+    """
     folder = settings.parent.resolve().parent
     if settings.name != SETTINGS_FILE or not (folder / CA_CERTIFICATE).exists():
         return {}
@@ -66,7 +73,7 @@ def servers_around(settings: Path) -> Servers:
 
 
 def entry_of(server: ServerConfig) -> ServerEntry:
-    """Return where the others dial a server, according to its own settings."""
+    """Return the name and addresses at which peers reach a server, from its own settings."""
     for entry in server.servers:
         if entry.name == server.name:
             return entry
@@ -81,14 +88,17 @@ def dialled_rpc(server: ServerConfig) -> str:
 
 
 def dialled_addresses(server: ServerConfig) -> list[str]:
-    """Return where a server is reached. Behind NAT, all servers may listen on `0.0.0.0`."""
+    """Return the HTTP, peer and RPC addresses at which a server is reached.
+
+    Wildcards such as `0.0.0.0` are left out: behind NAT, all servers may listen on the same one.
+    """
     entry = entry_of(server)
     addresses = filter(None, (entry.http, entry.peer, dialled_rpc(server)))
     return [one for one in addresses if split_address(one)[0] not in EVERYWHERE]
 
 
 def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, bytes]:
-    """Return the new content of each file that is wrong once the members are `after`."""
+    """Return the new content of each file that must change when the servers become `after`."""
     folder = next(iter(before)).parent.parent
     entries = [entry_of(one) for one in after]
     files = {
@@ -105,7 +115,7 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
             known |= {f"https://{one.http}", f"{host}:{int(port) + 1}"}
 
     def merged(found: list[str], wanted: list[str]) -> list[str]:
-        """Keep the operator's own addresses, such as a load balancer's."""
+        """Return `wanted` plus the operator's own addresses, such as a load balancer's."""
         kept = [one for one in found if one in wanted or one not in known]
         return list(dict.fromkeys(kept + wanted))
 
@@ -131,7 +141,11 @@ def updated_files(before: Servers, after: Sequence[ServerConfig]) -> dict[Path, 
 def _with_servers(
     path: Path, entries: Iterable[ServerEntry], *, is_addition: bool
 ) -> bytes:
-    """Edit lines, so that comments stay, and check the result by parsing it."""
+    """Return a settings file's content with `entries` as its list of servers.
+
+    The text is edited line by line, so that comments are kept. The result is then parsed, and
+    `CommandError` is raised if the edit did not have the intended effect.
+    """
     text = read_text(path).rstrip() + "\n"
     old, wanted = tomllib.loads(text), [asdict(one) for one in entries]
     listed, joining = old.get("servers", ()), {"join": True}
@@ -163,7 +177,10 @@ def _with_servers(
 
 
 def as_toml(settings: Mapping[str, object]) -> str:
-    """Format printable texts, their lists and switches, which TOML writes as JSON does."""
+    """Format settings as lines of TOML.
+
+    Values must be printable strings, lists of those, or booleans, which TOML writes as JSON does.
+    """
     return "".join(
         f"{name} = {json.dumps(value, ensure_ascii=False)}\n"
         for name, value in settings.items()
@@ -172,7 +189,10 @@ def as_toml(settings: Mapping[str, object]) -> str:
 
 @contextmanager
 def replacing(files: Mapping[Path, bytes]) -> Iterator[None]:
-    """Replace files if the block succeeds; write all first, so a full disk changes nothing."""
+    """Replace the files' contents when the `with` block ends without an exception.
+
+    All new contents are written to temporary files first, so a full disk changes nothing.
+    """
     real = {path.resolve(): content for path, content in files.items()}
     staged = {path: path.with_name(f".{path.name}.{os.getpid()}") for path in real}
     with ExitStack() as cleaning:
@@ -183,5 +203,6 @@ def replacing(files: Mapping[Path, bytes]) -> Iterator[None]:
         for path in real:
             staged[path].replace(path)
     for path in real:
-        with suppress(OSError):  # an error would say that nothing has changed
+        # An error would wrongly suggest that nothing has changed.
+        with suppress(OSError):
             sync_directory(path.parent)

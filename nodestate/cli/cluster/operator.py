@@ -1,4 +1,4 @@
-"""`operator`, `server`, `system` and `monitor`: the cluster itself."""
+"""The commands `operator`, `server`, `system` and `monitor`, which administer the servers."""
 
 import contextlib
 import os
@@ -585,7 +585,7 @@ async def _save(session: Session, client: Client, file: str) -> None:
 
 
 def check_public_keys(flag: str, keys: list[str]) -> None:
-    # The text is not shown: it may be the private key.
+    # The error does not quote the value, which may be a private key given by mistake.
     if not all(map(is_public_key, keys)):
         raise CommandError(
             f"{flag}: is no public key of age: 'age-keygen -y FILE' prints one"
@@ -598,7 +598,11 @@ async def _save_sealed(
     write: Callable[[bytes], int],
     keyring: Path | None,
 ) -> None:
-    """Write what a scheduled backup has. The keys come last, and belong in the header."""
+    """Save a snapshot with the variables' keys sealed into it, as in a scheduled backup.
+
+    The keys belong in the file's header, but arrive after the snapshot. So the snapshot is first
+    written to a temporary file.
+    """
     # Imported late, as in `_read`.
     from nodestate.storage.backups import with_sealed_keys  # noqa: PLC0415  slow to import
 
@@ -691,7 +695,10 @@ async def _restore(session: Session, client: Client, file: str) -> None:
         keys = (keys or b"") + _unsealed(path, identity)
 
     async def restore(*, asks: bool) -> str:
-        """Return the server's description of another cluster's snapshot, or "" if done."""
+        """Restore the snapshot, and return "".
+
+        With `asks`, the server refuses another cluster's snapshot; then return its explanation.
+        """
         try:
             console.progress(
                 f"Sending {size(path.stat().st_size)}, until every server has it …"  # noqa: ASYNC240  nothing else runs
@@ -864,7 +871,10 @@ def _state(session: Session, file: str) -> None:
 
 
 def _refuse_pipe(file: str) -> None:
-    """Check a snapshot that is read twice: the second time, a pipe would seem damaged, or hang."""
+    """Raise `CommandError` if `file` is a pipe or standard input.
+
+    The caller reads the snapshot twice. The second time, a pipe would seem damaged, or hang.
+    """
     if is_pipe(Path(file)) or (file == STANDARD_INPUT and not os.path.lexists(file)):
         raise CommandError(f"Error reading {file}: {PIPE_READ_ONCE}")
 

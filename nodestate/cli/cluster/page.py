@@ -10,7 +10,7 @@ from nodestate.cli.session import MORE_OF_ID, CommandError, Session, command, fa
 from nodestate.client import Client
 
 _SECTIONS: Final = {"jobs": "jobs", "nodes": "clients", "allocs": "allocations"}
-"""The contexts of a search, and their sections of the page."""
+"""Maps each search context to the section of the web page that shows such records."""
 
 
 @command(
@@ -40,7 +40,7 @@ async def _open_page(
             webbrowser.open(page)
     elif is_opened and webbrowser.open(page + query):
         console.output(f'Opening URL "{page}" with one-time token')
-    else:  # only the user can take the secret to a browser
+    else:  # no browser was opened, so the user needs the URL with the secret
         console.output(f"URL for web UI: {page}{query}")
 
 
@@ -53,7 +53,7 @@ async def _sign_in_query(client: Client) -> str:
 
 
 async def _path_of(client: Client, identifier: str) -> str:
-    """Return the view of the one record with this id, or else with this start of an id."""
+    """Return the page's path for the only job, node or allocation with this id or id prefix."""
     with failing("Error querying search"):
         matches = (await client.search.by_prefix(identifier)).matches
         found = [(kind, id_) for kind in _SECTIONS for id_ in matches.get(kind) or ()]

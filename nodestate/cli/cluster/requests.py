@@ -1,4 +1,7 @@
-"""`operator api`: any request, with the address, token and certificates of all commands."""
+"""`operator api`: send any request to the HTTP API.
+
+It uses the same address, token and certificates as all other commands.
+"""
 
 import re
 from contextlib import aclosing

@@ -43,7 +43,7 @@ class TableSummary(msgspec.Struct, frozen=True, rename=nomad_name):
 
 
 class Unreadable(msgspec.Struct, frozen=True, rename=nomad_name):
-    """A variable that does not open: its key is missing, or else it is damaged."""
+    """A variable that cannot be decrypted, because its key is missing or because it is damaged."""
 
     namespace: str
     path: str
@@ -70,7 +70,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
         return decode_image(self.meta.configuration).configuration.members
 
     def key_ids(self) -> list[str]:
-        """Return the ids of the root keys that its variables are encrypted with."""
+        """Return the ids of the root keys with which the snapshot's variables are encrypted."""
         return sorted({one.key_id for one in self.state.variables.values()})
 
     def contents(self) -> dict[str, int]:
@@ -86,7 +86,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
         }
 
     def unreadable(self, ciphers: Mapping[str, Cipher]) -> list[Unreadable]:
-        """Decrypt every variable, and return those that do not open."""
+        """Try to decrypt every variable, and return those for which that fails."""
         found = []
         for _, variable in sorted(self.state.variables.items()):
             cipher = ciphers.get(variable.key_id)
@@ -98,7 +98,10 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
         return found
 
     def records(self) -> Iterator[tuple[str, Any, Any]]:
-        """Yield table, key and record of everything in it, in order, without secrets."""
+        """Yield the table's name, the key and the record for all records, with secrets redacted.
+
+        The records come in order, table by table.
+        """
         for table in State.tables:
             is_secret = table.types[1] == SecretBytes
             for item in table.items(self.state):
@@ -108,13 +111,19 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_sealed_keys(path: Path) -> bytes:
-    """Return the keys that are sealed in a file's header, if any; errors as below."""
+    """Return the sealed keys in a snapshot file's header, or empty bytes if it has none.
+
+    Raises the same errors as `read_snapshot_file`.
+    """
     with path.open("rb") as file:
         return decode_opening(file.read(OPENING_BYTES_MAX)).sealed_keys or b""
 
 
 def read_snapshot_file(path: Path) -> SnapshotFile:
-    """Raise `SnapshotError` or `OSError` if the file is damaged or unreadable."""
+    """Read and verify a whole snapshot file.
+
+    Raises `SnapshotError` if the file is damaged, and `OSError` if it cannot be read.
+    """
     scanner, loader = SnapshotScanner(), StateLoader()
     bytes_by_table: Counter[str] = Counter()
     byte_count = piece_count = 0

@@ -169,7 +169,7 @@ def _write_pair(session: Session, pair: "Pair", certificate: str, key: str) -> N
 
 
 def write_new(name: str, content: bytes, mode: int) -> None:
-    """Write a file that must not exist; after an error none is left."""
+    """Write a new file, which must not exist yet. After an error, no partial file is left."""
     try:
         with writing_whole(Path(name), mode, unfinished=Path(name)) as file:
             file.write(content)

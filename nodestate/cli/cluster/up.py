@@ -1,4 +1,4 @@
-"""`up`: a cluster on this machine."""
+"""`up`: run a cluster on this machine, with real or simulated nodes if the flags ask for them."""
 
 import tempfile
 import tomllib
@@ -58,7 +58,7 @@ _UNSAFE_FLAGS: Final = {
     "from": "strangers could read the snapshot's data",
     "data-dir": _KEEPS_JOBS,
 }
-"""What `-bind 0.0.0.0` refuses, and why."""
+"""The flags that cannot be combined with `-bind 0.0.0.0`, each with the reason."""
 _UNSAFE_VARIABLES: Final = {
     "NODESTATE_REAL_AGENTS_REFUSED": "an open cluster always refuses real agents",
     "NODESTATE_DATA_DIR": _KEEPS_JOBS,
@@ -68,7 +68,10 @@ _UNSAFE_VARIABLES: Final = {
     "NODESTATE_SERVERS": _ONLY_HTTP,
     "NODESTATE_JOIN": _ONLY_HTTP,
 }
-"""The same for the environment, which the servers inherit, and which overrides their files."""
+"""The environment variables that cannot be combined with `-bind 0.0.0.0`, each with the reason.
+
+The servers inherit the environment, and it overrides their settings files.
+"""
 
 
 @command(
@@ -143,7 +146,10 @@ def _up(session: Session, *flags: Annotated[str, "[-- <flags of node agent>]"]) 
 def chosen_guests(
     flags: Sequence[str], *, node: bool, nodes: int, demo: bool
 ) -> list[Guest]:
-    """Return what runs beside the servers; `flags` are for the node's agent."""
+    """Return what is to run beside the servers: this machine's node, simulated nodes or the demo.
+
+    `flags` are passed to the agent of this machine's node.
+    """
     if flags and not node:
         raise ClusterError(f'"{flags[0]}": only -node takes arguments, behind --')
     if not 0 <= nodes <= NODES_MAX:
@@ -209,7 +215,7 @@ def _is_closed(session: Session, cluster: LocalCluster) -> bool:
     for files in cluster.servers:
         in_file = tomllib.loads(read_text(files.config_path)).get("http", files.http)
         address = session.environment.get(HTTP_VARIABLE) or str(in_file)
-        # Not `split_address`, which raises: the server says what is wrong with an address.
+        # `split_address` would raise for a bad address, which is left for the server to report.
         if not resolves_to_loopback(address.rpartition(":")[0].strip("[]")):
             return False
     return True
@@ -233,7 +239,7 @@ def _check_rehearsal(session: Session, directory: Path) -> None:
 
 
 def _is_wiped(directory: Path) -> bool:
-    """Say whether each server has stopped after its data was removed under it."""
+    """Say whether every server has stopped after its data was removed while it ran."""
     # Imported late: help and completion do not need the server's storage.
     from nodestate.replication.wipes import is_wiped_and_unused  # noqa: PLC0415
 
@@ -246,14 +252,20 @@ def _has_data(directory: Path) -> bool:
 
 
 def _forget_if_unused(directory: Path) -> None:
-    """Without data nothing depends on the ports: the next start may choose others."""
+    """Delete the settings files and the rehearsal's token, unless a server has a data directory.
+
+    Without data nothing depends on the configured ports, so the next start may choose others.
+    """
     if not _has_data(directory):
         for path in (*directory.glob(CONFIGS), *directory.glob(SECRET_NAME)):
             path.unlink()
 
 
 def _found_cluster(session: Session, directory: Path) -> list[Path]:
-    """Write the configuration files, which are returned, and the data of `-from`."""
+    """Create a new cluster's settings files, and return their paths.
+
+    With `-from`, also write the snapshot's state into the first server's data directory.
+    """
     args = session.args
     count = SERVERS_DEFAULT if args.servers is None else args.servers
     port = PORT_DEFAULT if args.port is None else args.port
@@ -313,7 +325,10 @@ def _read_rehearsal(session: Session, snapshot: str) -> "Rehearsal":
 
 
 def _check_same_cluster(session: Session, cluster: LocalCluster) -> None:
-    """Refuse flags that contradict the directory: members' addresses are in the log."""
+    """Refuse `-servers` or `-port` if it contradicts the cluster that the directory already has.
+
+    Neither can change, because the members' addresses are recorded in the Raft log.
+    """
     args, count = session.args, len(cluster.servers)
     port = int(cluster.servers[0].http.rpartition(":")[2])
     if args.servers not in (None, count) or args.port not in (None, 0, port):
