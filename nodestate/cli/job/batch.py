@@ -1,4 +1,8 @@
-"""`job`: dispatch, periodic force, allocs and inspect; what others show of a parent."""
+"""The commands `job dispatch`, `job periodic force`, `job allocs` and `job inspect`.
+
+This module also has what `job run`, `job plan` and `job status` print about a parent, which is a
+periodic or parameterized job, and about the child jobs that are launched from it.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -47,7 +51,10 @@ from nodestate.planning.launches import expected_launch
 from nodestate.wire.work import Allocation, JobStub
 
 CHILDREN_READ_MAX: Final = 20
-"""The newest children with failures, whose allocations `job status` reads for the cause."""
+"""The most children with failures whose allocations `job status` reads to find the cause.
+
+The newest children are chosen.
+"""
 
 
 @command(
@@ -199,7 +206,10 @@ async def _inspect(session: Session, client: Client, job: str | None = None) -> 
 
 
 def as_stored(sent: object) -> Job | None:
-    """Return the job of a file with its defaults; `None` if only other releases take it."""
+    """Return a job file's JSON as a `Job`, with the defaults that a server would fill in.
+
+    Return `None` if this release cannot read the job; a server of another release may accept it.
+    """
     from nodestate.jobspec.submission import read_submission  # noqa: PLC0415  slow to import
 
     with suppress(RequestError):
@@ -208,7 +218,10 @@ def as_stored(sent: object) -> Job | None:
 
 
 async def next_run_text(session: Session, client: Client, parent: Job) -> str:
-    """Say when a parent's first child runs: registering it starts nothing."""
+    """Return a line that says when a periodic job next runs, or how to run a parameterized job.
+
+    Users need it because registering such a job starts nothing.
+    """
     if parent.is_parameterized:
         return f"To run it: nodestate job dispatch {shell_quoted(parent.id)}"
     at = await next_launch_text(session, client, parent)
@@ -216,7 +229,7 @@ async def next_run_text(session: Session, client: Client, parent: Job) -> str:
 
 
 def launch_text(session: Session, at: Timestamp) -> str:
-    """Write a launch as a time, and how long it is until then."""
+    """Format the time of a periodic launch, followed by how far away it is."""
     if not at.ns:
         return "none"
     shown = at.text() if isinstance(at, LocalTimestamp) else point_in_time(at.ns)
@@ -224,7 +237,7 @@ def launch_text(session: Session, at: Timestamp) -> str:
 
 
 async def next_launch_text(session: Session, client: Client, job: Job) -> str:
-    """Write when a periodic job launches next, or why it does not."""
+    """Return a text that says when a periodic job launches next, or why it does not."""
     clock = session.clock
     at, reason = await in_slices(expected_launch(job, clock.now_ns()), clock)
     if job.launches and job.periodic is not None and job.periodic.time_zone == LOCAL:
@@ -239,7 +252,10 @@ async def next_launch_text(session: Session, client: Client, job: Job) -> str:
 async def show_parent(
     session: Session, client: Client, job: Job, *, asks_agents: bool
 ) -> None:
-    """Print what a parent takes, its children, and why the latest one fails."""
+    """Print the part of `job status` that is special to a periodic or parameterized job.
+
+    It shows the job's parameters, its child jobs, and why the latest child fails, if it does.
+    """
     console, block = session.console, job.parameterized_job
     if block is not None and job.is_parameterized:
         console.heading("Parameterized Job")
@@ -256,7 +272,7 @@ async def show_parent(
     console.output(columns([["Pending", "Running", "Dead"], numbers]))
     with failing("Error querying job"):
         children = await children_of(client, job.id)
-        # Summaries count these as complete.
+        # Job summaries count allocations that timed out as complete, so look for them separately.
         late = await client.allocations.list(
             filter=f'ClientDescription == "{TIMED_OUT}"'
         )
@@ -301,10 +317,11 @@ def _has_had_trouble(child: JobStub) -> bool:
 def _outcome(
     child: JobStub, allocations: Sequence[Allocation], *, is_late: bool = False
 ) -> str:
-    """Say how a child has ended, or what holds it up.
+    """Return the Outcome cell of a child job: how it has ended, or what it waits for.
 
-    Its counts include failures that a replacement has made up for. Only `allocations` tell
-    those apart, as far as they were read and are still kept.
+    The child's summary also counts failed allocations whose replacements have succeeded. Only
+    `allocations` can tell these from final failures, and only if they were read and have not been
+    garbage collected.
     """
     counts = _counts(child)
     last = {

@@ -1,4 +1,7 @@
-"""`deployment`: list, status, promote, fail, pause, resume; and the deployment monitor."""
+"""The `deployment` commands, and the monitor that follows a deployment to its end.
+
+The commands are list, status, promote, fail, pause and resume, and `job deployments`.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -34,9 +37,15 @@ from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
 POLL_WAIT_S: Final = 2.0
-"""Longest blocking query: the reason for a wait can change without a new index."""
+"""The longest wait of a blocking query.
+
+It is short because the reason why a deployment waits can change without a new index.
+"""
 ROLLBACK_POLLS_MAX: Final = 10
-"""Polls for a rollback's deployment. A version without allocations never gets one."""
+"""How many times to poll for a rollback's deployment.
+
+The limit is needed because a job version without allocations never gets a deployment.
+"""
 
 NO_DEPLOYMENT: Final = (
     "==> This change has no deployment, so its health is not followed"
@@ -72,7 +81,11 @@ def _id(session: Session, deployment: Deployment) -> str:
 
 
 async def progress_of(client: Client, deployment: Deployment) -> DeploymentProgress:
-    """Read what a deployment waits for. A server of Nomad's takes that path for a bad id."""
+    """Read what a deployment waits for.
+
+    Nomad's servers lack this endpoint, and refuse its path as an invalid id. The result then has
+    only the deployment.
+    """
     try:
         return await client.deployments.progress(deployment.id)
     except ResponseError as error:
@@ -135,7 +148,7 @@ CHANGE_FLAGS: Final = [
         "wait", "follow the deployment also without an update block, as on a terminal"
     ),
 ]
-"""For a command that changes a job; it calls `check_wait` first."""
+"""The flags of a command that changes a job. Such a command calls `check_wait` first."""
 
 
 def check_wait(session: Session) -> None:
@@ -173,10 +186,11 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
 async def _deployment_of(
     client: Client, deployment_id: str, written: JobWritten
 ) -> tuple[Deployment, Job] | None:
-    """Return the deployment of the written version, or of a later one, with its job.
+    """Return the deployment and its job, if it belongs to the written or the current version.
 
-    An evaluation names the job's latest deployment even if this version made none. That one
-    may have the higher index, if it was restored from another cluster.
+    An evaluation names the job's latest deployment even if the written version created none. The
+    indexes must match exactly, because an older deployment may have a higher index if it was
+    restored from another cluster.
     """
     if not deployment_id:
         return None
@@ -187,7 +201,7 @@ async def _deployment_of(
 
 
 async def _monitor(session: Session, client: Client, deployment_id: str) -> int:
-    """Follow a deployment, and its rollback; only its own success is exit code 0."""
+    """Follow a deployment and any rollback; return 0 only if the deployment itself succeeded."""
     deployment = await _follow_deployment(session, client, deployment_id)
     if ROLLING_BACK.format("") in deployment.status_description:
         await _follow_rollback(session, client, deployment)
@@ -240,7 +254,7 @@ async def _follow_deployment(session: Session, client: Client, id_: str) -> Depl
 
 
 def _progress_line(deployment: Deployment) -> str:
-    """Return the bar, and when the deployment fails unless it gets further."""
+    """Return the progress bar, with the earliest progress deadline of a running deployment."""
     groups = deployment.task_groups.values()
     healthy = sum(one.healthy_allocs for one in groups)
     line = bar(healthy, sum(one.desired_total for one in groups))
@@ -263,7 +277,10 @@ async def _next_progress(
 
 
 def _group_lines(progress: DeploymentProgress) -> Iterator[str]:
-    """Yield a line for each group; one without an update block may wait for room too."""
+    """Yield a status line for each task group.
+
+    Groups without an update block are not part of the deployment, but may wait for capacity too.
+    """
     groups = progress.deployment.task_groups
     waits = {one.task_group: one.text for one in progress.waits_for}
     for name in sorted({*groups, *waits}):
@@ -334,7 +351,10 @@ async def _of_job(session: Session, client: Client, job: str) -> None:
 
 @contextmanager
 def _changing(doing: str, deployment: Deployment) -> Iterator[None]:
-    """Like `failing`, but a refusal comes without its status code, and with the state."""
+    """Turn errors into `CommandError` as `failing` does, but word a refusal (400, 409) better.
+
+    The message leaves out the HTTP status code, and says so if the deployment has already ended.
+    """
     with failing(doing):
         try:
             yield
@@ -398,7 +418,7 @@ async def _promote(session: Session, client: Client, deployment: str) -> int:
 
 async def promote(session: Session, client: Client, deployment: Deployment) -> int:
     """Promote the groups that `-group` names, or all; return the exit code."""
-    # The API accepts any name and promotes nothing.
+    # The API would accept an unknown group's name, and silently promote nothing.
     if unknown := sorted(set(session.args.group) - deployment.task_groups.keys()):
         raise CommandError(
             f'The deployment has no task group "{unknown[0]}": '

@@ -1,4 +1,4 @@
-"""`job erase`: take a job's past out of the history of all servers."""
+"""`job erase`: remove a job's past from the history on all servers."""
 
 import asyncio
 from typing import Annotated, Final
@@ -59,7 +59,7 @@ async def _erase(
     named = f'job "{job_id}" in namespace "{namespace}"'
     if not job_id:
         raise session.refuse("The job's id is empty")
-    # A typing error must not pass for the erasure of what was meant.
+    # Erasing a mistyped id would report success, and leave the intended job in the history.
     if not session.args.force and await _is_unknown(client, job_id):
         raise CommandError(
             f"This server's history has no {named}",

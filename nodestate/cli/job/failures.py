@@ -1,4 +1,4 @@
-"""Says why tasks fail while a deployment is followed: exit code and the end of stderr."""
+"""Reports why tasks fail while a deployment is followed: the exit code and the end of stderr."""
 
 import asyncio
 import math
@@ -16,7 +16,10 @@ from nodestate.wire.work import Allocation
 
 LOOK_EVERY_S: Final = 1.0
 POLLED_ALLOCATIONS_MAX: Final = 200
-"""A larger deployment's allocations are listed only once one of them is unhealthy."""
+"""The most allocations of a deployment that are polled for failures.
+
+For a larger deployment they are listed only when more have become unhealthy, or it has failed.
+"""
 TASKS_MAX: Final = 5
 LINES_MAX: Final = 10
 BYTES_MAX: Final = 4 << 10
@@ -35,7 +38,10 @@ class TaskFailures:
         self._unhealthy_count = 0
 
     async def report(self, deployment: Deployment) -> None:
-        """Write what is new. It never fails: the deployment's outcome is what counts."""
+        """Print the task failures that have not been reported yet.
+
+        A failed request is not raised: only the deployment's outcome decides the command's result.
+        """
         if not self._is_due(deployment):
             return
         try:
@@ -95,14 +101,18 @@ async def stderr_lines(
     task: str,
     line_characters_max: int | None = None,
 ) -> list[str]:
-    """Return the end of a task's stderr and the command for more, or why it is not there."""
+    """Return the last lines of a task's stderr, followed by the command that shows more.
+
+    If the log cannot be read, return one line that says why.
+    """
     source = partial(client.tasks.logs, allocation_id, task, stderr=True)
     try:
         async with asyncio.timeout(LOG_S_MAX):
             end = await last_lines(source, LINES_MAX, BYTES_MAX)
     except (NodestateError, TimeoutError) as error:
         return [f"Its stderr cannot be read: {str(error) or 'no answer in time'}"]
-    # `output` escapes control characters; the bar keeps a line from passing for ours.
+    # `Console.output` escapes control characters, and the "|" keeps a task's line from being
+    # mistaken for this command's own output.
     lines = end.decode(errors="replace").splitlines()[-LINES_MAX:]
     lead, flag = ("More", "-stderr") if end else ("Nothing on stderr; try", "-stdout")
     shown = short_id(allocation_id, verbose=session.args.verbose)

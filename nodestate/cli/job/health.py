@@ -1,7 +1,8 @@
-"""A job's health: the failures, services and checks of `job status`, and `job wait`.
+"""Shows a job's failures, services and checks for `job status`, and implements `job wait`.
 
-Logs and checks come from agents, any of which may be what is broken. So few are asked, all
-at once, and one that does not answer in time is named and fails nothing.
+Logs and check results come from agents, and an agent may be the very thing that is broken. So only
+a few agents are asked, concurrently. If one does not answer in time, the output says so, and the
+command does not fail.
 """
 
 import asyncio
@@ -47,9 +48,9 @@ from nodestate.wire.agent_proxy import CheckResult
 from nodestate.wire.work import Allocation
 
 CAUSES_MAX: Final = 5
-"""Different causes of failures that are shown, of current ones and of past ones."""
+"""The most distinct causes that are shown of current failures, and likewise of past failures."""
 CHECKED_MAX: Final = 20
-"""Allocations whose agents are asked for their checks."""
+"""The most allocations whose agents are asked for check results."""
 LOOK_EVERY_S: Final = 1.0
 EXIT_TIMEOUT: Final = 2
 
@@ -57,7 +58,10 @@ _LATEST: Final = Query(consistent=True)
 _WORDS: Final = {PASSING: "healthy", WARNING: "failing", CRITICAL: "failing"}
 _UNHEALTHY: Final = "Alloc Unhealthy"
 _AFTER_RUNNING: Final = frozenset({"Terminated", "Restart Signaled", _UNHEALTHY})
-"""After other failures the task has not run, and its log is empty or of an earlier run."""
+"""The types of failure events after which a task's stderr is worth showing.
+
+After any other failure the task has not run, so its log is empty or from an earlier run.
+"""
 
 # Failures
 
@@ -98,12 +102,16 @@ def _failure_of(one: Allocation) -> _Failure | None:
 def _failures(
     job: Job, allocations: Sequence[Allocation]
 ) -> tuple[list[_Failure], list[_Failure]]:
-    """Return the current failures and those that are over; of those alike, the newest."""
+    """Return a job's current failures and its past failures.
+
+    Of several failures with the same task group and cause, only the newest is returned.
+    """
     current: dict[tuple[str, str], _Failure] = {}
     past: dict[tuple[str, str], _Failure] = {}
     newest_index: dict[tuple[str, str], int] = {}
     for one in newest_first(allocations):
-        # A replacement has the same name; those of system jobs differ only by their nodes.
+        # A replacement has the name of the allocation it replaces. A system job's allocations share
+        # their names, and differ only by node.
         slot = one.name, one.node_id if job.type.runs_on_every_node else ""
         is_replaced = newest_index.setdefault(slot, one.create_index) > one.create_index
         if failure := _failure_of(one):
@@ -123,7 +131,10 @@ async def show_failures(
     *,
     asks_agents: bool,
 ) -> None:
-    """Print why allocations have failed, and last why they fail now, with their stderr."""
+    """Print a job's past failures, its current failures, and the stderr of the failing tasks.
+
+    The stderr is read from agents, and so only with `asks_agents`.
+    """
     console, verbose = session.console, session.args.verbose
     current, past = _failures(job, allocations)
     for title, failures in ("Past Failures", past), ("Failures", current):
@@ -276,7 +287,7 @@ async def _wait(session: Session, client: Client, job: str) -> None:
             raise CommandError(verdict.reason)
         awaited = verdict.awaited if isinstance(verdict, Waiting) else ""
         starts = verdict.unjudged_starts if isinstance(verdict, Done) else frozenset()
-        # A task may crash and start again between two rounds: only its start time tells.
+        # A task may crash and restart between two polls; only its new start time shows that.
         if awaited or starts != known_starts:
             known_starts = starts
             steady_since_s = clock.monotonic_s()
@@ -296,7 +307,7 @@ async def _wait(session: Session, client: Client, job: str) -> None:
 
 
 async def _read_verdict(client: Client, awaited_job: Job) -> Verdict:
-    """Read and judge once; servers that cannot answer for now are waited for."""
+    """Read the job's state once, and return the verdict. A temporary error gives `Waiting`."""
     try:
         observed = await _observe(client, awaited_job)
         verdict = judge(observed)

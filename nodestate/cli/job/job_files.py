@@ -1,6 +1,6 @@
-"""Job files in HCL on the command line: their variables, and the functions that read files.
+"""Reads job files in HCL, with their variables and the HCL functions that access local files.
 
-Importing this loads the parser, so `jobs` imports it only for a file in HCL.
+Importing this module loads the HCL parser, so `jobs` imports it only for a file in HCL.
 """
 
 import base64
@@ -28,7 +28,10 @@ _ALTERNATIVES: Final = re.compile(r"\{([^{}]*)\}")
 def read_hcl_job(
     session: Session, path: str, text: str
 ) -> tuple[dict[str, Any], SubmissionSent]:
-    """Return the job and its submission; raises `TextError`."""
+    """Evaluate a job file in HCL; return the job's JSON, and the source to be stored beside it.
+
+    Raises `TextError`.
+    """
     args = session.args
     environment = {
         name.removeprefix(VARIABLE_PREFIX): value
@@ -44,7 +47,8 @@ def read_hcl_job(
     job, declared, warnings = read_job_file(source, inputs, outside)
     for warning in warnings:
         session.console.error(f"Warning: {warning}")
-    # Unlike Nomad, send no value that the job has no variable for: it is another job's.
+    # Unlike Nomad, send a value from -var or the environment only if the job declares that
+    # variable: any other value is meant for another job.
     given = {**environment, **inputs.flags}
     return job, SubmissionSent(
         source=text,
@@ -61,7 +65,10 @@ def _expanded(text: str) -> str:
 
 
 def _path(value: Value) -> Path:
-    """As in Nomad, a relative path starts at the working directory, not at the job file."""
+    """Convert an HCL argument to a path.
+
+    As in Nomad, a relative path starts at the working directory, not at the job file.
+    """
     return Path(_expanded(as_string(value)))
 
 
@@ -86,7 +93,10 @@ def _file(path: Path) -> str:
 
 
 def _fileset(budget: Budget, folder: Path, pattern: str) -> Value:
-    """Return the files that match, where `**` is any folders and `{a,b}` a or b."""
+    """Return the files under `folder` that match a glob pattern, for HCL's `fileset`.
+
+    `**` matches any number of folders, and `{a,b}` matches either `a` or `b`.
+    """
     if found := _ALTERNATIVES.search(pattern):
         budget.spend(len(pattern) ** 2)
         before, after = pattern[: found.start()], pattern[found.end() :]

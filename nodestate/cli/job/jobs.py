@@ -161,7 +161,10 @@ _VARIABLE_FLAGS: Final = [
 def read_job(
     session: Session, path: str
 ) -> tuple[dict[str, Any], SubmissionSent | None]:
-    """Read a job file, and if it is HCL its submission; `-` is standard input."""
+    """Read a job file, or standard input for `-`; return the job's JSON and its submission.
+
+    The submission is the source and variables of a file in HCL. For JSON it is `None`.
+    """
     with failing(_READING):
         text = session.read_text(path)
         if _is_hcl(path, text):
@@ -182,7 +185,11 @@ def read_job(
 
 
 def _is_hcl(path: str, text: str) -> bool:
-    """Tell by the content; where that is neither form, by the name, for a fitting error."""
+    """Say whether a job file is HCL rather than JSON.
+
+    The content decides. If it looks like neither, the file's name is used too, so that the error
+    comes from the right parser.
+    """
     word = _HCL.match(text)
     if word and word[1] in {"job", "variable", "variables", "locals"}:
         return True
@@ -210,7 +217,7 @@ def _unusable(path: str, reason: str) -> CommandError:
 
 _ENFORCING = "Enforcing job modify index"
 _SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
-"""Of a job with its submission, so that the request is within a server's default limit."""
+"""The most bytes of a job plus its source, to keep the request within a server's default limit."""
 
 
 @command(
@@ -266,8 +273,11 @@ async def _run(session: Session, path: _JobFile) -> int:
 
 
 async def _would_stop_first(client: Client, sent: dict[str, object]) -> bool:
-    """Say whether the job asks to start first, of servers that are known to ignore that."""
-    # Reading a job takes slow imports, and few jobs ask.
+    """Say whether the job wants replacements to start first, but the servers would ignore that.
+
+    The result is false if the servers' state version cannot be read.
+    """
+    # Parsing the job needs slow imports, and few jobs use start_first, so search the text first.
     job = as_stored(sent) if re.search(r"(?i)start_?first", str(sent)) else None
     if job and any(wish_of(job, group) for group in job.task_groups):
         with suppress(NodestateError):  # the token may lack `agent:read`
@@ -327,7 +337,7 @@ async def _eval(session: Session, client: Client, job: str) -> int:
 # `job status`
 
 ADDRESSES_MAX: Final = 10
-"""Allocations whose addresses `job status` shows."""
+"""The most allocations whose addresses `job status` shows."""
 FAILED_GROUPS_MAX: Final = 5
 """How many groups' failures are shown; the evaluation has the rest."""
 
@@ -382,7 +392,7 @@ async def _list_jobs(session: Session, client: Client) -> None:
 
 
 def _repeat_warnings(session: Session, read: Read[Any]) -> None:
-    """Make warnings a part of what `-watch` draws, which covers standard error."""
+    """With `-watch`, repeat the read's warnings on stdout, because redrawing overwrites stderr."""
     for text in read.warnings if session.args.watch else ():
         session.console.output(f"\nWarning: {text}")
 
@@ -440,7 +450,10 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
 async def _show_addresses(
     session: Session, client: Client, job: Job, allocations: Sequence[Allocation]
 ) -> None:
-    """Print where the newest running allocations listen; a list does not have the ports."""
+    """Print the addresses of the newest running allocations.
+
+    Each allocation is read separately, because a list of allocations does not include their ports.
+    """
     with_ports = {
         group.name
         for group in job.task_groups
@@ -509,7 +522,8 @@ async def _show_failure(
     session: Session, client: Client, evaluations: Sequence[Evaluation], job: Job
 ) -> None:
     """Print the latest placement failures, if they still hold."""
-    # A blocked evaluation is written again when it has placed a part of its work.
+    # Sort by the last change, because a blocked evaluation is updated when it has placed some of
+    # its allocations.
     by_change = sorted(
         evaluations,
         key=lambda one: (
@@ -690,7 +704,7 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
     The exit code is 1 if allocations would change, and 255 on errors.
     """
     try:
-        if len(paths) != 1:  # counted here, for the exit code
+        if len(paths) != 1:  # checked here, so that the error gets exit code 255
             raise session.refuse("This command takes one argument: <file>")
         (path,) = paths
         job, _ = read_job(session, path)
@@ -710,7 +724,8 @@ async def _plan(session: Session, *paths: _JobFile) -> int:
             "\n".join(_plan_lines(session, job, plan, path, failures))
         )
     if plan.diff is not None and stored and stored.is_parent:
-        # Its dry run always places a child, also when nothing has changed.
+        # The dry run of a periodic or parameterized job always places a child, even if nothing has
+        # changed. So the diff decides.
         return EXIT_OK if plan.diff.type is DiffType.NONE else EXIT_CHANGES
     changes = any(
         getattr(updates, name)
@@ -913,7 +928,8 @@ async def _scale(
         )
     job_id, *groups, number = words
     count = _whole_number(session, "count", number)
-    # No prefix: a script that scales a missing `web` to 0 must not stop `web-prod`.
+    # The id is not taken as a prefix: a script that scales a missing `web` to 0 must not stop
+    # `web-prod`.
     await enter_job_namespace(client, job_id)
     groups = groups or sorted((await client.jobs.scale_status(job_id)).task_groups)
     if len(groups) != 1:

@@ -1,8 +1,8 @@
 """Says whether an allocation is healthy again after `job restart`.
 
-Agents judge health once, for a deployment, and never after a restart. So this applies a
-deployment's rules to what agents report. It compares a node's times only with other times
-of that node: the clock here may differ.
+Agents judge an allocation's health only once, for a deployment, and never after a restart. So this
+module applies a deployment's rules to the task states and check results that agents report. It
+compares a node's timestamps only with each other, because this machine's clock may differ.
 """
 
 from collections.abc import Iterable, Mapping
@@ -45,7 +45,11 @@ def ending(allocation: Allocation, *, may_complete: bool) -> str:
 def awaited_task(
     allocation: Allocation, group: TaskGroup, restarted: Starts, *, may_complete: bool
 ) -> str:
-    """Return the task that is waited for, or ""; `restarted` has the starts from before."""
+    """Describe the first task that is not ready, as in `task "web" to run`; "" if all are ready.
+
+    The text completes "waits for ...". `restarted` has the start times of the restarted tasks from
+    before the restart: a task that still has that time has not started again.
+    """
     states = allocation.task_states or {}
     for task in group.tasks:
         lifecycle, state = task.lifecycle, states.get(task.name, TaskState())
@@ -64,10 +68,10 @@ def awaited_task(
 
 
 def awaited_check(results: Iterable[CheckResult], starts: Starts) -> str:
-    """Return the check that is waited for, or "".
+    """Describe the first check that has not passed, as in `check "http" to run`; "" if all have.
 
-    An agent keeps a check's last result through a restart, so a result counts only if the
-    check began after the last task had started.
+    An agent keeps a check's last result through a restart, so a result counts only if the check
+    began after the last task had started.
     """
     started_ns = max(starts.values(), default=0)
     for one in sorted(results, key=lambda one: (one.service, one.check, one.id)):

@@ -1,4 +1,4 @@
-"""`job restart`: restart or replace a job's allocations in batches, each until it is healthy."""
+"""`job restart`: restart or replace a job's allocations in batches, and wait for their health."""
 
 import asyncio
 import re
@@ -47,9 +47,9 @@ T = TypeVar("T")
 
 LOOK_EVERY_S: Final = 0.5
 REQUESTS_MAX: Final = 32
-"""Requests under way at once, however large a batch is."""
+"""The most requests in flight at once, however large a batch is."""
 RETRIES_MAX: Final = 60
-"""Times that a failed request is repeated; outlasts an election."""
+"""How many times a failed request is retried: enough to outlast a leader election."""
 
 _ASK: Final = "ask"
 _LATEST: Final = Query(consistent=True)
@@ -142,9 +142,10 @@ def _duration_ns(text: str) -> int | None:
 
 
 def _was_not_delivered(error: NodestateError) -> bool:
-    """Say whether a request found no server, leader or agent, and so has changed nothing.
+    """Say whether a request failed to reach a server, leader or agent, and so changed nothing.
 
-    An agent whose server has died is without a path until it connects to another.
+    "No path to node" is the answer for an agent whose server has died, until it connects to
+    another.
     """
     if isinstance(error, ResponseError):
         return error.status in {429, 503} or error.text.startswith("No path to node")
@@ -153,14 +154,17 @@ def _was_not_delivered(error: NodestateError) -> bool:
 
 @dataclass(slots=True)
 class _Watched:
-    """An allocation of a batch; with `-reschedule`, `id` becomes that of its replacement."""
+    """The progress of one allocation, from its restart until it is healthy or has failed.
+
+    With `-reschedule`, `id` changes to the id of the replacement once there is one.
+    """
 
     id: str
     is_skipped: bool = False
     is_refused: bool = False
     restarted: Starts = field(default_factory=dict)
     stop_eval_id: str | None = None
-    """Set from the stop until there is a replacement."""
+    """With `-reschedule`: the id of the stop's evaluation, until there is a replacement."""
     update: UpdateStrategy = DEFAULT_UPDATE
     starts: Starts = field(default_factory=dict)
     well_since_s: float | None = None
@@ -171,7 +175,10 @@ class _Watched:
 
 
 class _Restart:
-    """One run of the command. `versions` are the job's, the newest first."""
+    """One run of `job restart`, which restarts batch after batch and waits for each to be healthy.
+
+    `versions` are the versions of the job, the newest first.
+    """
 
     def __init__(
         self,
@@ -193,9 +200,9 @@ class _Restart:
         self._unchecked_groups: set[str] = set()
 
     def choose(self, listed: Sequence[Allocation]) -> list[Allocation]:
-        """Return the allocations to restart, those that do not run first.
+        """Return the allocations to restart, beginning with those that are not running.
 
-        If those do not get healthy, the ones that do the work are left alone.
+        If these do not become healthy, the restart can end before it touches a running allocation.
         """
         args, job = self._session.args, self._job
         if args.reschedule and job.type is JobType.SYSBATCH:
@@ -306,7 +313,7 @@ class _Restart:
         return ", ".join(parts)
 
     async def _check_job(self, total: int) -> None:
-        """Go no further with a job that is stopped, or that a deployment is changing."""
+        """Raise `CommandError` if the job is stopped, or if a deployment is changing it."""
         jobs, id_ = self._client.jobs, self._job.id
         with failing(f"{_DOING} ({self._summary(total)})"):
             job = await self._patiently(lambda: jobs.read(id_, _LATEST))
@@ -326,7 +333,7 @@ class _Restart:
         ask: Callable[[], Awaitable[T]],
         may_repeat: Callable[[NodestateError], bool] = is_temporary,
     ) -> T:
-        """Ask, and try again while the servers elect a leader."""
+        """Call `ask`, and retry after errors that `may_repeat` accepts, as during an election."""
         for _ in range(RETRIES_MAX):
             try:
                 return await ask()
@@ -398,7 +405,7 @@ class _Restart:
             await self._patiently(ask, _was_not_delivered)
 
     async def _wait_for_health(self, batch: Sequence[_Watched], total: int) -> None:
-        """Return when all that have not failed are healthy at the same look."""
+        """Poll the batch until, in one round, every allocation is healthy, failed or skipped."""
         session = self._session
         self._waiting_since_s = session.clock.monotonic_s()
         before = sum(one.is_healthy for one in self._done)
@@ -444,7 +451,10 @@ class _Restart:
             self._say(watched, text)
 
     async def _awaited(self, watched: _Watched) -> str:
-        """Return what keeps an allocation from being well now; set `failure` if it is final."""
+        """Return what an allocation is waiting for, or "" if its tasks and checks are fine now.
+
+        If it can no longer become healthy, `watched.failure` is set as well.
+        """
         client = self._client
         allocation = await client.allocations.read(watched.id, _LATEST)
         if watched.stop_eval_id is not None:
@@ -457,7 +467,7 @@ class _Restart:
             allocation = await client.allocations.read(watched.id, _LATEST)
         may_complete, group = self._may_complete, self._group_of(allocation)
         watched.failure = ending(allocation, may_complete=may_complete)
-        # A task may have crashed and started again between two looks.
+        # A task may have crashed and restarted between two polls.
         if (starts := starts_of(allocation)) != watched.starts:
             watched.starts, watched.well_since_s = starts, None
         awaited = watched.failure or awaited_task(
@@ -475,7 +485,7 @@ class _Restart:
         try:
             if results := await client.tasks.checks(allocation.id):
                 return awaited_check(results.values(), starts)
-        except ResponseError as error:  # an early agent has no such call
+        except ResponseError as error:  # an older agent cannot report checks
             if NOMAD in providers or is_temporary(error) or _was_not_delivered(error):
                 raise
         if NOMAD not in providers and group.name not in self._unchecked_groups:
@@ -487,7 +497,10 @@ class _Restart:
         return "its checks to begin" if NOMAD in providers else ""
 
     async def _awaited_replacement(self, eval_id: str, stopped: Allocation) -> str:
-        """Name a lack of room, which is not final: the stopped allocation frees its own."""
+        """Describe the wait for a stopped allocation's replacement, with any placement failure.
+
+        A lack of capacity is not final, because the stopped allocation will free its resources.
+        """
         if eval_id:
             evaluation = await self._client.evaluations.read(eval_id, _LATEST)
             name, failed = stopped.task_group, evaluation.failed_tg_allocs or {}
@@ -499,7 +512,7 @@ class _Restart:
         return "a replacement"
 
     async def _goes_on(self, batch: Sequence[_Watched]) -> bool:
-        """Ask or pause between two batches, as the flags say."""
+        """Prompt or pause between two batches, as the flags say; return whether to continue."""
         session, args = self._session, self._session.args
         if failed := [one for one in batch if one.failure]:
             if (
@@ -534,10 +547,10 @@ class _Restart:
         return True
 
     async def _has_relapse(self, total: int) -> bool:
-        """Notice allocations of earlier batches that have failed since they were healthy."""
+        """Mark restarted allocations that have failed after being healthy; say if any have."""
         jobs, id_ = self._client.jobs, self._job.id
         with failing(f"{_DOING} ({self._summary(total)})"):
-            # The summary spares a list of all allocations after each batch.
+            # Check the summary's counts first, to avoid listing all allocations after each batch.
             summary = await self._patiently(lambda: jobs.summary(id_, _LATEST))
             count = sum(one.failed + one.lost for one in summary.summary.values())
             if count == self._failure_count:

@@ -1,4 +1,4 @@
-"""`alloc exec` and `job action`: a command beside a task, with this terminal as its own."""
+"""`alloc exec` and `job action`: run a command in a task, connected to this terminal."""
 
 import asyncio
 import os
@@ -30,7 +30,10 @@ _COMMAND_FLAGS: Final = [
 
 
 class Escapes:
-    """Finds `~.` at the start of a line in what is typed; `~~` there stands for `~`."""
+    """Filters typed input for the escape sequence that disconnects: `~.` at the start of a line.
+
+    `~~` at the start of a line sends a single `~`. `character` takes the place of the `~`.
+    """
 
     def __init__(self, character: bytes) -> None:
         self._character = character
@@ -38,7 +41,7 @@ class Escapes:
         self._is_held = False
 
     def passed(self, typed: bytes) -> bytes | None:
-        """Return what to send, or `None` if the user wants to leave."""
+        """Return the typed bytes to pass on, or `None` if the user has asked to disconnect."""
         kept = b""
         for key in (bytes([one]) for one in typed):
             was_held = self._is_held
@@ -119,7 +122,7 @@ async def _action(session: Session, client: Client, action: str) -> int:
 async def _place_of(
     session: Session, client: Client, job_id: str, name: str
 ) -> tuple[str, str]:
-    """Return the id of a running allocation, and the task in it that has an action."""
+    """Return the id of a running allocation, and the name of its task with the action `name`."""
     args, actions = session.args, await client.jobs.actions(job_id)
     places = {
         (one.task_group_name, one.task_name)
@@ -188,7 +191,11 @@ async def _write(
 
 @contextmanager
 def _raw(terminal: int) -> Iterator[Callable[[], None]]:
-    """Have keys passed on as they are typed; yield a function that ends the command line."""
+    """Put the terminal in raw mode for the block, and yield a function that disconnects.
+
+    That function cancels the current asyncio task, as SIGTERM and SIGHUP do. The block then raises
+    `CommandError`.
+    """
     loop, main = asyncio.get_running_loop(), asyncio.current_task()
     assert main is not None
 
@@ -224,7 +231,7 @@ async def _typed(
             keys = escapes.passed(typed) if typed else None
             if keys is None:
                 leave()
-                await asyncio.Event().wait()  # ending would be taken for Ctrl-D
+                await asyncio.Event().wait()  # returning would look like Ctrl-D
             elif keys:
                 yield keys
 
@@ -238,7 +245,7 @@ async def _piped(descriptor: int) -> AsyncGenerator[bytes | TerminalSize, None]:
 
 
 async def _is_readable(descriptor: int, other: asyncio.Event) -> bool:
-    """Wait until there is input, or else until `other` is set."""
+    """Wait until there is input or `other` is set; return whether there is input."""
     loop = asyncio.get_running_loop()
     ready = asyncio.Event()
     try:

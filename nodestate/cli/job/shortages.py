@@ -1,4 +1,7 @@
-"""Says why a job has no node to look at: its pool, its datacenters, or the nodes' state."""
+"""Explains why the scheduler has no node to consider for a job.
+
+The cause is the job's node pool, its datacenters, or the state of the nodes.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,7 +24,7 @@ def has_no_nodes(failed: Mapping[str, AllocMetric] | None) -> bool:
 
 
 async def node_shortage(client: Client, job: Job | None) -> str:
-    """Return why no node takes the job's work; "" if one does, or nodes cannot be listed."""
+    """Return why no node is available for the job; "" if one is, or if nodes cannot be listed."""
     try:
         return "" if job is None else _shortage(job, await client.nodes.list())
     except NodestateError:

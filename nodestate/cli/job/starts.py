@@ -53,9 +53,10 @@ async def _start(session: Session, client: Client, job: str) -> int:
 
 
 async def _register_unstopped(client: Client, found: Read[Job]) -> JobWritten:
-    """Register the job as it was read, with its file, unless it has changed since.
+    """Register the stopped job again with `Stop` cleared, together with its source file.
 
-    Reverting to the version before would undo what was changed while the job was stopped.
+    Raises `CommandError` if the job has changed since it was read. A revert to the previous version
+    would not do: it would undo changes that were made while the job was stopped.
     """
     job = found.value
     try:
@@ -74,7 +75,11 @@ async def _register_unstopped(client: Client, found: Read[Job]) -> JobWritten:
 
 
 async def _source_of(client: Client, job: Job) -> SubmissionSent | None:
-    """Return the job's file. If older servers stopped the job, the version before has it."""
+    """Return the source file that the stopped job was submitted as, if the servers have it.
+
+    If servers of an older release stopped the job, only the previous version has the source. That
+    source is used if the two versions differ in nothing but `Stop`.
+    """
     source = await _submission(client, job.id, job.version)
     if source is not None:
         return source

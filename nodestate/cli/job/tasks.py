@@ -1,4 +1,7 @@
-"""`alloc logs`, `fs`, `checks`, `restart`, `signal`: a node's agent, through any server."""
+"""The commands `alloc logs`, `fs`, `checks`, `restart` and `signal`.
+
+Each is answered by the agent on the allocation's node, and any server passes the request on.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -20,16 +23,16 @@ from nodestate.wire.work import Allocation
 TAIL_LINES: Final = 10
 TAIL_BYTES_MIN: Final = 4 << 10
 TAIL_BYTES_MAX: Final = 16 << 20
-"""How far back the last lines are looked for."""
+"""How far from the end of a file the last lines are searched for."""
 
 Source = Callable[..., AsyncGenerator[bytes, None]]
-"""`Tasks.logs` or `Tasks.read_file`, with the allocation and the task or path given."""
+"""`Tasks.logs` or `Tasks.read_file`, with the allocation and the task or path already bound."""
 
 
 async def last_lines(
     source: Source, count: int, bytes_max: int = TAIL_BYTES_MAX
 ) -> bytes:
-    """Return the last lines, as far as they are within the last `bytes_max` bytes."""
+    """Return the last `count` lines of a log or file, but at most its last `bytes_max` bytes."""
     window = TAIL_BYTES_MIN
     while True:
         end = b"".join([one async for one in source(offset=window, from_end=True)])
@@ -100,7 +103,7 @@ async def named_allocation(
 
 
 async def _newest_child(client: Client, job_id: str) -> str:
-    """Return the id of a parent's newest child; "" for a job that is no parent."""
+    """Return the id of the newest child of a periodic or parameterized job; "" for other jobs."""
     if not (await client.jobs.read(job_id)).is_parent:
         return ""
     children = await children_of(client, job_id)
@@ -113,7 +116,11 @@ async def _newest_child(client: Client, job_id: str) -> str:
 
 
 def task_of(allocation: Allocation, name: str, *, is_required: bool = False) -> str:
-    """Check a task's name; a required one defaults to the only task, or the job's namesake."""
+    """Return `name` after checking that the allocation has such a task.
+
+    If the name is empty and `is_required`, the default is the allocation's only task, or else the
+    task that has the job's id as its name.
+    """
     names = sorted(
         {*(allocation.task_states or ()), *(allocation.task_resources or ())}
     )
@@ -142,7 +149,7 @@ def _is_tail(session: Session) -> bool:
 
 
 async def _write(session: Session, source: Source) -> None:
-    """Write a log or a file, from where the flags say."""
+    """Print a log or a file, from the position that `-tail`, `-n` or `-c` selects."""
     args, is_tail = session.args, _is_tail(session)
     offset = args.c or 0
     if is_tail and args.c is None:
@@ -194,7 +201,7 @@ async def _logs(session: Session, client: Client, *words: _AndTask) -> None:
 
 
 async def _follow_both(session: Session, source: Source) -> None:
-    """Follow both logs from their ends, each to the stream of its name."""
+    """Follow the task's stdout and stderr from their ends, and copy them to ours."""
     try:
         async with asyncio.TaskGroup() as group:
             for stderr in (False, True):

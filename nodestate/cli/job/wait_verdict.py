@@ -1,6 +1,6 @@
-"""The verdict of `job wait` on what it has read: done, failed or waiting.
+"""Decides for `job wait` whether a job's version is done, has failed, or must be waited for.
 
-Nothing here reads from a server or a clock; `health` does that.
+Nothing here reads from a server or a clock; the module `health` does that.
 """
 
 from collections import Counter
@@ -28,15 +28,15 @@ from nodestate.wire.work import Allocation
 
 @dataclass(frozen=True)
 class Done:
-    """The version is healthy, or has done all its work."""
+    """The verdict that the job's version is healthy, or has completed all its work."""
 
     unjudged_starts: frozenset[int] = frozenset()
-    """The start times of tasks, in ns, that no healthy verdict has followed."""
+    """The start times, in ns, of tasks whose allocation has not been judged healthy since."""
 
 
 @dataclass(frozen=True)
 class Failed:
-    """The version can no longer become healthy, or finish its work."""
+    """The verdict that the job's version can no longer become healthy, or finish its work."""
 
     reason: str
     is_unplaced: bool = False
@@ -45,7 +45,10 @@ class Failed:
 
 @dataclass(frozen=True)
 class Waiting:
-    """The version may yet become healthy; `awaited` completes "Waiting for ..."."""
+    """The verdict that the job's version may yet become healthy, or finish its work.
+
+    `awaited` completes the sentence "Waiting for ...".
+    """
 
     awaited: str
     is_unplaced: bool = False
@@ -57,7 +60,7 @@ Verdict = Done | Failed | Waiting
 
 @dataclass
 class Observed:
-    """What one round of reads has found, in the order of the reads."""
+    """What one poll of `job wait` has read about a job, with the fields in the order of reading."""
 
     awaited_job: Job
     """The job as it was when the wait began."""
@@ -69,7 +72,7 @@ class Observed:
     failing_ids: set[str] = field(default_factory=set)
     """The allocations that have an unhealthy instance in the service registry."""
     checks: dict[str, list[CheckResult]] = field(default_factory=dict)
-    """The results of checks by allocation id; none if its agent was not asked, or is silent."""
+    """Check results by allocation id; missing or empty if the agent was not asked, or is silent."""
 
     @cached_property
     def is_settled(self) -> bool:
@@ -101,10 +104,11 @@ class Observed:
 
     @cached_property
     def current(self) -> list[Allocation]:
-        """Return the allocations of the job's current version that hold a place.
+        """Return the allocations that count as instances of the job's current version.
 
-        None has a replacement. Those that are told to stop count only in work that runs to
-        completion, where they may have done the work, or have left it undone for good.
+        Allocations that have a replacement are left out. Allocations that were told to stop count
+        only in jobs that run to completion, where they may have done the work, or left it undone
+        for good.
         """
         is_batch = self.job.type.runs_to_completion
         unreplaced = [
@@ -149,19 +153,19 @@ def _is_wanted(one: Allocation) -> bool:
 
 
 def _holds_place(one: Allocation, job: Job, wanted_names: set[str]) -> bool:
-    """Say whether batch work without a replacement is still one of the job's instances."""
+    """Say whether a batch allocation that has no replacement counts as an instance of the job."""
     if _is_wanted(one):
         return True
     reason = one.desired_description
     has_given_way = reason in (StopReason.RECONNECTED, StopReason.DRAIN_CANCELLED)
     if has_given_way or one.name in wanted_names:
-        return False  # another copy has the place, and a killed copy is `complete` too
+        return False  # another copy counts instead, and a killed copy is `complete` too
     group = job.group(one.task_group)
     number = one.name.rpartition("[")[2].removesuffix("]")
     if group is None or not number.isdecimal() or int(number) < group.count:
         return True
-    # A number beyond the count gets no replacement: a lower number runs again, unless the work
-    # was finished before a move or a loss.
+    # An allocation whose number is beyond the group's count gets no replacement: a lower number
+    # runs again instead, unless the work was finished before the allocation was moved or lost.
     return one.client_status == COMPLETE and reason != StopReason.NOT_NEEDED
 
 
@@ -278,11 +282,11 @@ def _judge_placement(observed: Observed) -> Failed | Waiting | None:
         return Waiting(f"the deployment: {active.status_description}")
     instances = observed.current
     if job.type is JobType.BATCH:
-        # Two copies that have both finished one number do not make up for another number.
+        # Count each name once: two finished copies of one instance do not replace a missing one.
         instances = list({one.name: one for one in instances}.values())
     counts = Counter(one.task_group for one in instances)
     is_short = any(counts[group.name] < group.count for group in job.task_groups)
-    # Only the scheduler knows on how many nodes a job for every node is to run.
+    # Only the scheduler knows on how many nodes a system or sysbatch job should run.
     may_be_short = job.type.runs_on_every_node and not observed.is_settled
     if not (active or is_short or may_be_short):
         return None

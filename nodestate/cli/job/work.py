@@ -1,4 +1,8 @@
-"""`alloc` and `eval`: what runs where, and why."""
+"""The `alloc` and `eval` commands that show what runs where and why, or stop and start it.
+
+This module also has what other commands share: the tables of allocations and evaluations, the texts
+of placement failures, and the monitor that follows an evaluation.
+"""
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -97,7 +101,7 @@ def allocation_table(
 
 
 def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
-    """Order allocations as Nomad's client does; those of one plan by name."""
+    """Sort allocations newest first, as Nomad's client does, and those of one plan by name."""
     return sorted(
         allocations, key=lambda each: (-each.create_index, -each.create_time, each.name)
     )
@@ -131,7 +135,7 @@ async def failure_report(
     *,
     indent: str = "",
 ) -> str:
-    """Return `failure_lines`, with what the list of nodes adds to them."""
+    """Return `failure_lines` as one text. If a group had no node to try, add the reason why."""
     shortage = await node_shortage(client, job) if has_no_nodes(failed) else ""
     return "\n".join(indent + line for line in failure_lines(failed, job, shortage))
 
@@ -139,7 +143,10 @@ async def failure_report(
 async def _report_failures(
     client: Client, evaluation: Evaluation, *, indent: str = ""
 ) -> str:
-    """Return `failure_report` of an evaluation; its job is read only where that helps."""
+    """Return the `failure_report` of an evaluation.
+
+    The job is read only if the report needs it, to explain a lack of nodes or of drivers.
+    """
     failed, job = evaluation.failed_tg_allocs or {}, None
     if has_no_nodes(failed) or any(
         MISSING_DRIVERS in (one.constraint_filtered or ()) for one in failed.values()
@@ -159,7 +166,10 @@ async def _job_of(client: Client, evaluation: Evaluation) -> Job | None:
 def _reasons(
     metric: AllocMetric, group: TaskGroup | None, shortage: str
 ) -> Iterator[str]:
-    """Yield the lines in Nomad's words, even "1 nodes": people search for them."""
+    """Yield the reasons why a group could not be placed.
+
+    The wording is Nomad's, even "1 nodes", because people search for these messages.
+    """
     if metric.nodes_evaluated == 0:
         yield "No nodes were eligible for evaluation"
         if shortage:
@@ -226,7 +236,7 @@ MONITOR_FLAGS: Final = [
     switch("detach", "do not wait: write the evaluation's id"),
     switch("verbose", "full ids"),
 ]
-"""For a command that makes an evaluation and follows it."""
+"""The flags of a command that creates an evaluation and follows it."""
 
 
 async def follow(session: Session, client: Client, evaluation_id: str) -> int:
@@ -247,7 +257,8 @@ async def follow_evaluations(
         evaluation_id = evaluation.next_eval
         if not evaluation_id:
             return code, evaluation
-        # Not counted: a system job's rolling update can take one per node.
+        # Rolling updates do not count toward the limit: a system job's can take one evaluation per
+        # node.
         count += evaluation.triggered_by != Trigger.ROLLING_UPDATE
         wait = format_duration(evaluation.wait) if evaluation.wait else ""
         text = f'Monitoring next evaluation "{_short_id(session, evaluation_id)}"'
@@ -258,7 +269,7 @@ async def follow_evaluations(
 async def _follow_evaluation(
     session: Session, client: Client, evaluation_id: str
 ) -> Evaluation:
-    """Report one evaluation until it is over; one that is blocked may wait for long."""
+    """Print an evaluation's progress until it has ended, which may take long if it is blocked."""
     console = session.console
     console.output(f'==> Monitoring evaluation "{_short_id(session, evaluation_id)}"')
     known, index = _Reported(), 0
@@ -283,7 +294,10 @@ async def _follow_evaluation(
 async def _warn_of_idle_system_job(
     session: Session, client: Client, evaluation: Evaluation
 ) -> None:
-    """Say so if a job for every node has none: the scheduler counts that as no failure."""
+    """Warn if a newly registered system or sysbatch job has no node to run on.
+
+    The scheduler does not count that as a placement failure.
+    """
     is_new = evaluation.triggered_by == Trigger.JOB_REGISTER
     if (
         is_new
@@ -340,7 +354,7 @@ def _allocation_change(
 
 
 def _report_result(session: Session, evaluation: Evaluation, failures: str) -> int:
-    """Say how it ended; return the exit code."""
+    """Print how the evaluation has ended, and return the exit code."""
     console = session.console
     text = f'==> Evaluation "{_short_id(session, evaluation.id)}" '
     text += f'finished with status "{evaluation.status}"'
@@ -379,7 +393,7 @@ _READING: Final = "Error querying allocation"
 _LISTING: Final = "Error querying allocations"
 _MIB: Final = 1 << 20
 CHECKS_S_MAX: Final = 2.0
-"""How long the status waits for the agent's checks; the node may be what is broken."""
+"""How long a status command waits for an agent's check results; the node itself may be broken."""
 
 
 @command(
@@ -580,7 +594,7 @@ def addresses_of(
     """Return the label and address of each port of the group, and of these tasks."""
     resources = allocation.allocated_resources or AllocatedResources()
     shared = resources.shared
-    # An allocation that is read alone repeats its tasks' ports among the shared ones.
+    # When a single allocation is read, its shared ports include the ports of its tasks.
     of_tasks = {
         (port.label, network.ip, port.value)
         for task in resources.tasks.values()
