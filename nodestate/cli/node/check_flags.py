@@ -1,4 +1,4 @@
-"""The flags of `node agent` for the checks of the machine."""
+"""The flags of `node agent` that configure its health checks of the machine."""
 
 import re
 from pathlib import Path
@@ -20,7 +20,10 @@ from nodestate.model.conditions import NAME_RULE, is_condition_name
 from nodestate.model.text import NANOSECONDS, excerpt, parse_duration_ns
 
 CHECKS_MAX: Final = 20
-"""Leaves room among a node's conditions for the servers' and those of other tools."""
+"""The most checks of one agent.
+
+Each check is one of the node's conditions, and the servers and other tools need room for theirs.
+"""
 COUNT_MAX: Final = 1000
 DURATION_S_MIN: Final = 0.1
 OFF: Final = "off"
@@ -57,7 +60,10 @@ CHECK_FLAGS: Final = [
 
 
 def read_checks(session: Session) -> dict[str, NodeCheck]:
-    """Return the checks by their conditions' names. No error quotes a command."""
+    """Return the built-in and configured checks, keyed by the name of the condition each sets.
+
+    No error message quotes a check's command.
+    """
     args = session.args
     if not 0 <= args.memory_pressure_max <= 100:
         raise session.refuse("-memory-pressure-max is a percentage, from 0 to 100")

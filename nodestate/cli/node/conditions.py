@@ -99,12 +99,15 @@ async def _clear(session: Session, client: Client, node: str, condition: str) ->
 
 
 async def _find(session: Session, client: Client, named: str) -> Node:
-    """Read a whole id without listing nodes, which a node's own secret may not."""
+    """Find the node that the user named.
+
+    A full id is read directly, because a node's own secret is not allowed to list nodes.
+    """
     if len(named) == ID_LENGTH and len(typed_digits(named) or "") == KEY_LENGTH:
         try:
             return await client.nodes.read(named)
         except ResponseError as error:
-            if error.status != HTTPStatus.NOT_FOUND:  # it may be a name
+            if error.status != HTTPStatus.NOT_FOUND:  # after a 404, try it as a name
                 raise
     return (await find_node(session, client, named)).value
 

@@ -1,4 +1,4 @@
-"""`-device`, of simulated nodes and of our agent."""
+"""The flag `-device`, which `simulate-agents` and `node agent` share."""
 
 from typing import Final
 

@@ -18,7 +18,7 @@ from nodestate.wire.work import Allocation
 def show_devices(
     session: Session, node: Node, allocations: Iterable[Allocation]
 ) -> None:
-    """Write each instance with its health and its allocations, if the node has any."""
+    """Print a node's device instances, if any, with their health and the allocations using them."""
     devices = node.node_resources.devices if node.node_resources else None
     if not devices:
         return

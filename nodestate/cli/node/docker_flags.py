@@ -32,7 +32,10 @@ from nodestate.model.text import parse_duration_ns
 
 INFRA_IMAGE: Final = "registry.k8s.io/pause:3.10"
 LISTED_MAX: Final = 8
-"""For each of `_LISTS`, so that a node has no more than `FEATURES_MAX` features."""
+"""The most values that each flag in `_LISTS` takes.
+
+Each value becomes a feature of the node, and a node may have at most `FEATURES_MAX` features.
+"""
 
 _NAME: Final = r"\w[\w./:-]{0,99}"
 _LISTS: Final = {
@@ -40,7 +43,10 @@ _LISTS: Final = {
     "log-drivers": (LOG_DRIVER, "names", _NAME),
     "runtimes": (RUNTIME, "names", _NAME),
 }
-"""By the end of a flag's name: the beginning of its features, and what it lists."""
+"""The `-docker-allow-…` flags that take a list, keyed by the end of the flag's name.
+
+Each has the prefix of the features that it adds, a noun for its values, and their pattern.
+"""
 
 
 VOLUME_SILENCE_S: Final = 2.0
@@ -139,7 +145,10 @@ def _listed_consents(session: Session) -> Iterator[str]:
 
 
 def _exists(session: Session, name: str, path: str) -> bool:
-    """Look for a host volume, and say so if that hangs, as on a mount whose server is gone."""
+    """Say whether a host volume's path exists.
+
+    If the check hangs, as on a mount whose file server is gone, a message tells the user so.
+    """
     text = (
         f'Waiting for -host-volume {name}: "{path}" does not answer; is its mount hung?'
     )

@@ -55,7 +55,7 @@ _PLANNING: Final = "Error querying what a drain would do"
 async def show_plan(
     session: Session, client: Client, node: Node, spec: DrainSpec
 ) -> bool:
-    """Show one node's drain; return whether all of its work is known to find room."""
+    """Print what draining one node would do; return whether all its work is known to find room."""
     with failing(_PLANNING):
         read = await client.nodes.drain_view(node.id, spec, room=True).answer()
     console, preview = session.console, read.value.preview
@@ -201,7 +201,10 @@ async def monitor_only(
 
 
 async def monitor(session: Session, client: Client, node_id: str, index: int) -> None:
-    """Return when the drain is over and the allocations have stopped; a cancel raises."""
+    """Print a drain's progress until it is over and the allocations have stopped.
+
+    Raises `CommandError` if the drain is cancelled.
+    """
     try:
         async with asyncio.TaskGroup() as group:
             group.create_task(_watch_node(session, client, node_id, index))
@@ -274,8 +277,9 @@ async def _watch_progress(
 ) -> bool:
     """Print what the drain is waiting for whenever that changes.
 
-    Also wait for the work that the token may not read, which only this view counts; false if
-    some of it stays. Ends on a refusal, because Nomad's servers lack this endpoint.
+    Also wait for allocations that the token may not read, which only the drain view counts. Return
+    false if some of those stay on the node. Return true at once if the request is refused, because
+    Nomad's servers lack this endpoint.
     """
     said: dict[str, str] = {}
     query = Query(index=max(index - 1, 0), stale=True)
@@ -415,7 +419,8 @@ async def _toggle(client: Client, choice: NodeChoice, spec: DrainSpec | None) ->
     session, args = choice.session, choice.session.args
     reason = _reason_given(session)
     if spec is not None and len(choice.nodes) > 1:
-        # Or the work of the first node would move to the last, and then move again.
+        # Make all nodes ineligible first. Otherwise allocations could move from the first node to
+        # the last, and then have to move again.
         for node in choice.nodes:
             if node.scheduling_eligibility == ELIGIBLE:
                 with failing(f'Error closing node "{node.id}" before the drains'):
@@ -506,13 +511,13 @@ def _deadline_ns(session: Session) -> int:
 
 
 def _reason_given(session: Session) -> str:
-    """Return `-m`, unless it is too long for a reason; the drain's meta still has it."""
+    """Return `-m` as the write's reason, or "" if it is too long; the drain's metadata keeps it."""
     text: str = session.args.m or ""
     return text if len(text) <= REASON_CHARACTERS_MAX else ""
 
 
 def _meta(session: Session, node: Node) -> dict[str, str]:
-    """Return the drain's metadata. Cancelling keeps the metadata of the start."""
+    """Return the drain's metadata. A cancelled drain keeps the metadata it was started with."""
     args = session.args
     meta: dict[str, str] = {}
     if args.disable and node.last_drain is not None:

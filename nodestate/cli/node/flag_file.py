@@ -1,6 +1,6 @@
-"""`-config`: a command's flags in a TOML file, whose keys follow from the declared flags.
+"""`-config`: read a command's flags from a TOML file, whose keys are the flags' names.
 
-A value may be a token, so no error here quotes one.
+A value may be a token, so no error here quotes a value.
 """
 
 import difflib
@@ -24,7 +24,7 @@ _EXPECTED: Final[dict[object, str]] = {
 
 
 def _read(flags: Flags, name: str) -> list[str]:
-    """Return the flags that a file stands for; raises `UsageError`."""
+    """Return the command-line words that the TOML file `name` stands for; raises `UsageError`."""
     path = Path(name)
     try:
         table = tomllib.loads(read_text(path, may_be_empty=True))
@@ -84,7 +84,10 @@ def _unknown(key: str, flags: list[str]) -> str:
 
 
 def _misplaced(value: object, flags: list[str]) -> str:
-    """Point out a key that was written below a table's heading, and so belongs to it."""
+    """Return a hint if the table `value` has a key that is named like a flag, and otherwise "".
+
+    In TOML, a key that is written below a `[heading]` belongs to that table, not to the top level.
+    """
     for key in value if isinstance(value, dict) else ():
         if key.replace("_", "-") in flags:
             return f"; if {key} is the flag, move it above the first [heading]"

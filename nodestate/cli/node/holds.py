@@ -1,4 +1,7 @@
-"""`node hold add`, `release` and `list`: who keeps a node closed, why, and until when."""
+"""The commands `node hold add`, `release` and `list`.
+
+A hold keeps a node ineligible for new allocations, and records who wants that, why, and until when.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -51,7 +54,7 @@ def _row(hold: Hold) -> list[str]:
 
 
 def drain_of(hold: Hold) -> DrainSpec | None:
-    """Return what a hold has to ask for again, for its drain to go on."""
+    """Return the drain to send when a hold is written again, so that its drain continues."""
     if hold.drain is None:
         return None
     return DrainSpec(
@@ -115,7 +118,7 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
         choice.confirm("hold", "Canceling hold")
 
     def hold(node: Node, drain: DrainSpec | None) -> Awaitable[NodeWritten]:
-        # The request replaces the hold: one that is prolonged must not lose its drain.
+        # The request replaces the whole hold, so repeat its drain when the hold is only extended.
         known = hold_of(node, owner) or Hold()
         return client.nodes.hold(
             node.id,
@@ -132,7 +135,8 @@ async def _add(session: Session, client: Client, *nodes: NodeName) -> None:
             await require_order(client.nodes, choice.nodes[0].id, drain)
         await warn_of_room(client, choice, drain)
     if drain is not None and len(choice.nodes) > 1:
-        # Or the work of the first node would move to the last, and then move again.
+        # Hold all nodes before any is drained. Otherwise allocations could move from the first node
+        # to the last, and then have to move again.
         for node in choice.nodes:
             if node.scheduling_eligibility == ELIGIBLE:
                 with failing(f'Error closing node "{node.id}" before the drains'):
@@ -146,7 +150,7 @@ async def _write(
     doing: str,
     write: Callable[[Node], Awaitable[NodeWritten]],
 ) -> None:
-    """Write to each node, and say who holds it then."""
+    """Call `write` for each chosen node, and print who holds the node afterwards."""
     session = choice.session
 
     async def write_and_tell(node: Node) -> NodeWritten:
@@ -203,7 +207,7 @@ async def _release(session: Session, client: Client, *nodes: NodeName) -> None:
 
 
 def _standing(node: Node) -> str:
-    """Say whether the node is open, and if not, who keeps it closed."""
+    """Return a sentence that says whether the node is eligible, and if not, why."""
     if node.holds:
         return f'Node "{node.id}" is held by {"; ".join(map(hold_text, node.holds))}'
     if node.scheduling_eligibility == ELIGIBLE:

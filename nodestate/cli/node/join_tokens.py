@@ -95,7 +95,7 @@ async def _list(session: Session, client: Client) -> None:
 async def _delete(session: Session, client: Client, id_: str) -> None:
     """Delete a join token; its nodes stay."""
     if not re.fullmatch(f"[0-9a-f]{{{2 * ID_BYTES}}}", id_):
-        # It may be the token itself, which belongs in no URL and no error.
+        # The argument may be the secret token itself, which must not appear in a URL or an error.
         raise session.refuse(
             "This is no ID of a join token: 'nodestate node join-token list' shows them"
         )

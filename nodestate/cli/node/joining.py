@@ -1,8 +1,8 @@
-"""How `node agent` comes to trust its servers by a join token.
+"""Reads the join token of `node agent`, and uses it to establish trust in the servers.
 
-The CA is fetched from a server that is not verified yet, so that request carries no secret.
-Only a certificate with the token's fingerprint is kept, and every later request is verified
-against it alone.
+The token has the fingerprint of the cluster's CA. The CA is fetched from a server that is not
+verified yet, so that request carries no secret. The certificate is kept only if it has that
+fingerprint, and every later request is verified against this certificate alone.
 """
 
 import argparse
@@ -41,7 +41,8 @@ def read_join_token(session: Session) -> JoinText | None:
     args = session.args
     if args.join is not None and args.join_file is not None:
         raise session.refuse("-join and -join-file are mutually exclusive")
-    # An error would show the file's name, and an ACL token goes to an unpinned server.
+    # Refuse a join token in the wrong place. As -join-file it would be printed in an error, and as
+    # the ACL token it would be sent to a server that was not checked against its fingerprint.
     for misplaced in (args.join_file or "", session.setting("token", "TOKEN")):
         if is_join_text(misplaced):
             raise session.refuse(
@@ -49,7 +50,8 @@ def read_join_token(session: Session) -> JoinText | None:
             )
     text = args.join
     if args.join_file is not None:
-        # A node needs no token after its first start, and has its tasks to look after.
+        # On a restart the file may be missing or empty: the node needs no token after its first
+        # start, and the agent must get back to its tasks.
         is_restart = os.path.exists(Path(args.data_dir, "node.json"))  # noqa: PTH110  never raises
         try:
             content = session.read_bytes(args.join_file, TOKEN_BYTES_MAX)
@@ -76,9 +78,11 @@ def read_join_token(session: Session) -> JoinText | None:
 
 
 def renewed_secret(session: Session, first: JoinText | None) -> Callable[[], str]:
-    """Return a function for the join secret: `first`'s, until a file has another token.
+    """Return a function that gives the current join secret, or "" if there is none.
 
-    `session` is that of `trusting`. A token with a fingerprint goes only to verified servers.
+    The secret is that of `first`, the token from the agent's start, until `-config` or `-join-file`
+    holds a different token. A new token with a fingerprint is used only if all servers are verified
+    by TLS. `session` must be the one that `trusting` returned.
     """
     at_start = _token_in_files(session.args)
     is_verified = (
@@ -103,7 +107,10 @@ def renewed_secret(session: Session, first: JoinText | None) -> Callable[[], str
 
 
 def _token_in_files(args: argparse.Namespace) -> JoinText | None:
-    """Read `-config` and `-join-file` again, unless they are pipes, gone or half written."""
+    """Read the join token from the files of `-config` and `-join-file` again.
+
+    Return `None` if they give no valid token, as when they are pipes, missing or half written.
+    """
     join, file = "", args.join_file
     try:
         if args.config and Path(args.config).is_file():
@@ -118,9 +125,12 @@ def _token_in_files(args: argparse.Namespace) -> JoinText | None:
 
 
 async def trusting(session: Session, token: JoinText | None, data: Path) -> Session:
-    """Return the session with the CA that the agent is to trust; this waits for a server.
+    """Return the session, set up with the CA that the agent is to trust.
 
-    A token's fingerprint counts first, then the CA that flags name, then the kept one.
+    The first choice is the CA with the token's fingerprint. It is fetched and saved in the
+    directory `data` unless it is there already, and fetching waits until a server answers. The
+    second choice is the CA that flags or environment name, and the third is a CA that was saved
+    earlier.
     """
     path = data / CA_FILE
     if token is not None and token.fingerprint:
@@ -170,7 +180,10 @@ async def _fetch_authority(session: Session, fingerprint: str) -> str:
 
 
 def _with(session: Session, **flags: object) -> Session:
-    """Set flags, and drop the variables that would stand in for the empty ones."""
+    """Return a copy of the session with these flags set, and their environment variables removed.
+
+    Otherwise a flag that is set to an empty value would fall back to its variable.
+    """
     dropped = {
         f"{prefix}_{CLIENT_VARIABLES[flag]}"
         for prefix in ("NODESTATE", "NOMAD")

@@ -20,7 +20,11 @@ _NODE_FLAG: Final = Flag(
 
 
 def _use_own_server(session: Session) -> None:
-    """Take no token from the agent: a node's secret has no right to metadata."""
+    """Without `-node-id`, find this machine's node, and its servers if no address is given.
+
+    Unlike `-self`, this does not use the node's secret as the token: it gives no access to
+    metadata.
+    """
     if session.args.node_id is None:
         use_cards(session)
 

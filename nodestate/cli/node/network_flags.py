@@ -21,7 +21,10 @@ NETWORK_FLAGS: Final = (
 
 _DEFAULT_PORTS: Final = {"dns": 53, "consul-api": 8500}
 _INTERFACE: Final = re.compile(r"(?![0-9.]+\Z)[^\s/:,]+(:[\w.-]+)?")
-"""Matches no address, which would pass for an interface that is not up yet."""
+"""Matches an interface's name, but no IP address.
+
+An address would otherwise be taken for an interface that is not up yet.
+"""
 
 
 def read_host_networks(session: Session) -> tuple[HostNetwork, ...]:
@@ -61,7 +64,7 @@ def check_ports(session: Session) -> None:
         read_listener(session, "dns")
     if args.consul_api:
         read_listener(session, "consul-api")
-    # Servers would reserve nothing at all for a text with one bad part.
+    # Check every part: if one part is invalid, the servers would reserve no port at all.
     for part in args.reserved_ports.split(",") if args.reserved_ports else ():
         if not parse_ports(part):
             raise session.refuse(

@@ -164,15 +164,18 @@ async def _node_agent(session: Session) -> None:
                 listening = api.listening(*read_listener(session, "consul-api"))
                 await opened.enter_async_context(listening)
             await announce(trusted.result(), directory.node_id, agent.links, opened)
-            leave = agent.is_leaving.set  # `node uninstall` asks for it
+            leave = agent.is_leaving.set  # `node uninstall` sends SIGUSR2
             asyncio.get_running_loop().add_signal_handler(signal.SIGUSR2, leave)
-            # A late import must not write to a frozen disk.
+            # A module that is imported later must not write a .pyc file: the disk may be frozen.
             sys.dont_write_bytecode = True
             await agent.run(told_to_stop)
 
 
 def read_spec(session: Session) -> HostSpec:
-    """Check the flags, and change nothing: `node install` calls this too."""
+    """Check the flags, and return the node's settings.
+
+    This must have no side effects, because `node install` calls it too.
+    """
     args = session.args
     if not args.data_dir:
         raise session.refuse("-data-dir is required: it keeps the node's identity")
@@ -218,7 +221,7 @@ def read_spec(session: Session) -> HostSpec:
 
 
 class _Links:
-    """One link for each server, open until the agent ends."""
+    """Opens the agent's HTTP links to servers on demand, and keeps them until the agent ends."""
 
     def __init__(
         self, session: Session, token: JoinText | None, opened: AsyncExitStack
@@ -230,11 +233,15 @@ class _Links:
         self._links: dict[tuple[str, str], HttpLink] = {}
 
     async def to(self, address: str, cluster_id: str = "") -> HttpLink:
-        """Raise `ConfigError` for a bad address, or if a file for TLS cannot be read."""
+        """Return the link for this address and cluster id, and open it on first use.
+
+        Raises `ConfigError` for a bad address, or if a file for TLS cannot be read.
+        """
         if (address, cluster_id) not in self._links:
             try:
                 session = self._session.with_args(address=address)
-                # The CA may be in the data directory.
+                # Create the client on a thread: it reads the CA, which may be on the data
+                # directory's disk.
                 client = await READERS.run(session.client, cluster_id)
             except CommandError as error:
                 raise ConfigError(str(error)) from error

@@ -25,7 +25,10 @@ CHOICE_FLAGS: Final = [
 
 
 def check_choice(session: Session, names: Sequence[str], missing: str) -> None:
-    """Refuse unless nodes are chosen in exactly one way; an empty filter chooses none."""
+    """Refuse the command unless it chooses nodes in exactly one way: names, `-filter` or `-self`.
+
+    An empty filter counts as not given. `missing` is the error's text if no node is chosen.
+    """
     args = session.args
     is_self = getattr(args, "self", False)
     if args.filter and (names or is_self):
@@ -37,7 +40,10 @@ def check_choice(session: Session, names: Sequence[str], missing: str) -> None:
 
 
 class NodeChoice(msgspec.Struct, frozen=True):
-    """The chosen nodes, each once; `names` is what was typed for them."""
+    """The nodes that a command acts on, without duplicates, and the steps to confirm and write.
+
+    `names` is what the user typed to name the nodes; it is empty with `-filter`.
+    """
 
     session: Session
     reads: Sequence[Read[Node]]
@@ -49,11 +55,17 @@ class NodeChoice(msgspec.Struct, frozen=True):
 
     @property
     def is_single(self) -> bool:
-        """Say whether one node was named; a filter's output has one form for any number."""
+        """Say whether exactly one node was named.
+
+        This is false for a filter with one match, so a filter's output always has the same form.
+        """
         return len(self.names) == 1
 
     def confirm(self, doing: str, cancelled: str) -> None:
-        """Ask unless each node was named by its whole id; raises `DeclinedError`."""
+        """Ask the user to confirm, unless `-yes` is given or each node was named by its full id.
+
+        Raises `DeclinedError` if the user declines.
+        """
         session, nodes = self.session, self.nodes
         typed = {searchable(name).lower() for name in self.names}
         if session.args.yes or typed == {node.id.lower() for node in nodes}:

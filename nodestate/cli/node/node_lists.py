@@ -1,4 +1,4 @@
-"""`node status -fields` and `-out`: the nodes as a table, a CSV file or an inventory of Ansible."""
+"""`node status -fields` and `-out`: export the nodes as a table, CSV or an Ansible inventory."""
 
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Final
@@ -21,7 +21,7 @@ from nodestate.inventory.exports import (
 from nodestate.inventory.machines import ADDRESS, DATACENTER, NAME
 
 PAGE_NODES: Final = 5000
-"""Few enough for a busy server to answer within a request's time limit."""
+"""Nodes per page: few enough for a busy server to answer within a request's time limit."""
 _TABLE_FIELDS: Final = (NAME, ADDRESS, DATACENTER, "SchedulingEligibility", "Status")
 _OF_OTHER_LISTS: Final = (
     "json",

@@ -98,7 +98,7 @@ async def _status(session: Session, client: Client, node: str | None = None) -> 
     if node is None and not session.args.self:
         if not session.args.watch:
             return await _list_nodes(session, client)
-        # One node is enough: the index covers the whole table.
+        # A page of one node is enough to wait on: its index covers the whole table.
         waits = [next_index(partial(client.nodes.list, per_page=1))]
         if session.args.allocs:
             waits.append(next_index(client.allocations.list))

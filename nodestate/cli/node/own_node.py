@@ -1,7 +1,8 @@
-"""How `-self` finds the node of nodestate's agent: by a card, which holds no secret.
+"""Finds this machine's node for `-self`, if nodestate's own agent runs it.
 
-A running agent hands its card out at an abstract socket, which any user finds without the
-data directory. A copy in that directory serves when the agent is stopped.
+The agent publishes a *card*: its node's id, its servers and their CA, but no secret. A running
+agent serves the card on an abstract Unix socket, which any user can find without knowing the data
+directory. A copy in that directory is used when the agent is stopped.
 """
 
 import asyncio
@@ -48,7 +49,11 @@ class _Card(msgspec.Struct, frozen=True):
 async def announce(
     session: Session, node_id: str, links: Sequence["HttpLink"], opened: AsyncExitStack
 ) -> None:
-    """Hand the card out until `opened` ends; `links` may change meanwhile."""
+    """Publish the agent's card, in its data directory and on a socket, until `opened` is closed.
+
+    The card tells `-self` the node's id and its servers. `links` may change meanwhile: the socket
+    always answers with the current addresses. The file stays after the socket is closed.
+    """
     folder = os.path.realpath(session.args.data_dir)  # noqa: ASYNC240  once, at the start
     ca_der = b""
     if session.setting("ca_cert", "CACERT") and links[0].address.startswith("https:"):
@@ -71,7 +76,11 @@ async def announce(
 
 
 def use_own_node(session: Session) -> None:
-    """With `-self`, note this machine's nodes, and fill in a missing server and token."""
+    """With `-self`, find this machine's nodes, and record them in `session.args`.
+
+    If no address is given, use the agent's servers. If no token is given, use the node's secret
+    where that is possible and safe.
+    """
     if not session.args.self:
         return
     cards = use_cards(session, session.args.data_dir)
@@ -80,7 +89,12 @@ def use_own_node(session: Session) -> None:
 
 
 def use_cards(session: Session, folder: str | None = None) -> list[_Card]:
-    """Note this machine's nodes, and fill in a missing server; return the trusted cards."""
+    """Read the cards that this machine's agents publish, and return the trusted ones.
+
+    The ids of their nodes are recorded in `session.args`, and so are the first trusted card's CA
+    and, if no address is given, its servers. With `folder`, only the card in that data directory is
+    read.
+    """
     args = session.args
     if node_id := session.environment.get(TEST_NODE_VARIABLE):
         # A tool under test must never find a real agent of this machine, or its servers.
@@ -111,9 +125,13 @@ def use_cards(session: Session, folder: str | None = None) -> list[_Card]:
 
 
 def _use_secret(session: Session, card: _Card) -> str:
-    """Make the node's secret the token if it is fit for that; return the hint for a 403."""
+    """Use the node's secret as the token, if it allows this command and can be sent safely.
+
+    Either way, return the hint to show if the server answers 403.
+    """
     args = session.args
-    # Without a token these may yet be allowed, by the policy `anonymous`.
+    # The node's secret does not allow these requests. Sent without a token, they may still be
+    # allowed by the policy `anonymous`.
     is_beyond = any(map(vars(args).get, ("disable", "plan", "at", "at_index")))
     if is_beyond or session.command == "node eligibility":
         return "a node's secret may only start its drain, and show it as it is now"
@@ -133,7 +151,10 @@ def _use_secret(session: Session, card: _Card) -> str:
 
 
 def _trusted_users() -> set[int]:
-    """Any task can pose as an agent, and a card says where the caller's token goes."""
+    """Return the ids of the users whose cards are trusted: root and the current user.
+
+    Any task could pose as an agent, and a card names the servers that get the caller's token.
+    """
     return {0, os.geteuid()}
 
 

@@ -1,4 +1,7 @@
-"""A drain's work as text: where it would go, what finds no room, what is missing afterwards."""
+"""Formats drain previews: where allocations would move, and which would find no room.
+
+It also describes moved allocations that do not serve again yet.
+"""
 
 import asyncio
 from collections import Counter
@@ -26,7 +29,10 @@ HIDDEN_JOB: Final = "a job that this token may not read"
 
 
 def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
-    """Return a table of the allocations, and a verdict; `names` has the nodes' by id."""
+    """Return a table of what would happen to each allocation, followed by a verdict.
+
+    `names` maps node ids to node names.
+    """
     prospects = sorted(preview.allocations, key=lambda one: one.fate != _NO_ROOM)
     if not prospects:
         return "No allocation has to move."
@@ -48,7 +54,10 @@ def preview_text(preview: PreviewShown, names: Mapping[str, str]) -> str:
 
 
 def gaps(preview: PreviewShown) -> Iterator[str]:
-    """Yield a line for each group, the worst first: who would notice, and what helps."""
+    """Yield a line for each task group on how its service would be interrupted, with any advice.
+
+    The worst cases come first.
+    """
     for one in preview.groups[:ROWS_MAX]:
         gap = {
             "outage": "Outage",
@@ -65,7 +74,10 @@ def gaps(preview: PreviewShown) -> Iterator[str]:
 def data_left(
     prospects: Iterable[ProspectShown], names: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield a line for each allocation whose data stays on its node; `names` has the nodes'."""
+    """Yield a line for each allocation whose data would stay behind on its node.
+
+    `names` maps node ids to node names.
+    """
     leaving = {one.id: one for one in prospects if one.left_behind}
     for one in list(leaving.values())[:ROWS_MAX]:
         node = names.get(one.node_id) or short_id(one.node_id, verbose=False)
@@ -76,7 +88,7 @@ def data_left(
 
 
 def hidden_data(preview: PreviewShown) -> Iterator[str]:
-    """Yield a warning if the server has not told the caller of some job's data."""
+    """Yield a warning if the token may not read some job, which may then leave data unnoticed."""
     if any(not one.job_id for one in preview.groups):
         yield f"Data may be left behind by {HIDDEN_JOB}."
 
@@ -100,7 +112,7 @@ def _fate_text(one: ProspectShown) -> str:
 
 
 def lacks(preview: PreviewShown) -> Iterator[str]:
-    """Yield a line for each group that would find no room, and one if the rest is unknown."""
+    """Yield a line for each group that would find no room, and one if the preview is incomplete."""
     counts = Counter(
         (_qualified(one.job_id, one), one.task_group, one.reason, one.ruled_out)
         for one in preview.allocations
@@ -131,7 +143,7 @@ _LACKS: Final = {
 
 
 def missing_text(missing: Sequence[MissingShown], noun: str = "") -> str:
-    """Say in one line which moved work does not serve, and why; failures come first."""
+    """Return one line on which moved allocations do not serve yet, and why; failures come first."""
     texts = []
     for one in sorted(missing, key=lambda one: not one.cause)[:MISSING_SHOWN_MAX]:
         text = f"{noun} {_qualified(one.name, one)}".strip()
@@ -146,11 +158,14 @@ def missing_text(missing: Sequence[MissingShown], noun: str = "") -> str:
 
 
 PREVIEW_WAIT_S: Final = 5.0
-"""How long a drain is put off for the sake of a warning."""
+"""How long a drain is delayed at most to get the preview for `warn_of_room`."""
 
 
 async def warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
-    """Warn of work that would find no room; without a preview the drain goes on."""
+    """Warn of allocations that the drain would find no room for.
+
+    If there is no preview, nothing is raised, so that the drain can go ahead.
+    """
     lines = [NO_PREVIEW]
     try:
         async with asyncio.timeout(PREVIEW_WAIT_S):

@@ -13,9 +13,9 @@ _FORM: Final = 'expected: node_rule "name" { condition = "disk" … }'
 
 
 def read_rule(session: Session, path: str) -> tuple[str, Sent]:
-    """Return the name and the JSON of the rule in a file; servers validate it.
+    """Return the name and the JSON of the rule in a file; the servers validate the rule.
 
-    The name is that of `-name`, else the one in the file, else the file's own.
+    The name is taken from `-name`, else from the file's content, else from the file's name.
     """
     sent: Sent = read_specification(session, path, dict, _rule)
     of_file = "" if path == STANDARD_INPUT else PurePath(path).name.partition(".")[0]

@@ -1,4 +1,4 @@
-"""`simulate-agents`: many simulated nodes in one process."""
+"""`simulate-agents`: run many simulated nodes in one process."""
 
 import argparse
 import asyncio
@@ -51,11 +51,11 @@ _TELLING_FIELDS: Final = (
     *("Attributes.nodestate.version", "Attributes.nomad.advertise.address"),
     f"Attributes.{ADOPTED}",
 )
-"""What tells a real node in the simulator's pool."""
+"""The fields that are needed to recognize a real node in the simulator's pool."""
 
 
 def _duration(text: str) -> int:
-    """Return nanoseconds, 0 or more."""
+    """Parse a flag's duration into nanoseconds; a negative duration is refused."""
     try:
         duration_ns = parse_duration_ns(text)
     except ValueError as error:
@@ -66,7 +66,7 @@ def _duration(text: str) -> int:
 
 
 def _span(text: str) -> Span:
-    """Read `2s..5s`, or `2s` for exactly that."""
+    """Parse a range of durations such as `2s..5s`, or a single duration such as `2s`."""
     least, dots, most = text.partition("..")
     least_ns = _duration(days_as_hours(least))
     most_ns = _duration(days_as_hours(most)) if dots else least_ns
@@ -159,7 +159,7 @@ def _simulate(session: Session) -> int:
 
 
 class FleetLoop(ResolverMixin, uvloop.Loop):  # type: ignore[misc]  # uvloop's own bases differ
-    """A uvloop on which no connection waits behind the look-up of another server's name."""
+    """A uvloop event loop on which a slow DNS lookup delays no connection to another server."""
 
 
 async def _run(session: Session, fleet: AgentFleet) -> int:
@@ -212,7 +212,7 @@ async def _report_registration_errors(session: Session, fleet: AgentFleet) -> No
 
 
 async def _warn_of_real_nodes(session: Session) -> None:
-    """Warn if real nodes share the pool: their work may move here, and run nowhere."""
+    """Warn if the pool has real nodes, whose work could move to simulated nodes and not run."""
     if session.args.rpc and not session.setting("address", "ADDR"):
         return  # the default address may be another cluster's
     pool = session.args.node_pool or DEFAULT_POOL
