@@ -10,7 +10,7 @@ from typing import Final
 
 from nodestate.fsm.state import State
 from nodestate.model.allocation import LOST, RUNNING, Allocation, StopReason
-from nodestate.model.command import Command, MarkAllocations
+from nodestate.model.command import ApplyPlan, Command, MarkAllocations
 from nodestate.model.event import AllocationChanged, Event, StateRestored
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, NodeKey
@@ -51,13 +51,15 @@ class HandoverJudge:
         for one in changed:
             if one.id not in before.allocations:
                 yield from self._judge_placement(after, one)
-            elif one.is_server_terminal:
+            elif one.is_server_terminal and not _was_surplus(command, before, one):
                 yield from self._judge_stop(before, after, one)
         for id_ in sorted(self._moving_ids):
             old = after.allocations.get(id_)
             if old is None or old.is_client_terminal or not old.is_migrating:
                 self._moving_ids.remove(id_)
-            elif not _may_wait(after, old) or _has_surplus(after, old):
+            elif not _may_wait(after, old) or _has_surplus(
+                after, old, after.job(old.job_key)
+            ):
                 self._kept_ids.discard(id_)
             if old is not None and _stays_double(after, old):
                 yield FEW_COPIES, f"{old.name} runs twice, and nothing will end that"
@@ -181,9 +183,19 @@ def _may_wait(state: State, old: Allocation) -> bool:
     return _is_allowed(state, old, is_asked=drain.start_first is True)
 
 
-def _has_surplus(state: State, one: Allocation) -> bool:
+def _was_surplus(command: Command, before: State, one: Allocation) -> bool:
+    """Say whether a plan carries out a stop or scale-down that a later job version has undone."""
+    if not isinstance(command, ApplyPlan):
+        return False
+    versions = before.versions_of(one.job_key)
+    seen = [x for x in versions if x.job_modify_index <= command.plan.snapshot_index]
+    if seen == versions or one.desired_description != StopReason.NOT_NEEDED:
+        return False
+    return _has_surplus(before, one, seen[0] if seen else None)
+
+
+def _has_surplus(state: State, one: Allocation, job: Job | None) -> bool:
     """Say whether the job was stopped or scaled down, so that any instance may have to go."""
-    job = state.job(one.job_key)
     group = _group(job, one)
     names = {x.name for x in _members(state, one) if not x.is_terminal}
     return job is None or group is None or job.stop or len(names) > group.count
