@@ -1,1 +1,1 @@
-"""Requests that a server forwards to an agent, or answers for a simulated one."""
+"""Forwards requests to a node's agent, or answers them on the server for a simulated node."""

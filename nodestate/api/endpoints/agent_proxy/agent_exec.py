@@ -1,4 +1,4 @@
-"""`alloc exec`: relays between a client's WebSocket and the stream to an agent."""
+"""Relays an `alloc exec` session between a client's WebSocket and the stream to an agent."""
 
 import asyncio
 from contextlib import closing, suppress
@@ -20,14 +20,14 @@ INPUT_BYTES_MAX: Final = 1 << 20
 HANDSHAKE_S_MAX: Final = 10.0
 CLOSE_S_MAX: Final = 2.0
 CLOSE_TEXT_BYTES_MAX: Final = 123
-"""What a WebSocket's close frame has room for."""
+"""The longest reason that fits into a WebSocket's close frame."""
 CTRL_C: Final = b"\x03"
 
 _Size = Annotated[int, msgspec.Meta(ge=0, le=65_535)]
 
 
 class Stdin(msgspec.Struct):
-    """Input of the command; base64 in JSON."""
+    """Bytes for the command's standard input, or the end of input. `data` is base64 in JSON."""
 
     data: bytes | None = None
     close: bool = False
@@ -41,14 +41,17 @@ class TtySize(msgspec.Struct):
 
 
 class Input(msgspec.Struct):
-    """A message of the client; an empty one keeps the connection alive."""
+    """A message from the client. An empty message only keeps the connection alive."""
 
     stdin: Stdin | None = None
     tty_size: TtySize | None = None
 
 
 class Handshake(Input):
-    """The first message, if `ws_handshake` announces it; it may be input all the same."""
+    """The client's first message if the request has `ws_handshake`; it brings the ACL token.
+
+    The message may also be ordinary input, so it has the fields of `Input`.
+    """
 
     auth_token: str | None = None
 
@@ -85,7 +88,10 @@ async def read_handshake(socket: web.WebSocketResponse) -> Handshake | None:
 
 
 def refusal(socket: web.WebSocketResponse, error: NodestateError) -> UpgradeReply:
-    """Refuse on a socket that is open already; the status is for the audit log."""
+    """Return a reply that refuses the request by closing its open WebSocket with the error.
+
+    The reply's HTTP status is only for the audit log.
+    """
     problem = problem_of(error)
     is_ours = problem.status >= 500
     code = WSCloseCode.INTERNAL_ERROR if is_ours else WSCloseCode.POLICY_VIOLATION
@@ -122,7 +128,8 @@ async def relay(
             await asyncio.gather(*tasks, return_exceptions=True)
         error = (output if output in done else done.pop()).exception()
         if has_tty and (error or output.cancelled()):
-            # Closing the stream does not end the command, and Ctrl-C ends no shell.
+            # Closing the stream does not end the command, so send Ctrl-C. That does not end a
+            # shell, so close the command's input too.
             with suppress(ConnectionError, TimeoutError):
                 async with asyncio.timeout(CLOSE_S_MAX):
                     await stream.send(
@@ -160,10 +167,11 @@ async def _send_output(
 
 
 async def _watch_client(call: HttpCall, socket: web.WebSocketResponse) -> None:
-    """Raise when the client has gone or lost permission, even if no message moves.
+    """Raise when the client has gone or lost its permission, even while no message is relayed.
 
-    The end of a connection waits behind input that the command does not read, so only a
-    write finds it. A pong needs no answer, and also keeps a quiet shell open at a proxy.
+    If the command does not read its input, the end of the connection is queued behind that input,
+    and only a write detects it. So this sends pongs: a pong needs no answer, and also keeps a proxy
+    from closing a quiet shell.
     """
     while True:
         await call.services.clock.sleep(HEARTBEAT_S)

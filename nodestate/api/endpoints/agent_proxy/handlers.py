@@ -1,7 +1,7 @@
-"""`/v1/client/…`: requests that any server forwards to a node's agent.
+"""Serves `/v1/client/…`: the requests that any server forwards to a node's agent.
 
-Permissions are checked here, because an agent checks them only if ACLs are on in its
-own configuration.
+Permissions are checked here, because an agent checks them only if ACLs are on in its own
+configuration.
 """
 
 import asyncio
@@ -88,7 +88,7 @@ from nodestate.ports import AgentCalls, AgentStream
 from nodestate.wire.agent_proxy import RestartSent, SignalSent
 
 ANSWER_S_MAX: Final = 120.0
-"""How long an agent may take; it answers a restart only when the task has ended."""
+"""How long an agent may take to answer. It answers a restart only when the task has ended."""
 SHOWN_MAX: Final = 128
 NO_PATH: Final = Problem(404, "No path to node")
 NO_ANSWER: Final = Problem(
@@ -112,7 +112,11 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 @asynccontextmanager
 async def _agents(call: HttpCall, key: NodeKey) -> AsyncIterator[AgentCalls]:
-    """Apply the deadline, and map failures to reach an agent to HTTP errors."""
+    """Yield the `AgentCalls` that reach the node's agent, or that simulate the agent.
+
+    The `with` block may take `ANSWER_S_MAX`. A failure of the agent, or a failure to reach it,
+    becomes a `ProblemError` with an HTTP status.
+    """
     state = call.services.view.state()
     node = state.node(key)
     agents: AgentCalls | None = call.services.agents
@@ -137,7 +141,7 @@ async def _agents(call: HttpCall, key: NodeKey) -> AsyncIterator[AgentCalls]:
 async def _arguments(
     call: HttpCall, target: NodeKey | Allocation
 ) -> tuple[NodeKey, dict[str, Any]]:
-    """Return which node to ask, and the fields that every call has."""
+    """Return the key of the node to ask, and the fields that every call to an agent has."""
     config = call.services.config
     fields = {"AllowStale": True, "Namespace": "default", "Region": config.region}
     if isinstance(target, Allocation):
@@ -163,7 +167,7 @@ async def ask_agent(
 async def _stream(
     call: HttpCall, target: NodeKey | Allocation, method: str, **fields: Any
 ) -> Reply:
-    """Answer with what the agent streams; an error in its first message is the status."""
+    """Answer with the agent's stream; an error in the first message sets the HTTP status."""
     key, common = await _arguments(call, target)
     with ExitStack() as stack:
         async with _agents(call, key) as agents:
@@ -182,7 +186,10 @@ async def _stream(
 async def _payloads(
     call: HttpCall, stream: AgentStream | MergedLogs, payload: bytes | None
 ) -> AsyncGenerator[bytes, None]:
-    """Yield for as long as the caller may read; a quiet agent sends empty ones."""
+    """Yield `payload` and then the stream's payloads, for as long as the caller may read them.
+
+    A quiet agent sends empty payloads, so the permission is checked even if there is no output.
+    """
     try:
         while payload is not None:
             call.permit_again()
@@ -202,7 +209,7 @@ def _cut_off(call: HttpCall) -> NoReturn:
 
 
 def _key(text: str) -> NodeKey:
-    """Return the digits of a full id, or "" for anything else."""
+    """Return the hex digits of a whole node or allocation id, or "" for any other text."""
     digits = typed_digits(text) or ""
     return NodeKey(digits if len(digits) == KEY_LENGTH else "")
 
@@ -215,7 +222,7 @@ async def _optional_body(call: HttpCall, kind: type[T]) -> T:
 def _check_as_write(call: HttpCall) -> None:
     """Apply the checks of a write to a GET that changes something."""
     headers = call.request.headers
-    # Any site could trigger it with a link or image. A WebSocket's origin has been
+    # Any web site could trigger such a GET with a link or an image. A WebSocket's origin has been
     # checked already.
     if "Sec-Fetch-Site" in headers and "Upgrade" not in headers:
         raise ProblemError(Problem(403, "a browser may change nothing by GET"))
@@ -231,9 +238,10 @@ def _check_as_write(call: HttpCall) -> None:
 async def named_node(
     call: HttpCall, in_body: str = "", *, catches_up: bool = False
 ) -> NodeKey:
-    """Return the key of the request's node, which is in the state; 404 if it is unknown.
+    """Return the key of the node that `?node_id`, or else `in_body`, names; 404 if it is unknown.
 
-    `catches_up` finds even a node that has just been registered at another server.
+    With `catches_up`, this server catches up with the leader before it answers 404. That finds a
+    node which has just been registered at another server.
     """
     named = call.query.get("node_id", "") or in_body
     if not named:
@@ -276,9 +284,9 @@ async def stream_agent_log(
 
 
 async def _allocation(call: HttpCall, id_text: str, *one_of: Capability) -> Allocation:
-    """Return an allocation if the caller has one of the capabilities for it.
+    """Return an allocation if the caller has one of the capabilities in its namespace.
 
-    One that the caller may not even read is reported as not found.
+    If the caller has none of them, and may not even read the allocation, the error is a 404.
     """
     if not id_text:
         raise RequestError(MISSING_ID)
@@ -335,7 +343,7 @@ async def ask_allocation(call: HttpCall) -> Reply:
             return await _signal(
                 call, await _allocation(call, id_text, ALLOC_LIFECYCLE)
             )
-        case "pause" | "snapshot":  # agents have no call for these
+        case "pause" | "snapshot":  # agents do not implement these
             await _allocation(call, id_text, READ_JOB)
             raise ProblemError(NO_PATH)
         case _:
@@ -347,7 +355,7 @@ async def _signal(call: HttpCall, allocation: Allocation) -> Reply:
     node = call.services.view.state().node(allocation.node_key)
     known = ((node and node.attributes) or {}).get("os.signals", "")
     signal = sent.signal.upper()
-    # An agent takes a name that it does not know for SIGINT, which ends most tasks.
+    # An agent treats an unknown signal name as SIGINT, which ends most tasks.
     if signal and known and signal not in known.split(","):
         raise RequestError(
             f'unknown signal "{sent.signal[:SHOWN_MAX]}": the node has {", ".join(sorted(known.split(",")))}'
@@ -366,12 +374,13 @@ async def collect_allocation(call: HttpCall) -> Reply:
 
 
 async def execute(call: HttpCall, *, is_action: bool = False) -> Reply:
-    """Run a command in a task: the one that is sent, or that of one of the task's actions."""
+    """Run a command in a task over a WebSocket; with `is_action`, run one of the task's actions."""
     headers = call.request.headers
     if not (call.lenient_flag("ws_handshake") and "Upgrade" in headers):
         return await _execute(call, is_action=is_action)
     lacks_token = call.services.config.acl_enabled and not call.token()
-    # A browser shows a script no status, so its socket is opened even for a refusal.
+    # A script in a browser cannot see the HTTP status of a failed upgrade. So a browser's socket is
+    # opened even for a refusal, which is then sent in the close frame.
     if not lacks_token and "Origin" not in headers:
         call.warn(f"{no_effect('parameter', 'ws_handshake')} unless a token is missing")
         return await _execute(call, is_action=is_action)
@@ -514,7 +523,7 @@ async def _list_files(call: HttpCall, allocation: Allocation, path: str) -> Repl
     if first is None or second is None:
         return call.json(first or [])
     pieces = _joined(call, first + second, parts)
-    await anext(pieces)  # started, so that closing it closes `parts`
+    await anext(pieces)  # start the generator, so that closing it closes `parts`
     return EndlessReply(
         JSON_TYPE, pieces, last_words=lambda: _cut_off(call), release=lambda: None
     )
@@ -523,7 +532,7 @@ async def _list_files(call: HttpCall, allocation: Allocation, path: str) -> Repl
 async def _joined(
     call: HttpCall, first: list[Any], parts: AsyncGenerator[list[Any], None]
 ) -> AsyncGenerator[bytes, None]:
-    """Yield an empty piece, and then the parts as one list in JSON."""
+    """Yield `b""`, and then the pieces of one JSON list with the items of `first` and `parts`."""
     try:
         yield b""
         yield msgspec.json.encode(first)[:-1]
@@ -558,7 +567,7 @@ async def _logs(call: HttpCall, allocation: Allocation) -> Reply:
 
 
 async def _merged_logs(call: HttpCall, id_text: str) -> Reply:
-    if not id_text.isascii():  # the answer repeats them, and JSON is UTF-8
+    if not id_text.isascii():  # the answer repeats the ids, and JSON must be UTF-8
         raise RequestError("allocation IDs must be ASCII")
     ids = dict.fromkeys(id_text.split(","))
     if len(ids) > MERGED_LOGS_MAX:
@@ -601,7 +610,7 @@ async def _read_log(call: HttpCall, key: NodeKey, body: dict[str, Any]) -> Log:
 def of_agent(
     summary: str, *parameters: Parameter, body: Any = None, answer: Any = Any
 ) -> Operation:
-    """Describe a route whose answer is the agent's own."""
+    """Return the OpenAPI description of a route that passes on an agent's answer."""
     return Operation(
         summary=summary,
         parameters=(*READING, *parameters),

@@ -1,6 +1,7 @@
-"""The logs of several allocations as one stream of JSON lines.
+"""Merges the logs of several allocations into one stream of JSON lines.
 
-A browser has six connections to a server, so a page cannot follow each log on its own.
+A browser opens at most six connections to a server, so a page cannot follow each log on a
+connection of its own.
 """
 
 import asyncio
@@ -17,7 +18,8 @@ from nodestate.wire.agent_proxy import HEARTBEAT_S
 
 MERGED_LOGS_MAX: Final = 50
 WAITING_LINES_MAX: Final = 8
-"""Behind these, each log waits its turn with one piece, and its agent is slowed down."""
+"""The most lines that are queued for the client. When the queue is full, each log waits with one
+piece and reads no more, which slows its agent down."""
 HEARTBEAT: Final = b"{}\n"
 BROKEN: Final = "the stream to the node's agent broke"
 
@@ -25,12 +27,18 @@ Log = AsyncGenerator[bytes, None]
 
 
 class MergedLogs:
-    """Reads all logs at once. One that fails or stalls holds up no other."""
+    """Reads several logs concurrently, and hands out their pieces as lines of JSON.
+
+    A log that fails or stalls does not hold up the others.
+    """
 
     def __init__(
         self, clock: Clock, logs: Mapping[str, Log], failed: Mapping[str, str]
     ) -> None:
-        """Both are by allocation ID; `failed` says why the others cannot be read."""
+        """Start to read `logs`; `failed` has an error text for each log that cannot be read.
+
+        The keys of both mappings are allocation ids.
+        """
         self._lines: asyncio.Queue[bytes | None] = asyncio.Queue(WAITING_LINES_MAX)
         self._tasks = (
             asyncio.create_task(self._read_all(logs, failed)),

@@ -1,7 +1,7 @@
-"""Answers `/v1/client/…` for simulated nodes, from the state: they hold no connection.
+"""Answers `/v1/client/…` for simulated nodes from the state, since they have no connection.
 
-A simulated task uses a share of what it has reserved, drawn from its id and drifting slowly.
-Its checks pass while it runs.
+A simulated task uses a share of the resources that it has reserved. The share is derived from the
+allocation's id and the task's name, and drifts slowly. The task's checks pass while it runs.
 """
 
 import math
@@ -42,7 +42,7 @@ DRIFT_S: Final = 20.0
 
 
 class SimulatedAgents:
-    """`ports.AgentCalls` for nodes of `simulate-agents`."""
+    """Makes up agents' answers for nodes of `simulate-agents`; implements `ports.AgentCalls`."""
 
     def __init__(self, state: State, clock: Clock) -> None:
         self._state = state
@@ -80,7 +80,7 @@ class SimulatedAgents:
         )
 
     def _failure(self, allocation_id: str, task_name: str) -> bytes:
-        """Return what a task that is told to fail has on its stderr."""
+        """Return the stderr of a task whose meta tells it to fail; empty for any other task."""
         allocation = self._state.allocations.get(allocation_id)
         job = allocation and self._state.job_of(allocation)
         group = allocation and job and job.group(allocation.task_group)
@@ -188,7 +188,7 @@ def _share(seed: str) -> float:
 
 
 def _capacity(resources: NodeResources | None) -> tuple[int, int, int]:
-    """Return MHz, and the bytes of memory and disk."""
+    """Return a node's CPU in MHz, and its memory and disk in bytes."""
     has = resources or NodeResources()
     return (
         max(has.cpu.cpu_shares, 1),
@@ -203,7 +203,10 @@ def _core_count(attributes: dict[str, str] | None) -> int:
 
 
 class _Log:
-    """A `ports.AgentStream` with one line; a followed one stays open, as a real log does."""
+    """The log of a simulated task, which has one line; implements `ports.AgentStream`.
+
+    With `follows`, the stream stays open after that line, as a real log does.
+    """
 
     def __init__(
         self, clock: Clock, text: bytes, *, follows: bool, is_plain: bool
@@ -225,7 +228,7 @@ class _Log:
         return frame_payload(frame, is_plain=self._is_plain)
 
     async def send(self, *messages: object) -> None:
-        """Drop them: a log has no input."""
+        """Drop the messages: a log has no input."""
 
     def close(self) -> None:
         self._follows = False
