@@ -1,7 +1,7 @@
-"""The rules of `doctor`: a pure function from facts about the servers to findings.
+"""Turns facts about the servers into the findings of `doctor`; `diagnose` is a pure function.
 
-A rule shows whatever it is given. `handlers` gathers the facts, and leaves out
-those that the caller may not know. docs/reference/doctor.md lists the checks.
+No permission is checked here: a finding may show any fact that it is given. `handlers` gathers the
+facts, and leaves out those that the caller may not know. docs/reference/doctor.md lists the checks.
 """
 
 from collections.abc import Iterator, Mapping
@@ -35,7 +35,8 @@ from nodestate.wire.doctor import (
 DAY_S: Final = 86_400
 CERTIFICATE_S_MIN: Final = 30 * DAY_S
 AUTHORITY_S_MIN: Final = 90 * DAY_S
-"""Longer, since a new CA has to reach every agent and client."""
+"""A CA's expiry is warned of earlier than a certificate's, since a new CA has to reach every agent
+and client."""
 CLOCK_OFFSET_S_MAX: Final = 2.0
 BACKUP_INTERVALS_MAX: Final = 2
 
@@ -46,10 +47,11 @@ _PORTS: Final = {"api": "http", "replication": "peer", "rpc": "rpc"}
 
 
 class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """One member. An earlier release answers, but has no `checkup`, and perhaps no gauges.
+    """The facts that `doctor` has gathered about one server.
 
-    `trailing_entries` and `silence_s` are as the leader sees the member. `fault` is what
-    `nodestate local` has done to the member.
+    A server of an earlier release answers, but has no `checkup`, and perhaps no gauges.
+    `trailing_entries` and `silence_s` are as the leader sees the server. `fault` names the faults
+    that `nodestate local` has injected into the server.
     """
 
     name: str
@@ -63,7 +65,7 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     trailing_entries: int = 0
     silence_s: float = 0.0
     is_lag_unknown: bool = False
-    """Set for the asked server, if the leader did not tell it how the members follow."""
+    """Set on the asked server's own facts if the leader did not say how far the members lag."""
     fault: str = ""
     has_other_directory: bool = False
     """Set if the asked server's log does not list this server's present data directory."""
@@ -72,7 +74,7 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
     def is_emptied(self) -> bool:
         """Say whether the server has a new data directory, with only the log's first entry.
 
-        Another directory alone proves nothing: the asked server's log may be too old to know
+        `has_other_directory` alone proves nothing: the asked server's log may be too old to know
         that the disk was replaced.
         """
         return (
@@ -94,7 +96,7 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def certificate_ends_s(self) -> dict[str, float]:
-        """Return when the certificates end, by port; a port without one is left out."""
+        """Return when each port's certificate expires; a port without one is left out."""
         return {
             port: end_s
             for room, port in _PORTS.items()
@@ -103,7 +105,10 @@ class ServerFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """The cluster as the server `asked` sees it; `servers` has that one in any case."""
+    """The facts about the cluster that `diagnose` judges, as the server `asked` sees them.
+
+    `servers` always includes the asked server, even if it is not a member.
+    """
 
     now_s: float
     asked: str
@@ -120,12 +125,13 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     has_variables: bool
     is_permitted: bool
     is_local: bool = False
-    """Whether `nodestate up` keeps the cluster."""
+    """Whether this is a throwaway cluster that `nodestate up` runs."""
     scheme: str = "http"
     configured_addresses: tuple[str, ...] = ()
     """The HTTP addresses of the servers in the asked server's settings."""
     about_nodes: tuple[Finding, ...] = ()
-    """Those of `rule_findings`, which take many steps."""
+    """The findings of `rule_findings`. They are computed beforehand, because that takes many
+    steps."""
 
     def is_behind(self, server: ServerFacts) -> bool:
         return (
@@ -147,7 +153,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def voters_with_data(self) -> list[ServerFacts]:
-        """Return the voters that are not known to be emptied."""
+        """Return the voters that are not known to have lost their data directory."""
         return [one for one in self.voters if not one.is_emptied]
 
     @property
@@ -156,7 +162,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_left_empty(self) -> bool:
-        """Say whether the asked server is emptied, and has no leader to copy from."""
+        """Say whether the asked server has lost its data, and has no leader to copy it from."""
         return not self.leader and self.own.is_emptied
 
     @property
@@ -208,7 +214,11 @@ def diagnose(facts: Facts) -> Diagnosis:
 
 
 def _is_leader_in_reach(facts: Facts) -> bool:
-    """Check Raft's belief: a server that is cut off keeps its leader until a timeout."""
+    """Say whether the leader that the asked server believes in can really be reached.
+
+    If the asked server leads, it must reach a majority. Raft's own view is not enough: a server
+    that is cut off keeps its leader until a timeout.
+    """
     if facts.own.fault:
         return False
     if facts.leader == facts.asked:
@@ -276,12 +286,12 @@ def _newest_backup(facts: Facts) -> str:
 
 def _members(facts: Facts) -> Iterator[Finding]:
     if not facts.is_member or facts.is_left_empty:
-        return  # the members refuse it, and it would blame them
+        return  # the members refuse the asked server, which would report them as away
     has_room_for_voter = len(facts.voters) < VOTERS_MAX
     for server in facts.servers:
         name = server.name
         if facts.own.fault and not server.fault:
-            continue  # the asked server's own fault explains why this one is not heard
+            continue  # the asked server's own fault explains why `server` is not heard
         if server.is_away:
             yield Finding(
                 check="server-away",

@@ -1,7 +1,8 @@
-"""`/v1/status/doctor`: gathers the facts that `findings` judges.
+"""Serves `/v1/status/doctor`, and gathers the facts that `findings` judges.
 
-The route needs neither a leader nor a token: without a leader, a token may be unknown just
-when it is needed. What goes beyond the open metrics takes `agent:read`, or `node:read`.
+The route needs neither a leader nor a token: without a leader, a server may not know a token just
+when the diagnosis is needed. Anybody may learn what the public metrics show. All other facts need
+`agent:read` or `node:read`.
 """
 
 import asyncio
@@ -44,11 +45,12 @@ from nodestate.wire.doctor import NOTE, Diagnosis, Finding
 
 PEER_S_MAX: Final = 2.0
 TOKEN_S_MAX: Final = 2.0
-"""How long a token that this server does not know may wait for the leader."""
+"""How long to wait for the leader when checking a token that this server does not know."""
 NODES_S_MAX: Final = 3.0
-"""How long node rules may be judged; the command waits 8 s in all."""
+"""How long the check of nodes and node rules may take; `nodestate doctor` waits 8 s in all."""
 SILENCE_S_MIN: Final = 5.0
-"""Below this a follower is not blamed; a busy machine crosses autopilot's threshold."""
+"""A follower is not reported for a silence shorter than this. Autopilot's threshold would not do,
+because a machine that is merely busy exceeds it."""
 
 _NO_ANSWER: Final = (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError)
 
@@ -58,7 +60,8 @@ async def read_diagnosis(call: HttpCall) -> Reply:
     services = call.services
     check_region(call.query, services.config)
 
-    # The route is open and uses Raft's connections, so concurrent requests share one round.
+    # The route needs no token and uses Raft's connections, so concurrent requests share one round
+    # of questions to the servers.
     servers: tuple[ServerFacts, ...] = await services.shared_work.result(
         ServerFacts, lambda: _ask_servers(services)
     )
@@ -68,7 +71,7 @@ async def read_diagnosis(call: HttpCall) -> Reply:
             replace(one, release=UNKNOWN_RELEASE, checkup=None) for one in servers
         )
     facts = _facts(services, servers, is_permitted=is_permitted)
-    if services.view.is_caught_up():  # until then, `no-leader` is found
+    if services.view.is_caught_up():  # otherwise the diagnosis has `no-leader`
         found = await _about_nodes(call, has_agent_read=is_permitted)
         facts = replace(facts, about_nodes=found + await _notes(call))
     return call.json(diagnose(facts))
@@ -85,8 +88,9 @@ async def _notes(call: HttpCall) -> tuple[Finding, ...]:
 async def _about_nodes(call: HttpCall, *, has_agent_read: bool) -> tuple[Finding, ...]:
     services, state = call.services, call.services.view.state
     if not await _is_permitted(call, NODE_READ, may_wait=False):
-        # A monitor with only `agent:read` must get OK for a sound cluster, and for no other.
-        # Without that right there is no OK anyway, and the caller learns nothing of nodes.
+        # A monitor with only `agent:read` must get OK for a sound cluster, and for no other. So the
+        # unchecked nodes are only a note, unless they may hide a warning. A caller without
+        # `agent:read` never gets OK anyway, and must learn nothing about nodes from the severity.
         may_hide_warning = bool(state().node_rules) or (
             has_agent_read
             and await in_slices(has_duplicate_agent(state()), services.clock)
@@ -119,7 +123,8 @@ async def _is_permitted(call: HttpCall, need: Need, *, may_wait: bool = True) ->
             and call.token()
             and services.leadership.status().leader_id is not None
         ):
-            # The token may be new, or be the cluster's first, shown for the first time.
+            # `authorize` may need the leader: the token may be new, or be the cluster's first token
+            # in its first use.
             async with asyncio.timeout(TOKEN_S_MAX):
                 await authorize(call, need)
         else:
@@ -135,7 +140,7 @@ def _facts(
     config, state = services.config, services.view.state()
     status, members = services.leadership.status(), services.admin.membership().members
     servers = tuple(replace(one, fault=services.fault_of(one.name)) for one in servers)
-    # While the log is replayed, the state is that of long ago.
+    # While the server replays its log, its state is outdated.
     is_current = services.view.is_caught_up()
     is_exposed = (
         config.acl_enabled
@@ -178,10 +183,11 @@ def _may_anybody_write(services: Services) -> bool:
 
 
 async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
-    """Ask all members at once, and the leader how they follow it."""
+    """Return the facts about every server; all are asked at once, and the leader for their lag."""
     name, members = services.config.name, services.admin.membership().members
     peers = [one for one in members if one.server_id != name]
-    # Before the checkup, which then has the cause of a failure that these show.
+    # Read the gauges before the checkup, so that the checkup has the cause of any failure that the
+    # gauges show.
     gauges = _gauges(services.metrics.summary(services.clock.now_ns()))
     health, checkup, others = await asyncio.gather(
         _ask_leader(services),
@@ -220,7 +226,10 @@ async def _ask_servers(services: Services) -> tuple[ServerFacts, ...]:
 
 
 async def _ask_leader(services: Services) -> tuple[MemberHealth, ...] | None:
-    """Return `None` if the leader does not answer; during an election there is no lag to tell."""
+    """Return the members' health as the leader sees it, or `None` if the leader does not answer.
+
+    During an election the result is empty, since there is no leader to lag behind.
+    """
     leader_id = services.leadership.status().leader_id
     if leader_id is None:
         return ()
@@ -248,14 +257,15 @@ async def _ask_peer(services: Services, member: Member) -> ServerFacts:
 
 
 async def _peers_gauges(services: Services, member: Member) -> dict[str, float] | None:
-    """Return `None` if the peer does not answer."""
+    """Return a peer's gauges by name, or `None` if the peer does not answer."""
     try:
         encoded = await services.leader_calls.ask_metrics(
             member.server_id, deadline_s=PEER_S_MAX
         )
         return _gauges(msgspec.json.decode(encoded, type=MetricsSummary))
     except NoLeaderError:
-        # That is also how an earlier release refuses a request that it does not know.
+        # A server of an earlier release also refuses an unknown request with this error. Such a
+        # server does answer, but has no gauges.
         return {} if member.is_reached and member.release != __version__ else None
     except _NO_ANSWER:
         return None

@@ -1,6 +1,7 @@
-"""The findings of `doctor` about nodes, node rules, and work that does not run.
+"""Computes the findings of `doctor` about nodes, node rules, and work that does not run.
 
-Those about nodes are for anybody with `node:read`, so they quote nothing that may name a job.
+Anybody with `node:read` sees the findings about nodes, so these must quote no text that may name a
+job.
 """
 
 from collections import defaultdict
@@ -26,11 +27,12 @@ from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.wire.doctor import NOTE, UNKNOWN, WARNING, Finding
 
 NAMED_MAX: Final = 3
-"""Nodes, or conditions, that a finding names."""
+"""The most nodes, jobs or conditions that one finding names."""
 CLOSED_S_MAX: Final = 3600
-"""How long a silent node is noted if it is closed, as after a drain or a shutdown."""
+"""How long a down or disconnected node is still reported if it is also ineligible, as it is after a
+drain or a shutdown."""
 NO_MEMORY_LIMIT: Final = "no memory limit"
-"""In the `HealthDescription` of a driver that is meant to limit memory, and cannot."""
+"""The text in the `HealthDescription` of a driver that is meant to limit memory, but cannot."""
 NODES_NEED_TOKEN: Final = Finding(
     check="token",
     severity=UNKNOWN,
@@ -40,7 +42,7 @@ NODES_NEED_TOKEN: Final = Finding(
 )
 JOBS_NEED_TOKEN: Final = Finding(
     check="token",
-    severity=NOTE,  # as all findings about jobs
+    severity=NOTE,  # like all findings about jobs
     title="Jobs were not checked in every namespace",
     advice="That takes a token with list-jobs in all namespaces, which this server knows.",
     command="nodestate doctor -token SECRET",
@@ -56,7 +58,7 @@ RULES_TOO_SLOW: Final = Finding(
 
 @dataclass(slots=True)
 class _NodeList:
-    """What a finding says of any number of nodes, gathered node by node."""
+    """Summarizes any number of nodes for a finding: their count, lowest id and first few names."""
 
     count: int = 0
     first_id: str = ""
@@ -73,7 +75,10 @@ class _NodeList:
 
 
 def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
-    """Return the findings of a `pinned` state."""
+    """Return the findings about node rules and unhealthy nodes.
+
+    `state` must come from `pinned`, so that its nodes do not change between the steps.
+    """
     findings: list[Finding] = []
     rules = [state.node_rules[name] for name in sorted(state.node_rules)]
     filters = defaultdict[str, list[RuleFilter]](list)
@@ -91,7 +96,8 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
         is_uncovered = False
         for name, condition in (node.conditions or {}).items():
             is_ill = condition.status is ConditionStatus.UNHEALTHY
-            is_ill &= not (name == UNREACHABLE and node.is_unreachable)  # only a note
+            # An unreachable node gets only a note, from `_dead_nodes`.
+            is_ill &= not (name == UNREACHABLE and node.is_unreachable)
             if is_ill and name == DUPLICATE_AGENT:
                 twins.add(node)
             elif is_ill and not any(one.matches(node) for one in filters[name]):
@@ -113,7 +119,8 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
         findings.append(
             Finding(
                 check="unhealthy-nodes",
-                # Servers report conditions by themselves: that alone must alarm no monitor.
+                # The servers set some conditions by themselves. In a cluster without node rules,
+                # that must not alarm a monitor.
                 severity=WARNING if rules else NOTE,
                 title=f"No rule covers the unhealthy {_named([*names])} of"
                 f" {uncovered.text}",
@@ -126,7 +133,7 @@ def find_about_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
 
 
 def has_duplicate_agent(state: State) -> Steps[bool]:
-    """Say whether two agents run as one node; the state may change meanwhile."""
+    """Say whether two agents run as the same node; the state may change whenever this yields."""
     for key in list(state.unhealthy_keys):
         yield
         node = state.node(key)
@@ -137,7 +144,7 @@ def has_duplicate_agent(state: State) -> Steps[bool]:
 
 
 def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Finding]]:
-    """Return the notes about the nodes and jobs that the token may read."""
+    """Return the findings of severity `NOTE` about the nodes and jobs that `allowed` may read."""
     notes: list[Finding] = []
     for namespace in list(state.namespace_names):
         yield
@@ -168,7 +175,10 @@ def find_notes(state: State, allowed: Permissions, now_ns: int) -> Steps[list[Fi
 
 
 def _dead_nodes(state: State, now_ns: int) -> Steps[list[Finding]]:
-    """Return a note for each way in which nodes are silent; the state may change meanwhile."""
+    """Return one note each for the nodes that are down, disconnected, in doubt or unreachable.
+
+    The state may change whenever this yields.
+    """
     dead = defaultdict[str, _NodeList](_NodeList)
     for number, node in enumerate(list(state.nodes.values()), 1):
         is_old = now_ns // NANOSECONDS - node.status_updated_at > CLOSED_S_MAX
