@@ -1,1 +1,1 @@
-"""The metrics of servers, and the `gauges` that the leader reads from the state."""
+"""Serves the servers' metrics: `handlers` has the routes, and `gauges` reads from the state."""

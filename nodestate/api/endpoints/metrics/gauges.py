@@ -1,8 +1,8 @@
-"""Gauges of jobs, nodes, services and node rules, and their two encodings.
+"""Computes the gauges of jobs, nodes, services and node rules, as Prometheus text or JSON.
 
-They are read from the state at each scrape. Only the leader shows them, as in Nomad, so a sum
-over all servers counts each job once. There are seven series for each job, so a table's labels
-are encoded once for all its gauges, and in steps.
+The gauges are read from the state at each scrape. Only the leader shows them, as in Nomad, so a sum
+over all servers counts each job once. Each task group of a job has seven series. So the labels of a
+`GaugeTable` are encoded once for all its gauges, and the encoding is done in steps.
 """
 
 from collections import Counter, defaultdict
@@ -35,7 +35,10 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 
 class GaugeTable(NamedTuple):
-    """Gauges with the same series: `values[i]` has each gauge's value for `labels[i]`."""
+    """Several gauges that share the same label sets, with one row for each label set.
+
+    `values[i]` has the value of each gauge in `names` for the label set `labels[i]`.
+    """
 
     names: Sequence[str]
     labels: list[dict[str, str]]
@@ -69,7 +72,7 @@ def prometheus_parts(tables: Sequence[GaugeTable]) -> Steps[list[bytes]]:
 
 
 def json_parts(tables: Sequence[GaugeTable]) -> Steps[list[msgspec.Raw]]:
-    """Return the items of a list of `GaugeSummary`, several in each part."""
+    """Return the gauges as JSON items for a list of `GaugeSummary`, several items per part."""
     parts = []
     for table in tables:
         texts = yield from mapped(encode, table.labels)
@@ -112,9 +115,10 @@ def describe_gauge(name: str) -> str:
 def job_gauges(
     state: State, permissions: Permissions, *, has_dead_children: bool
 ) -> Steps[list[GaugeTable]]:
-    """Return the gauges; the state may change whenever this yields.
+    """Return the gauges of jobs and blocked evaluations; the state may change at each yield.
 
-    A series that names a job needs `list-jobs`, and one that names a datacenter `node:read`.
+    A series that names a job needs `list-jobs`, and a series that names a datacenter needs
+    `node:read`.
     """
     jobs, summaries = state.jobs.copy(), state.job_summaries.copy()
     blocked = _blocked_gauges(state, list(state.blocked_ids), permissions)
@@ -176,7 +180,10 @@ def _table(family: str, members: Iterable[str]) -> GaugeTable:
 
 
 def _failures_of(state: State, blocked: Evaluation) -> list[AllocMetric]:
-    """Return why each group found no place; a new blocked evaluation's predecessor says so."""
+    """Return why the task groups of a blocked evaluation could not be placed.
+
+    A new blocked evaluation has no failures of its own yet, so its predecessor's are used.
+    """
     previous = state.evaluations.get(blocked.previous_eval, blocked)
     return list((blocked.failed_tg_allocs or previous.failed_tg_allocs or {}).values())
 
@@ -199,7 +206,11 @@ MISSING_GAUGES: Final = {
 def missing_gauges(
     state: State, permissions: Permissions
 ) -> Steps[tuple[GaugeTable, set[tuple[str, str]]]]:
-    """Return the groups that lack allocations, and the services of those that run none."""
+    """Return the gauge of missing allocations by task group, and the unserved services.
+
+    A service is unserved if its task group wants allocations and runs none. Each service is given
+    as (namespace, name).
+    """
     table, unserved = gauge_table(*MISSING_GAUGES), set[tuple[str, str]]()
     for key, summary in state.job_summaries.copy().items():
         yield
@@ -209,7 +220,7 @@ def missing_gauges(
         is_done = job.type.runs_to_completion and job.status is JobStatus.DEAD
         for group in () if job.stop or job.is_parent or is_done else job.task_groups:
             counts = summary.summary.get(group.name, GroupSummary())
-            # Of a system job without a ready node, nothing is queued.
+            # A system job without a ready node has nothing queued, but still wants `count`.
             wanted = max(
                 counts.running + counts.queued, job.type.is_daemon * group.count
             )
@@ -217,7 +228,8 @@ def missing_gauges(
             if counts.running < wanted:
                 labels = {"job": job.id, "namespace": job.namespace}
                 table.add([wanted - counts.running], **labels, task_group=group.name)
-            # What runs may have its services in a real Consul. Only agents fill in `${…}`.
+            # Only a group that runs nothing counts: a running group may have its services in a real
+            # Consul. Names with `${…}` are left out, because only agents can fill them in.
             if wanted and not counts.running and not blocks_of(job).are_too_many:
                 names = (one.name for one in blocks_of(job).services_in(group))
                 unserved |= {(job.namespace, x) for x in names if "${" not in x}
@@ -235,7 +247,8 @@ NODE_GAUGES: Final = {
 }
 CONDITIONS_GAUGE: Final = "nodestate_node_conditions"
 NAMES_MAX: Final = 64
-"""Whoever reports chooses a condition's name, and each name makes three series."""
+"""The most condition names with series of their own. Whoever reports a condition chooses its name,
+and each name makes three series."""
 OTHERS: Final = "(others)"
 CONDITIONS_DESCRIPTION: Final = (
     f"Nodes by condition and status. Beyond {NAMES_MAX} names, "
@@ -245,7 +258,7 @@ STEP_NODES: Final = 256
 
 
 def node_gauges(state: State) -> Steps[GaugeTable]:
-    """Return the series; the state may change whenever this yields."""
+    """Return the counts of nodes by status; the state may change whenever this yields."""
     total: Counter[NodeStatus] = Counter()
     unreachable: Counter[NodeStatus] = Counter()
     doubted: Counter[NodeStatus] = Counter()
@@ -268,7 +281,7 @@ def node_gauges(state: State) -> Steps[GaugeTable]:
 
 
 def condition_gauges(state: State) -> Steps[GaugeTable]:
-    """Return the series; the state may change whenever this yields."""
+    """Return the counts of nodes by condition and status; the state may change at each yield."""
     counts: dict[str, Counter[ConditionStatus]] = defaultdict(Counter)
     for step, node in enumerate([*state.ordinary_nodes.values()], 1):
         for name, condition in (node.conditions or {}).items():
@@ -299,7 +312,11 @@ SERVICE_GAUGES: Final = {
 def service_gauges(
     state: State, unserved: set[tuple[str, str]], permissions: Permissions
 ) -> Steps[GaugeTable]:
-    """Return the series; the services in the least trouble share the last."""
+    """Return the counts of healthy and failing instances of each service that the caller may see.
+
+    The services in `unserved` get a series even if they have no instance. Beyond `SERVICES_MAX`
+    services, the healthiest are summed in one series, `OTHERS`.
+    """
     is_seen = cache(permissions.allows_services)
     healthy = Counter({key: 0 for key in unserved if is_seen(key[0])})
     failing, counts = healthy.copy(), state.services_by_health.counts()
@@ -330,7 +347,7 @@ RULE_GAUGES: Final = {
 
 
 def rule_gauges(state: State, now_ns: int) -> Steps[GaugeTable]:
-    """Return the gauges; filters are tried only on unhealthy nodes."""
+    """Return the gauges of each node rule; a rule's filter is run only on unhealthy nodes."""
     rules = [state.node_rules[name] for name in state.node_rule_names]
     view, table = pinned(state) if rules else state, gauge_table(*RULE_GAUGES)
     for rule in rules:

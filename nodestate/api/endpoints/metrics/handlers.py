@@ -1,4 +1,4 @@
-"""`/v1/metrics`, in Nomad's JSON or in Prometheus' text, and the metrics of all servers."""
+"""Serves `/v1/metrics`, in Nomad's JSON or Prometheus' text, and the metrics of all servers."""
 
 import asyncio
 from typing import Final
@@ -65,7 +65,11 @@ async def read_metrics(call: HttpCall) -> Reply:
 
 
 async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
-    """Return the leader's gauges. The route is open, so names take a token's rights."""
+    """Return the gauges that are read from the state; only the leader has any.
+
+    The route needs no token, so a series whose labels have names, such as a job's, is included only
+    if the caller's token may read those names.
+    """
     services = call.services
     if not services.leadership.status().is_leader:
         return []
@@ -91,7 +95,10 @@ async def _state_gauges(call: HttpCall) -> list[GaugeTable]:
 
 
 async def _health_gauges(call: HttpCall) -> list[GaugeTable]:
-    """Return what `operator autopilot health` says, on the leader alone, as in Nomad."""
+    """Return the verdict of `operator autopilot health` as a gauge.
+
+    As in Nomad, only the leader has this gauge.
+    """
     if not call.services.leadership.status().is_leader:
         return []
     try:
@@ -120,8 +127,8 @@ async def list_server_metrics(call: HttpCall) -> Reply:
             for member, metrics in zip(members, found, strict=True)
         ]
 
-    # This route is open and shares Raft's connections. So concurrent requests share one
-    # round, whatever their prefix, and each peer gets one call at a time.
+    # This route needs no token and uses Raft's connections. So concurrent requests share one round
+    # of questions, whatever their prefix, and each peer gets one call at a time.
     servers = await services.shared_work.result(ServerMetrics, gather)
     prefix = call.query.get("prefix", "")
     return call.json([_under_prefix(server, prefix) for server in servers])
