@@ -1,4 +1,4 @@
-"""Reading a node rule or a budget from a request's body, and refusing what is wrong in it."""
+"""Decodes and validates the node rule or the budget in a request's body."""
 
 import difflib
 import re
@@ -35,20 +35,23 @@ TEXT_CHARACTERS_MAX: Final = 256
 DURATION_DAYS_MAX: Final = 365
 BUDGET_NODES_MAX: Final = 1_000_000
 RELAPSES_MAX: Final = 100
-"""A case keeps the time of as many closings."""
+"""The highest `Relapses.Count`. The state keeps the times of that many closings for each node."""
 BUILT_IN_CONDITIONS: Final = frozenset(
     {"disk", "inodes", "memory", conditions.READ_ONLY, conditions.DUPLICATE_AGENT}
     | {DEVICE, DRIVER, FAILING_STARTS, FLAPPING, conditions.UNREACHABLE}
 )
-"""The agent's and the servers' conditions, which no node has until its first fault."""
+"""The conditions that agents and servers set by themselves. A node has such a condition only after
+its first fault."""
 CHECKS_CHARACTERS_MAX: Final = 2048
 SUGGESTED_NAMES_MAX: Final = 256
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,58}")
-"""With `rule:` before it, a name is the owner of a hold, which has at most 64 characters."""
+"""Matches a rule's name. `rule:NAME` is the owner of a hold, and an owner has at most 64
+characters."""
 _MILLISECOND_NS: Final = NANOSECONDS // 1000
 _CHANGED_BY_RULES: Final = frozenset({"Events", "LastDrain", "ModifyIndex"})
-"""What a filter must not read: unlike a hold, these changes cannot be thought away."""
+"""The fields of a node that a rule's filter must not read, because the rule itself changes them. A
+filter can be run as if the rule's hold were not there, but these changes cannot be undone."""
 _OF_ANY_BODY: Final = PASSED_KEYS | {"secretid"}
 _NODE_KEYS: Final = {
     "datacenter": "Datacenter",
@@ -69,7 +72,7 @@ def is_rule_name(text: str) -> bool:
 
 
 async def parse_rule(call: HttpCall) -> NodeRule:
-    """Return the rule that was sent as it is stored, or raise `RequestError`."""
+    """Return the request's rule in the form in which it is stored, or raise `RequestError`."""
     name = call.id_text
     if not is_rule_name(name):
         raise RequestError(f"invalid node rule name {excerpt(name)}: use {NAME_RULE}")
@@ -83,7 +86,7 @@ async def parse_rule(call: HttpCall) -> NodeRule:
     _check_duration("For", rule.for_)
     _check_duration("RecoverAfter", rule.recover_after)
     _check_duration("Relapses.Within", rule.relapses.within)
-    if rule.drain.deadline != -1:  # as in a node's drain: at once
+    if rule.drain.deadline != -1:  # as in a node's drain, -1 stops all work at once
         _check_duration("Drain.Deadline", rule.drain.deadline)
     elif rule.drain.start_first:
         raise RequestError("Drain.StartFirst needs time: Deadline -1 stops all at once")
@@ -110,13 +113,16 @@ async def parse_overall_budget(call: HttpCall) -> Budget:
 
 
 async def _strictly(call: HttpCall, kind: type[T]) -> T:
-    """Refuse every unknown key: a misspelt `Filter` would let a rule close any node."""
+    """Decode the request's body as `kind`, and refuse every unknown key.
+
+    A warning would not be enough: a misspelt `Filter` would let a rule close any node.
+    """
 
     def refuse(place: str, key: str, _value: Any, known: Keys) -> None:
         if place == "body" and key.lower() in _OF_ANY_BODY:
             return
         if key.lower() in known:
-            return  # another spelling of it overrides this one
+            return  # the key is known, and another spelling in the body overrides it
         names = {lower: one.name for lower, one in known.items()}
         similar = difflib.get_close_matches(key.lower()[:KEY_CHARACTERS_MAX], names, 1)
         hint = f"did you mean {names[similar[0]]}?" if similar else ""
@@ -140,7 +146,10 @@ def _check_length(name: str, text: str) -> None:
 
 
 def _check_duration(name: str, ns: int) -> None:
-    """Also refuse what was surely meant as seconds: `"For": 60` would close a node at once."""
+    """Refuse a duration in nanoseconds that is out of range; 0 is allowed.
+
+    A value below 1 ms was surely meant as seconds: `"For": 60` would close a node at once.
+    """
     if ns and not _MILLISECOND_NS <= ns <= DURATION_DAYS_MAX * 86_400 * NANOSECONDS:
         raise RequestError(
             f"{name} must be 0, or from 1 ms to {DURATION_DAYS_MAX} days{IN_NANOSECONDS}"
@@ -192,7 +201,7 @@ def _checked_dispatch(dispatch: Repair) -> Repair:
 
 
 def condition_names(node: Node) -> list[str]:
-    """Return what the node reports, and what its agent would report after a fault."""
+    """Return the names of the node's conditions, and of those that its agent checks for."""
     checks = (node.attributes or {}).get(conditions.CHECKS_ATTRIBUTE, "")
     return [*(node.conditions or ()), *checks[:CHECKS_CHARACTERS_MAX].split(",")]
 
@@ -210,7 +219,10 @@ def condition_warning(state: State, name: str) -> str:
 
 
 def dispatch_warnings(state: State, dispatch: Repair) -> Iterator[str]:
-    """Yield what keeps the job from serving a rule today; the job may yet be written."""
+    """Yield a warning for each reason why a rule could not use the job in `dispatch` now.
+
+    These are not errors, because the job may still be registered or changed.
+    """
     job = state.job(JobKey((dispatch.namespace, dispatch.job_id)))
     if job is None:
         yield "the job of Dispatch does not exist"

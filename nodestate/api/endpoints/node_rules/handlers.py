@@ -1,6 +1,7 @@
-"""Node rules, their status, and the budget over all of them.
+"""Serves the endpoints for node rules, their status, and the budget over all rules.
 
-A rule names a job, which `node:read` alone does not show: see `_may_see_job`.
+A rule may name a job to dispatch. `node:read` alone does not permit seeing that name: see
+`_may_see_job`.
 """
 
 from functools import partial
@@ -76,7 +77,7 @@ _OF_STATUS: Final = (NODES, JOBS, _RULES, _BUDGETS, State.rule_cases.name)
 
 
 async def list_rules(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node-rules`, by name."""
+    """Answer `GET /v1/node-rules` with the rules, sorted by name."""
     options = await begin_read(call)
     state, headers = await read(
         call, options, lambda now: now.table_index(_RULES), table_key(_RULES)
@@ -140,7 +141,8 @@ def _node_shown(
     description = finding.description
     if not may_see_job and description.startswith(CANNOT_DISPATCH):
         description = CANNOT_DISPATCH
-    # The rule may have named another job then, of a namespace that is not known any more.
+    # When the job was dispatched, the rule may have named another job. That job's namespace is no
+    # longer known, so the caller's permission for it cannot be checked.
     is_present = rule.dispatch and job_id.startswith(
         rule.dispatch.job_id + DISPATCH_INFIX
     )
@@ -160,7 +162,10 @@ def _may_see_job(call: HttpCall, rule: NodeRule) -> bool:
 
 
 def _shown(call: HttpCall, rule: NodeRule) -> NodeRule:
-    """Empty a `Dispatch` that the caller may not see; written back, that is refused."""
+    """Return the rule, with a blank `Dispatch` if the caller may not read that job.
+
+    A rule with a blank `Dispatch` is refused if the caller writes it back.
+    """
     if _may_see_job(call, rule):
         return rule
     return replace(rule, dispatch=Repair(job_id="", namespace=""))
@@ -224,14 +229,15 @@ async def resume_rule(call: HttpCall) -> Reply:
         at_ns=call.services.clock.now_ns(),
         name=rule.name,
         standing=Standing.RESUMED,
-        # Only the rule whose job was checked; no rule has the index 0.
+        # Resume only the version of the rule whose job was checked above. If the caller's `cas`
+        # names another version, 0 makes the command fail: no rule has the index 0.
         cas_index=rule.modify_index if cas_index in (None, rule.modify_index) else 0,
     )
     return written((await call.propose(command)).index)
 
 
 async def _permit_dispatch(call: HttpCall, rule: NodeRule) -> None:
-    """Require what the rule will do in the caller's name."""
+    """Require permission to dispatch the rule's job: the rule acts in the caller's name."""
 
     def check(asking: HttpCall) -> None:
         if rule.dispatch is None:

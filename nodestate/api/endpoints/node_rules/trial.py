@@ -1,8 +1,9 @@
-"""Trying a node rule on the past.
+"""Replays the history to show what a node rule would have done; this is called a trial.
 
-The nodes' changes are undone from today, which keeps the newest part if a limit is reached.
-They are then played into a private state, in which `judge_rule` and `apply` act as they do
-for the leader. The rule there only holds: a drain and a dispatch move no closing or opening.
+The nodes' changes are first undone, from the present backwards, so that the newest changes are kept
+if a limit is reached. They are then replayed into a private state, in which `judge_rule` and
+`apply` act as they do for the leader. In that state the rule only places holds: a drain or a
+dispatch does not change when a node is closed or opened.
 """
 
 from collections.abc import Iterator
@@ -52,11 +53,11 @@ from nodestate.planning.steps import Steps
 from nodestate.wire.node_rules import RuleTrial, TrialSpan
 
 TRIAL_S_MAX: Final = 10.0
-"""How long a trial may read the history, and how long it may then play it."""
+"""How long a trial may read the history, and how long it may then replay the changes."""
 CHANGES_MAX: Final = 100_000
-"""Changes that concern the rule, which a trial holds in memory."""
+"""The most node changes that a trial holds in memory; only those that concern the rule count."""
 SPANS_MAX: Final = 1000
-"""Closings that are listed, and as many waits."""
+"""The most closings that a trial's result lists, and also the most waits."""
 
 ASSUMED: Final = (
     "Nodes report what they really reported, although a closing, drain or repair by this"
@@ -88,7 +89,7 @@ _SEED: Final = bytes(16)
 
 
 class _Seen(NamedTuple):
-    """As much of a node as the rule depends on."""
+    """A node, reduced to the fields that the rule depends on, and whether the filter matches it."""
 
     node: Node
     is_matching: bool
@@ -172,13 +173,16 @@ async def try_rule(
 
 
 class _Spans:
-    """The times in which nodes were closed, or waited; `SPANS_MAX` of them are kept."""
+    """Records the periods in which nodes were closed, or those in which they waited to be closed.
+
+    All periods are counted, but only the first `SPANS_MAX` are listed.
+    """
 
     def __init__(self) -> None:
         self.count = 0
         self.listed: list[TrialSpan] = []
         self.open: dict[NodeKey, int] = {}
-        """The number of each span that has not ended."""
+        """For each node whose period has not ended, that period's position among all periods."""
 
     def begin(self, key: NodeKey, span: TrialSpan) -> None:
         self.open[key] = self.count
@@ -196,7 +200,7 @@ class _Spans:
 
 
 class _Trial:
-    """A state that has only one rule and what it knows of nodes, and a leader for it."""
+    """Simulates the leader for one rule, on a private state with only that rule and the nodes."""
 
     def __init__(
         self, rule: NodeRule, overall: Budget, now_ns: int, clock: Clock
@@ -207,13 +211,15 @@ class _Trial:
         self._seen: dict[NodeKey, _Seen] = {}
         self._matching: set[NodeKey] = set()
         self._opened: dict[NodeKey, RuleCase] = {}
-        """Cases that only count relapses. In the state, each plan would judge them all."""
+        """The cases of nodes that were opened again, which only serve to count relapses. They are
+        kept out of the state, where each `judge_rule` would go through all of them."""
         self._closings, self._waits = _Spans(), _Spans()
         self._due_ns: int | None = None
         self._most_count = 0
         self._suspended_at = NO_TIME
         self._has_condition = False
-        # `dispatch` decides whether a dead node is closed. This state has no job to run.
+        # The rule keeps its `dispatch`, which decides whether a down node is closed. Nothing is
+        # dispatched, because this state has no job.
         holding = replace(rule, action=Action.HOLD)
         self._apply(RaiseVersion(at_ns=now_ns, version=LATEST_VERSION))
         self._apply(SetOverallBudget(at_ns=now_ns, budget=overall))
@@ -230,7 +236,10 @@ class _Trial:
     def play(
         self, nodes: dict[NodeKey, _Seen | None], changes: list[_Change], until_ns: int
     ) -> Steps[bool]:
-        """Play changes, given the newest first; say whether there was time for all."""
+        """Start from `nodes`, and replay `changes`, which are listed with the newest first.
+
+        Returns `False` if `TRIAL_S_MAX` ran out before the replay reached `until_ns`.
+        """
         for key, seen in nodes.items():
             self._put(key, seen)
             yield
@@ -283,7 +292,7 @@ class _Trial:
             self._matching.discard(key)
 
     def _act(self) -> Steps[None]:
-        """Take all steps that are due, and note who still waits."""
+        """Take all of the rule's steps that are due, and record which nodes still wait."""
         while True:
             yield
             plan = yield from judge_rule(
@@ -307,7 +316,7 @@ class _Trial:
             self._waits.end(key, self._now_ns)
 
     def _follow(self, plan: RulePlan) -> Steps[bool]:
-        """Do what a plan says; say whether that changed anything."""
+        """Apply the commands that the plan calls for; say whether any was accepted."""
         if standing := standing_command(plan, self._now_ns):
             if standing.standing is Standing.SUSPENDED:
                 self._suspended_at = Timestamp(self._now_ns)
