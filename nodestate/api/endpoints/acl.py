@@ -1,4 +1,4 @@
-"""`/v1/acl/…`: tokens, bootstrap, policies and roles."""
+"""Serves `/v1/acl/…`: the bootstrap, and the reads and writes of tokens, policies and roles."""
 
 import json
 from collections.abc import Callable, Iterable
@@ -141,11 +141,11 @@ BAD_TTL: Final = (
 )
 READ: Final = "acl token"
 WRITE: Final = "token"
-"""Prefixes of the errors for an accessor that is not a UUID."""
+"""`READ` and `WRITE` begin the error texts for an accessor that is not a UUID."""
 
 
 class TokenFilter(Record, frozen=True, kw_only=True):
-    """The fields of a token that a filter can see; the secret is not one."""
+    """The fields of a token that `?filter` may name. The secret is left out."""
 
     accessor_id: str
     name: str
@@ -195,8 +195,8 @@ async def list_tokens(call: HttpCall) -> Reply:
 async def read_token(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/token/:accessor`; only management tokens get a 404.
 
-    Reading another's token is always linearizable, even with `?stale`: a lagging server
-    might not know that the caller's rights were revoked.
+    A read of another token than the caller's own is always linearizable, even with `?stale`: a
+    lagging server might not know that the caller's rights were revoked.
     """
     options = await _begin_read(call)
     await authorize_if(call, _check_may_read)
@@ -317,9 +317,10 @@ async def write_token(call: HttpCall) -> Reply:
 
 
 def shown_token(call: HttpCall, accepted: Accepted) -> Reply:
-    """Answer a token write.
+    """Answer a write of a token with that token, as it is in the state now.
 
-    The outcome has only the id, so a replay shows the token's current state.
+    The write's outcome has only the accessor id. So a request that repeats an idempotency key also
+    gets the token as it is now, or a 404 if the token has been deleted.
     """
     state = call.services.view.state()
     (accessor_id,) = accepted.written_ids
@@ -331,7 +332,7 @@ def shown_token(call: HttpCall, accepted: Accepted) -> Reply:
 
 
 def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
-    """Validate a token, and settle its times and random values."""
+    """Validate a token that was sent, and fill in its times, and a new token's id and secret."""
     ttl_ns = _ttl_ns(sent.expiration_ttl)
     token = ACLToken(
         name=sent.name,
@@ -353,8 +354,8 @@ def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
     is_known = accessor_id in call.services.view.state().acl_tokens
     is_imported = bool(chosen) and sent.type == CLIENT and not call.id_text
     if is_imported and not is_known:
-        # Import a token with its secret. Not on the update route, where that could
-        # resurrect a token that was just deleted.
+        # Import a token with its secret. The update route does not import, because an update could
+        # then resurrect a token that was just deleted.
         return TokenWrite(
             _new_token(call, token, accessor_id, sent, ttl_ns), Secret(chosen)
         )
@@ -430,7 +431,7 @@ BOOTSTRAPPED_BY_SETTING: Final = (
 
 
 async def bootstrap(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/acl/bootstrap`; a second attempt gets the reset index."""
+    """Answer `PUT /v1/acl/bootstrap`; a second bootstrap's refusal names the reset index."""
     check_enabled(call)
     chosen = await _chosen_secret(call)
     await call.prepare_write()
@@ -468,10 +469,11 @@ async def _chosen_secret(call: HttpCall) -> str:
 
 
 async def _reset_index(call: HttpCall, chosen: str) -> int:
-    """Return the index in the leader's reset file; 0 before the first bootstrap.
+    """Return the index in the leader's reset file, or 0 before the first bootstrap.
 
-    Hopeless requests are refused here, so that anonymous callers cannot fill the log. A
-    caller with the bootstrap secret passes: it may be retrying after a lost answer.
+    An operator writes that file to allow another bootstrap. A request that cannot succeed is
+    refused here, so that anonymous callers cannot fill the log. A caller that sends the bootstrap
+    token's secret as `chosen` is not refused: it may be retrying after a lost answer.
     """
     state = call.services.view.state()
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
@@ -572,7 +574,7 @@ async def read_policy(call: HttpCall) -> Reply:
 
 
 def _check_visible(state: State, identity: Identity, name: str) -> None:
-    """Refuse a policy that is not the caller's, whether it is there or not."""
+    """Refuse a caller who may not read the named policy, whether the policy exists or not."""
     if identity.token.is_management or name == ANONYMOUS_POLICY:
         return
     token = token_now(state, identity)
@@ -603,7 +605,8 @@ async def write_policy(call: HttpCall) -> Reply:
     )
     if scope.get("job_id") == ALL_JOBS and await call.cluster_has(ALL_JOBS_VERSION):
         policy = msgspec.structs.replace(policy, is_for_all_jobs=True)
-    # What an earlier release has accepted may be written again, for the same tasks.
+    # An earlier release accepted a `JobACL` that names no job. Such a policy may be written again,
+    # as long as its `JobACL` stays the same.
     known = call.services.view.state().acl_policies.get(policy.name)
     has_same_tasks = known is not None and known.job_acl == policy.job_acl
     _warn_of(call, policy, rules.check_policy(policy, may_lack_job=has_same_tasks))
@@ -628,7 +631,7 @@ async def delete_policy(call: HttpCall) -> Reply:
     return written((await call.propose(command)).index)
 
 
-# Roles. A client token sees only its own.
+# Roles. A client token sees only its own roles.
 
 OTHER_ROLE: Final = "ACL role ID does not match request path"
 INVALID_ID: Final = "invalid ACL role ID: it must be a UUID"
@@ -678,7 +681,7 @@ async def _read_role(
 def _check_role_visible(
     state: State, identity: Identity, find: Callable[[State], ACLRole | None]
 ) -> None:
-    """Refuse a role that is not the caller's, whether it is there or not."""
+    """Refuse a caller who may not read the role, whether the role exists or not."""
     if identity.token.is_management:
         return
     role, token = find(state), token_now(state, identity)

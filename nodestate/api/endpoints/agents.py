@@ -1,4 +1,4 @@
-"""Endpoints for the agents of nodes; their logic is in `calls.agents`."""
+"""Serves the requests that the agents of nodes send; the logic is in `calls.agents`."""
 
 import asyncio
 from contextlib import suppress

@@ -1,7 +1,7 @@
-"""Alertmanager's webhook: alerts become conditions of the nodes that they name.
+"""Serves Alertmanager's webhook, which turns alerts into conditions of the nodes that they name.
 
-Alertmanager sends a whole group again until it gets a 200. So an alert that cannot be used is
-only skipped, and all else is safe to repeat.
+Alertmanager sends a whole group of alerts again until it gets a 200. So an alert that cannot be
+used is skipped and does not fail the request, and the request is safe to repeat.
 """
 
 import asyncio
@@ -45,14 +45,16 @@ SOURCE: Final = "alertmanager"
 FIRING: Final = "firing"
 RESOLVED: Final = "resolved"
 CONDITION_LABEL: Final = "nodestate_condition"
-"""Names the condition in place of `alertname`, so that several alerts can feed one rule."""
+"""The label that names the condition in place of `alertname`, so that several alerts can feed one
+node rule."""
 ALERT_CHARACTERS_MAX: Final = 200
-"""An alert's message is cut to this: a node keeps those of many, and is in every list."""
+"""An alert's message is cut to this length, because a node's record keeps the messages of many
+alerts, and is in every list of nodes."""
 SKIPPED_SHOWN_MAX: Final = 20
 WRITES_AT_ONCE_MAX: Final = 32
 
 Alerts = dict[str, str | None]
-"""The message of each alert by its key; `None` if it is resolved."""
+"""Maps each alert's key to its message, or to `None` if the alert is resolved."""
 
 
 def _readings(text: str) -> tuple[str, ...]:
@@ -62,7 +64,10 @@ def _readings(text: str) -> tuple[str, ...]:
 
 
 class _Nodes:
-    """Finds the nodes for the values of the label that were passed to `search`."""
+    """Finds the nodes that an alert's node label names by id, name or address.
+
+    Call `search` first, with every value of the label that will be looked up.
+    """
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -71,7 +76,7 @@ class _Nodes:
         self._by_agents_host: dict[str, list[NodeKey]] = defaultdict(list)
 
     def search(self, texts: Iterable[str]) -> Steps[None]:
-        """Look for all values in one pass over the nodes."""
+        """Index the nodes whose name or address is among `texts`, in one pass over the nodes."""
         wanted = {one for text in texts for one in _readings(text)}
         for number, (key, node) in enumerate(self._state.nodes.copy().items(), 1):
             if node.name in wanted and not node.external:
@@ -83,18 +88,25 @@ class _Nodes:
                 yield
 
     def for_firing(self, text: str) -> list[NodeKey]:
-        """Return the best matches; an ordinary node's name wins over an external node's."""
+        """Return the nodes that best match the label of a firing alert.
+
+        An ordinary node's name wins over an external node's.
+        """
         keys = next(filter(None, self._matches(text)), [])
-        # A reinstalled machine has a new id, and its old node is silent.
+        # Prefer live nodes: a reinstalled machine has a new id, and its old node is down or
+        # disconnected.
         nodes = ((key, self._state.ordinary_nodes.get(key)) for key in keys)
         return [key for key, node in nodes if node and not node.is_silent] or keys
 
     def for_resolved(self, text: str) -> list[NodeKey]:
-        """Return all matches: a better one may have come since the alert fired."""
+        """Return all nodes that match the label of a resolved alert.
+
+        The best match is not enough: a better one may have appeared since the alert fired.
+        """
         return [key for keys in self._matches(text) for key in keys]
 
     def _matches(self, text: str) -> Iterator[list[NodeKey]]:
-        """Yield the nodes for each way to read the value, the best way first."""
+        """Yield the matching nodes for each interpretation of a label's value, the best first."""
         state = self._state
         for one in _readings(text):
             key = NodeKey(typed_digits(one) or "")
@@ -105,17 +117,22 @@ class _Nodes:
             if one in state.external_keys_by_name:
                 yield [state.external_keys_by_name[one]]
             yield self._by_address.get(one, [])
-        # Last, since node rules act on these nodes, and several machines may share an address.
+        # The addresses of ordinary nodes come last, since node rules act on these nodes, and
+        # several machines may share an address.
         for one in _readings(text):
             yield self._by_agents_host.get(one, [])
 
 
 class _Notification:
-    """One request's alerts, by node and condition, and those that are skipped."""
+    """Collects one request's alerts by node and condition, and writes the conditions.
+
+    `skipped` lists the alerts that could not be used, each with the reason.
+    """
 
     def __init__(self, call: HttpCall, sent: AlertsSent, nodes: _Nodes) -> None:
         self._call = call
-        # Alertmanagers of two sites have the same keys for groups with different alerts.
+        # The group key alone is not unique: the Alertmanagers of two sites use the same key for
+        # groups with different alerts.
         group = sent.external_url, sent.receiver, sent.group_key
         self._group = _hash(group) if sent.group_key else ""
         self._unresolved: set[str] = set()
@@ -153,7 +170,10 @@ class _Notification:
                 self._named_as[key] = node
 
     def end_missing(self, key: NodeKey) -> None:
-        """Resolve a node's alerts of this group that a whole notification no longer has."""
+        """Resolve the node's stored alerts of this group that the notification no longer lists.
+
+        Call this only if the notification is complete, and not truncated.
+        """
         node = self._call.services.view.state().node(key)
         if node is None:
             return
@@ -168,7 +188,7 @@ class _Notification:
         self.skipped.append(one)
 
     async def write(self, key: NodeKey, name: str) -> int:
-        """Write one condition, if it changes; return the entry's index, or 0."""
+        """Write one condition if that changes it; return the log entry's index, or 0 if none."""
         services = self._call.services
         state = services.view.state()
         node = state.node(key)
@@ -210,7 +230,7 @@ def _message(alert: AlertSent) -> str:
 
 
 def _bounded(alerts: Alerts, known: Iterable[str]) -> Alerts:
-    """Return the alerts that a condition has, and as many new ones as it could take."""
+    """Return the alerts whose keys are in `known`, and up to `ALERTS_MAX` new ones that fire."""
     kept = {key: alerts[key] for key in known if key in alerts}
     new = [key for key in alerts if key not in kept and alerts[key] is not None]
     return kept | {key: alerts[key] for key in new[:ALERTS_MAX]}
@@ -227,7 +247,8 @@ async def take_alerts(call: HttpCall) -> Reply:
         )
     check_region(call.query, config)
     call.is_pretty()
-    # Names are looked up here, and repeats left out: a replica that lags would lose alerts.
+    # This server looks up the nodes' names, and skips the alerts that change nothing in its state.
+    # So it catches up first: a replica that lags would lose alerts.
     await make_fresh(call)
     call.permit_again()
     await call.require_version(SetConditions.since)
@@ -240,7 +261,8 @@ async def take_alerts(call: HttpCall) -> Reply:
         notification.add(alert)
         await pace.pause_if_due()
     if sent.alerts and sent.group_key and not sent.truncated_alerts:
-        # The end of an alert that `max_alerts` cut off, or that is silenced, is never sent.
+        # Alertmanager never sends the resolution of an alert that `max_alerts` cut off, or that is
+        # silenced. So an alert that is missing from a complete notification counts as resolved.
         state = services.view.state()
         for key in sorted([*state.unhealthy_keys, *state.unhealthy_external_keys]):
             notification.end_missing(key)
@@ -267,7 +289,10 @@ async def take_alerts(call: HttpCall) -> Reply:
 
 
 async def _write_all(call: HttpCall, notification: _Notification) -> list[int]:
-    """Return the indexes of the entries; each condition has one, and fails on its own."""
+    """Write all conditions of the notification, and return the indexes of the log entries.
+
+    Each condition that changes gets an entry of its own, and can fail independently of the others.
+    """
     indexes: list[int] = []
     places = [*notification.alerts]
     for start in range(0, len(places), WRITES_AT_ONCE_MAX):

@@ -1,4 +1,4 @@
-"""Allocations and evaluations: listed, read, stopped, deleted."""
+"""Serves the endpoints for allocations and evaluations: list, read, stop, start and delete."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -104,7 +104,7 @@ from nodestate.wire.work import (
     FullEvaluation,
 )
 
-# Allocations: reading one
+# Reading an allocation
 
 
 async def read_allocation(call: HttpCall) -> Reply:
@@ -120,7 +120,7 @@ async def read_allocation(call: HttpCall) -> Reply:
     return call.encoded(body, headers=headers)
 
 
-# Reading many
+# Listing allocations
 
 
 async def list_allocations(call: HttpCall) -> Reply:
@@ -154,7 +154,7 @@ async def list_allocations(call: HttpCall) -> Reply:
 
 
 class _AllocationFilter(Allocation, frozen=True, kw_only=True):
-    """What a filter may name: the stored record, and what a full answer adds to it."""
+    """The fields that `?filter` may name: the stored ones, and those that a full answer adds."""
 
     job: Job | None = None
     resources: LegacyResources | None = None
@@ -163,7 +163,10 @@ class _AllocationFilter(Allocation, frozen=True, kw_only=True):
 
 
 class _InFull:
-    """An allocation with the fields of `_AllocationFilter`, each derived when it is read."""
+    """Wraps an allocation for a filter, and adds the extra fields of `_AllocationFilter`.
+
+    Each extra field is computed only when the filter reads it.
+    """
 
     __slots__ = ("_allocation", "_state")
 
@@ -189,7 +192,11 @@ _LEGACY_FIELDS: Final = {
 
 
 def _with_filter(call: HttpCall, selection: Selection, expression: str) -> Selection:
-    """Add `?filter`; one that names only stored fields reads the record alone, and is kept."""
+    """Return the selection, narrowed by the filter `expression`.
+
+    A filter that names only stored fields depends on the record alone, so its matches may be cached
+    (see `kept_filters`). Any other filter runs on an `_InFull`, and is not cached.
+    """
     in_full = filter_of(expression, _AllocationFilter)
     if in_full is None:
         return selection
@@ -204,7 +211,7 @@ def _with_filter(call: HttpCall, selection: Selection, expression: str) -> Selec
 
 
 async def list_evaluation_allocations(call: HttpCall) -> Reply:
-    """Answer `GET /v1/evaluation/:id/allocations`: those that may be read."""
+    """Answer `GET /v1/evaluation/:id/allocations` with the allocations that the caller may read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
     evaluation = call.services.view.state().evaluations.get(id_)
@@ -224,7 +231,8 @@ async def list_evaluation_allocations(call: HttpCall) -> Reply:
 
 
 WHOLE_LIST_BYTES_MAX: Final = 16 << 20
-"""A longer list of a node's allocations is encoded while it is sent: each repeats its job."""
+"""A list of a node's allocations that is larger than this is encoded while it is sent. The list can
+be large because each allocation repeats its job."""
 
 
 async def list_node_allocations(call: HttpCall) -> Reply:
@@ -269,7 +277,7 @@ async def _in_pieces(entries: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
     yield b"]"
 
 
-# Stopping one
+# Stopping and starting an allocation
 
 
 async def stop_allocation(call: HttpCall) -> Reply:
@@ -312,17 +320,17 @@ async def _permitted_id(call: HttpCall) -> str:
 # Evaluations
 
 RELATED_MAX: Final = 1000
-"""Related evaluations in one answer."""
+"""The most related evaluations in one answer."""
 DELETED_IDS_MAX: Final = 7281
-"""Ids in one request, as in Nomad."""
+"""The most evaluation ids in one request to delete, as in Nomad."""
 DELETED_BATCH: Final = 1024
-"""Evaluations in one log entry, when they are deleted by a filter."""
+"""The most evaluations that one log entry deletes, when they are chosen by a filter."""
 IDS_AND_FILTER: Final = "evals cannot be deleted by both ID and filter"
 NO_IDS_OR_FILTER: Final = "evals must be deleted by either ID or filter"
 
 
 async def read_evaluation(call: HttpCall) -> Reply:
-    """Answer `GET /v1/evaluation/:id`; 404 also if it may not be read."""
+    """Answer `GET /v1/evaluation/:id`; an evaluation that the caller may not read gets a 404."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
     if call.lenient_flag("related"):
@@ -335,7 +343,11 @@ async def read_evaluation(call: HttpCall) -> Reply:
 
 
 async def _read_with_related(call: HttpCall, options: ReadOptions, id_: str) -> Reply:
-    """Answer at the table's index: a related evaluation changes without this one."""
+    """Answer a read of an evaluation that asks for its related evaluations too.
+
+    The answer has the whole table's index, because a related evaluation can change while this one
+    does not.
+    """
     state, headers = await read(
         call, options, views.EVALUATIONS.index, table_key(EVALUATIONS)
     )
@@ -355,7 +367,10 @@ async def _read_with_related(call: HttpCall, options: ReadOptions, id_: str) -> 
 
 
 def _related(state: State, evaluation: Evaluation) -> list[Evaluation]:
-    """Return the evaluations that its links lead to, the nearest first; all are of its job."""
+    """Return the evaluations that are reached by next, previous and blocked links, nearest first.
+
+    All of them belong to the same job as `evaluation`, which is itself left out.
+    """
     found, seen = [evaluation], {evaluation.id}
     for one in found:
         for id_ in (one.next_eval, one.previous_eval, one.blocked_eval):
@@ -419,11 +434,15 @@ async def delete_evaluations(call: HttpCall) -> Reply:
 async def _delete_all_but_last_batch(
     call: HttpCall, wanted: Filter
 ) -> tuple[int, tuple[str, ...]]:
-    """Delete what matches and is safe to delete; return the count, and the last batch's ids."""
+    """Delete the matching evaluations that are safe to delete, except for the last batch.
+
+    Returns how many were deleted, and the ids of the last batch. The caller deletes that batch,
+    under the request's idempotency key.
+    """
     services = call.services
     await wait_until_linearizable(services, deadline_s=call.remaining_s())
     if call.has_used_key():
-        return 0, ()  # a repeat must not delete what has come to match since
+        return 0, ()  # a retry must not delete evaluations that only match by now
     selection = Selection(is_wanted=wanted.matches)
     _, page = await services.lists[views.EVALUATIONS].page(
         services.view.state(), selection
@@ -485,9 +504,11 @@ async def _load_node_allocations(call: HttpCall, past: PastState) -> None:
         call.query = {**call.query, "since": ""}
     key = call.node_key()
     if call.services.config.real_agents_refused:
-        # `refuse_former_agent` looks for the node. Agents read no past, so it finds none.
+        # `refuse_former_agent` looks the node up. Agents do not read the past, so an empty table
+        # will do.
         await past.load(State.nodes, ())
-    # The same for the last restore and the node's silence, which matter only to its agent.
+    # Empty tables also do for the last restore and the node's silence, which matter only to the
+    # node's agent.
     await past.load(State.settings, ())
     await past.load(State.silences, ())
     placed = await past.load(State.allocations, only=lambda one: one.node_key == key)

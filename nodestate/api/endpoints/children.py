@@ -1,4 +1,4 @@
-"""Children of jobs: dispatch, and a periodic job's next or forced launch."""
+"""Serves the endpoints for child jobs: dispatch, and a periodic job's next or forced launch."""
 
 import re
 from base64 import b64decode
@@ -51,7 +51,7 @@ from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, Launch
 PREFIX_CHARACTERS_MAX: Final = 128
 TOKEN_CHARACTERS_MAX: Final = 1024
 DISPATCH_META_BYTES_MAX: Final = 256 << 10
-"""The meta is part of the child, which is sent with each of its allocations."""
+"""Limited because the meta is part of the child job, which is sent with each of its allocations."""
 
 _BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4}|(?!))*+")
 
@@ -106,7 +106,8 @@ async def dispatch_job(call: HttpCall) -> Reply:
         dispatched_job_id=accepted.written_ids[0],
         eval_create_index=accepted.eval_create_index,
         eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
-        # A restored child that the token names may have an index ahead of this log.
+        # The idempotency token may name a child job from a restored snapshot, whose index may be
+        # ahead of this log.
         index=min(accepted.job_modify_index, call.services.view.applied_index()),
         job_create_index=accepted.job_modify_index,
     )
@@ -114,7 +115,7 @@ async def dispatch_job(call: HttpCall) -> Reply:
 
 
 def _decoded(payload: str) -> bytes:
-    """Read base64 as Go does, which allows line breaks."""
+    """Decode base64 as Go does: line breaks are allowed."""
     text = payload.replace("\r", "").replace("\n", "")
     try:
         return b64decode(text, validate=True)
@@ -141,7 +142,10 @@ async def force_launch(call: HttpCall) -> Reply:
 
 
 async def read_next_launch(call: HttpCall) -> Reply:
-    """Answer `GET /v1/launch/:id`; below `/v1/job` it would hide jobs with such a name."""
+    """Answer `GET /v1/launch/:id` with the time of a periodic job's next launch.
+
+    The path is not below `/v1/job`, where it would hide a job whose id ends like the path.
+    """
     key, clock = key_of(call), call.services.clock
     _, job, headers = await read_job_record(call, await begin_read(call), key)
     if job is None:

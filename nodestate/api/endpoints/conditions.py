@@ -1,4 +1,4 @@
-"""Conditions of nodes: what tools, operators and agents report about a node's health."""
+"""Serves the conditions of nodes: what tools, operators and agents report on a node's health."""
 
 from typing import Final
 

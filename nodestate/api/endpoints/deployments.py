@@ -1,4 +1,4 @@
-"""Deployments: listed, read, explained, promoted, paused and failed."""
+"""Serves the endpoints that list, read, explain, promote, pause and fail deployments."""
 
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -118,7 +118,7 @@ async def read_deployment(call: HttpCall) -> Reply:
 
 
 async def list_deployment_allocations(call: HttpCall) -> Reply:
-    """Answer `GET /v1/deployment/allocations/:id`; an unknown deployment has none."""
+    """Answer `GET /v1/deployment/allocations/:id`; the list is empty for an unknown deployment."""
     state, deployment, headers = await _read_one(call, ALLOCATIONS)
     listed = [] if deployment is None else state.allocations_in(deployment)
     entry = call.services.lists[views.ALLOCATIONS].entry
@@ -142,7 +142,7 @@ async def read_progress(call: HttpCall) -> Reply:
 
 
 NAMED_MAX: Final = 3
-"""Allocations that a text names; the answer has the ids of all."""
+"""The most allocations that a `GroupWaiting` names in its text. It still has the ids of all."""
 _WAITS: Final = {
     DeploymentWaits.RESUME: "an operator: nodestate deployment resume {id}",
     DeploymentWaits.PROMOTION: "promotion of its canaries: nodestate deployment promote {id}",
@@ -180,7 +180,11 @@ def _waiting(
 async def _permitted_id(
     call: HttpCall, capability: Capability, sent: DeploymentSent | None
 ) -> str:
-    """Return the id in the path, once the body agrees and the caller may change it."""
+    """Return the id of the deployment in the path, after the checks for a write.
+
+    The body, if there is one, must name the same deployment, and the caller must have `capability`
+    in the deployment's namespace.
+    """
     id_ = record_id(call.id_text, DEPLOYMENT)
     if sent is not None:
         if not sent.deployment_id:
@@ -245,7 +249,10 @@ async def set_health(call: HttpCall) -> Reply:
 
 
 async def unblock_deployment(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/deployment/unblock/:id`: with one region, none is ever blocked."""
+    """Answer `PUT /v1/deployment/unblock/:id`, and change nothing.
+
+    A cluster has only one region, so no deployment is ever blocked.
+    """
     sent = await call.decoded(DeploymentSent)
     id_ = await _permitted_id(call, UNBLOCK_DEPLOYMENT, sent)
     await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
@@ -256,7 +263,7 @@ async def unblock_deployment(call: HttpCall) -> Reply:
 
 
 async def refuse_action(call: HttpCall) -> Reply:
-    """Answer any other write below `/v1/deployment/`."""
+    """Refuse a write below `/v1/deployment/` whose path names no known action."""
     record_id(call.id_text, DEPLOYMENT)
     raise ProblemError(Problem(404, NO_SUCH_ACTION))
 

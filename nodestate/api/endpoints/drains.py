@@ -1,4 +1,4 @@
-"""The progress and the preview of drains: which allocations move, where to, and which wait."""
+"""Serves the progress and preview of drains: which allocations move, where to, and which wait."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -287,7 +287,8 @@ def _redacted(group: GroupShown) -> GroupShown:
 def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
     """Describe an instance that has left the node and does not serve again yet.
 
-    A caller that may not read its job sees only what it lacks, and its newest allocation's node.
+    A caller that may not read the instance's job sees only what the instance still lacks, and the
+    node of its newest allocation.
     """
     moved = missing.moved
     newest = missing.newest or Allocation()
@@ -309,7 +310,7 @@ def _missing_shown(call: HttpCall, missing: Missing) -> MissingShown:
 # Where the allocations would go
 
 PREVIEWS_MAX: Final = 4
-"""Concurrent previews; each costs a copy of the tables."""
+"""Most previews that run at once; each costs a copy of the tables."""
 PREVIEW_RECORDS_MAX: Final = 300_000
 """Most allocations and evaluations in the state: a preview copies them without a pause."""
 PREVIEW_ALLOCATIONS_MAX: Final = 10_000
@@ -319,7 +320,7 @@ PREVIEW_WORK_MAX: Final = 100_000
 VIEW_WORK_MAX: Final = 10_000
 """Most work for the preview in `GET /v1/node/:id/drain`, whose readers expect a quick answer."""
 PREVIEW_NODES_MAX: Final = 10_000
-"""Node ids in one request."""
+"""Most node ids in one request for a preview."""
 DEADLINE_NS_DEFAULT: Final = 3600 * NANOSECONDS
 
 NO_NODES: Final = "NodeIDs or Filter must say which nodes to preview"

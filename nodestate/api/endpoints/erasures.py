@@ -1,4 +1,4 @@
-"""`/v1/history/erasures`: erasing a job's past, and which servers have not done it yet."""
+"""Serves `/v1/history/erasures`, which erases a job from the history and reports the progress."""
 
 import asyncio
 from typing import Final
@@ -50,7 +50,7 @@ async def read_progress(call: HttpCall) -> Reply:
     """Answer `GET /v1/history/erasures`."""
     services = call.services
     request.check_region(call.query, services.config)
-    # A server that lags would say that all is done, of an earlier erasure.
+    # A server that lags would report on an earlier erasure, and might say that all is done.
     await wait_until_linearizable(services, deadline_s=call.remaining_s())
     call.permit_again()
     return call.json(await _progress(call, last_erasure_index(services.view.state())))

@@ -1,4 +1,4 @@
-"""`GET /v1/event/stream`: one line of JSON per log entry."""
+"""Serves `GET /v1/event/stream`, which streams events as one line of JSON per log entry."""
 
 from collections.abc import AsyncGenerator, Callable
 from typing import Final
@@ -38,15 +38,15 @@ from nodestate.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
 from nodestate.wire.waits import WATCH_WAIT_S
 
-# A consumer is a position in the event history, read at its connection's pace. A slow
-# one blocks nobody and buffers only one chunk. If the history drops entries that it
-# still needs, it gets an error line and is disconnected.
+# A consumer is a position in the event history, which advances at its connection's pace. A slow
+# consumer blocks nobody, and buffers only one batch of lines. If the history drops entries that a
+# consumer still needs, the consumer gets an error line and is disconnected.
 
 HEARTBEAT_S: Final = WATCH_WAIT_S
 PIECE_BYTES: Final = 64 << 10
 """Lines are batched up to this size."""
 PIECE_ENTRIES_MAX: Final = 64
-"""Entries examined, selected or not, before yielding to the event loop."""
+"""The most log entries, selected or not, that are examined before the event loop may run."""
 
 ENDED: Final = "subscription closed by server, client should resubscribe"
 """Nomad's text for a closed stream; we append the reason."""
@@ -64,7 +64,10 @@ _ACL_TABLES: Final = (ACL_TOKENS, ACL_POLICIES, ACL_ROLES)
 
 
 class Consumer:
-    """One client's stream. Create it after authorization; call `pieces` once."""
+    """Produces the event stream of one client, from its position in the event history.
+
+    Create the consumer after the client is authorized, and call `pieces` only once.
+    """
 
     def __init__(
         self, call: HttpCall, selection: Selection, wanted_index: int, *, is_stale: bool
@@ -88,7 +91,7 @@ class Consumer:
         self._acl_indexes = self._current_acl_indexes()
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """Yield lines, whole ones, until the client has gone or the server ends it."""
+        """Yield batches of whole lines, until the client has gone or the server ends the stream."""
         connection = self._call.connection()
         keys = [*map(table_key, self._selection.tables())]
         if self._has_acls:
@@ -146,7 +149,11 @@ class Consumer:
         return self._next_index <= lost_index and lost_index > history.skipped_index
 
     def _is_permitted(self) -> bool:
-        """Check the token again if it has expired, or an ACL table or its task has changed."""
+        """Say whether the client's token still permits the stream.
+
+        The token is checked again only if it has expired, if an ACL table has changed, or if it is
+        a task's token and the task has changed.
+        """
         indexes = self._current_acl_indexes()
         token = self._call.identity().token
         is_expired = token.is_expired(self._services.clock.now_ns())
@@ -211,7 +218,7 @@ class Consumer:
                 entry, self._selection, permissions, ages
             )
         except msgspec.MsgspecError as error:
-            # Stored by a newer release; report it as a gap.
+            # The entry was stored by a newer release, and cannot be decoded. Report it as a gap.
             self._services.logger.warning(
                 "event history cannot be read", index=entry.index, error=str(error)
             )

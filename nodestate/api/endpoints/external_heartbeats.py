@@ -1,7 +1,8 @@
-"""The request that keeps many external nodes alive, or reports them down.
+"""Serves `PUT /v1/nodes/heartbeat`, which keeps many external nodes alive, or reports them down.
 
-The asked server finds the nodes, and tells the leader's timers which are alive. The server then
-proposes only the changes, as any write of its caller: with the token's permit, and the reason.
+The server that gets the request looks up the nodes, and tells the leader which are alive, so that
+the leader restarts their timers. The server then proposes only the changes of status. Like any
+write, these carry the caller's permission and reason.
 """
 
 from collections.abc import Sequence
@@ -36,16 +37,21 @@ ENTRIES_PER_CALL_MAX: Final = 200_000
 NODES_PER_QUESTION_MAX: Final = 2048
 NODES_PER_COMMAND_MAX: Final = 256
 QUESTION_S_MAX: Final = 2.0
-"""After this long without an answer the question is sent again, perhaps to a new leader."""
+"""After this long without an answer, heartbeats are sent again, perhaps to a new leader."""
 ITERATIONS_TO_READ_FIN: Final = 4
-"""The event loop reads a FIN later than the request before it, and with TLS tells of it later still."""
+"""How many turns of the event loop to wait before checking whether the client has gone. The loop
+reads a FIN later than the request that precedes it, and with TLS reports the FIN later still."""
 NOT_A_TEXT: Final = "an entry must be a name or an id, as a string"
 IN_BOTH: Final = "the node is in both Ready and Down"
 
 
 @dataclass
 class _Entries:
-    """A request's entries, each once: `ready` and `down` have the key of each entry's node."""
+    """The names and ids that a request lists, without duplicates, sorted by what was found.
+
+    `ready` and `down` map each entry of those lists to its node's key. `unknown` is an ordered set
+    of the entries that name no external node, and `errors` says why an entry was refused.
+    """
 
     ready: dict[str, NodeKey] = field(default_factory=dict)
     down: dict[str, NodeKey] = field(default_factory=dict)
@@ -54,7 +60,10 @@ class _Entries:
 
 
 async def heartbeat_external_nodes(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/nodes/heartbeat`. A repeat is a new heartbeat, whatever its key."""
+    """Answer `PUT /v1/nodes/heartbeat`.
+
+    The idempotency key is ignored: a repeated request is a new heartbeat.
+    """
     services = call.services
     limit = services.config.batch_body_bytes_max
     body = await call.body_within("batch_body_bytes_max", limit)
@@ -67,7 +76,8 @@ async def heartbeat_external_nodes(call: HttpCall) -> Reply:
     state = services.view.state()
     entries = await in_slices(_find_nodes(state, sent), services.clock)
 
-    # All nodes are heard before any is written, so that no timer runs out behind the writes.
+    # The leader gets all heartbeats before any change is written, so that no timer runs out while
+    # the writes are under way.
     returned: list[NodeKey] = []
     for batch in in_batches(entries.ready.values(), NODES_PER_QUESTION_MAX):
         returned += await _tell_leader(call, batch)
@@ -131,7 +141,7 @@ def _external_key(state: State, entry: str) -> NodeKey | None:
 
 
 def _entries_of(keys: set[NodeKey], entries: _Entries) -> Steps[tuple[str, ...]]:
-    """Return the entries that name these nodes, in the order in which they were sent."""
+    """Return the request's entries that name these nodes, in the order in which they were sent."""
     if not keys:
         return ()
     found = entries.ready | entries.down
@@ -142,7 +152,7 @@ def _entries_of(keys: set[NodeKey], entries: _Entries) -> Steps[tuple[str, ...]]
 async def _tell_leader(
     call: HttpCall, keys: tuple[NodeKey, ...]
 ) -> tuple[NodeKey, ...]:
-    """Begin a new TTL for the nodes; return those that are down, or are being marked down."""
+    """Have the leader restart the nodes' TTLs; return those that are down or being marked down."""
     call.restart_clock()
     while True:
         deadline_s = min(call.remaining_s(), QUESTION_S_MAX)
@@ -150,7 +160,7 @@ async def _tell_leader(
             answer = await ask_leader(
                 call.services, HearExternal(keys), deadline_s=deadline_s
             )
-        except (NoLeaderError, OutcomeUnknownError):  # the question writes nothing
+        except (NoLeaderError, OutcomeUnknownError):  # a retry is safe: no write
             answer = None
         if isinstance(answer, ExternalAnswer):
             return answer.down
@@ -167,8 +177,9 @@ async def _write_changes(
     changed: set[NodeKey] = set()
     for keys, is_down in ((ready, False), (down, True)):
         for batch in in_batches(keys, NODES_PER_COMMAND_MAX):
-            # A server that was frozen finds old reports in its sockets. Their sender has given
-            # up, and has sent newer ones to another server: an old one would undo those.
+            # A server that was frozen finds old requests in its sockets. Their sender has given up,
+            # and has sent newer reports to another server, which an old report would undo. So write
+            # nothing more once the client has gone.
             for _ in range(ITERATIONS_TO_READ_FIN):
                 await call.services.clock.sleep(0)
             if call.is_gone():

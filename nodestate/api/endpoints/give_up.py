@@ -1,7 +1,8 @@
-"""The request to give up nodes that are in doubt.
+"""Serves `PUT /v1/nodes/give-up`, which gives up nodes that are in doubt.
 
-A silent node is in doubt while the servers still wait for it, and leave its work alone. Giving
-the node up ends that wait, so its work is replaced. `ROUTES` is a part of `nodes.ROUTES`.
+A down or disconnected node is in doubt while the servers still wait for it, and leave its work
+alone. Giving the node up ends that wait, so its work is replaced. `ROUTES` is a part of
+`nodes.ROUTES`.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The history of all records and of one, and what differs between two moments."""
+"""Serves the history of all records or of one record, and the difference between two moments."""
 
 from functools import partial
 from types import SimpleNamespace
@@ -69,9 +69,11 @@ _MAY_READ: Final = {
     for table, view in (VIEWS | {_ERASURES: VIEWS[JOBS]}).items()
     if view.may_read
 }
-"""The large tables: who may stream a namespace sees its changes."""
+"""The permission check for each large table. A caller who may stream a table's events in a
+namespace may also see the table's history there."""
 _SEEN_AS_LISTED: Final = (State.namespaces.name, NODE_POOLS, VARIABLES)
-"""Tables whose `View.sees` decides. Not those of ACLs: they are for management tokens."""
+"""The tables whose history shows the same records as their list does, by `View.sees`. The ACL
+tables are left out: their history is only for management tokens."""
 
 
 async def list_history(call: HttpCall) -> Reply:
@@ -108,7 +110,10 @@ def _is_filtered(call: HttpCall) -> bool:
 
 
 def _tables(call: HttpCall) -> list[str]:
-    """Return the tables of `kind`: those named, or all; without those behind a minus."""
+    """Return the tables that the parameter `kind` selects.
+
+    These are the named kinds, or all if none is named. A kind with a leading `-` is left out.
+    """
     words = [word for word in call.query.get("kind", "").split(",") if word]
     for word in words:
         if word.removeprefix("-") not in TABLE_OF_WORD:
@@ -124,7 +129,10 @@ def _tables(call: HttpCall) -> list[str]:
 
 
 def _readable(call: HttpCall, tables: list[str]) -> list[str]:
-    """Leave out the large tables of which the caller may read nothing: they cost time."""
+    """Return `tables` without the large tables in which the caller may read nothing.
+
+    Searching those tables would only cost time.
+    """
     may = call.identity().permissions
     return [
         table
@@ -140,7 +148,10 @@ def _namespace(call: HttpCall) -> str:
 
 
 async def list_record_history(table: str, call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/:id/history` and its like; the record need not exist any more."""
+    """Answer `GET /v1/node/:id/history`, and the same path for other kinds of record.
+
+    The record need not exist any more.
+    """
     if table != JOBS:
         return await _answer(call, [table], _key(call, table, call.id_text))
     if jobs.take_namesake(call, "/history"):
@@ -162,7 +173,10 @@ def _key(call: HttpCall, table: str, id_: str) -> Any:
 
 
 def _sees(call: HttpCall, namespace: str) -> Sees:
-    """Return the check of a changed record, by what the caller may read today."""
+    """Return a predicate that says whether the caller may see a changed record in `namespace`.
+
+    The caller's present permissions decide. The result is `None` if all records may be seen.
+    """
     may = call.identity().permissions
     if may.is_management and namespace == ALL_NAMESPACES:
         return None
@@ -194,7 +208,7 @@ async def _answer(
     if token and not (token.isascii() and token.isdigit() and len(token) < 20):
         raise RequestError("`next_token` is not one that was sent from here")
     wanted = Wanted(
-        # A job's own history says that it was erased.
+        # The history of a single job includes the entry that erased it.
         tables=[*tables, _ERASURES] if key and tables == [JOBS] else tables,
         key=key,
         count=min(

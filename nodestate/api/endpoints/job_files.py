@@ -1,8 +1,8 @@
-"""`PUT /v1/jobs/parse`: from a job file in HCL to its JSON.
+"""Serves `PUT /v1/jobs/parse`, which turns a job file in HCL into JSON.
 
-Parsing is pure Python and may take seconds. On a thread it would take the interpreter lock
-from the event loop, so it is done in processes of their own (`parse_worker`). Clients take
-turns, one file each, so one client's files never hold all the workers.
+Parsing is pure Python and may take seconds. On a thread it would take the interpreter lock from the
+event loop, so it is done in worker processes (`parse_worker`). Clients take turns, one file each,
+so one client's files never hold all the workers.
 """
 
 import asyncio
@@ -37,7 +37,8 @@ WORKERS_MAX: Final = 2
 WAITING_MAX: Final = 16
 """Most clients that have a file in a worker or next in line for one."""
 FILES_OF_CLIENT_MAX: Final = 16
-"""The others wait behind the client's first; Terraform sends ten at once."""
+"""Most files of one client that are being parsed or wait; they are parsed one at a time. Terraform
+sends ten at once."""
 EMPTY: Final = "Job spec is empty"
 FAILED: Final = "Failed to parse job"
 
@@ -53,7 +54,7 @@ class Parsed(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass
 class _Line:
-    """The files of one client; the holder of `turn` may have a worker."""
+    """The queue of one client's files. Only the request that holds `turn` may use a worker."""
 
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     file_count: int = 0
@@ -61,7 +62,7 @@ class _Line:
 
 @dataclass
 class _File:
-    """What a request shares with the thread that talks to its worker."""
+    """One job file to parse, shared by its request and the thread that talks to the worker."""
 
     sent: ParseSent
     worker: Worker | None = None
@@ -69,7 +70,10 @@ class _File:
 
 
 class Parser:
-    """The worker processes, each started when it is first needed, and a thread for each."""
+    """Parses job files in a pool of worker processes, with one thread to talk to each worker.
+
+    A worker is started when it is first needed.
+    """
 
     def __init__(self) -> None:
         self._threads = ThreadPoolExecutor(WORKERS_MAX, thread_name_prefix="parse")
@@ -77,9 +81,9 @@ class Parser:
         self._lines: dict[tuple[asyncio.AbstractEventLoop, str], _Line] = {}
 
     async def parse(self, sent: ParseSent, client: str) -> Parsed:
-        """Return the job; `RequestError` says what is wrong with the file.
+        """Parse a job file, or raise a `RequestError` that says what is wrong with the file.
 
-        Cancelling drops the file, and ends the worker that has it.
+        Cancelling the call drops the file, and kills the worker that is parsing it.
         """
         loop, file = asyncio.get_running_loop(), _File(sent)
         if (loop, client) not in self._lines and len(self._lines) >= WAITING_MAX:
@@ -96,7 +100,8 @@ class Parser:
             async with line.turn:
                 return await loop.run_in_executor(self._threads, self._ask, file)
         finally:
-            # The flag first: `_ask` reads it after each change of `worker`.
+            # Set the flag before reading `file.worker`: `_ask` reads the flag after each change of
+            # `file.worker`.
             file.is_dropped = True
             if worker := file.worker:
                 worker.kill()
@@ -105,7 +110,10 @@ class Parser:
                 del self._lines[loop, client]
 
     def _ask(self, file: _File) -> Parsed:
-        """Wait without a deadline: the worker has one, and ends itself."""
+        """Send the file to a worker, and block this thread until the worker answers or ends.
+
+        There is no deadline here: the worker has its own, and ends itself.
+        """
         file.worker = worker = self._take_worker()
         assert worker.stdin is not None
         assert worker.stdout is not None
@@ -134,7 +142,7 @@ class Parser:
             return worker
         try:
             return subprocess.Popen(
-                # The server's own modules, and never those of the working directory.
+                # Import the server's own modules, and never those of the working directory.
                 [sys.executable, "-P", "-m", "nodestate.api.parse_worker"],
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
                 stdin=subprocess.PIPE,
@@ -147,7 +155,7 @@ class Parser:
             raise TooBusyError(f"the parser cannot be started: {reason}") from error
 
     def close(self) -> None:
-        """End the workers that have no file."""
+        """End the idle workers."""
         while self._idle:
             _end(self._idle.pop())
 
@@ -159,7 +167,7 @@ def _end(worker: Worker) -> None:
 
 
 PARSER: Final = Parser()
-"""One for all the servers of a process."""
+"""The parser that all servers in this process share."""
 atexit.register(PARSER.close)
 
 
@@ -169,7 +177,8 @@ async def parse_job(call: HttpCall) -> Reply:
     if not sent.job_hcl:
         raise RequestError(EMPTY)
     parsing = asyncio.create_task(PARSER.parse(sent, client_of(call)))
-    # No write touches this key, but a server that stops wakes every waiter.
+    # No write touches this watch key. The waiter is used because a server that stops wakes every
+    # waiter.
     with call.services.watch.waiter(("parser",)) as waiter:
         parsing.add_done_callback(lambda _: waiter.wake())
         call.call_when_gone(waiter.wake)

@@ -1,4 +1,4 @@
-"""Jobs as operators see them: listed, read, planned, written, reverted."""
+"""Serves the endpoints that list, read, validate, plan, register, revert and stop jobs."""
 
 import re
 from functools import partial
@@ -168,7 +168,7 @@ NOT_UNICODE: Final = "job ID is not valid Unicode"
 
 
 def jobs_index(state: State) -> int:
-    """Return the index of the table; never 0, which would make a waiting client spin."""
+    """Return the index of the table of jobs; never 0, which would make a blocking client spin."""
     return max(state.table_index(JOBS), 1)
 
 
@@ -182,7 +182,8 @@ def key_of(call: HttpCall) -> JobKey:
     key = JobKey((namespace, call.id_text))
     jobs = call.services.view.state().jobs
     if key not in jobs and call.request.path.endswith(f"{call.id_text}/"):
-        # Routing ignores a trailing slash, but some clients do not escape that of an id.
+        # Routing ignores a trailing slash, but a job's id may end in a slash, and some clients do
+        # not escape it.
         with_slash = JobKey((namespace, f"{call.id_text}/"))
         if with_slash in jobs:
             return with_slash
@@ -190,7 +191,11 @@ def key_of(call: HttpCall) -> JobKey:
 
 
 def take_namesake(call: HttpCall, ending: str) -> bool:
-    """Make the call name the job `web/scale` in place of `web`, if there is such a job."""
+    """Redirect the call to the job whose id is the path's id plus `ending`, if that job exists.
+
+    Returns whether the job exists. An id may contain slashes, so `/v1/job/web/scale` can mean the
+    job `web/scale` as well as the endpoint `/scale` of the job `web`.
+    """
     namespace, id_ = key_of(call)
     is_there = (namespace, id_ + ending) in call.services.view.state().jobs
     if is_there:
@@ -210,10 +215,10 @@ async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:
 
 
 def _owner(call: HttpCall, key: JobKey) -> Job | None:
-    """Return the job `web` for an unknown id `web/x`, in which `x` is an endpoint.
+    """Return the job `web` if the unknown id `web/x` is really an unknown endpoint `x` of that job.
 
-    An unknown endpoint of an existing job must not be answered with "job not found". An
-    escaped slash belongs to the id, as does the one in the id of a child.
+    Otherwise return `None`. An unknown endpoint of an existing job must not be answered with "job
+    not found". An escaped slash belongs to the id, as does the slash in the id of a child job.
     """
     state = call.services.view.state()
     namespace, job_id = key
@@ -258,7 +263,10 @@ async def read_job_summary(call: HttpCall) -> Reply:
 
 
 async def read_job_submission(call: HttpCall) -> Reply:
-    """Answer `GET /v1/job/:id/submission`; without a version, a job may have that path."""
+    """Answer `GET /v1/job/:id/submission`.
+
+    Without `?version`, a job whose id ends in `/submission` is read instead, if there is one.
+    """
     if "version" not in call.query and take_namesake(call, "/submission"):
         return await read_job(call)
     return await job_sources.read_source(call, key_of(call))
@@ -314,7 +322,10 @@ async def list_job_versions(call: HttpCall) -> Reply:
 async def _diffs(
     versions: tuple[Job, ...], base: Job | None, clock: Clock
 ) -> tuple[JobDiff, ...]:
-    """Diff each version against `base`, or else its predecessor; the newest is first."""
+    """Diff each version against `base`, or without `base` against the version before it.
+
+    `versions` and the result both begin with the newest version.
+    """
     pairs = pairwise(versions) if base is None else ((one, base) for one in versions)
     diffs = [await in_slices(compare_jobs(old, new), clock) for new, old in pairs]
     return tuple(diffs)
@@ -324,7 +335,7 @@ async def _diffs(
 
 
 async def list_job_allocations(call: HttpCall) -> Reply:
-    """Answer `GET /v1/job/:id/allocations`; `all` adds those from before a purge."""
+    """Answer `GET /v1/job/:id/allocations`; `?all` adds those of purged jobs with the same id."""
     key, options = await _begin(call)
     shows_all = request.read_word_flag(call.query, "all")
 
@@ -371,7 +382,10 @@ async def list_job_evaluations(call: HttpCall) -> Reply:
 
 
 async def list_job_deployments(call: HttpCall) -> Reply:
-    """Answer `GET /v1/job/:id/deployments`; a purge removes them, so `all` adds none."""
+    """Answer `GET /v1/job/:id/deployments`.
+
+    `?all` has no effect, because purging a job removes its deployments.
+    """
     state, key, headers = await _read_deployments(call)
     entry = call.services.lists[views.DEPLOYMENTS].entry
     parts = await encode_parts(call.services.clock, state.deployments_of(key), entry)
@@ -498,7 +512,7 @@ async def register_job(call: HttpCall) -> Reply:
         await call.require_version(TIMETABLES_VERSION)
     services, source = call.services, None
     if services.config.namespaces_required:
-        # An older state takes a job of any namespace.
+        # Before this state version, the state machine accepts a job in any namespace.
         await call.wait_for_version(NAMESPACES_VERSION)
     if sent.submission is not None:
         if warning := await job_sources.why_not_kept(call, sent.submission):
@@ -526,14 +540,17 @@ async def register_job(call: HttpCall) -> Reply:
 
 
 def _checked_priority(priority: int) -> int:
-    """Return the priority of an evaluation; 0 is that of its job."""
+    """Return an evaluation's priority if it is in range; 0 stands for the job's priority."""
     if not 0 <= priority <= PRIORITY_MAX:
         raise RequestError(WRONG_PRIORITY)
     return priority
 
 
 def _unsupported_endpoint(call: HttpCall) -> ProblemError | None:
-    """Return the error for such a path, which holds unless a job has that whole id."""
+    """Return a 501 if the path ends like an unsupported endpoint of Nomad, else `None`.
+
+    The caller must raise the error unless the ending turns out to be a part of a job's id.
+    """
     found = _UNSUPPORTED_ENDING.fullmatch(call.id_text)
     if found is None or _is_last_slash_escaped(call):
         return None
@@ -543,10 +560,10 @@ def _unsupported_endpoint(call: HttpCall) -> ProblemError | None:
 async def submitted_job(
     call: HttpCall, sent: object, capability: Capability, other_job: str
 ) -> Submission:
-    """Return the validated job with its defaults, and warnings.
+    """Validate a job that was sent, and return it with its defaults and its warnings.
 
-    `other_job` is the error for an id that differs from the path. Consul and Vault
-    tokens are dropped.
+    `other_job` is the error text for a job whose id differs from the id in the path. Consul and
+    Vault tokens are dropped.
     """
     submission = await _job_in_namespace(call, sent, capability)
     job = submission.job
@@ -570,7 +587,7 @@ async def submitted_job(
 
 
 async def _with_launch_warning(call: HttpCall, submission: Submission) -> Submission:
-    """Warn of a valid job whose timetable has no launch left."""
+    """Return the submission of a valid job, with a warning if its timetable has no launch left."""
     job, clock = submission.job, call.services.clock
     if job.periodic is None:
         return submission
@@ -584,9 +601,10 @@ async def _with_launch_warning(call: HttpCall, submission: Submission) -> Submis
 async def _job_in_namespace(
     call: HttpCall, sent: object, capability: Capability, *, needs_id: bool = True
 ) -> Submission:
-    """Read a job into the request's namespace.
+    """Decode a job, settle its namespace, and require `capability` in that namespace.
 
-    If the request names none the job's own applies, so permission can be checked only now.
+    The namespace in the request wins. If the request names none, the job's own applies, so the
+    permission can be checked only after the job is decoded.
     """
     namespace = request.read_namespace(call.query)
     state = call.services.view.state()
@@ -620,7 +638,10 @@ async def _job_in_namespace(
 
 
 async def key_of_write(call: HttpCall, named: str, capability: Capability) -> JobKey:
-    """Return the key of the job to change; `named` is the body's namespace."""
+    """Return the key of the job to change, once the caller has `capability` in its namespace.
+
+    `named` is the namespace in the request's body.
+    """
     call.take_namespace(named)
     await _permit_in(call, request.read_namespace(call.query), capability)
     return key_of(call)
@@ -635,7 +656,7 @@ async def _permit_in(call: HttpCall, namespace: str, capability: Capability) -> 
 
 
 def check_open(call: HttpCall) -> None:
-    """Enforce `RejectJobRegistration`, which exempts management tokens."""
+    """Refuse with 403 while `RejectJobRegistration` is set; management tokens are exempt."""
     if not call.services.view.state().scheduler.reject_job_registration:
         return
     has_acls = call.services.config.acl_enabled
@@ -649,7 +670,8 @@ def _check_volumes(call: HttpCall, job: Job) -> None:
     for group in job.task_groups or ():
         if not group.volumes:
             continue
-        # What a task mounts inside such a volume appears on the node, read-only or not.
+        # Whatever a task mounts inside a bidirectional mount also appears on the node, even if the
+        # volume is read-only. So such a volume needs write permission.
         bidirectional = {
             mount.volume
             for task in group.tasks
@@ -727,7 +749,7 @@ async def deregister_job(call: HttpCall) -> Reply:
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    # Nomad names this index also for a parent, which gets no evaluation.
+    # Nomad returns this index even for a periodic or parameterized job, which gets no evaluation.
     written = replace(describe_job_write(accepted), eval_create_index=accepted.index)
     return call.json(
         JobDeregistered(**asdict(written)), headers=index_line(written.index)
@@ -767,7 +789,11 @@ def _check_repeated(call: HttpCall, job_id: str) -> None:
 
 
 async def revert_job(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/job/:id/revert`; it takes the rights that registering would."""
+    """Answer `PUT /v1/job/:id/revert`.
+
+    The checks of a registration apply too: `RejectJobRegistration`, and the permissions for the old
+    version's host volumes.
+    """
     sent, services = await call.decoded(RevertSent), call.services
     _check_repeated(call, sent.job_id)
     key = await key_of_write(call, sent.namespace, REVERT_JOB)
@@ -814,7 +840,7 @@ async def set_stability(call: HttpCall) -> Reply:
 # Dry runs
 
 DRY_RUNS_MAX: Final = 8
-"""Concurrent dry runs; each costs a scheduler run and a copy of the node table."""
+"""Most dry runs at once; each costs a scheduler run and a copy of the node table."""
 
 
 async def plan_job(call: HttpCall) -> Reply:
@@ -904,7 +930,10 @@ async def load_jobs(_: HttpCall, past: PastState) -> None:
 
 
 def _job_keys(call: HttpCall) -> set[JobKey]:
-    """Return what a path may name: also the job before its last slash, or with one more."""
+    """Return the keys of all jobs that a handler may look up for this path.
+
+    These are the id itself, the id with a trailing slash, and the part before its last slash.
+    """
     namespace, id_ = key_of(call)[0], call.id_text
     return {
         JobKey((namespace, one)) for one in (id_, f"{id_}/", id_.rpartition("/")[0])
@@ -1178,7 +1207,11 @@ _ENDINGS: Final = {
 
 
 def namesake_routes(routes: tuple[Route, ...]) -> tuple[Route, ...]:
-    """Return routes for a job called `web/stable`, whose path ends like an action."""
+    """Return extra routes for jobs whose id ends like an endpoint, such as `web/stable`.
+
+    Each extra route is for a method that the endpoint does not have, and takes the ending as a part
+    of the job's id.
+    """
     return tuple(
         _with_ending(route, ending)
         for route in routes

@@ -1,6 +1,7 @@
-"""Join tokens, and the CA that a new agent checks against its token.
+"""Serves join tokens, with which new nodes register, and the CA that their agents check.
 
-A token's node may have the tokens of tasks, and so their variables: only management makes one.
+A new agent checks the CA against its join token. Only a management token may create a join token,
+because a node that joins may get the tokens of tasks, and so their variables.
 """
 
 import re
@@ -60,7 +61,8 @@ async def list_join_tokens(call: HttpCall) -> Reply:
 async def create_join_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/join-tokens`.
 
-    Not without ACLs: anybody could make a token that outlasts turning them on.
+    The request is refused while ACLs are off: anybody could then create a token that is still valid
+    after ACLs are turned on.
     """
     check_enabled(call)
     sent = await call.decoded(JoinTokenSent)
@@ -69,7 +71,7 @@ async def create_join_token(call: HttpCall) -> Reply:
     token = _checked(sent, now_ns)
     accepted = await call.propose(CreateJoinToken(at_ns=now_ns, token=token))
     stored = call.services.view.state().join_tokens.get(token.id)
-    if stored is None:  # a replay, of a token that is gone by now
+    if stored is None:  # the request is a retry, and its token is gone by now
         raise refused(NOT_FOUND)
     return call.json(_shown(stored), headers=index_line(accepted.index))
 
@@ -107,7 +109,7 @@ def _shown(token: JoinToken) -> JoinTokenShown:
 
 
 async def delete_join_token(call: HttpCall) -> Reply:
-    """Answer `DELETE /v1/node/join-token/:id`; its nodes stay."""
+    """Answer `DELETE /v1/node/join-token/:id`; the nodes that joined with the token stay."""
     await call.prepare_write()
     if len(call.id_text) != 2 * ID_BYTES:  # a whole token must not enter the log
         raise refused(NOT_FOUND)

@@ -1,4 +1,4 @@
-"""`/v1/namespaces` and `/v1/namespace/…`."""
+"""Serves the endpoints that list, read, write and delete namespaces."""
 
 from bisect import bisect_left
 from difflib import get_close_matches
@@ -51,7 +51,8 @@ MISSING_NAME: Final = "Missing Namespace Name"
 ANYTHING: Final = "anything in the namespace"
 DESCRIPTION_BYTES_MAX: Final = 256
 NEIGHBOURS_MAX: Final = 50
-"""Names on either side of a new namespace's, among which the nearest is looked for."""
+"""How many names before and after a new namespace's, in sorted order, are searched for the most
+similar one."""
 
 
 async def read_namespace(call: HttpCall) -> Reply:
@@ -61,7 +62,8 @@ async def read_namespace(call: HttpCall) -> Reply:
     def index(state: State) -> int:
         if state.version < NAMESPACES_VERSION:
             return views.NAMESPACES.index(state)
-        # Not below the entry that made the records: until then the jobs' index counted.
+        # The index must not be below that of the entry which raised the state version, and so
+        # created the records of namespaces. Until that entry, answers had the index of the jobs.
         raised_index = state.indexes[State.settings.name]
         return max(state.record_index(table, state.namespaces.get(name)), raised_index)
 
@@ -139,7 +141,8 @@ def _validate(sent: NamespaceSent) -> None:
 async def delete_namespace(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/namespace/:name`; an unknown name is no error."""
     await call.prepare_write()
-    # No namespace has an invalid name, which need not even be text that the log can hold.
+    # An invalid name matches no namespace, and may not even be text that the log can encode. So ""
+    # is proposed in its place.
     name = call.id_text if NAMESPACE_PATTERN.fullmatch(call.id_text) else ""
     command = DeleteNamespace(
         at_ns=call.services.clock.now_ns(),

@@ -1,4 +1,8 @@
-"""`/v1/client/metadata`. A real agent keeps its node's metadata, and the servers all other."""
+"""Serves `/v1/client/metadata`, which reads and changes a node's metadata.
+
+If the node has a real agent, that agent keeps the metadata, and the request is forwarded to it. The
+servers keep the metadata of all other nodes.
+"""
 
 from typing import Final
 
@@ -32,7 +36,7 @@ from nodestate.model.text import excerpt
 from nodestate.wire.agent_proxy import MetadataSent, NodeMetadata
 
 CHANGES_MAX: Final = 2 * METADATA_KEYS_MAX
-"""Enough to remove all keys of a node, and to set as many others."""
+"""The most keys in one request: enough to remove all keys of a node, and to set as many others."""
 BY_AGENT: Final = "the node's agent keeps its metadata"
 
 
@@ -68,8 +72,9 @@ async def _apply_on_agent(call: HttpCall, key: NodeKey, sent: MetadataSent) -> R
     if sent.reason:
         call.warn(f"{no_effect('field', 'Reason')}: {BY_AGENT}")
     if any(value is not None for value in sent.meta.values()):
-        # Refuse what would have the node's later registrations cut. The agent is asked,
-        # because the node's record lags some seconds behind earlier changes.
+        # Refuse metadata so large that the node's later registrations would be cut to fit. The
+        # present metadata is read from the agent, because the node's record lags some seconds
+        # behind earlier changes.
         before = (await ask_agent(call, key, "NodeMeta.Read")).get("Meta")
         meta = merged(before if isinstance(before, dict) else None, sent.meta)
         node = call.services.view.state().node(key) or Node()
@@ -84,7 +89,7 @@ async def _apply_on_servers(call: HttpCall, key: NodeKey, sent: MetadataSent) ->
         raise RequestError(f"Meta has more than {CHANGES_MAX} keys (CHANGES_MAX)")
     to_set = merged(None, sent.meta)
     check_sizes(Node(meta=to_set), "Node")
-    # A registration may bring any key, so any key may be unset.
+    # Only the keys to set are checked. A registration may bring any key, so any key may be removed.
     if why := why_bad_keys(to_set):
         raise RequestError(why)
     command = ApplyNodeMeta(
@@ -104,7 +109,7 @@ async def _apply_on_servers(call: HttpCall, key: NodeKey, sent: MetadataSent) ->
 
 
 def _stored(state: State, key: NodeKey) -> NodeMetadata:
-    """Return the metadata that the servers have now: none, if the node has just been purged."""
+    """Return the node's metadata as the servers have it now; empty if the node was just purged."""
     meta = (state.node(key) or Node()).meta or {}
     applied = state.applied_meta.get(key, NOTHING_APPLIED)
     return NodeMetadata(

@@ -1,4 +1,4 @@
-"""The operators' endpoints for nodes: read, list, evaluate, purge, drain and eligibility."""
+"""Serves the operators' endpoints for nodes: read, list, evaluate, purge, drain, eligibility."""
 
 from collections.abc import Callable
 from functools import partial
@@ -141,7 +141,7 @@ async def list_nodes(call: HttpCall) -> Reply:
         fields = NodeFields(query["fields"])
         is_of_now = not (options.index or query.keys() & {"since", "at", "at_index"})
         if fields.has_applied_keys and not is_of_now:
-            # Applying a key wakes no reader, and the history does not record it.
+            # Applying a metadata key wakes no blocking read, and the history does not record it.
             raise RequestError(
                 f"{APPLIED_KEYS} takes no `index`, `since`, `at` or `at_index`"
             )
@@ -191,10 +191,10 @@ def last_segment(call: HttpCall) -> str:
 
 
 def reason_for(call: HttpCall, reason: str) -> str:
-    """Return `reason`, which came in the body, or the reason in the header if it is empty.
+    """Return `reason`, which came in the body; if that is empty, the reason in the header.
 
-    Raises `RequestError` if `reason` is too long. Call this after `prepare_write`, which reads
-    the header.
+    Raises `RequestError` if `reason` is too long. Call this after `prepare_write`, which reads the
+    header.
     """
     if len(reason) > REASON_CHARACTERS_MAX:
         expected = f"at most {REASON_CHARACTERS_MAX} (REASON_CHARACTERS_MAX)"
@@ -281,11 +281,12 @@ def _check_meta_size(sent: DrainSent) -> None:
 
 
 async def _drain_with_parameter(call: HttpCall, text: str) -> DrainSent:
-    """Return the drain that a request with `?enable=` asks for.
+    """Return the drain that a request with `?enable=` asks for; `text` is the parameter's value.
 
-    A body with the key `DrainSpec` wins if both start a drain, or both end one. Otherwise true
-    forces a drain at once, and false stops the drain and marks the node eligible. A text that is
-    no boolean raises `RequestError`; a bad body does not, because releases never read it.
+    A body with the key `DrainSpec` is used if it agrees with the parameter: both start a drain, or
+    both end one. Otherwise true forces a drain at once, and false stops the drain and marks the
+    node eligible. A `text` that is no boolean raises `RequestError`. A bad body only gets a
+    warning, because earlier releases never read the body.
     """
     is_enabled = parse_bool(text)
     if is_enabled is None:
@@ -307,7 +308,10 @@ async def _drain_with_parameter(call: HttpCall, text: str) -> DrainSent:
 
 
 async def _body_with_drain_spec(call: HttpCall) -> DrainSent | None:
-    """Return the body if it has the key `DrainSpec`; raise what it would be refused with."""
+    """Return the decoded body if it has the key `DrainSpec`, else `None`.
+
+    An invalid body raises the error that it would get in a request without `?enable=`.
+    """
     body = await call.body()
     if not body.strip():
         return None
@@ -386,9 +390,9 @@ def _warn_of_inherited_start_first(call: HttpCall, command: SetDrain | SetHold) 
 
 
 def conflict(call: HttpCall, error: ProblemError, key: NodeKey) -> Reply:
-    """Answer a write whose `cas` failed with the node as it is now; raise any other error.
+    """Return a 409 with the node as it is now, if `error` says that a write's `cas` failed.
 
-    The `cas` error is raised too if the node no longer exists.
+    Any other error is raised again. So is the `cas` error if the node no longer exists.
     """
     node = call.services.view.state().node(key)
     if error.problem.text != NODE_CHANGED or node is None:

@@ -1,7 +1,7 @@
-"""`/v1/acl/token/onetime`: a secret that is exchanged once for the token that made it.
+"""Serves one-time tokens: secrets that can be exchanged once for the ACL token that made them.
 
-Both writes ignore an idempotency key. No server keeps the one-time secret, so a repeated
-creation has to make another one; and a replayed exchange would be a second use.
+Both writes ignore an idempotency key. No server keeps the one-time secret, so a repeated creation
+has to make a new secret. And a replayed exchange would be a second use.
 """
 
 from hashlib import shake_256
@@ -34,17 +34,18 @@ class ExchangeAnswer(Record, frozen=True, kw_only=True):
 
 
 def _masked(content: bytes, one_time_secret: str) -> bytes:
-    """Seal a token's secret, or open it again: a one-time pad, as no secret is used twice.
+    """Encrypt or decrypt an ACL token's secret, with a pad derived from the one-time secret.
 
-    Of the token of `acl_bootstrap_sha256` the servers have only the digest, and must not keep
-    more. With this they can hand it out all the same.
+    This is a one-time pad, since no one-time secret is used twice. The servers have only the digest
+    of the token that the setting `acl_bootstrap_sha256` defines, and must not keep its secret. The
+    encrypted copy lets them hand out that secret in an exchange all the same.
     """
     pad = shake_256(b"one-time token " + one_time_secret.encode()).digest(len(content))
     return bytes(a ^ b for a, b in zip(content, pad, strict=True))
 
 
 async def create_one_time_token(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/acl/token/onetime`; the token's earlier one becomes void."""
+    """Answer `PUT /v1/acl/token/onetime`; the caller's earlier one-time token becomes void."""
     check_enabled(call)
     services = call.services
     accessor_id = call.identity().token.accessor_id
@@ -81,7 +82,7 @@ async def exchange_one_time_token(call: HttpCall) -> Reply:
     if not secret:
         raise RequestError("missing OneTimeSecretID")
     await call.prepare_write()
-    await make_fresh(call)  # another server may have made it a moment ago
+    await make_fresh(call)  # another server may have created the token a moment ago
     services = call.services
     digest, now_ns = secret_digest(secret), services.clock.now_ns()
     found = services.view.state().one_time_token_of(digest, now_ns)
@@ -94,7 +95,7 @@ async def exchange_one_time_token(call: HttpCall) -> Reply:
     state = services.view.state()
     own_secret = _masked(found.sealed_secret, secret).decode()
     token = state.acl_token_of(own_secret)
-    if token is None:  # deleted by the next entry
+    if token is None:  # a later log entry has deleted the ACL token
         raise PermissionDeniedError(NEEDED)
     shown = replace(token_answer(state, token), secret_id=own_secret)
     answer = ExchangeAnswer(index=index, token=shown)

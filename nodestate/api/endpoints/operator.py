@@ -1,7 +1,7 @@
-"""`/v1/operator/…` and `/v1/system/…`: members, settings, GC.
+"""Serves `/v1/operator/…` and `/v1/system/…`: Raft members, settings and garbage collection.
 
-Any server forwards to the leader what only the leader can do. As in Nomad, answers
-about members have no index header, because no blocking query can wait on them.
+Any server takes these requests, and forwards to the leader the work that only the leader can do. As
+in Nomad, answers about members have no index header, because no blocking query can wait on them.
 """
 
 import contextlib
@@ -114,7 +114,7 @@ T = TypeVar("T")
 
 
 async def read_configuration(call: HttpCall) -> Reply:
-    """Answer `GET /v1/operator/raft/configuration`; only `?stale` needs no leader."""
+    """Answer `GET /v1/operator/raft/configuration`; this needs a leader unless `?stale` is set."""
     services = call.services
     if not call.read_options().is_stale:
         await wait_until_linearizable(services, deadline_s=call.remaining_s())
@@ -154,7 +154,7 @@ async def remove_peer(call: HttpCall) -> Reply:
 
 
 async def add_peer(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/operator/raft/peer`: a learner, or a member's new addresses."""
+    """Answer `PUT /v1/operator/raft/peer`: add a learner, or change a member's addresses."""
     server = _server_sent(call.query)
     await call.prepare_write()
     admin = call.services.admin
@@ -248,12 +248,16 @@ def _invalid(name: str, text: str, rule: str) -> RequestError:
 async def _tell_history(
     call: HttpCall, server_id: str, asked: Literal["add", "remove", "lead"]
 ) -> None:
-    """Put who asks, and why, into the log; the change goes on even if that fails."""
+    """Record in the log who asks for a change of members or leader, and why, for the history.
+
+    A failure to write that entry is ignored, so the change goes on.
+    """
     services = call.services
     if not call.reason and call.asked_by() == ANONYMOUS:
         return
     if not services.knows_version():
-        # Not `learn_version`: a new cluster may get its version only by this very change.
+        # `learn_version` would refuse the request if the version stays unknown, but a new cluster
+        # may get its version only through this very change.
         await call.wait_for_version(AskOfMember.since)
         call.restart_clock()
     if services.view.state().version >= AskOfMember.since:
@@ -286,9 +290,9 @@ async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -
         await call.pause()
 
 
-# Cluster settings are written whole, optionally by check-and-set. Some of Nomad's have
-# no effect here. Tools write back what they read, so their fixed values are accepted;
-# any other value is refused by name.
+# Cluster settings are written whole, optionally by check-and-set. Some of Nomad's settings have no
+# effect here. Tools write back what they read, so the fixed values of those settings are accepted.
+# Any other value is refused, with an error that names the setting.
 
 NOT_IMPLEMENTED: Final = 501
 
@@ -465,7 +469,8 @@ def _server_health(
     )
 
 
-# Scheduler settings. Nothing is preempted, but tools compare what they read with what they wrote.
+# Scheduler settings. Nothing is ever preempted. The preemption settings are stored all the same,
+# because tools compare what they read with what they wrote.
 
 ALGORITHMS: Final = (BINPACK, SPREAD)
 
@@ -557,7 +562,7 @@ async def _try_collect(call: HttpCall) -> NoLeaderError | OutcomeUnknownError | 
 
 
 async def reconcile_summaries(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/system/reconcile/summaries`; they are always current."""
+    """Answer `PUT /v1/system/reconcile/summaries` without a write: summaries are always current."""
     await call.prepare_write()
     return Reply(200, b"", Body(b""))
 

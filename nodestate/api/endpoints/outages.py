@@ -1,4 +1,4 @@
-"""`/v1/nodes/outages`: when nodes were down or disconnected, read from the history."""
+"""Serves `/v1/nodes/outages`, which says from the history when nodes were down or disconnected."""
 
 import asyncio
 from collections.abc import Iterable, Iterator
@@ -54,7 +54,7 @@ async def list_outages(call: HttpCall, *, is_summary: bool = False) -> Reply:
 
 
 def _encode(answer: Record, rows: Iterator[Record]) -> Steps[list[bytes]]:
-    """Return the answer's JSON in parts, with the rows in its first and only list."""
+    """Return the JSON of `answer` in parts, with `rows` inserted into its only list."""
     start, bracket, end = encode(answer).partition(b"[")
     parts = [start + bracket]
     comma = b""

@@ -1,4 +1,4 @@
-"""`PUT /v1/nodes`: registers one node, or a batch with a result for each node."""
+"""Serves `PUT /v1/nodes`, which registers one node, or a batch with a result for each node."""
 
 from collections import Counter
 from http import HTTPStatus
@@ -45,7 +45,8 @@ _INCOMPLETE: Final = " for client registration"
 async def register_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes`."""
     reply = await _register(call)
-    # Only now: a refusal keeps its warnings, and must not say that a node was registered.
+    # Reword the warning only after a success: a refusal is sent with its warnings too, and must not
+    # say that a node was registered.
     if SECOND_OBJECT in call.warnings and reply.status == HTTPStatus.OK:
         call.warnings = tuple(
             ONLY_FIRST_REGISTERED if one == SECOND_OBJECT else one
@@ -93,7 +94,8 @@ async def _register(call: HttpCall) -> Reply:
         hints = _warn_of_keys(call, "Node", [single])
         parts = [problem_of(error).text]
         if sent is not None and not (sent.external or sent.id):
-            # Few callers see headers, and a misspelt `External` may be why an ID is missing.
+            # Put the hints into the error's text, since few callers see the warnings in headers. A
+            # misspelt `External` may be why an ID is missing.
             parts += hints
         if sent is None or not sent.name or str(error).endswith(_INCOMPLETE):
             parts.append(SHORTEST_BODIES)
@@ -115,7 +117,10 @@ async def _register_single(
 
 
 def _with_nodes_emptied(value: Any) -> Any:
-    """Return a body with its objects and lists emptied: each node is converted on its own."""
+    """Return a copy of the body in which each top-level object or list is empty.
+
+    The body's other fields can then be decoded without the nodes, which are decoded one by one.
+    """
     if not isinstance(value, dict):
         return value
     return {
@@ -161,7 +166,7 @@ async def _register_batch(call: HttpCall, batch: list[Any]) -> Reply:
 
 
 def _read_entry(call: HttpCall, value: Any, number: int) -> NodeSent | NodeRegistered:
-    """Return a node of a batch, or the result that refuses it."""
+    """Return one decoded node of a batch, or a `NodeRegistered` with the error if it is refused."""
     try:
         sent = read_node(value, f"Nodes[{number}]")
     except RequestError as error:
@@ -196,7 +201,10 @@ def _warn_of_keys(call: HttpCall, where: str, values: list[Any]) -> list[str]:
 
 
 def _warn_of_repeated_names(call: HttpCall, accepted: list[NodeSent]) -> None:
-    """Warn if entries have replaced each other, as after a row was copied in a file."""
+    """Warn if several external nodes of a batch have the same name, so that the last one wins.
+
+    That happens, for example, after a row was copied in a file.
+    """
     state = call.services.view.state()
     counts = Counter(sent.name for sent in accepted)
     for name, count in counts.most_common(WARNINGS_MAX):
@@ -242,6 +250,7 @@ ROUTES: Final = (
                 },
             )
         ),
-        audit=Audit.HARMLESS,  # only for known nodes: `calls.agents` refuses the others
+        # While the audit log fails, only known nodes register: `calls.agents` refuses the others.
+        audit=Audit.HARMLESS,
     ),
 )

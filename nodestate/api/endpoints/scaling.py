@@ -1,4 +1,4 @@
-"""What autoscalers use: scaling a job, its scale status, and scaling policies."""
+"""Serves the endpoints that autoscalers use: scaling a job, its scale status, and policies."""
 
 from functools import partial
 from typing import Final
@@ -125,7 +125,8 @@ async def read_scale_status(call: HttpCall) -> Reply:
         return await read_job(call)
 
     def index(state: State) -> int:
-        # The highest index of the counted allocations would go back when one ends.
+        # Use the index of the whole table of allocations. The highest index among the counted
+        # allocations would fall when one of them ends.
         return max(
             state.record_index(JOBS, state.job(key)),
             state.scaling_events.get(key, _NO_EVENTS).modify_index,
@@ -197,7 +198,7 @@ async def list_policies(call: HttpCall) -> Reply:
 
 
 async def read_policy(call: HttpCall) -> Reply:
-    """Answer `GET /v1/scaling/policy/:id`; 404 also if it may not be read."""
+    """Answer `GET /v1/scaling/policy/:id`; a policy that the caller may not read gets a 404."""
     options = await begin_read(call)
     try:
         id_ = record_id(call.id_text, POLICY)

@@ -1,4 +1,7 @@
-"""`/v1/search`: prefix search and fuzzy search."""
+"""Serves `/v1/search`, which finds records by a prefix of their id or a part of their name.
+
+As in Nomad, a *context* is a kind of record to search, such as `jobs` or `nodes`.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -40,13 +43,13 @@ from nodestate.wire.operator import (
 # Prefix search
 
 MATCHES_MAX: Final = 20
-"""Per context; more are reported as a truncation."""
+"""The most matches of a prefix search in one context; more are reported as a truncation."""
 ALL_CONTEXTS: Final = "all"
 WITHOUT_TABLE: Final[dict[str, Callable[[Permissions, str], bool] | None]] = {
     "plugins": None,
     "volumes": may_read_jobs,
 }
-"""Nomad's contexts in which there is nothing to find here, and who may search them."""
+"""Nomad's contexts that have no records here, each with the check of who may search it."""
 
 
 class SearchRequest(NamedTuple):
@@ -59,7 +62,7 @@ class SearchRequest(NamedTuple):
 
 
 Found = list[str]
-"""One context's matches, with one extra to signal truncation."""
+"""The ids that match in one context; one more than `MATCHES_MAX` signals truncation."""
 
 
 def searched() -> dict[str, tuple[View[Any], Search]]:
@@ -99,7 +102,10 @@ async def search(call: HttpCall) -> Reply:
 
 
 def contexts_wanted(context: str) -> list[str]:
-    """Expand `all`; refuse an unknown context with Nomad's text."""
+    """Return the contexts to search: the named one, or every context for `all`.
+
+    An unknown context is refused with Nomad's error text.
+    """
     known = [*searched(), *WITHOUT_TABLE]
     if context == ALL_CONTEXTS:
         return known
@@ -122,7 +128,10 @@ async def begin(call: HttpCall, text: str) -> tuple[ReadOptions, SearchRequest]:
 
 
 def allowed(asked: SearchRequest, wanted: list[str]) -> list[str]:
-    """Keep the permitted contexts; refuse a search of a single forbidden one."""
+    """Return the contexts in `wanted` that the caller may search.
+
+    If only one context is wanted, and it is forbidden, the request is refused.
+    """
     rights = WITHOUT_TABLE | {
         name: view.may_read for name, (view, _) in searched().items()
     }
@@ -158,7 +167,7 @@ def _selection(asked: SearchRequest, view: View[Any], **page: Any) -> Selection:
 async def find_by_prefix(
     asked: SearchRequest, view: View[Any], context: Search
 ) -> Found | None:
-    """Return the ids that begin with the prefix; `None` if it cannot begin an id."""
+    """Return the ids that begin with the prefix, or `None` if no id can have such a prefix."""
     prefix = context.prefix_of(asked.prefix)
     if prefix is None:
         return None
@@ -171,12 +180,12 @@ async def find_by_prefix(
 # search of all contexts also matches id prefixes.
 
 TEXT_MIN: Final = 2
-"""Characters; fewer would find nearly everything."""
+"""The fewest characters in a fuzzy search; fewer would find nearly everything."""
 TEXT_MAX: Final = 256
 FUZZY_MATCHES_MAX: Final = 100
-"""Per context; more are reported as a truncation."""
+"""The most matches of a fuzzy search in one context; more are reported as a truncation."""
 _GATHERED_MAX: Final = 1000
-"""Candidates kept before pruning to the best."""
+"""How many candidates `Best` collects before it drops all but the best."""
 IN_TASKS: Final = {"image": "images", "command": "commands", "class": "classes"}
 """Searchable keys of a task's config, and their result contexts."""
 
@@ -189,7 +198,7 @@ class Best:
         self._found: list[tuple[int, int, str, tuple[str, ...]]] = []
 
     def consider(self, name: str, *scope: str) -> None:
-        """Take a name if the text is in it."""
+        """Add a name to the candidates if it contains the searched text."""
         position = name.casefold().find(self._text)
         if position < 0:
             return
@@ -210,7 +219,7 @@ class Best:
 
 
 Gathered = dict[str, list[Match]]
-"""What was found so far, by kind."""
+"""The matches of a fuzzy search, by context."""
 
 
 async def fuzzy_search(call: HttpCall) -> Reply:
@@ -243,7 +252,7 @@ async def fuzzy_search(call: HttpCall) -> Reply:
                 MATCHES_MAX,
             )
     status = call.services.leadership.status()
-    # As in Nomad, a context that is searched by id is there without a match too.
+    # As in Nomad, a context that is searched by id is in the answer even if it has no match.
     found = {name: one for name, one in gathered.items() if one or name in most}
     if "volumes" in seen:
         found["volumes"] = []
@@ -266,7 +275,11 @@ async def _gather(
     context: str,
     name_of: Callable[[Any], tuple[str, ...]],
 ) -> Gathered:
-    """Find a view's rows by name; in jobs also groups, tasks, and what the tasks run."""
+    """Return the rows of a view whose names contain the searched text, by context.
+
+    In jobs, the names of groups and tasks are searched too, and each task's image, command or
+    class.
+    """
     services = asked.call.services
     best: dict[str, Best] = defaultdict(lambda: Best(asked.prefix))
     _, page = await services.lists[view].page(asked.state, _selection(asked, view))

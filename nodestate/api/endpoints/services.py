@@ -1,6 +1,6 @@
-"""The service registry: `/v1/services`, `/v1/service/…`, and agents' registrations.
+"""Serves the service registry: `/v1/services`, `/v1/service/…`, and agents' registrations.
 
-Reads answer `[]` for whatever is not there, never 404: on one failed request Traefik and
+A read of something that does not exist gets `[]`, never a 404: if one request fails, Traefik and
 Prometheus keep all their old targets.
 """
 
@@ -96,10 +96,15 @@ NOT_YET: Final = "no service is registered until all servers are upgraded"
 
 
 async def list_services(call: HttpCall) -> Reply:
-    """Answer `GET /v1/services`; released versions answer any token, so none is refused."""
+    """Answer `GET /v1/services` with the services that the caller may see.
+
+    A token that may see no service gets a warning and no refusal, because earlier releases answer
+    any token.
+    """
     options = await begin_read(call)
     namespace = request.read_namespace(call.query, may_be_all=True)
-    # Not only names and tags: a proxy may wait here alone, and then read each service again.
+    # Any change of an instance wakes the reader, not only a change of names and tags: a proxy may
+    # block on this list alone, and then read each service again.
     interest = Interest(SERVICES, namespace_services_key(namespace))
     state, headers = await read_news(call, options, registry.table_index, interest)
     permissions = call.identity().permissions
@@ -132,7 +137,7 @@ def _one_namespace(call: HttpCall) -> str:
 
 
 async def read_service(call: HttpCall) -> Reply:
-    """Answer `GET /v1/service/:name`; `choose` picks from the filtered page."""
+    """Answer `GET /v1/service/:name`; `?choose` is applied after the filter and the paging."""
     name, *more = call.id_text.split("/")
     if len(more) > 1:
         raise RequestError(INVALID_URI)
@@ -154,7 +159,7 @@ async def read_service(call: HttpCall) -> Reply:
     wants_marks = call.lenient_flag("unheard")
     if healthy and wants_marks:
         shown = shown._replace(unheard=registry.Unheard.MARKED)
-    elif healthy and "healthy" not in query:  # no template names that parameter
+    elif healthy and "healthy" not in query:  # templates never send `healthy`
         unheard = registry.unheard_for(backend.view.state(), claims)
         shown = shown._replace(unheard=unheard)
     if options.index:
@@ -167,7 +172,7 @@ async def read_service(call: HttpCall) -> Reply:
         count = registry.instance_count(backend.view.state(), namespace, name)
         if count > short_rows_max(records_per_step(query["filter"])):
             await call.wait_to_scan()
-    # Only if it matters: all other tasks share one answer.
+    # Set `own_id` only if it changes the answer, so that all other tasks share one answer.
     if claims and registry.has_withheld(backend.view.state(), claims.allocation_id):
         shown = shown._replace(own_id=claims.allocation_id)
 
@@ -183,7 +188,8 @@ async def read_service(call: HttpCall) -> Reply:
                 state, namespace, name, first_id, count, shown=shown
             )
         else:
-            # Of the whole service, or a last page that is empty would get unreachable instances.
+            # Filter the whole service, and page afterwards. If nothing matches, the filter falls
+            # back on unreachable instances, which an empty last page would otherwise get.
             matching = await registry.instances_matching(
                 state, namespace, name, query["filter"], shown, backend.clock
             )
@@ -211,7 +217,7 @@ async def list_job_services(call: HttpCall) -> Reply:
 
 
 async def list_allocation_services(call: HttpCall) -> Reply:
-    """Answer `GET /v1/allocation/:id/services`; one that the caller may not read has none."""
+    """Answer `GET /v1/allocation/:id/services`; `[]` if the caller may not read the allocation."""
     options, id_ = await begin_read(call), call.id_text.lower()
     known = call.services.view.state().allocations.get(id_)
     is_hidden = known is not None and visible(call, known) is None
@@ -239,7 +245,7 @@ async def delete_service(call: HttpCall) -> Reply:
     command = DeleteService(
         at_ns=call.services.clock.now_ns(),
         namespace=request.read_namespace(call.query),
-        # No instance has an id that is not text, and the log could not hold it.
+        # The log cannot encode an id that is not valid Unicode, and no instance has such an id.
         id=id_.encode(errors="replace").decode(),
     )
     return written((await call.propose(command)).index)
@@ -269,7 +275,10 @@ async def update_node_services(call: HttpCall) -> Reply:
 
 
 async def look_up_services(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/node/:id/service-lookup`: a read, whose names would not fit a URL."""
+    """Answer `PUT /v1/node/:id/service-lookup`: a blocking read of the named services.
+
+    The read is a PUT because the names would not fit into a URL.
+    """
     names = (await call.decoded(NamesAsked)).names or {}
     if len(names) > NAMES_MAX:
         raise too_large("the number of names", "NAMES_MAX", NAMES_MAX)

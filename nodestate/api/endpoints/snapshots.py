@@ -1,4 +1,4 @@
-"""`/v1/operator/snapshot`: saving and restoring the state, and the keys of its variables."""
+"""Serves `/v1/operator/snapshot`, which saves and restores the state and its variables' keys."""
 
 import base64
 import contextlib
@@ -65,7 +65,7 @@ from nodestate.model.text import LONG_SHOWN_MAX, excerpt
 from nodestate.ports import Recovery, SavedSnapshot, SnapshotUpload, UploadedSnapshot
 
 SNAPSHOTS_MAX: Final = 1
-"""Snapshots taken at once for downloads; the downloads are not limited."""
+"""The most snapshots that are taken at once for downloads; the downloads are not limited."""
 SNAPSHOT_S_MAX: Final = 60.0
 """How long taking a snapshot may last."""
 KEYS_APART: Final = (
@@ -118,7 +118,7 @@ async def save_keyring(call: HttpCall) -> Reply:
 
 
 async def _catch_up(call: HttpCall) -> bool:
-    """Wait until this server may hand out a backup; say whether that will be current."""
+    """Wait until this server may hand out a backup; say whether the backup will be current."""
     services, is_stale = call.services, call.read_options().is_stale
     is_current = not is_stale or services.config.acl_enabled
     if is_stale and is_current:
@@ -133,7 +133,10 @@ async def _catch_up(call: HttpCall) -> bool:
 async def _pieces_sent(
     services: Services, saved: SavedSnapshot
 ) -> AsyncIterator[bytes]:
-    """Yield the file; once headers are sent, an error can only abort."""
+    """Yield the snapshot file for the reply.
+
+    The headers have been sent by then, so an error can only abort the connection.
+    """
     try:
         async for piece in _pieces(services, saved):
             yield piece
@@ -143,9 +146,10 @@ async def _pieces_sent(
 
 
 def _is_last_resort(services: Services) -> bool:
-    """Say whether the machine went down, and the server has replayed all that it can.
+    """Say whether this server lost power, has no leader, and has replayed all that it can.
 
-    If the other disks are lost, no leader will come, and this state is the best backup left.
+    If the other servers' disks are lost, no leader will come, and this server's state is the best
+    backup left.
     """
     status = services.leadership.status()
     return (
@@ -219,8 +223,9 @@ _SHA256: Final = "sha-256="
 async def restore_snapshot(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/snapshot`.
 
-    With `?force` an unfinished restore is abandoned first. The keys that the body begins
-    with reach a majority before the state that needs them.
+    With `?force` an unfinished restore is abandoned first. With `?keyring_bytes` the body begins
+    with a keyring. Its keys are stored on a majority of the servers before the state that needs
+    them is restored.
     """
     await call.prepare_write()
     is_forced = request.read_flag(call.query, "force")
@@ -263,7 +268,10 @@ def _keyring_bytes(call: HttpCall) -> int | None:
 
 
 def _its_keys(state: State, keyring: bytes) -> dict[str, Cipher]:
-    """Return the keys that a snapshot names; refuse a keyring that opens nothing in it."""
+    """Return the keys in `keyring` that are root keys of the snapshot's `state`, by id.
+
+    Raises `RequestError` if the snapshot needs keys, and the keyring has none of them.
+    """
     given = ciphers_in(keyring)
     needed = {one.key_id for one in state.variables.values()} or set(state.root_keys)
     if needed and needed.isdisjoint(given):
@@ -274,7 +282,10 @@ def _its_keys(state: State, keyring: bytes) -> dict[str, Cipher]:
 async def _describe_unreadable(
     services: Services, state: State, given: Collection[str]
 ) -> str:
-    """Name the variables that neither the given keys nor the cluster's open, or return ""."""
+    """Return a warning about the variables in `state` that cannot be decrypted, or "" if none.
+
+    A variable can be decrypted if its key's id is in `given`, or a reachable server has the key.
+    """
     variables = state.variables.values()
     missing = await services.keyring.fetch({one.key_id for one in variables} - {*given})
     paths = sorted("/".join(one.key) for one in variables if one.key_id in missing)
@@ -283,13 +294,18 @@ async def _describe_unreadable(
 
 def _undoes_rotation(state: State, restored: State) -> bool:
     active = newest_root_key(restored)
-    # In a state without keys, the first variable takes any key of the servers' files.
+    # If the restored state has no root key, its first variable may be encrypted with any key in the
+    # servers' keyring files.
     key_ids = state.root_keys if active is None else [active.key_id]
     return any(is_retired(state, one) for one in key_ids)
 
 
 def _describe_if_foreign(call: HttpCall, uploaded: UploadedSnapshot) -> str:
-    """Say what another cluster's snapshot has, and what is lost to it; else return ""."""
+    """Return a warning if the snapshot is from another cluster, else "".
+
+    The warning says what the snapshot has, what this cluster would lose, and whether the caller's
+    token would stop working.
+    """
     services, state = call.services, uploaded.state
     if uploaded.cluster_id in {"", services.admin.cluster_id}:
         return ""
@@ -314,7 +330,10 @@ def _count(things: Sized, noun: str) -> str:
 
 
 def _some(names: Sequence[str]) -> str:
-    """List the first names, fit for a header: they come from a file that anybody can make."""
+    """Return the first few names as one text that is safe to put into a header.
+
+    The names are shortened and escaped, since they come from a file that anybody can make.
+    """
     shown = [excerpt(one, LONG_SHOWN_MAX) for one in names[:NAMES_SHOWN_MAX]]
     rest = len(names) - len(shown)
     return ", ".join(shown) + (f" and {rest} more" if rest else "")
@@ -377,7 +396,8 @@ async def _restore(
             )
             number += 1
         if ciphers:
-            # Only now: until a restore has begun, servers erase a key that was removed.
+            # Store the keys only after `BeginRestore`: until a restore has begun, servers erase any
+            # key that their state marks as removed.
             call.restart_clock()
             await services.keyring.store_on_majority(
                 ciphers.values(), call.remaining_s()
@@ -401,7 +421,10 @@ async def _restore(
 
 
 async def _propose(call: HttpCall, command: Restoring) -> None:
-    """Propose a staging step; even an unknown outcome changes nothing visible."""
+    """Propose one step that stages or abandons a restore.
+
+    Such a step changes nothing visible, so an unknown outcome is reported as "not restored".
+    """
     call.restart_clock()
     command = replace(command, asked_by=call.asked_by())
     try:

@@ -1,4 +1,4 @@
-"""`/v1/status/…` and `/v1/agent/…`: health, members and logs.
+"""Serves `/v1/status/…` and `/v1/agent/…`: the servers' health, members and logs.
 
 These answers have no index: they describe servers, not replicated data.
 """
@@ -56,7 +56,7 @@ from nodestate.ports import (
 from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
-PROTOCOL: Final = 2  # of Nomad's member list, whose numbers typed clients expect
+PROTOCOL: Final = 2  # Nomad's gossip protocol version; typed clients expect a number
 RAFT_PROTOCOL: Final = "3"
 ALIVE: Final = "alive"
 FAILED: Final = "failed"
@@ -101,7 +101,7 @@ async def read_health(call: HttpCall) -> Reply:
 
 
 def _server_health(services: Services) -> PartHealth:
-    """Report the first problem, checking causes before their consequences."""
+    """Return this server's health, with its first problem; causes come before consequences."""
     status = services.leadership.status()
     members = services.admin.membership().members
     if not members:
@@ -114,7 +114,7 @@ def _server_health(services: Services) -> PartHealth:
         return PartHealth(ok=False, message=IN_DISPUTE)
     if status.leader_id is None or not is_fresh(services):
         return PartHealth(ok=False, message=NO_LEADER_KNOWN)
-    # A wrong clock is outvoted, so the server goes on serving.
+    # The other servers' clocks outvote a wrong clock, so this server stays healthy, with a warning.
     return PartHealth(ok=True, message=services.clock_warning() or OK)
 
 
@@ -199,7 +199,8 @@ ADDRESSES_MAX: Final = 100
 REDACTED: Final = "<redacted>"
 
 Stats = dict[str, dict[str, str]]
-"""All values must be strings, or typed clients fail to decode the answer."""
+"""A server's statistics by section. All values must be strings, or typed clients fail to decode the
+answer."""
 
 
 # The configuration that is shown
@@ -524,7 +525,7 @@ def _check_target(call: HttpCall) -> None:
 
 
 class Monitor:
-    """One client's log stream."""
+    """Streams this server's log to one client of `/v1/agent/monitor`."""
 
     def __init__(self, call: HttpCall, listener: Listener, *, is_plain: bool) -> None:
         self.listener = listener
@@ -535,9 +536,9 @@ class Monitor:
         self._beat_at_s = call.services.clock.monotonic_s()
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
-        """Yield what is logged, until the client has gone or the server ends it."""
+        """Yield the log's output, until the client has gone or the server ends the stream."""
         services, connection = self._call.services, self._call.connection()
-        # Any key will do: all waiters are woken when the server stops.
+        # The waiter is only there to be woken when the server stops, so any watch key will do.
         with services.watch.waiter(table_key(ACL_TOKENS)) as waiter:
             connection.on_lost = waiter.wake
             try:
@@ -596,14 +597,17 @@ class Monitor:
 
 
 class LeaderReport(NamedTuple):
-    """How the members and the leader's own services do."""
+    """The leader's report on the health of the members, and of its own background services."""
 
     members: tuple[MemberHealth, ...]
     troubles: tuple[Trouble, ...]
 
     @property
     def is_healthy(self) -> bool:
-        """A record that is set aside does not count: one job must not stop an upgrade."""
+        """Say whether all members are healthy, and no service of the leader keeps failing.
+
+        A record that a service has set aside does not count: one bad job must not stop an upgrade.
+        """
         is_failing = any(one.failure for one in self.troubles)
         return not is_failing and all(one.is_healthy for one in self.members)
 
@@ -611,7 +615,8 @@ class LeaderReport(NamedTuple):
 async def ask_health(services: Services, deadline_s: float) -> LeaderReport:
     members = await services.admin.health(deadline_s=deadline_s)
     answer = await ask_leader(services, ReadTroubles(), deadline_s=deadline_s)
-    # A leader of 0.2.0 does not know the question, and a new one has no services yet.
+    # A leader of release 0.2.0 does not know the question, and a newly elected leader has no
+    # services yet.
     troubles = answer.services if isinstance(answer, TroublesAnswer) else ()
     return LeaderReport(members, troubles)
 

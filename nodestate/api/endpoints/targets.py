@@ -1,4 +1,4 @@
-"""`/v1/nodes/prometheus`: the list of nodes, in the format of Prometheus's `http_sd_configs`."""
+"""Serves `/v1/nodes/prometheus`: the nodes, in the format of Prometheus's `http_sd_configs`."""
 
 import re
 from collections.abc import Mapping
@@ -67,9 +67,10 @@ def _encode_group(port: int | None, node: Node) -> bytes:
 
 
 def _meta_labels(meta: Mapping[str, str]) -> dict[str, str]:
-    """Return a label for each key; one invalid name would make Prometheus drop the whole answer.
+    """Return a Prometheus label for each metadata key, with invalid characters replaced by `_`.
 
-    Of keys that give the same name, the key that is spelt so wins, or else the first in order.
+    One invalid label name would make Prometheus drop the whole answer. If several keys give the
+    same name, the key that needed no replacement wins, or else the first key in sorted order.
     """
     labels: dict[str, str] = {}
     for key in sorted(meta):

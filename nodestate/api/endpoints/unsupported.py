@@ -1,4 +1,7 @@
-"""Unsupported lists, such as volumes: empty, so Nomad's tools work. Also the licence."""
+"""Serves endpoints of Nomad's features that nodestate lacks, such as volumes and the licence.
+
+Lists of such things are empty rather than an error, so that Nomad's tools work.
+"""
 
 from typing import Final
 
@@ -30,7 +33,7 @@ _NOTHING: Final = table_key("absent")
 
 
 async def list_nothing(call: HttpCall) -> Reply:
-    """Answer a list of something that is not supported: it is empty."""
+    """Answer with an empty list, for a kind of record that is not supported."""
     options = call.read_options()
     await wait_until_fresh(call, options)
     if options.index:
@@ -44,7 +47,7 @@ async def list_nothing_of_acls(call: HttpCall) -> Reply:
 
 
 async def read_license(_: HttpCall) -> Reply:
-    """Answer as Nomad's free edition does."""
+    """Answer `GET /v1/operator/license` with 204, as Nomad's free edition does."""
     return Reply(204, b"", Body(b""))
 
 

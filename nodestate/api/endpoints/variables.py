@@ -1,4 +1,4 @@
-"""`/v1/vars`, `/v1/var/…` with its locks, and the root keys."""
+"""Serves variables (`/v1/vars`, `/v1/var/…`), their locks, and the root keys that encrypt them."""
 
 import re
 from collections.abc import Awaitable, Callable
@@ -91,7 +91,7 @@ from nodestate.wire.variables import (
 )
 
 ITEMS_BYTES_MAX: Final = 64 << 10
-"""The keys and values of one variable together."""
+"""The most bytes in the keys and values of one variable together."""
 
 NOT_FOUND: Final = "variable not found"
 MISSING_PATH: Final = "missing variable path"
@@ -191,7 +191,10 @@ async def write_variable(call: HttpCall) -> Reply:
 async def _with_cipher(
     call: HttpCall, version: int, write: Callable[[Cipher], Awaitable[Reply]]
 ) -> Reply:
-    """Write with the active root key, and again if that is replaced meanwhile."""
+    """Call `write` with the active root key's cipher; retry if that key is replaced meanwhile.
+
+    `version` is the state version that the write needs.
+    """
     await call.prepare_write()
     # Servers of an older release would not answer when they are offered the key.
     await call.require_version(version)
@@ -217,9 +220,11 @@ async def _with_cipher(
 
 
 def _stand_for_digest(call: HttpCall, content: bytes, cipher: Cipher) -> None:
-    """Give an idempotency key a keyed digest: a plain one would betray a short value.
+    """Have the idempotency fingerprint use a digest of the body that is keyed with a root key.
 
-    A repeated request needs the digest by the key that was active the first time.
+    With a plain digest, a short secret value could be found by guessing. A repeated request must
+    use the root key that was active the first time, so each known key is tried against the stored
+    fingerprint. If none matches, `cipher` is used.
     """
     services, sent = call.services, call.idempotency()
     if sent is None:
@@ -291,11 +296,13 @@ async def _acquire(
 
     async def acquired(index: int) -> Reply:
         if call.is_replayed:
-            # The caller counts from this request, and the leader from the first one.
+            # Renew the lock: the caller counts the TTL from this retry, but the leader counts it
+            # from the first request.
             try:
                 await _renew(call, key, lock_id)
             except ProblemError as error:
-                # That the lock has ended is final too: a client in doubt may stop asking.
+                # If the lock has ended, the 409 below is still marked as a replay. That answer is
+                # final too, so a client that did not know the outcome may stop retrying.
                 if error.problem.text != LOCK_NOT_HELD:
                     raise
             call.is_replayed = True
@@ -311,7 +318,10 @@ async def _acquire(
 async def _renew_or_release(
     call: HttpCall, operation: str, key: VariableKey, sent: VariableSent
 ) -> Reply:
-    """Neither touches the items, which Nomad's client sends with every renewal."""
+    """Renew or release the caller's lock on a variable, as `operation` says.
+
+    The variable's items are not changed, although Nomad's client sends them with every renewal.
+    """
     lock = sent.lock or _NO_LOCK
     _check_path(call.id_text)
     if not lock.id:
@@ -333,7 +343,7 @@ async def _renew_or_release(
 
 
 def _check_management(call: HttpCall) -> None:
-    """`write` is not enough: every contender has that."""
+    """Require a management token to revoke a lock: every contender for the lock has `write`."""
     if not call.identity().permissions.is_management:
         raise PermissionDeniedError(MANAGEMENT.name)
 
@@ -345,7 +355,7 @@ async def _revoke(call: HttpCall, key: VariableKey, lock: LockSent) -> Reply:
         raise RequestError("Lock.Index must be the lock's fencing number")
     is_forced = request.read_flag(call.query, "force")
     await call.prepare_write()
-    # Not the body, which may have items.
+    # The idempotency fingerprint must not be made from the body, which may have secret items.
     call.stand_for(str(lock.index).encode())
     command = RevokeLock(
         at_ns=call.services.clock.now_ns(),
@@ -361,7 +371,8 @@ async def _revoke(call: HttpCall, key: VariableKey, lock: LockSent) -> Reply:
 
 
 async def _renew(call: HttpCall, key: VariableKey, lock_id: str) -> None:
-    # An outcome from an earlier request would promise a time that nobody counts.
+    # Ignore the idempotency key. A replayed outcome would promise the caller a new TTL, although
+    # the leader has not restarted it.
     call.drop_key()
     digest, at_ns = locks.digest_of(lock_id), call.services.clock.now_ns()
     await call.propose(RenewLock(at_ns=at_ns, key=key, lock_sha256=digest))
@@ -373,7 +384,7 @@ def _check_durations(call: HttpCall, key: VariableKey, lock: LockSent) -> None:
 
 
 def _held_variable(call: HttpCall, key: VariableKey, lock_id: str) -> Variable:
-    """Return the variable with the caller's lock; 409 if that has ended already."""
+    """Return the variable with the caller's lock; raise a 409 if the lock has ended already."""
     lease = held_lease(call.services.view.state(), key, locks.digest_of(lock_id))
     if lease is None:
         raise ProblemError(Problem(409, LOCK_NOT_HELD))
@@ -381,7 +392,7 @@ def _held_variable(call: HttpCall, key: VariableKey, lock_id: str) -> Variable:
 
 
 def _stored(call: HttpCall, key: VariableKey) -> Variable:
-    """Return the variable, or one with nothing but its key."""
+    """Return the stored variable, or a blank variable with this key if none is stored."""
     known = call.services.view.state().variables.get(key)
     return known or Variable(namespace=key[0], path=key[1])
 
@@ -390,7 +401,7 @@ async def _items(call: HttpCall, variable: Variable) -> dict[str, str] | None:
     """Return a variable's items for the answer to a write, if the caller may read them."""
     may_read = call.identity().permissions.allows_variable(*variable.key, VARIABLE_READ)
     if variable.ciphertext and may_read:
-        # Without its key a variable can still be locked, replaced or deleted.
+        # A variable whose root key is missing can still be locked, replaced or deleted.
         with suppress(ProblemError):
             return await call.services.keyring.decrypt(variable)
     return None
@@ -402,7 +413,7 @@ async def delete_variable(call: HttpCall) -> Reply:
     key = await _permitted_key(call, namespace, VARIABLE_DESTROY)
     cas_index = _cas_index(call)
     if _PATH.fullmatch(call.id_text) is None:
-        # No variable has such a path, which need not even be text that the log can hold.
+        # An invalid path matches no variable, and may not even be text that the log can encode.
         key = VariableKey((namespace, ""))
     digest = locks.digest_of(await _lock_id_of_delete(call))
     await call.prepare_write()
@@ -420,7 +431,10 @@ async def delete_variable(call: HttpCall) -> Reply:
 
 
 async def _lock_id_of_delete(call: HttpCall) -> str:
-    """Return the `Lock.ID` of the body. Any other body is ignored, as it always was."""
+    """Return the `Lock.ID` in the body of a delete, or "" if there is none.
+
+    An invalid or oversized body is no error, because earlier releases ignored the body.
+    """
     if (
         not 0
         < (call.request.content_length or 0)
@@ -449,9 +463,10 @@ async def _change(
     key: VariableKey,
     done: Callable[[int], Awaitable[Reply]],
 ) -> Reply:
-    """Propose a change. If one with `cas` conflicts, answer with the variable as it is now.
+    """Propose a change of a variable, and return the reply that `done` makes from its index.
 
-    Nomad's client reads a variable out of every 409 to such a request.
+    If a change with `cas` conflicts, the reply is a 409 with the variable as it is now: Nomad's
+    client decodes a variable from every 409 to such a request.
     """
     try:
         outcome = await call.propose(command)
