@@ -1,4 +1,4 @@
-"""Find a command in the source text, so that only its own module has to be imported.
+"""Finds a command by searching the source files, so that only its own module is imported.
 
 Importing every module would take longer than most commands run.
 """
@@ -29,7 +29,8 @@ _LISTED_FIRST: Final = (
     "cluster/tls", "node/simulate_agents", "cluster/fault_search", "cluster/page",
     "completion",
 )  # fmt: skip
-"""The order of the reference. A file needs no entry: other files follow, by their names."""
+"""The files with commands, in the order in which the command reference lists them. A file needs no
+entry here: the other files follow, sorted by name."""
 
 
 def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
@@ -43,7 +44,10 @@ def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
 
 
 def all_commands(noun: str = "") -> Mapping[str, Command]:
-    """Return every command, or those with this first word, in the order of the reference."""
+    """Return the commands by name, in the order of the command reference.
+
+    If `noun` is given, only the commands whose name begins with that word are returned.
+    """
     return {one: _load(one) for one in _files() if noun in {"", one.split()[0]}}
 
 
@@ -54,7 +58,7 @@ def _load(words: str) -> Command:
 
 @cache
 def _files() -> Mapping[str, str]:
-    """Return the file of each command, such as `node/nodes`, by the command's words."""
+    """Return a map from each command's name to the file that declares it, such as `node/nodes`."""
     paths = {
         path.relative_to(root).as_posix().removesuffix(".py"): path
         for root in cli.__path__

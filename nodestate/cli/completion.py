@@ -23,7 +23,7 @@ ANSWER_S_MAX: Final = 1.0
 """Timeout for fetching ids; the user is waiting at the prompt."""
 
 FILES: Final = ":files"
-"""Tells the shell script to complete file names."""
+"""The output that tells the shell script to complete file names."""
 
 _KINDS: Final = {
     "node": "nodes",
@@ -92,7 +92,7 @@ def joined(words: Sequence[str]) -> list[str]:
 
 
 def next_words(commands: Mapping[str, Command], words: Sequence[str]) -> list[str]:
-    """Complete a command's name."""
+    """Return the completions of the last of `words`, as the next word of a command's name."""
     typed, current = list(words[:-1]), words[-1]
     offered: dict[str, str] = {}
     for name, each in commands.items():
@@ -153,7 +153,8 @@ async def _ids(session: Session, kind: str, begun: str) -> list[str]:
     except (CommandError, NodestateError, TimeoutError):
         return []
     ids = found.matches.get(kind) or ()
-    # The servers match a UUID in any letter case, and pass over an odd last digit.
+    # The servers match a UUID in any letter case, and ignore the last digit of a prefix with an odd
+    # number of digits. So the whole prefix is checked again here.
     return [
         x for x in ids if _PLAIN.fullmatch(x) and x.lower().startswith(begun.lower())
     ]

@@ -1,7 +1,7 @@
-"""Flags as Go takes them: one dash or two, `-flag value` or `-flag=value`.
+"""Declares and parses flags in Go's syntax: one dash or two, `-flag value` or `-flag=value`.
 
-Arguments are normalised before argparse sees them, because it reads `-mesage=x` as
-`-m esage=x` and has no `-switch=false`.
+Arguments are normalised before argparse sees them, because argparse reads `-mesage=x` as `-m
+esage=x` and has no `-switch=false`.
 """
 
 import argparse
@@ -27,7 +27,7 @@ class HelpWantedError(Exception):
 
 
 class _Parser(argparse.ArgumentParser):
-    """Raises instead of leaving the process."""
+    """An argument parser that raises `UsageError` instead of ending the process."""
 
     @override
     def error(self, message: str) -> NoReturn:
@@ -35,9 +35,11 @@ class _Parser(argparse.ArgumentParser):
 
 
 class Flag(msgspec.Struct, frozen=True):
-    """A flag with a value; a metavar like `<a|b>` lists its completions.
+    """The declaration of one command-line flag.
 
-    `kind` reads the value. The functions below make the other kinds of flags.
+    Used directly, this class declares a flag with a value, which `kind` converts from text. The
+    functions of this module, such as `switch` and `duration`, declare the other kinds of flags. A
+    `metavar` like `<a|b>` lists the values that shell completion offers.
     """
 
     name: str
@@ -48,7 +50,8 @@ class Flag(msgspec.Struct, frozen=True):
     stored_as: str | None = None
     heading: str = ""
     expand: Callable[["Flags", str], list[str]] | None = None
-    """Turns the value into further flags, which come before the others."""
+    """A function that turns the flag's value into further flags, as `-config` does with a file.
+    These flags are parsed before the typed ones."""
 
     @property
     def help(self) -> str:
@@ -62,21 +65,24 @@ def switch(name: str, text: str, *, stored_as: str | None = None) -> Flag:
 
 
 def boolean(name: str, text: str) -> Flag:
-    """Return a flag that is on, off with `=false`, and `None` unless given."""
+    """Return a boolean flag: true if given, false with `=false`, and `None` if not given."""
     return Flag(name, "", text, kind=bool)
 
 
 def duration(
     name: str, text: str, default: Any = None, kind: Callable[[str], Any] = str
 ) -> Flag:
-    """Return a flag that takes one of Go's durations, or days; `kind` gets Go's form."""
+    """Return a flag that takes a duration in Go's syntax, or with days, such as `1d12h`.
+
+    Days are converted to hours before `kind` is called with the text.
+    """
     return Flag(
         name, "<duration>", text, default, lambda typed: kind(days_as_hours(typed))
     )
 
 
 def one_of(name: str, words: Sequence[str], text: str) -> Flag:
-    """Return a flag whose value is one of some words, and `None` unless given."""
+    """Return a flag whose value must be one of `words`; the value is `None` if not given."""
 
     def chosen(word: str) -> str:
         if word not in words:
@@ -97,17 +103,23 @@ def key_values(name: str, text: str) -> Flag:
 
 
 def under(heading: str, *flags: Flag) -> list[Flag]:
-    """List flags under a heading of their own."""
+    """Return copies of the flags that the help lists under `heading`."""
     return [msgspec.structs.replace(one, heading=heading) for one in flags]
 
 
 Program = Literal["", "last", "behind --"]
-"""Where the words for another program stand: among the "last" arguments, so that flags end
-at the first argument, or "behind --" and apart from the arguments, in `args.program`."""
+"""Where a command that runs another program takes that program's command line.
+
+With "last", it is at the end of the arguments, so flags end at the first argument. With "behind
+--", it follows `--`, and is stored apart from the arguments, in `args.program`.
+"""
 
 
 class Flags:
-    """The parser and the help of one command; `places` shows its arguments."""
+    """The flag parser and the help text of one command.
+
+    `places` shows the command's positional arguments in the usage line, such as `<node>...`.
+    """
 
     def __init__(
         self,
@@ -169,7 +181,7 @@ class Flags:
         return args
 
     def _normalize(self, arguments: Sequence[str]) -> list[str]:
-        """Normalise to `-name` or `-name=value`, then `--` and the positionals."""
+        """Rewrite the arguments as `-name` or `-name=value`, then `--` and the positionals."""
         flags: list[str] = []
         rest: list[str] = []
         remaining = list(arguments)
@@ -192,7 +204,7 @@ class Flags:
             if flag.metavar:
                 if not has_value:
                     value = remaining.pop(0) if remaining else "--"
-                if value == "--":  # argparse would lose it
+                if value == "--":  # argparse would drop this value
                     raise UsageError(f"flag needs an argument: -{name}")
                 flags.append(f"-{name}={value}")
             elif flag.default is None:
@@ -205,7 +217,10 @@ class Flags:
         return [*flags, "--", *rest] if rest else flags
 
     def _take_boolean(self, remaining: list[str]) -> str:
-        """Consume a following true/false, unless it could be a positional."""
+        """Remove and return the true or false that follows a boolean flag; "true" if none does.
+
+        A command with positional arguments takes no such word, since it could be one of them.
+        """
         if not self.places and remaining and parse_bool(remaining[0]) is not None:
             return remaining.pop(0)
         return "true"
@@ -224,7 +239,7 @@ class Flags:
 
 
 def _action(flag: Flag) -> dict[str, Any]:
-    """Return what argparse is told of a flag's value."""
+    """Return the options of argparse's `add_argument` that say how to read the flag's value."""
     if flag.kind is bool and flag.default is False:
         return {"action": "store_true"}
     if flag.kind is bool:

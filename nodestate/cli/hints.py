@@ -1,4 +1,4 @@
-"""The hint below an error: what to try next, by what went wrong."""
+"""Chooses the hint that is printed below an error, and says what the user can try next."""
 
 import re
 from pathlib import Path
@@ -79,7 +79,11 @@ _NOT_OF_UP: Final = re.compile(r"https://|http://(?!127\.|localhost:|\[::1])")
 
 
 def explain(session: Session, error: CommandError) -> tuple[str, str]:
-    """Return an error's text and hint; of several addresses, by the most telling one."""
+    """Return the text and the hint to print for an error.
+
+    If several addresses have failed, the text lists the error of each. An error that a server
+    answered with then takes precedence over an unreachable address, in the text and for the hint.
+    """
     text, cause = str(error), error.__cause__
     said = {address: str(one) for address, one in session.failures.items()}
     if len(said) > 1 and str(cause) in said.values():
@@ -114,7 +118,10 @@ def explain(session: Session, error: CommandError) -> tuple[str, str]:
 
 
 def _may_mean_node_address(session: Session, cause: BaseException | None) -> bool:
-    """Say whether a registration has found no server at what may be the machine's address."""
+    """Say whether `node register` may have been given `-address` in place of `-node-address`.
+
+    The sign is that the registration of an external node got no answer from a nodestate server.
+    """
     args = session.args
     if session.command != "node register" or not isinstance(cause, NodestateError):
         return False
@@ -131,7 +138,7 @@ def advice(error: BaseException | None, command: str) -> str:
             return _connection_hint(str(error))
         case OutcomeUnknownError():
             return _unknown_outcome_hint(command)
-        case ResponseError(status=401):  # only a proxy answers so
+        case ResponseError(status=401):  # only a proxy answers with 401
             return NO_BASIC_AUTH
         case ResponseError():
             return _response_hint(error, command)
@@ -165,7 +172,8 @@ def _response_hint(error: ResponseError, command: str) -> str:
     if error.status == 403 and "token" in error.text:
         return BAD_TOKEN
     if error.status == 403 and command == "node probe":
-        # The refused read names only `node:read`, with which the first report would fail.
+        # The server's error names only `node:read`, because the command begins with a read. A token
+        # with just that permission would then fail at the first report.
         return _permission_hint("node:write, or node:read with -plan")
     if error.status == 403:
         return (
@@ -205,7 +213,11 @@ def _unknown_outcome_hint(command: str) -> str:
 
 
 def _listing(command: str) -> str:
-    """Return the command that lists what `command` changes, by the longest `lists`."""
+    """Return the command that lists the records that `command` changes.
+
+    The result is the command whose `Command.lists` is the longest prefix of `command`, or else
+    `node status`.
+    """
     words = command.split()
     lists = {one.lists: one.words for one in all_commands(words[0]).values()}
     groups = (" ".join(words[:length]) for length in range(len(words), 0, -1))

@@ -51,7 +51,10 @@ _TOO_SHORT: Final = "Identifier must contain at least two characters."
 
 
 def enter_namespace(client: Client, namespaces: Iterable[str], what: str) -> None:
-    """Move from all namespaces into the only one that has `what`; the default if none has."""
+    """Set the client's namespace to the only one in `namespaces`, where `what` was found.
+
+    The default namespace is used if `namespaces` is empty. Several are a `CommandError`.
+    """
     first, *others = sorted(set(namespaces)) or [DEFAULT_NAMESPACE]
     if others:
         raise CommandError(
@@ -80,7 +83,12 @@ async def enter_variable_namespace(client: Client, path: str) -> None:
 
 
 async def own_node_ids(session: Session, client: Client) -> list[str]:
-    """Return the node of Nomad's agent, if that is asked; else those of `use_cards`."""
+    """Return the ids of this machine's nodes.
+
+    If the address may be asked (`args.may_ask_agent`) and belongs to a Nomad agent in client mode,
+    the result is that agent's node. Otherwise it is the ids that `own_node.use_cards` has stored in
+    `session.args`.
+    """
     ids, about_client = session.args.own_node_ids, None
     if session.args.may_ask_agent:
         excused = [ResponseError] if ids else []  # the token may lack agent:read
@@ -119,9 +127,9 @@ async def find_node(
 ) -> Read[Node]:
     """Find one node by its full id, or else by its exact name, or else by a prefix of its id.
 
-    A mistyped or purged name such as `db1` begins some id in a large inventory. So a command that
-    changes nodes takes no external node by such a prefix. It takes an ordinary node, as Nomad's
-    commands do, but says which.
+    In a large inventory, a mistyped or purged name such as `db1` is also the prefix of some id. So
+    a command that changes nodes never picks an external node by a prefix that looks like a name. It
+    does pick an ordinary node that way, as Nomad's commands do, but prints which node it picked.
     """
     matched = "Name"
     stubs = await nodes_called(client, text, prefers_living=prefers_living)
@@ -164,8 +172,9 @@ async def nodes_called(
 ) -> list[NodeStub]:
     """Return the node with this full id, or else the nodes with this name.
 
-    A reinstalled machine leaves an ordinary node of its name that is down; `prefers_living` skips
-    that node. An external node that is down is no such remnant.
+    A reinstalled machine leaves its old node behind: an ordinary node of the same name that is
+    down. With `prefers_living`, such nodes are left out if exactly one other node has the name, and
+    is not down. An external node that is down never counts as left behind.
     """
     is_full_id = len(typed_digits(text) or "") == KEY_LENGTH
     if is_full_id and (found := await nodes_with_prefix(client, text)):
@@ -191,9 +200,9 @@ def searchable(text: str) -> str:
 
 
 def _with_prefix(listed: Sequence[T], text: str) -> list[T]:
-    """Apply the whole prefix, including the digit that `searchable` dropped.
+    """Return the records whose id has the whole prefix, even the digit that `searchable` dropped.
 
-    A node's id keeps the letter case in which it was registered.
+    Letter case is ignored, since a node's id keeps the case in which it was registered.
     """
     digits = typed_digits(text) or ""
     return [one for one in listed if one.id.replace("-", "").lower().startswith(digits)]
@@ -223,7 +232,7 @@ def stub_table(stubs: Sequence[NodeStub], *, verbose: bool) -> str:
 
 
 def confirm(session: Session, doing: str, cancelled: str) -> None:
-    """Ask, and raise `DeclinedError` unless the answer is an exact y."""
+    """Ask the user to confirm, and raise `DeclinedError` unless the answer is exactly `y`."""
     answer = session.ask(f"Are you sure you want to {doing}? [y/N]")
     if answer == "y":
         return
@@ -349,9 +358,10 @@ async def find_by_id(
     listed_by: str,
     if_job: str = "'nodestate job status -evals' shows those of a job",
 ) -> Work:
-    """Return the one record that `ask` lists for the prefix; `table` shows several.
+    """Return the only allocation, evaluation or deployment whose id begins with `text`.
 
-    `if_job` is the hint for a text that may be the name of a job.
+    `ask` lists the records for a prefix. No match, or several, is a `CommandError`, in which
+    `table` formats the matches. `if_job` is added to the hint if `text` may be a job's name.
     """
     if len(text.replace("-", "")) < PREFIX_LENGTH_MIN:
         raise CommandError(_TOO_SHORT)

@@ -1,4 +1,7 @@
-"""Find the command, load it, run it, and turn what it raises into text and an exit code."""
+"""The entry point of the command line.
+
+It finds the command, imports and runs it, and turns its errors into a message and an exit code.
+"""
 
 import contextlib
 import difflib
@@ -73,7 +76,7 @@ EXIT_INTERRUPTED: Final = 130
 LINES_BELOW_ERROR_MAX: Final = 20
 """A longer list of commands would scroll the error off the screen."""
 WORDS_MAX: Final = 4
-"""Most words that are quoted of an unknown command."""
+"""How many words of an unknown command the error message quotes at most."""
 _SYNONYMS: Final = {
     "local stop": "local down",
     "node import": "node register -external -file",
@@ -82,12 +85,14 @@ _SYNONYMS: Final = {
     "node remove": "node purge",
     "node rm": "node purge",
 }
-"""Other words for a command, which no likeness of spelling finds."""
+"""Names that users may try, and the command to suggest for each. A search for similar spellings
+would not find these commands."""
 _SLIP_RATIO_MIN: Final = 0.75
 _DASHES: Final = ("-", "\N{EN DASH}", "\N{EM DASH}", "\N{MINUS SIGN}")
-"""How a flag begins, also if it was copied from a word processor."""
+"""The characters with which a flag begins, including the dashes of a word processor."""
 _UNQUOTED: Final = "…"
-"""Stands for an unknown word behind a flag: a misspelt command, or more of the flag's value."""
+"""The placeholder for an unknown word that follows a flag. The word may be a misspelt command, but
+also more of the flag's value, so no error quotes it."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -112,7 +117,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         cause = _system_error(error)
         if cause is None:
             raise
-        if not isinstance(cause, BrokenPipeError):  # whose reader has seen enough
+        # A broken pipe needs no message: the reader has seen enough, as `head` does.
+        if not isinstance(cause, BrokenPipeError):
             session.console.error(f"Error: {cause}")
         return EXIT_FAILED
     finally:
@@ -120,7 +126,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             try:
                 stream.flush()
             except OSError:
-                # Otherwise the interpreter's last flush fails too, and it exits with 120.
+                # Point the stream at /dev/null. Otherwise the interpreter's last flush fails too,
+                # and the exit code becomes 120.
                 os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
@@ -132,7 +139,7 @@ def _system_error(error: Exception) -> OSError | None:
 
 
 def _load(arguments: Sequence[str]) -> None:
-    """Load the command that is named; all of them, if they are to be listed."""
+    """Import the command that the arguments name; if they name none, import all commands."""
     is_completion = arguments[:1] == [completion.HIDDEN_COMMAND]
     command, _ = find(arguments[1:-1] if is_completion else arguments)
     if command is None:
@@ -171,7 +178,8 @@ def execute(arguments: Sequence[str], session: Session) -> int:
             console.error(f"Error: {console.write_fault}")
         return command.error_code or error.exit_code
     except UnicodeEncodeError:
-        # Not refused up front: the name of a file may be any bytes. Not shown: it may be a secret.
+        # An argument that is not UTF-8 is not refused in advance, since a file name may be any
+        # bytes. The message does not quote the argument, since it may be a secret.
         for place, word in enumerate(arguments, 1):
             if word.encode(errors="replace").decode() != word:
                 console.error(f"Argument {place} is not UTF-8 text")
@@ -227,7 +235,11 @@ def _unknown_command(words: Sequence[str]) -> str:
 
 
 def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
-    """Offer a write only for its own noun, and one that destroys only for its own verb too."""
+    """Say whether `command` may be suggested for the unknown command `words`.
+
+    A command that only reads always may. For a command that writes, the user must have typed all of
+    its words but the last, and for one that destroys, all of them. Small typos are allowed.
+    """
     if command.does == "read":
         return True
     wanted = command.words.split()[: None if command.does == "destroy" else -1]
@@ -243,7 +255,10 @@ def _may_be_meant(command: Command, words: Sequence[str]) -> bool:
 
 
 def _words_of_command(arguments: Sequence[str]) -> list[str]:
-    """Leave out flags, and what may be their values: an error must not repeat a token."""
+    """Return the arguments that may name a command, without flags and what may be their values.
+
+    An error quotes the result, and must not repeat a token.
+    """
     known = {
         word for name in (*all_commands(), *ALIASES, *ABSENT) for word in name.split()
     }

@@ -14,7 +14,7 @@ SHORT_FORMS: Final = {
     "exec": "alloc exec",
     "fs": "alloc fs",
 }
-"""The aliases that the help names."""
+"""The aliases that the help lists, each with the command that it stands for."""
 
 ALIASES: Final = {
     **SHORT_FORMS,
@@ -28,7 +28,7 @@ ALIASES: Final = {
     "job list": "job status",
     "alloc list": "alloc status",
 }
-"""What people type, and the words that it stands for."""
+"""All aliases, each with the command that it stands for."""
 
 _ENTERPRISE: Final = "it belongs to Nomad Enterprise"
 _NO_LOGIN: Final = (
@@ -84,7 +84,8 @@ ABSENT: Final = {
     "var init": "'nodestate var get -out hcl PATH' writes a file that 'var put' reads",
     "volume": _NO_CSI,
 }
-"""The first words of the commands that nodestate lacks: why, or what to use instead."""
+"""Nomad's commands that nodestate lacks, by their first words. Each value says why the command is
+missing, or what to use instead."""
 
 
 def spelled_out(arguments: Sequence[str]) -> Sequence[str]:
@@ -96,7 +97,7 @@ def spelled_out(arguments: Sequence[str]) -> Sequence[str]:
 
 
 def why_absent(words: Sequence[str]) -> str:
-    """Return the line for a command of Nomad's that nodestate lacks; "" for other words."""
+    """Return the error message if `words` name a Nomad command that nodestate lacks; else ""."""
     for name, reason in ABSENT.items():
         if _begins_with(words, name):
             return f"nodestate has no '{name}': {reason}"

@@ -1,6 +1,8 @@
-"""The lists of `-help`: all nouns by their use, and the commands of one noun in groups.
+"""Builds the lists of commands that `-help` prints.
 
-A noun or command without an entry here is still listed, at the end.
+The top-level help lists the nouns (the first words of commands), grouped by what they are used for.
+The help of one noun lists its commands under headings. A noun or command without an entry here is
+still listed, at the end.
 """
 
 from collections.abc import Mapping, Sequence
@@ -97,13 +99,15 @@ GROUPS: Final[Mapping[str, Mapping[str, str]]] = {
         "Debugging": "api metrics journal",
     },
 }
-"""For each noun with many commands: headings, and the second words of their commands."""
+"""The headings in the help of each noun with many commands. Each heading has the second words of
+the commands that are listed under it."""
 NOUN_WIDTH: Final = 10
-"""A longer noun moves only its own line: the other lines need the room."""
+"""The width of the column of nouns. A longer noun shifts only its own line, since the other lines
+need the room for their descriptions."""
 
 
 def list_nouns() -> str:
-    """Return a line for each noun. The uses stand in the margin, to save lines."""
+    """Return the list of all nouns, one per line; headings are in the left margin to save lines."""
     described = {noun for nouns in USES.values() for noun in nouns}
     others = {
         noun: command.summary

@@ -22,8 +22,13 @@ async def running(
     *,
     has_input: bool = False,
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Start a program, or raise `OSError`; if it outlasts the context, end its group."""
-    # Not the process's own pipes: `wait` would then wait for a daemon that keeps them open.
+    """Start a program and yield its process; each line of its output goes to `write_line`.
+
+    Raises `OSError` if the program cannot be started. If it still runs when the context ends, its
+    process group gets SIGTERM, and then SIGKILL.
+    """
+    # The pipe is made here, and not by asyncio. With asyncio's own pipes, `wait` would also wait
+    # for a daemon that the program has started and that keeps them open.
     from_program, to_here = os.pipe()
     output = asyncio.StreamReader()
     with os.fdopen(to_here, "wb") as sink:
@@ -63,7 +68,8 @@ async def _copy_lines(
         # The program must not block because nobody reads this command's output.
         with suppress(OSError):
             for line in lines:
-                # As a terminal shows a progress bar in the end.
+                # Keep only the text after the last carriage return, which is what a terminal would
+                # show of a progress bar in the end.
                 write_line(
                     line.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace")
                 )
@@ -72,7 +78,8 @@ async def _copy_lines(
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    # No `asyncio.timeout`: in a task that was cancelled, Python 3.11.2 would skip the SIGKILL.
+    # `asyncio.timeout` is avoided: with it, Python 3.11.2 would skip the SIGKILL in a task that was
+    # cancelled.
     ended = asyncio.create_task(process.wait())
     try:
         for number in (signal.SIGTERM, signal.SIGKILL):

@@ -1,4 +1,4 @@
-"""What a command is written with: `@command` declares it, and a `Session` is one run of it."""
+"""The building blocks of a command: `@command` declares it, and a `Session` is one run of it."""
 
 import argparse
 import contextlib
@@ -35,7 +35,7 @@ EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 EXIT_UNKNOWN: Final = 3
-"""A write may or may not have been applied."""
+"""The exit code for a write that may or may not have been applied."""
 
 
 STANDARD_INPUT: Final = "-"
@@ -57,13 +57,13 @@ CLIENT_VARIABLES: Final = {
     "tls_server_name": "TLS_SERVER_NAME",
     "tls_skip_verify": "SKIP_VERIFY",
 }
-"""The variable of each flag for the client, after `NODESTATE_` or `NOMAD_`."""
+"""The environment variable of each connection flag, without its `NODESTATE_` or `NOMAD_` prefix."""
 
 
 class CommandError(Exception):
-    """Ends a command with a message and an exit code.
+    """An error that ends a command with a message and an exit code.
 
-    `hint` suggests a next step; without one, `advice` derives it from the cause.
+    `hint` suggests a next step. If it is empty, `hints.advice` derives one from the error's cause.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class DeclinedError(Exception):
 
 
 class Session(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of one command."""
+    """One run of one command: its parsed flags, console, environment, clock and source of ids."""
 
     console: Console
     environment: Mapping[str, str]
@@ -91,10 +91,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     command: str = ""
     args: argparse.Namespace = argparse.Namespace()
     failures: dict[str, NodestateError] = {}
-    """What each address has said since the last request that succeeded."""
+    """The last error from each server address, since the last request that succeeded."""
 
     def now(self) -> str:
-        """Return the timestamp that starts a monitor's line."""
+        """Return the current time, formatted to begin a line of output."""
         return point_in_time(self.clock.now_ns())
 
     @property
@@ -173,12 +173,15 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         line = f"Warning: {text}"
         if self.command in DECLARED and DECLARED[self.command].writes_log:
             line = f"{line} (at {self.now()})"
-        # A full disk under the log must fail no request.
+        # A request must not fail because its warning cannot be written, as on a full disk.
         with contextlib.suppress(OSError):
             self.console.error(line)
 
     def _past(self) -> "Query":
-        """Return the moment of `-at` or `-at-index`, and say how a time was understood."""
+        """Return the query for the past state that `-at` or `-at-index` asks for.
+
+        The time of `-at` is printed in UTC, so that the user sees how it was understood.
+        """
         from nodestate.client import Query  # noqa: PLC0415  as above
 
         moment = moment_flag(self, "at")
@@ -198,9 +201,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def wrote_json(
         self, answer: object, shape: Literal["", "map", "newest first"] = ""
     ) -> bool:
-        """With `-json` or a template, print the answer and return true.
+        """Print the answer if `-json` or a template was given, and return whether it was printed.
 
-        `shape` says what Nomad's Go package makes of the answer, which templates see.
+        A template must see the answer as Nomad's Go client would return it. `shape` says if that is
+        a map, or a list that the Go client sorts with the newest record first.
         """
         if self.args.json:
             # Reads are printed as the server sent them.
@@ -216,7 +220,10 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         return bool(getattr(self.args, "template", None))
 
     def check_template(self) -> None:
-        """Parse the template before any request; to the command, it then counts as `-json`."""
+        """Parse the template of `-t`, so that a bad one fails before any request is sent.
+
+        This also sets `args.json`, so that the command treats a template like `-json`.
+        """
         from nodestate.templating import answers  # noqa: PLC0415  few commands need it
 
         if self.args.json:
@@ -240,7 +247,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         return environment.tls_context(self._variables(), ca_der)
 
     def _variables(self) -> dict[str, str]:
-        """Return the environment, with each flag for the client in place of its variable."""
+        """Return a copy of the environment in which each connection flag overrides its variable."""
         variables = dict(self.environment)
         for flag, name in CLIENT_VARIABLES.items():
             if value := getattr(self.args, flag, ""):
@@ -248,7 +255,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         return variables
 
     def setting(self, flag: str, variable: str, default: str = "") -> str:
-        """Prefer the flag, then our own variable, then Nomad's."""
+        """Return a flag's value, or else that of `NODESTATE_<variable>` or `NOMAD_<variable>`."""
         given: str = getattr(self.args, flag, "")
         return given or setting_in(self.environment, variable) or default
 
@@ -287,7 +294,7 @@ def time_flag(session: Session, flag: str, *, is_ahead: bool = False) -> int | N
             f'-{flag} "{text}" is local time ({local.tzname()}), which is {in_utc}; '
             f'"{text.strip()} UTC" is in the zone of the output'
         )
-        setattr(session.args, flag, in_utc)  # to say so only once
+        setattr(session.args, flag, in_utc)  # so the note is printed only once
     return at_ns
 
 
@@ -297,7 +304,7 @@ def rfc3339_flag(session: Session, flag: str) -> str:
 
 
 def moment_flag(session: Session, flag: str) -> str | int | None:
-    """Return the time of `-flag` or the index of `-flag-index`; `None` without both."""
+    """Return the time given by `-<flag>`, or the index given by `-<flag>-index`; else `None`."""
     at = rfc3339_flag(session, flag)
     index: int | None = getattr(session.args, f"{flag}_index", None)
     if at and index is not None:
@@ -316,7 +323,7 @@ _COUNTS: Final = {
     (1, 2): "one or two arguments:",
     (2, 2): "two arguments:",
 }
-"""Nomad's words for the fewest and the most arguments of a command."""
+"""How Nomad's errors word a command's number of arguments, by the minimum and the maximum."""
 _STALE: Final = switch("stale", "answer even without a leader", stored_as="reads_stale")
 _REASON: Final = Flag("m", "<text>", "why, for the history", stored_as="history_reason")
 _TEMPLATE: Final = Flag(
@@ -327,53 +334,57 @@ _PAST: Final = (
     Flag("at-index", "<index>", "as it was at this index", kind=int),
 )
 DECLARED: Final[dict[str, "Command"]] = {}
-"""The commands of the modules that have been imported, by their words."""
+"""The commands that have been imported so far, by name."""
 
 
 @dataclass
 class Command:
-    """Declares a command, as the decorator of its function.
+    """The declaration of a command. Under the name `command`, it decorates the command's function.
 
-    The function's docstring is the synopsis, which `-help` prints as it is written. Lists
-    of commands show only its first line, the summary.
+    The function's docstring is the synopsis, which `-help` prints as it is written. Lists of
+    commands show only its first line, the summary.
 
-    The function's first parameter is the `Session`; in an `async` function, a second one
-    named `client` gets an open client. The others are the arguments: `node_pool: str` is
-    `<node-pool>`, a default makes it optional, `*node` takes any number, and
-    `Annotated[str, "<file>|-"]` says how the help shows it. The function returns an exit
-    code, or `None` for `EXIT_OK`.
+    The function's first parameter is the `Session`; in an `async` function, a second one named
+    `client` gets an open client. The others are the arguments: `node_pool: str` is `<node-pool>`, a
+    default makes it optional, `*node` takes any number, and `Annotated[str, "<file>|-"]` says how
+    the help shows it. The function returns an exit code, or `None` for `EXIT_OK`.
     """
 
     words: str
     example: str = ""
-    """What follows the words in the help's example."""
+    """The flags and arguments that follow the command's name in the help's example."""
     _: KW_ONLY
     does: Literal["read", "write", "destroy"]
-    """For an unknown command, any read may be suggested, a write only if its noun was typed,
-    and a command that destroys only if its verb was typed too."""
+    """The command's effect, which decides when it is suggested for a mistyped command: a read
+    always, a write only if its noun was typed, and a command that destroys only if its verb was
+    typed too."""
     asks: Literal["state", "server", "nobody"] = "state"
-    """A read of the replicated "state" takes `-stale`, and a write to it takes `-m`. Neither
-    applies to what a "server" answers by itself, or passes on to an agent."""
+    """Who answers the command: the replicated "state", a "server" (by itself, or by passing the
+    request on to an agent), or "nobody". Only with "state" does a read get the flag `-stale`, and a
+    write the flag `-m`."""
     failing: str = "Error"
-    """What stands before the text of a `NodestateError`."""
+    """The prefix of the error message if the command raises a `NodestateError`."""
     json: bool = False
-    """Takes `-json`, for `Session.wrote_json`."""
+    """Whether the command takes `-json`, which `Session.wrote_json` handles."""
     template: bool = False
-    """Takes `-json` and `-t`, for the same."""
+    """Whether the command takes `-json` and `-t`, which `Session.wrote_json` handles."""
     past: bool = False
-    """Takes `-at` and `-at-index`."""
+    """Whether the command takes `-at` and `-at-index`, to read a past state."""
     flags: Sequence[Flag] = ()
-    """Its own flags, whose values are in `Session.args`."""
+    """The command's own flags. Their values are in `Session.args`."""
     program: Program = ""
-    """Where the words of another program stand, if the command runs one."""
+    """If the command runs another program: where it takes that program's command line."""
     writes_log: bool = False
-    """Its lines have times. The client's warnings then end with one: their beginning is released."""
+    """Whether the command's lines have timestamps, as in a log. The client's warnings then get a
+    timestamp too, but at their end: how they begin is released, and must not change."""
     takes: str = ""
-    """Replaces what follows "This command takes" for a wrong number of arguments."""
+    """The text after "This command takes" in the error for a wrong number of arguments. If empty,
+    it is derived from the function's parameters."""
     lists: str = ""
-    """First words of other commands, whose hints send the user here for ids and outcomes."""
+    """The first words of the commands whose records this command lists, such as "job". The hints of
+    those commands name this one, for finding an id or checking an unknown outcome."""
     error_code: int | None = None
-    """Replaces the exit code of every error, also of a wrong flag."""
+    """If set, the exit code for every error, including a wrong flag."""
     before_client: Callable[[Session], None] = lambda _: None
 
     def __call__(self, function: Function) -> Function:
@@ -445,7 +456,7 @@ class Command:
         if self.takes:
             return self.takes
         places = self._places
-        if len(self._arguments) == 1:  # the first of its forms, without brackets
+        if len(self._arguments) == 1:  # show only its first form, without brackets
             places = re.sub(r"[][]|\|[^>]*", "", places)
         fewest = sum(one.default is one.empty for one in self._arguments)
         return f"{_COUNTS.get((fewest, len(self._arguments)), '')} {places}".strip()

@@ -1,4 +1,4 @@
-"""Files that describe a record, such as a node pool or a node rule: HCL, or the API's JSON."""
+"""Reads a record, such as a node pool or a node rule, from a file in HCL or in the API's JSON."""
 
 import re
 from collections.abc import Callable
@@ -24,7 +24,7 @@ _NOT_IN_FILES: Final = frozenset(
     {"create_index", "modify_index", "hash", "standing", "standing_description"}
     | {"node_pool_configuration", "quota"}
 )
-"""Fields that servers write, and those of Nomad Enterprise."""
+"""The fields that an HCL file may not set: those that servers write, and Nomad Enterprise's."""
 
 
 def read_specification(
@@ -33,7 +33,7 @@ def read_specification(
     from_json: Callable[[dict[str, Any]], T],
     from_hcl: Callable[[Body], T],
 ) -> T:
-    """Read a file in either form; `-` is standard input."""
+    """Read a record from a file in JSON or HCL; the path `-` is standard input."""
     from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text  # noqa: PLC0415  slow to import
 
     with failing("Failed to read file"):
@@ -49,14 +49,17 @@ def read_specification(
 def known_keys(
     session: Session, sent: dict[str, Any], kind: type[msgspec.Struct]
 ) -> dict[str, Any]:
-    """Read keys as the API does: in any case, and `null` for "not set"; warn of others."""
+    """Return the keys of a JSON object that are fields of `kind`, and warn of the others.
+
+    As in the API, a key may be in any letter case, and `null` means "not set".
+    """
 
     def warn(_place: str, key: str, value: Any, known: Keys) -> None:
         if key.lower() in known:
             session.console.error(
                 f"Warning: another spelling overrides the key {key!r}"
             )
-        elif value and key != "Hash":  # which a record read from the API has
+        elif value and key != "Hash":  # a record read from the API has a Hash
             session.console.error(f"Warning: unknown key {key!r} is ignored")
 
     fields: dict[str, Any] = respelled(sent, keys_of(kind), on_unused=warn)
@@ -64,7 +67,10 @@ def known_keys(
 
 
 def labelled(body: Body, key: str, form: str) -> tuple[Body, Sent]:
-    """Return the only block of a file, `key "name" { … }`, and its name as a field."""
+    """Return the body of a file's only block, `key "name" { … }`, and `{"Name": name}`.
+
+    A file of any other shape raises `RequestError` with the text `form`.
+    """
     match body.items:
         case (
             Item(value=Body(items=(Item(key=name, value=Body() as block),))) as only,
@@ -77,10 +83,11 @@ def labelled(body: Body, key: str, form: str) -> tuple[Body, Sent]:
 def read_block(
     block: Body, kind: type[msgspec.Struct], sent: Sent, form: str = ""
 ) -> Sent:
-    """Add a block to the JSON of a record; its keys are the fields' names in Python.
+    """Add the values of an HCL block to `sent`, the JSON of a record of `kind`, and return it.
 
-    `form` is for files that Nomad has too. It is quoted for an unknown key, and as in
-    Nomad a key may be repeated.
+    The block's keys are the Python names of the record's fields. `form` describes the expected
+    file, and is given only for files that Nomad reads too. With `form`, the error for an unknown
+    key quotes it, and a key may be repeated, as in Nomad.
     """
     fields = {
         one.name.removesuffix("_"): one

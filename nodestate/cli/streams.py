@@ -1,7 +1,8 @@
-"""Standard streams that wait, even if another program has made their pipe non-blocking.
+"""Makes the standard streams wait for their pipe, even if another program made it non-blocking.
 
-Python would cut the output at a full pipe, and take an empty pipe for the end of the input. Making
-the pipe blocking again is no way out: its mode is shared with that other program.
+On a non-blocking pipe, Python would cut the output short when the pipe is full, and take an empty
+pipe for the end of the input. The pipe cannot simply be made blocking again, since its mode is
+shared with that other program.
 """
 
 import io

@@ -24,7 +24,7 @@ BAR_WIDTH: Final = 24
 PIPED_ANSWER_S_MAX: Final = 5.0
 """Timeout of a prompt when standard input is not a terminal."""
 COUNTS_APART: Final = 1000
-"""Lines between updates of the progress counter."""
+"""The progress counter is updated once per this many lines."""
 _BOLD: Final = "\x1b[1m"
 _PLAIN: Final = "\x1b[0m"
 _RED: Final = "\x1b[31m"
@@ -72,9 +72,10 @@ def restart_in_utf8() -> None:
 
 
 def open_streams() -> None:
-    """Reopen closed standard streams, and escape as JSON does what they cannot encode.
+    """Open /dev/null for each closed standard stream, and make output safe in any encoding.
 
-    Otherwise the next file or socket would get a closed stream's descriptor.
+    Otherwise the next file or socket would get a closed stream's descriptor. A character that
+    stdout or stderr cannot encode is written as a JSON escape.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -98,9 +99,9 @@ def _escaped(text: str) -> str:
 
 
 def printable(text: str) -> str:
-    """Escape control characters in users' text; JSON keeps its meaning."""
+    """Escape the control characters in text from users; JSON text keeps its meaning."""
     if text.isascii() and not text.encode().translate(None, _USUAL):
-        return text  # much faster than the expression
+        return text  # this check is much faster than the regular expression
     return _UNUSUAL.sub(
         lambda found: found[0] if found[0].isprintable() else _escaped(found[0]),
         text.replace("\r\n", "\n"),
@@ -116,10 +117,10 @@ def wants_colour(environment: Mapping[str, str], arguments: Sequence[str]) -> bo
 
 
 class Console:
-    """A command's standard streams.
+    """A command's standard streams, through which it prints lines and asks questions.
 
-    A line for a closed pipe, a lost terminal or a full disk raises `OSError`, which ends the
-    command with code 1. From `begin_changes` to `end_changes` that error is put off, so that no
+    Writing to a closed pipe, a lost terminal or a full disk raises `OSError`, which ends the
+    command with code 1. From `begin_changes` to `end_changes` that error is deferred, so that no
     change is left half done. The error is never dropped: a lost line may have held a secret.
     """
 
@@ -165,7 +166,7 @@ class Console:
         self._above(self._out, text)
 
     def exactly(self, text: str, end: str = "") -> None:
-        """Write a value for another program, unchanged; on a terminal, as any output."""
+        """Write text unchanged, for another program to read; on a terminal, behave as `output`."""
         if self._out.isatty():
             self.output(text)
         else:
@@ -175,10 +176,11 @@ class Console:
     def copying(
         self, *, to_errors: bool = False, is_exact: bool = False
     ) -> Iterator[Callable[[bytes], None]]:
-        """Yield a function that writes a task's bytes, unchanged for a file or a pipe.
+        """Yield a function that writes bytes, such as a task's output, to stdout or stderr.
 
-        On a terminal, control characters are escaped, except those that set a colour;
-        `is_exact` leaves the terminal to the task.
+        A file or a pipe gets the bytes unchanged. On a terminal, control characters are escaped,
+        except those that set a colour. With `is_exact`, a terminal gets the bytes unchanged too, so
+        that the task can control it.
         """
         stream = self._err if to_errors else self._out
         is_terminal = stream.isatty() and not is_exact
@@ -206,24 +208,31 @@ class Console:
         self._above(self._err, printable(text))
 
     def begin_changes(self) -> None:
-        """Call just before a write, if the command prints before its last write is done."""
+        """Defer output errors until `end_changes`, so that they cannot interrupt a change.
+
+        Call this just before the first change, if the command prints before its last change is
+        done.
+        """
         self._is_changing = True
 
     def end_changes(self) -> None:
-        """Raise the error that was put off; due before a monitor, and at a command's end."""
+        """Stop deferring output errors, and raise the deferred error if there is one.
+
+        Call this before the command begins to monitor progress, and when the command ends.
+        """
         self._is_changing = False
         if self._write_error is not None:
             raise self._write_error
 
     @property
     def write_fault(self) -> OSError | None:
-        """Return the error that was put off, unless the reader has only seen enough."""
+        """Return the deferred output error, unless the reader has merely closed the pipe."""
         is_closed = isinstance(self._write_error, BrokenPipeError)
         return None if is_closed else self._write_error
 
     @property
     def loss(self) -> str:
-        """Say what has happened to the output, if `has_lost_reader`."""
+        """Return the words after "the output" in an error; use only if `has_lost_reader`."""
         return "cannot be written" if self.write_fault else "was closed"
 
     @property
@@ -237,12 +246,12 @@ class Console:
         return self._write_error is not None
 
     def check_reader(self) -> None:
-        """Raise `OSError` if the output is lost."""
+        """Raise `OSError` if the output can no longer be written."""
         if self.has_lost_reader:
             raise self.write_fault or BrokenPipeError
 
     def heading(self, text: str) -> None:
-        """Write the title of a part, below an empty line."""
+        """Write the title of a section, with an empty line above it."""
         text = printable(text)
         bold = f"{_BOLD}{text}{_PLAIN}" if self._has_colour else text
         self._above(self._out, f"\n{bold}")
@@ -273,7 +282,7 @@ class Console:
             self._draw_progress(text)
 
     def count(self, count: int, noun: str) -> None:
-        """Show a line counter while the output is redirected."""
+        """Show `count` on the progress line now and then, if stdout is not a terminal."""
         if count % COUNTS_APART == 0 and not self._out.isatty():
             self.progress(f"{count:,} {noun} …")
 
@@ -298,7 +307,7 @@ class Console:
         except OSError as error:
             if not self._is_changing:
                 raise
-            # Some shells make their pipes of sockets.
+            # Some shells use sockets as pipes, so any `ConnectionError` means a closed pipe.
             is_closed = isinstance(error, ConnectionError)
             lost = BrokenPipeError() if is_closed else error
             self._write_error = self.write_fault or lost
@@ -317,7 +326,7 @@ class Console:
             print(_OWN_SCREEN, file=self._out, end="", flush=True)
 
     def _draw_screen(self, lines: Sequence[str]) -> None:
-        """Draw the lines that fit, and count the rest."""
+        """Draw the lines that fit on the screen, and say how many more there are."""
         width, height = shutil.get_terminal_size()
         shown = [cut(line, width) for line in lines]
         if len(shown) > height:
@@ -373,7 +382,10 @@ def columns(
     empty: str = NONE,
     without: Collection[str] = (),
 ) -> str:
-    """Align a table's columns but those `without` names; the last one is not padded."""
+    """Format rows as a table with aligned columns; the last column is not padded.
+
+    The columns whose headings are in `without` are left out.
+    """
     if without:
         kept = [n for n, heading in enumerate(rows[0]) if heading not in without]
         rows = [[row[n] for n in kept] for row in rows]
@@ -472,7 +484,7 @@ def go_time(ns: int) -> str:
 
 
 def age(then_ns: int, now_ns: int) -> str:
-    """Write how long ago something was, in its two greatest units."""
+    """Format the time from `then_ns` to now in its two largest units, such as `2h5m ago`."""
     if then_ns == 0:
         return ""
     seconds = round(now_ns / NANOSECONDS) - round(then_ns / NANOSECONDS)

@@ -1,7 +1,8 @@
-"""Times as people type them: `14:00`, `yesterday 14:00`, `2h ago`, RFC 3339; `2d` for 48h.
+"""Parses times and durations as people type them.
 
-The libraries for this guess at what they do not understand, and take longer to import than
-a command to run. Dates and times of day are left to `datetime`.
+Examples are `14:00`, `yesterday 14:00`, `2h ago`, RFC 3339, and `2d` for 48 hours. No library for
+such times is used: they guess at text that they do not understand, and take longer to import than a
+command takes to run. Calendar arithmetic is left to `datetime`.
 """
 
 import re
@@ -13,7 +14,7 @@ from nodestate.model.text import NANOSECONDS, parse_duration_ns, parse_rfc3339
 FORMS: Final = '14:00, "yesterday 14:00", "2026-01-31 14:00", "2h ago", or RFC 3339'
 FORMS_AHEAD: Final = '18:00, "tomorrow 9:00", "2030-01-31 18:00", "in 2h", or RFC 3339'
 _YEARS: Final = range(1971, 2262)
-"""What nanoseconds since 1970 can say, in any zone."""
+"""The years that 64-bit Unix nanoseconds can express, whatever the time zone."""
 _DAYS_AWAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
 _DURATION: Final = re.compile(
     r"(in )?(?=\d)(?:(\d{1,4})w)?(?:(\d{1,5})d)?(\d[\d.hms]*[hms])?( ago)?", re.ASCII
@@ -44,10 +45,10 @@ def is_local(text: str) -> bool:
 
 
 def parse_time(text: str, now_ns: int, *, is_ahead: bool = False) -> int:
-    """Return Unix nanoseconds, or raise `ValueError`; a time without a zone is local.
+    """Parse a time into Unix nanoseconds, or raise `ValueError`. A time without a zone is local.
 
-    A bare duration or time of day lies in the past, or with `is_ahead` in the future: at
-    nine in the morning `14:00` is yesterday's.
+    A bare duration or time of day lies in the past: at nine in the morning, `14:00` means
+    yesterday. With `is_ahead`, it lies in the future.
     """
     words = " ".join(text.lower().split())
     if words == "now":
@@ -69,7 +70,7 @@ def parse_time(text: str, now_ns: int, *, is_ahead: bool = False) -> int:
 
 
 def _on_day(found: re.Match[str], now_s: int, *, is_ahead: bool) -> int:
-    """Return the Unix seconds of a day, a time of day and a zone; each may be missing."""
+    """Return the Unix seconds for a matched day, time of day and zone; each may be missing."""
     day_text, time_text, zone_text = found.groups("")
     zone: tzinfo | None = None
     if zone_text:
@@ -80,7 +81,7 @@ def _on_day(found: re.Match[str], now_s: int, *, is_ahead: bool) -> int:
     today = datetime.fromtimestamp(now_s, zone).date()
 
     def on(day: date, days_away: int = 0) -> int:
-        # By the calendar, not by 24 hours: a day on which clocks change has more or fewer.
+        # Step by calendar days, not by 24 hours: a day on which clocks change has more or fewer.
         return int(
             datetime.combine(day + timedelta(days_away), time_of_day).timestamp()
         )

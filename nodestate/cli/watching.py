@@ -1,7 +1,10 @@
-"""`-watch`: repeat a command's output whenever it changes; and the monitors' retries.
+"""Implements `-watch`, which repeats a command's output whenever that output changes.
 
-A terminal is redrawn in full. A file or pipe gets the output once, then each changed
-line with a timestamp. `-json` prints each new answer on one line.
+A terminal is redrawn in full. A file or pipe gets the output once, then each changed line with a
+timestamp. `-json` prints each new answer on one line.
+
+This module also has two functions for other commands that keep running: `patiently` and
+`until_one_ends`.
 """
 
 import asyncio
@@ -23,19 +26,19 @@ LOOKS_APART_S: Final = 0.5
 """Interval of redraws without a change, which pick up a resized terminal."""
 RETRY_S: Final = 1.0
 ATTEMPTS_MAX: Final = 30
-"""Consecutive failed reads before a monitor gives up; outlasts an election."""
+"""How many reads in a row may fail before `patiently` gives up; enough to outlast an election."""
 
 _AGE: Final = re.compile(r"\S+ ago")
 
 T = TypeVar("T")
 Wait = Callable[[int], Awaitable[int]]
-"""Blocks until the index exceeds the given one, and returns the new index."""
+"""A function that waits until a read's index exceeds the given index, and returns the new index."""
 Show = Callable[[Session], Awaitable[object]]
-"""Writes to the console of the session that it is given."""
+"""A function that writes a command's output to the console of the given session."""
 
 
 async def patiently(session: Session, read: Callable[[], Awaitable[T]]) -> T:
-    """Read for a monitor, and try again through a restart or an election."""
+    """Call `read`, and retry after temporary errors, as during a restart or an election."""
     for _ in range(ATTEMPTS_MAX - 1):
         try:
             return await read()
@@ -48,7 +51,10 @@ async def patiently(session: Session, read: Callable[[], Awaitable[T]]) -> T:
 
 
 async def until_one_ends(*works: Coroutine[Any, Any, object]) -> None:
-    """Run all side by side. When one ends, cancel the others, and raise its error if it has one."""
+    """Run coroutines concurrently until the first one ends, and then cancel the others.
+
+    If the coroutine that ended has raised an error, that error is raised here.
+    """
     tasks = [asyncio.create_task(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -61,7 +67,10 @@ async def until_one_ends(*works: Coroutine[Any, Any, object]) -> None:
 
 
 def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:
-    """Turn a read into a blocking wait for its next index, which is 0 in a new cluster."""
+    """Return a function that waits for the next index of `read`, by a blocking query.
+
+    The function returns 0 if the answer is from another cluster than the previous answer.
+    """
     cluster_id = ""
 
     async def wait(index: int) -> int:
@@ -105,7 +114,7 @@ async def watch(session: Session, show: Show, waits: Sequence[Wait]) -> int:
 
 
 class _View:
-    """The latest output, and whether it is outdated."""
+    """The output of a watched command, which is produced again and shown after each change."""
 
     def __init__(self, session: Session, show: Show) -> None:
         self._session = session
@@ -202,9 +211,9 @@ class _View:
 
 
 def news(before: str, after: str) -> list[str]:
-    """Return the new or changed lines, then the removed ones.
+    """Compare two outputs, and return the new or changed lines, then the removed ones.
 
-    A line is identified by its first word. Column widths and ages are ignored.
+    A line is identified by its first word. Column widths and ages such as `5s ago` are ignored.
     """
     known = {_normalized(line) for line in before.splitlines()} | {""}
     new = [line for line in after.splitlines() if _normalized(line) not in known]
